@@ -13,7 +13,7 @@ import logging
 import re
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from datetime import datetime, timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
@@ -27,7 +27,7 @@ from agentbook.durable.functions import Task
 from agentbook.durable.parallel import Completed
 from agentbook.durable.passes import Branch, Pass, code_of
 from agentbook.durable.saga import Saga
-from agentbook.durable.waits import seconds_of
+from agentbook.durable.waits import raise_overdue, seconds_of
 from agentbook.errors import Committed, ConfigError, Fenced, JournalError, RollingBack, RunEnded, Stale
 from agentbook.ids import check_run_id
 from agentbook.journal.records import Replay, StepRuling
@@ -180,8 +180,28 @@ class _Here:
         """The task of the block that asks now."""
         return self._block.branch_of(asyncio.current_task())
 
-    async def _awaited(self, work: Coroutine[Any, Any, T], *, whole: bool = False) -> T:
-        return await awaited(self._book.user.submit(self._cell.call(work)), _detached(self._cell.run), whole=whole)
+    async def _awaited(self, work: Coroutine[Any, Any, T]) -> T:
+        return await awaited(self._book.user.submit(self._cell.call(work)), _detached(self._cell.run))
+
+    async def _called(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Make a call of the block. A time-out or a failing sibling does to it what it does in a workflow."""
+        branch, user, mine = self._branch, self._book.user, asyncio.current_task()
+        raise_overdue(branch)
+        there: list[asyncio.Task[Any] | None] = []
+
+        async def call() -> T:
+            there.append(asyncio.current_task())
+            return await self._cell.call(_started(branch, method, *args, **kwargs))
+
+        def cancel() -> None:
+            with suppress(RuntimeError):  # the book is closed, and the call with it
+                # A turn later: by then its task has begun.
+                user.loop.call_soon_threadsafe(user.loop.call_soon, lambda: [task and task.cancel() for task in there])
+
+        cancelled = mine.cancelling() if mine else 0
+        value = await awaited(user.submit(call()), _detached(self._cell.run), cancel=cancel)
+        branch.overdue = mine is not None and mine.cancelling() > cancelled  # it may have come as the call ended
+        return value
 
 
 def _of_run(
@@ -189,13 +209,12 @@ def _of_run(
 ) -> Callable[Concatenate[CellRun, P], Coroutine[Any, Any, T]]:
     @functools.wraps(method)
     async def call(self: CellRun, *args: P.args, **kwargs: P.kwargs) -> T:
-        asked = _started(self._branch, method, self._cell.plain, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
-        return await self._awaited(asked)  # pyright: ignore[reportPrivateUsage]
+        return await self._called(method, self._cell.plain, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
 
     return call
 
 
-async def _started(branch: Branch, method: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+async def _started(branch: Branch, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
     with code_of(branch):
         return await method(*args, **kwargs)
 
@@ -244,8 +263,7 @@ class CellRun(_Here):
     async def step(
         self, name: str, fn: Callable[..., Any], *args: object, replay: Replay = "unsafe", **more: Any
     ) -> Any:
-        work = _started(self._branch, self._cell.plain.step, name, fn, *args, replay=replay, **more)
-        return await self._awaited(work, whole=replay == "unsafe")
+        return await self._called(self._cell.plain.step, name, fn, *args, replay=replay, **more)
 
     parallel = _of_run(WorkflowContext.parallel)
     first_completed = _of_run(WorkflowContext.first_completed)
@@ -255,15 +273,8 @@ class CellRun(_Here):
 
     @functools.wraps(WorkflowContext.ask)
     async def ask(self, name: str, prompt: str, schema: Any = None, *, timeout: float | timedelta | None = None) -> Any:
-        branch = self._branch
         async with asyncio.timeout(None if timeout is None else seconds_of(f"question {name!r}", timeout)):
-            try:
-                return await self._ask(name, prompt, schema)
-            except asyncio.CancelledError:
-                # By a time-out, or because a sibling has failed: the stop button raises KeyboardInterrupt.
-                if answers := await self._awaited(self._cell.plain.give_up(branch), whole=True):
-                    return answers[0]
-                raise
+            return await self._ask(name, prompt, schema)
 
     def timeout(
         self, name: str, seconds: float = 0, *, minutes: float = 0, hours: float = 0, days: float = 0
@@ -429,8 +440,7 @@ def _of_saga(
 ) -> Callable[Concatenate[CellSaga, P], Coroutine[Any, Any, T]]:
     @functools.wraps(method)
     async def call(self: CellSaga, *args: P.args, **kwargs: P.kwargs) -> T:
-        asked = _started(self._branch, method, self._saga, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
-        return await self._awaited(asked)  # pyright: ignore[reportPrivateUsage]
+        return await self._called(method, self._saga, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
 
     return call
 

@@ -183,29 +183,34 @@ def stop_button() -> Generator[Callable[[], bool]]:
             signal.signal(signal.SIGINT, before)
 
 
-async def awaited(future: concurrent.futures.Future[T], detached: str, *, whole: bool = False) -> T:
+async def awaited(
+    future: concurrent.futures.Future[T], detached: str, *, cancel: Callable[[], object] | None = None
+) -> T:
     """Wait for work on a book's loop; cancelled with whoever waits.
 
     Args:
         detached: what to tell whoever presses the stop button.
-        whole: wait to the end, whatever else cancels the caller: a time-out must not leave an unsafe step.
+        cancel: hands any other cancellation of the caller on to the work, which is waited for then: it may end with a
+            value all the same, as an unsafe step does.
 
     Raises:
         KeyboardInterrupt: the stop button was pressed.
         UsageError: the book was closed meanwhile.
     """
-    here = asyncio.wrap_future(future)
+    here, cancelled = asyncio.wrap_future(future), None
     with stop_button() as pressed:
         try:
             while not here.done():
                 # In a kernel an interrupt lands only when its loop next wakes, so it wakes often.
                 try:
                     await asyncio.wait([here], timeout=_TICK_SECONDS if "ipykernel" in sys.modules else None)
-                except asyncio.CancelledError:
-                    if pressed() or not whole:
+                except asyncio.CancelledError as error:
+                    if pressed() or cancel is None:
                         raise
+                    cancelled = error
+                    cancel()
             if here.cancelled():
-                raise closed()
+                raise cancelled or closed()
             return here.result()
         except asyncio.CancelledError:
             if not pressed():

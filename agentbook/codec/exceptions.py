@@ -7,6 +7,7 @@ not see more before a crash than after it.
 
 from __future__ import annotations
 
+import inspect
 from typing import Any, cast
 
 from pydantic import JsonValue, ValidationError
@@ -23,11 +24,11 @@ def error_to_stored(error: BaseException, causes: int = _CAUSES) -> JsonValue:
     """The stored form of an exception. If its class cannot be found again, `error_from_stored` will say so."""
     kind, text = type(error), _text(error)
     try:
-        stored: Fields = {"class": class_name(kind), "text": text, **_parts(error, vars(error))}
+        stored: Fields = {"class": class_name(kind), "text": text, **_parts(error, _attributes(error))}
         if _text(_from_parts(kind, stored)) != text:
             # Its text is made of something that has no stored form: that is kept as text, too.
             shown: dict[str, object] = {
-                name: value if _is_storable(value) else str(value) for name, value in vars(error).items()
+                name: value if _is_storable(value) else str(value) for name, value in _attributes(error).items()
             }
             stored |= _parts(error, shown)
     except Unstorable:
@@ -56,6 +57,13 @@ def error_from_stored(stored: JsonValue) -> BaseException:
     return error
 
 
+def _attributes(error: BaseException) -> dict[str, object]:
+    """Return the attributes of an exception, with those in the slots of its class."""
+    own = (each for cls in type(error).__mro__ if "__slots__" in vars(cls) for each in vars(cls).items())
+    slots = [name for name, each in own if inspect.ismemberdescriptor(each) and hasattr(error, name)]
+    return vars(error) | {name: getattr(error, name) for name in slots}
+
+
 def _parts(error: BaseException, state: dict[str, object]) -> Fields:
     if isinstance(error, ValidationError):
         return {"title": error.title, "faults": _storable([*error.errors(include_url=False)])}
@@ -67,7 +75,7 @@ def _parts(error: BaseException, state: dict[str, object]) -> Fields:
     if not hasattr(type(error).__init__, "__code__"):
         # Built-in code may keep what it was given elsewhere than in `args`, as OSError does with its file.
         _, args, *rest = cast("tuple[Any, ...]", error.__reduce__())
-        state = cast("dict[str, object]", rest[0] if rest and rest[0] else {})
+        state = cast("dict[str, object]", rest[0] if rest and rest[0] else {}) | state
     return {"args": _storable([*args]), "state": _storable(state)}
 
 
@@ -83,7 +91,11 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
     builtin = cast(Any, next(each for each in cls.__mro__ if each.__module__ == "builtins"))
     error = cast("BaseException", builtin.__new__(cls, *args))
     builtin.__init__(error, *args)
-    vars(error).update(cast("dict[str, object]", decode(stored["state"])))
+    for name, value in cast("dict[str, object]", decode(stored["state"])).items():
+        if inspect.ismemberdescriptor(slot := getattr(cls, name, None)):
+            slot.__set__(error, value)
+        else:
+            vars(error)[name] = value
     if _text(error) != stored["text"]:
         error.args = (stored["text"],)  # its text was made of something that has no stored form
     return error

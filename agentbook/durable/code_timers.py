@@ -5,18 +5,21 @@ They mean what they say, though the run may wait for days, and its process may d
 - **While the run waits, they are the engine's.** The pause names the earliest, and none fires here meanwhile: another
   process may have the run.
 - **That one has fired is recorded, before the code goes on from it.** In a replay it fires at that place again.
-- **After a crash a timer is due when it was before.** It counts from the last answer that its code was given.
+- **After a crash a timer is due when it was before.** It counts from when its code was there before.
+- **A timer that did not fire does not fire in a replay**, however late that is: only once the code has caught up.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextvars import Context
-from datetime import datetime, timedelta
-from typing import Any, Protocol
+from datetime import datetime
+from typing import Protocol
 
 from agentbook.clock import Clock
+
+_LOOK_AGAIN = 0.02
+"""Seconds after which a timer that is overdue in a replay looks whether its code has caught up."""
 
 
 class TimerLoop(Protocol):
@@ -36,6 +39,7 @@ class CodeTimer(asyncio.TimerHandle):
         name: what tells it from the others of its run, in each pass the same.
         due: when it fires.
         branch: whose code has set it.
+        sleeps: True if it ends a plain sleep, False for a time-out.
     """
 
     def __init__(
@@ -45,6 +49,7 @@ class CodeTimer(asyncio.TimerHandle):
         self.name = name
         self.due = due
         self.branch: object = None
+        self.sleeps = False
         self.on_cancel: Callable[[CodeTimer], object] | None = None
         self._work = work
 
@@ -70,42 +75,36 @@ class CodeTimers:
         changed: called when one has fired, or was cancelled.
     """
 
-    def __init__(self, clock: Clock, base: Callable[[], datetime]) -> None:
-        """Make the timers of a pass.
-
-        Args:
-            base: the instant that its code has come to, from which its timers count.
-        """
+    def __init__(self, clock: Clock) -> None:
         self.expired: Callable[[CodeTimer], object] = CodeTimer.fire
         self.changed: Callable[[], object] = lambda: None
         self._clock = clock
-        self._base = base
         self._held = False
         self._armed: dict[CodeTimer, asyncio.TimerHandle | None] = {}
         self._loop: TimerLoop | None = None
 
-    def __bool__(self) -> bool:
-        """True while there is one."""
-        return bool(self._armed)
+    def __len__(self) -> int:
+        return len(self._armed)
 
-    def set(
-        self, loop: Any, name: str, when: float, work: Callable[..., object], args: tuple[Any, ...], context: Context,
-        *, recorded: bool,
-    ) -> CodeTimer:  # fmt: skip
+    def add(self, loop: TimerLoop, timer: CodeTimer, *, recorded: bool) -> None:
         """Set a timer of the code's.
 
         Args:
-            when: as `loop.call_at` has it.
             recorded: whether it has fired in an earlier pass: then the journal's order says when it does again.
         """
         self._loop = loop
-        due = self._base() + timedelta(seconds=when - loop.time())
-        timer = CodeTimer(name, due, when, lambda: context.run(work, *args), loop)
         self._armed[timer] = None
         timer.on_cancel = self._forget
         if not recorded:
             self._arm(timer)
-        return timer
+
+    def put_off(self, timer: CodeTimer) -> bool:
+        """Have an overdue timer expire again in a moment. Returns False if it has had its whole time in this pass."""
+        assert self._loop is not None, "a loop has set it"
+        if self._loop.time() >= timer.when():
+            return False
+        self._arm(timer, _LOOK_AGAIN)
+        return True
 
     @property
     def replaying(self) -> bool:
@@ -133,10 +132,10 @@ class CodeTimers:
                 armed.cancel()
                 self._arm(timer)
 
-    def _arm(self, timer: CodeTimer) -> None:
+    def _arm(self, timer: CodeTimer, least: float = 0.0) -> None:
         assert self._loop is not None, "a loop has set it"
-        left = (timer.due - self._clock.now()).total_seconds()
-        self._armed[timer] = self._loop.call_really_at(self._loop.time() + max(left, 0.0), lambda: self._expire(timer))
+        left = max((timer.due - self._clock.now()).total_seconds(), least)
+        self._armed[timer] = self._loop.call_really_at(self._loop.time() + left, lambda: self._expire(timer))
 
     def _expire(self, timer: CodeTimer) -> None:
         if not self._held and timer in self._armed:

@@ -10,7 +10,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar, overload
 
 from agentbook import codec
@@ -19,7 +19,7 @@ from agentbook.durable.code_timers import CodeTimer
 from agentbook.durable.functions import Reconcile, StepCall, Task, check_name, check_unique, step_call
 from agentbook.durable.journal import Journal
 from agentbook.durable.parallel import Completed
-from agentbook.durable.passes import Branch, Pass, Times, asking, code_of, told_of
+from agentbook.durable.passes import Branch, GivenUp, Mark, Pass, Times, asking, code_of, told_of
 from agentbook.durable.saga import Saga, SagaHost, Sagas
 from agentbook.durable.steps import ExecutionContext, StepOutcome, Steps, WaitMode, running_steps
 from agentbook.durable.tool_calls import running_tool
@@ -39,7 +39,7 @@ from agentbook.ids import step_key
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.named_records import Asked, NamedRecords
-from agentbook.journal.records import Answer, Replay, StepRuling, Timer, timestamp
+from agentbook.journal.records import Answer, QuestionClosed, Replay, StepRuling, Timer, TimerFired, timestamp
 from agentbook.journal.resolutions import StatedOutcome, named_in, resolve_as_holder
 
 T = TypeVar("T")
@@ -85,7 +85,6 @@ class WorkflowContext:
             (each.name, each.asked or each.name, str(each.branch) if each.v > 1 else None)
             for each in facts.timers.values()
         )
-        self._asking: dict[Branch, tuple[asyncio.Task[object] | None, str, object]] = {}
         self._askers: Counter[str] = Counter()
         self._firing: list[asyncio.Task[None]] = []
         self._pass = self.new_pass()
@@ -130,16 +129,33 @@ class WorkflowContext:
             if step.marker is not None and step.marker.iteration == place.iteration and step.may_have_begun
         }
         answered = [step.final_record or facts.seen_error(name, since) for name, step in mine.items()]
-        closed = {name: record for name, record in facts.closed.items() if facts.stands(record)}
+        closed = {name: record for name, record in facts.closed.items() if self._stands(record)}
         named = (facts.answers, closed, facts.slept)
         others = [record for records in named for name, record in records.items() if is_mine(name)]
         recorded = [record.seq for record in (*answered, *others) if record is not None]
         own = self._context.prefix
-        own_timers = {name: record for name, record in facts.fired.items() if is_mine(name) and facts.stands(record)}
+        own_timers = {name: record for name, record in facts.fired.items() if is_mine(name) and self._stands(record)}
         fired = {name.removeprefix(own): record.seq for name, record in own_timers.items()}
         began = datetime.fromisoformat(self._journal.writer.fold.began)
         tried = datetime.fromisoformat(facts.tried_at) if facts.tried_at else None
-        return Pass(recorded, unasked, since=since, fired=fired, clock=self._context.clock, began=began, tried=tried)
+        questions = [record for name, record in facts.questions.items() if is_mine(name)]
+        timers = [record for name, record in facts.timers.items() if is_mine(name)]
+        begun = (*(step.marker for step in mine.values()), *questions, *timers)
+        marks = [
+            Mark(datetime.fromisoformat(record.at), begins)
+            for begins, records in ((True, begun), (False, (*answered, *others, *own_timers.values())))
+            for record in records
+            if record is not None and record.iteration == place.iteration
+        ]
+        marks += [Mark(waits.wake_instant(each), False) for each in timers if marks and not each.limit]
+        if marks and any(each.id not in facts.answers and each.id not in facts.closed for each in questions):
+            marks.append(Mark(datetime.max.replace(tzinfo=UTC), False))
+        clock = self._context.clock
+        return Pass(recorded, unasked, since=since, fired=fired, clock=clock, began=began, tried=tried, marks=marks)
+
+    def _stands(self, record: TimerFired | QuestionClosed) -> bool:
+        """True if a time-out comes again in this pass: one of an earlier turn of a handler does not."""
+        return record.iteration == self.iteration and self._named.facts.stands(record)
 
     def new_try(self) -> Pass:
         """Begin to run the code of a cell, under the same claim as before: failed steps are asked for again."""
@@ -292,8 +308,7 @@ class WorkflowContext:
         calls = await self._found(lambda: self._calls(tasks))
         now, branch = self._asker()
         async with self.pausing.under_way():
-            ends = await self._known(now, branch, calls, lambda: parallel.run_all(self._steps, calls, limit))
-            await self._give(now, branch, ends)
+            ends = await self._outcomes(now, branch, calls, lambda: parallel.run_all(self._steps, calls, limit))
             self._raise(ends, "tasks failed")
             return [parallel.step_value(self._steps, call) for call in calls]
 
@@ -314,10 +329,9 @@ class WorkflowContext:
         now, branch = self._asker()
         group = race, told = self._steps.find_group(self._context.prefix + check_name("race", name), calls, now)
         async with self.pausing.under_way():
-            ends = await self._known(
+            ends = await self._outcomes(
                 now, branch, calls, lambda: parallel.race(self._steps, self._named, race, calls, told), group
             )
-            await self._give(now, branch, ends)
             winner = parallel.winner_of(self._steps, race)
             if winner is None:
                 self._raise(ends, "every task failed")
@@ -416,11 +430,11 @@ class WorkflowContext:
         now, branch = self._asker()
         asked, path = self._context.prefix + check_name("time-out", name), list(branch.path)
         timer_name = self._find(self._timers, asked, str(path), now)
-        wake_at = timestamp(now.code_time + length)
+        wake_at = timestamp(now.code_time() + length)
         async with self.pausing.under_way():
             told = {**told_of(timer_name, asked, branch), "branch": path, "limit": True}
             timer = self._named.facts.timers.get(timer_name) or await self._named.set_timer(timer_name, wake_at, told)
-        left = (waits.wake_instant(timer) - now.code_time).total_seconds()
+        left = (waits.wake_instant(timer) - now.code_time()).total_seconds()
         async with asyncio.timeout(max(left, _OVERDUE)):
             yield
 
@@ -429,8 +443,6 @@ class WorkflowContext:
         wanted, now, branch = waits.question_schema(name, schema), self._now, self._now.branch
         asked = self._context.prefix + check_name("question", name)
         id_ = self._find(self._questions, asked, waits.question_digest(prompt, wanted), now)
-        if self._waiting == "in_place":
-            self._asking[branch] = asyncio.current_task(), id_, schema
         told = {**told_of(id_, asked, branch), "after": now.known_errors(branch)}
         async with self.pausing.under_way():
             self._journal.check()
@@ -449,14 +461,13 @@ class WorkflowContext:
                 await now.turn(answer.seq, answer.at)
             except asyncio.CancelledError:
                 # By a time-out of the code, or because a sibling has failed: the answer or that, whichever is first.
-                if self._waiting == "in_place":
-                    raise  # a cell says so itself: `give_up`
                 await self.pausing.admitted()
                 if self._journal.stopped or self._askers[id_] > 1:
                     raise  # another task waits on for the same answer
                 answer = await self._last_answer(id_)
                 if answer is None:
-                    if (closed := self._named.facts.closed.get(id_)) is not None:
+                    self._give_up(now, branch, id_)
+                    if self._waiting != "in_place" and (closed := self._named.facts.closed.get(id_)) is not None:
                         now.told(closed.seq, branch)
                     raise
                 await now.turn(answer.seq, answer.at)
@@ -469,10 +480,9 @@ class WorkflowContext:
         facts = self._named.facts
         question = facts.questions[id_]
         if (closed := facts.closed.get(id_)) is not None:
-            # The code gave up here, and will again. The time-out of a cell is none of ours, and takes its time.
+            # The code gave up here, and will again.
             await now.turn(closed.seq, closed.at)
-            waited = datetime.fromisoformat(closed.at) - datetime.fromisoformat(question.at)
-            await asyncio.sleep(waited.total_seconds() + _GRACE if self._waiting == "in_place" else 0)
+            await asyncio.sleep(self._patience(id_) or 0)
             raise UsageError(
                 f"question {id_!r}: the run has given up waiting for its answer before, and now the code waits on. "
                 "Answers are not taken any more: ask under another name"
@@ -487,46 +497,64 @@ class WorkflowContext:
     def _pending(self, id_: str) -> QuestionPending:
         return QuestionPending(self.id, id_, self._named.facts.questions[id_].prompt)
 
-    async def give_up(self, branch: Branch) -> tuple[object, ...]:
-        """Return the answer to what a branch of a cell was asking, if one came before it gave up.
-
-        Else the question is closed once something is done that stands on that: until then the cell may be run again.
-        """
-        task, id_, schema = self._asking.pop(branch, (None, "", None))
-        if task is not None:
-            await asyncio.wait({task})
-        if id_ not in self._named.facts.questions or id_ in self._named.facts.closed:
-            return ()
-        given = await self._context.answer_so_far(id_)
-        if given is None:
-            branch.of.given_up.append((id_, branch))
-            return ()
-        answer = await self._named.store_answer(id_, given.value, given.by, given.reason)
-        await branch.of.turn(answer.seq, answer.at)
-        return (waits.answer_value(answer, schema),)
+    def _give_up(self, now: Pass, branch: Branch, name: str) -> None:
+        """Note that a call of a cell was cancelled. Until something stands on that, the cell may be run anew."""
+        if self._context.waiting == "in_place":
+            now.given_up.append(GivenUp(name, branch, now.age))
 
     async def _stand(self, now: Pass, branch: Branch) -> None:
-        """Close the questions whose answers a cell does not wait for any more: what is done now stands on that."""
-        for id_, told in [each for each in now.given_up if branch.knows(each[1])]:
-            now.given_up.remove((id_, told))
-            await self._context.last_answer(id_)
-            await self._named.close_question(id_)
+        """Record what a cell has given up, and close its questions: what is done now stands on that."""
+        known = [each for each in now.given_up if branch.knows(each.branch)]
+        now.given_up = [each for each in now.given_up if each not in known]
+        for name, _, waited in known:
+            if self._patience(name) is None and name not in self._named.facts.answers:
+                await self._named.store_fired(code=f"around {name}", waited=waited)
+            if name in self._named.facts.questions and name not in self._named.facts.answers:
+                await self._context.last_answer(name)
+                await self._named.close_question(name)
+
+    def _patience(self, name: str) -> float | None:
+        """Return the seconds within which a cell gives a call up again; None if it has not before.
+
+        Its time-outs are its kernel's, so a replay cannot fire them: it holds the call until they come.
+        """
+        fired = self._named.facts.fired.get(f"around {name}")
+        return None if fired is None else (fired.waited or 0) + _GRACE
+
+    async def _give_up_again(self, name: str, *, whole: bool = False) -> None:
+        """Hold a step or sleep of a cell until it is cancelled, if it was before and something stands on that.
+
+        Args:
+            whole: whether the code was given its outcome all the same.
+        """
+        if (patience := self._patience(name)) is None:
+            return
+        try:
+            await asyncio.sleep(patience)
+        except asyncio.CancelledError:
+            if not whole or self._journal.stopped:
+                raise
+        if not whole:
+            raise UsageError(
+                f"{name!r}: the run has given up waiting for it before and gone another way, and now the code waits "
+                "on. Bring the time-out back, or ask for it under another name"
+            )
 
     async def _last_answer(self, id_: str) -> Answer | None:
         """Take no more answers to a question. Return the one that came before that."""
         facts = self._named.facts
         if id_ in facts.answers or id_ in facts.closed or id_ not in facts.questions:
             return facts.answers.get(id_)
-        given = await self._context.last_answer(id_)
-        if given is None:
+        if self._waiting == "in_place":
+            given = await self._context.answer_so_far(id_)  # it is closed once something stands on that
+        elif (given := await self._context.last_answer(id_)) is None:
             await self._named.close_question(id_)
-            return None
-        return await self._named.store_answer(id_, given.value, given.by, given.reason)
+        return given and await self._named.store_answer(id_, given.value, given.by, given.reason)
 
     def _find(self, times: Times, asked: str, args: str, now: Pass) -> str:
         """Return the journal's name for a sleep or a question: equal ones are told apart by their order."""
         now.changed()
-        closed, stands = self._named.facts.closed, self._named.facts.stands
+        closed, stands = self._named.facts.closed, self._stands
         # A new try asks anew what the code gave up, if nothing stands on that.
         names = [name for name in times.known(asked, args) if name not in closed or stands(closed[name])]
         what = id(times), asked, args
@@ -605,14 +633,10 @@ class WorkflowContext:
         async def run() -> list[StepOutcome]:
             return [await self._steps.run(call)]
 
-        told, task = False, asyncio.current_task()
-        cancelled = 0 if task is None else task.cancelling()
+        told = False
         try:
             async with self.pausing.under_way():
-                (ended,) = ends = await self._known(now, branch, [call], run)
-                await self._give(now, branch, ends, whole=call.replay == "unsafe")
-                # A time-out that came meanwhile ends the code's next call.
-                branch.overdue = task is not None and task.cancelling() > cancelled
+                (ended,) = await self._outcomes(now, branch, [call], run)
                 told = True
                 if ended.error is not None:
                     raise ended.error
@@ -624,11 +648,11 @@ class WorkflowContext:
                 self._steps.take_back(branch, [call])
             raise
 
-    async def _known(
+    async def _outcomes(
         self, now: Pass, branch: Branch, calls: Sequence[StepCall], run: Callable[[], Awaitable[list[StepOutcome]]],
         group: tuple[str, Asked] | None = None,
     ) -> list[StepOutcome]:  # fmt: skip
-        """Run steps until it is known of each how it ended. Where it is not, the run waits for a person.
+        """Run steps until a branch may be given how each ended. Where that is unknown, the run waits for a person.
 
         Args:
             group: as for `Steps.take_back`.
@@ -637,14 +661,28 @@ class WorkflowContext:
             Signal, JournalError: the journal's own trouble, which comes first.
             ResumeHalt: nobody keeps the code while it waits.
         """
-        if now.given_up and any(call.replay == "unsafe" for call in calls):
+        replays = [call.replay for call in calls]
+        if now.given_up and "unsafe" in replays:
             await self._stand(now, branch)
-        while True:
-            ends = await run()
-            parallel.failures(ends)
-            if not parallel.halts(ends):
-                return ends
-            await self._halted(branch, calls, ends, group)
+        whole, task = group is None and "safe" not in replays, asyncio.current_task()
+        assert task is not None, "it is awaited in a task"
+        cancelled = task.cancelling()
+        try:
+            if now.since and calls:
+                await self._give_up_again(calls[0].name, whole=whole)
+            while True:
+                ends = await run()
+                parallel.failures(ends)
+                if not parallel.halts(ends):
+                    break
+                await self._halted(branch, calls, ends, group)
+            await self._give(now, branch, ends, whole=whole)
+        finally:
+            if calls and task.cancelling() > cancelled:
+                self._give_up(now, branch, calls[0].name)
+        # A time-out that came meanwhile ends the code's next call.
+        branch.overdue = task.cancelling() > cancelled
+        return ends
 
     async def _halted(
         self, branch: Branch, calls: Sequence[StepCall], ends: Sequence[StepOutcome], group: tuple[str, Asked] | None
@@ -684,13 +722,14 @@ class WorkflowContext:
     ) -> StepCall:  # fmt: skip
         call = step_call(
             name, function, args, kwargs, prefix=self._context.prefix, replay=replay, timeout=timeout,
-            reconcile=reconcile, unknown_on=unknown_on, failed_on=failed_on, saga=saga,
+            reconcile=reconcile, unknown_on=unknown_on, failed_on=failed_on, saga=saga, is_event=is_event,
+            in_cell=self._context.waiting == "in_place",
         )  # fmt: skip
         if replay == "unsafe":
             self._checks.not_inside("unsafe step", name)
         now = self._now
         try:
-            call = self._steps.find(call._replace(is_event=is_event), now)._replace(since=now.since)
+            call = self._steps.find(call, now)
         except StepMismatch:
             self._checks.not_ended()
             raise
@@ -753,7 +792,12 @@ class WorkflowContext:
                     self._checks.not_rolling_back("sleep", name)
                     told = {**told_of(timer_name, asked, branch), "branch": list(branch.path)}
                     timer = await self._named.set_timer(timer_name, timestamp(until), told)
-                await self._sleep_until(timer, name)
+                try:
+                    await self._give_up_again(timer_name)
+                    await self._sleep_until(timer, name)
+                except asyncio.CancelledError:
+                    self._give_up(now, branch, timer_name)
+                    raise
                 if now.alone or self._checks.ended or self._context.undoing is not None:
                     now.passed(waits.wake_instant(timer))
                     return  # nothing could have overtaken it
@@ -779,9 +823,13 @@ class WorkflowContext:
     def _expired(self, timer: CodeTimer) -> None:
         """Record that a timer of the code's own fires, and then let it.
 
-        Where nothing durable is under way, and no other task is there, it could not come before or after anything.
+        Where nothing durable is under way, and no other task or timer is there, it could overtake nothing.
         """
-        if len(self._pass.alive) == 1 and self.pausing.quiet:
+        now = self._pass
+        alone = len(now.alive) == len(now.timers) == 1 and self.pausing.quiet
+        if not (now.caught_up or self.pausing.live or (alone and timer.sleeps)) and now.timers.put_off(timer):
+            return
+        if alone:
             timer.fire()
             return
         firing = asyncio.create_task(self._fire(timer))

@@ -13,7 +13,6 @@ import functools
 import hashlib
 import inspect
 import math
-import sys
 import threading
 import types
 import typing
@@ -24,6 +23,7 @@ from typing import NamedTuple, cast, get_args
 from pydantic import JsonValue
 
 from agentbook import codec
+from agentbook.durable.held_values import has_stored_form, held_by
 from agentbook.errors import ConfigError, ValueNotJournalable
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.named_records import Asked
@@ -80,8 +80,7 @@ class StepCall(NamedTuple):
         returns: its function's return annotation, or None.
         saga: the saga it belongs to.
         told: how its record says that the code has asked for it.
-        parts: what has no stored form of what it is called with or its function holds: in one process, another object
-            is another call.
+        loose: what tells it from equal calls within one pass only (`held_values.py`).
         is_event: True if its run is there for this one call, whatever a redelivery calls it with.
         since: where the new try began that it is part of, if the journal does not tell: a cell's.
     """
@@ -101,7 +100,7 @@ class StepCall(NamedTuple):
     failed_on: ErrorTypes | None = None
     saga: str | None = None
     told: Asked = MappingProxyType({})
-    parts: tuple[object, ...] = ()
+    loose: tuple[object, ...] = ()
     since: int = 0
     is_event: bool = False
 
@@ -129,6 +128,8 @@ def step_call(
     unknown_on: ErrorTypes | None = None,
     failed_on: ErrorTypes | None = None,
     saga: str | None = None,
+    in_cell: bool = False,
+    is_event: bool = False,
 ) -> StepCall:
     """Check the arguments of a step.
 
@@ -149,10 +150,10 @@ def step_call(
     if timeout is not None and not 0 < timeout < math.inf:
         raise ConfigError(f"step {name!r}: timeout is a positive number of seconds, not {timeout}")
     kwargs = kwargs or {}
-    digest, plain, parts = _told_apart_by(function, args, kwargs)
+    digest, plain, loose = _told_apart_by(function, args, kwargs, in_cell)
     return StepCall(
         prefix + name, prefix + name, function, args, kwargs, replay, digest, plain, returns(function), timeout,
-        reconcile, unknown_on, failed_on, saga, parts=parts,
+        reconcile, unknown_on, failed_on, saga, loose=loose, is_event=is_event,
     )  # fmt: skip
 
 
@@ -193,52 +194,20 @@ def shown_input(call: StepCall) -> JsonValue:
 
 
 def _told_apart_by(
-    function: Function, args: tuple[object, ...], kwargs: Mapping[str, object]
+    function: Function, args: tuple[object, ...], kwargs: Mapping[str, object], in_cell: bool
 ) -> tuple[str, str, tuple[object, ...]]:
-    """Return what tells a call from others of its name: see `digest`, `plain` and `parts` of `StepCall`."""
+    """Return what tells a call from others of its name: see `digest`, `plain` and `loose` of `StepCall`."""
     try:
         plain = codec.digest(codec.encode([list(args), dict(kwargs)], "arguments"))
     except ValueNotJournalable:
         plain = ""
-    held = _held(function)
-    if plain and not held:
-        return plain, plain, ()
+    firm, loose = held_by(function, in_cell=in_cell)
+    if plain and not firm:
+        return plain, plain, tuple(loose)
     named = {**{str(place): value for place, value in enumerate(args)}, **{f".{k}": v for k, v in kwargs.items()}}
-    told: list[dict[str, object]] = [{}, {}]
-    parts: list[object] = []
-    for kept, values in zip(told, (named, held), strict=True):
-        for name, value in values.items():
-            if _has_stored_form(value):
-                kept[name] = value
-            else:
-                parts.append(value)
-    digest = codec.digest(codec.encode(told, "arguments")) if told[1] or not plain else plain
-    return digest, plain, tuple(parts)
-
-
-def _held(function: Function) -> dict[str, object]:
-    """Return the values that a function brings along: of a partial, a method's object, a closure, a lambda's defaults.
-
-    What it may fill itself (lists, dictionaries, sets) says nothing of which call it is.
-    """
-    held: dict[str, object] = {}
-    while isinstance(function, functools.partial):
-        held[f"partial {len(held)}"] = (function.args, *sorted(function.keywords.items()))
-        function = cast("Function", function.func)
-    if inspect.ismethod(function) or inspect.isbuiltin(function):
-        held["self"] = function.__self__
-    code = getattr(function, "__code__", None)
-    if code is not None and "<" in function.__qualname__:
-        # Made where the code stands: what it refers to there is what the code means by this call.
-        names = inspect.signature(function).parameters.values()
-        held |= {each.name: each.default for each in names if each.default is not each.empty}
-        cells = zip(code.co_freevars, getattr(function, "__closure__", None) or (), strict=True)
-        held |= {name: cell.cell_contents for name, cell in cells if cell != _EMPTY}
-        if function.__module__ == "__main__":
-            # The variables of a cell's loop are globals.
-            variables = cast("dict[str, object]", vars(sys.modules["__main__"]))
-            held |= {name: variables[name] for name in code.co_names if name in variables}
-    return {name: value for name, value in held.items() if type(value) not in _FILLED and not inspect.isroutine(value)}
+    stored = {name: value for name, value in named.items() if plain or has_stored_form(value)}
+    loose += [value for name, value in named.items() if name not in stored]
+    return codec.digest(codec.encode([stored, firm], "arguments")), plain, tuple(loose)
 
 
 _EMPTY = types.CellType()
@@ -259,17 +228,9 @@ def closed_over(function: object) -> dict[str, JsonValue]:
         value: object = None if cell == _EMPTY else cell.cell_contents
         if inspect.isclass(value):
             found[name] = f"{value.__module__}.{value.__qualname__}"
-        elif value is not None and type(value) not in _FILLED and _has_stored_form(value):
+        elif value is not None and type(value) not in _FILLED and has_stored_form(value):
             found[name] = codec.encode(value)
     return found
-
-
-def _has_stored_form(value: object) -> bool:
-    try:
-        codec.encode(value)
-    except ValueNotJournalable:
-        return False
-    return True
 
 
 def _text(value: object) -> str:

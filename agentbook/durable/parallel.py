@@ -47,8 +47,14 @@ async def run_all(steps: Steps, calls: Sequence[StepCall], limit: int | None) ->
             return await _outcome(steps, call)
 
     async with _tasks(one(call) for call in calls) as tasks:
-        if tasks:
-            _still_running(await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION))
+        try:
+            if tasks:
+                _still_running(await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION))
+        except asyncio.CancelledError:
+            # Unsafe steps end all the same. If none is missing then, the code is given them, as for a single one.
+            await _cancel(tasks)
+            if not all(map(steps.is_whole, calls)) or any(task.cancelled() for task in tasks):
+                raise
         return [task.result() for task in tasks]
 
 

@@ -16,6 +16,7 @@ A *branch* is one task of the code. `UserLoop` tells who began whom, and whose t
 from __future__ import annotations
 
 import asyncio
+import bisect
 import contextvars
 import functools
 import heapq
@@ -24,13 +25,14 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Hashable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import Context, ContextVar
-from datetime import datetime
+from datetime import datetime, timedelta
 from itertools import count
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
 from agentbook.clock import Clock, SystemClock
 from agentbook.durable.code_timers import CodeTimer, CodeTimers
+from agentbook.durable.held_values import LooseValues
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -224,6 +226,21 @@ class CellTasks:
         return branch
 
 
+class Mark(NamedTuple):
+    """An instant at which the journal knows where the code was: a call began then, or else it ended."""
+
+    at: datetime
+    begins: bool
+
+
+class GivenUp(NamedTuple):
+    """A call of a cell that was cancelled, by its name in the journal; the branch that knows it; the pass's age."""
+
+    name: str
+    branch: Branch
+    waited: float
+
+
 class Pass:
     """One run of user code from its top.
 
@@ -234,13 +251,14 @@ class Pass:
         now: the time of the last answer that the code was given.
         over: True once the code has ended, and all that it began: it has no run any more.
         timers: those that its code has set itself.
-        given_up: the questions for whose answers a cell does not wait any more, each with the branch that knows it.
+        given_up: the calls of a cell that its time-outs have come upon, while nothing stands on that.
+        work: of each step that it has asked for, by its name in the journal: its function, and its loose values.
     """
 
     def __init__(
         self, recorded: Iterable[int] = (), unasked: Mapping[str, tuple[int, ...]] | None = None, *, since: int = 0,
         fired: Mapping[str, int] | None = None, clock: Clock | None = None, began: datetime | None = None,
-        tried: datetime | None = None,
+        tried: datetime | None = None, marks: Iterable[Mark] = (),
     ) -> None:  # fmt: skip
         """Of a journal.
 
@@ -250,6 +268,7 @@ class Pass:
             clock: by which its timers are set.
             began: when the code began to run for the first time; None if it does now.
             tried: when a new try of it began; None if there was none.
+            marks: when earlier passes began and ended their calls.
         """
         clock = clock or SystemClock()
         self.alive: dict[tuple[int, ...], Branch] = {}
@@ -258,11 +277,13 @@ class Pass:
         self.over = False
         self.root = self.alive[()] = Branch(self)
         self.now = began or clock.now()
-        self.timers = CodeTimers(clock, lambda: self.code_time)
-        self.given_up: list[tuple[str, Branch]] = []
+        self.timers = CodeTimers(clock)
+        self.given_up: list[GivenUp] = []
+        self.work: dict[str, tuple[str, Hashable]] = {}
         self._clock = clock
         self._began = clock.now()
-        self._tried = tried or self.now
+        self._marks = sorted(marks)
+        self._tried = max(tried or self.now, self._marks[0].at if self._marks else self.now)
         self._fired = dict(fired or {})
         self._within: dict[str, Branch] = {}
         self._cell: CellTasks | None = None
@@ -272,6 +293,16 @@ class Pass:
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
         self._moves = 0
         self._giving: asyncio.Task[None] | None = None
+
+    @functools.cached_property
+    def loose(self) -> LooseValues:
+        """Tells apart what its calls bring along, and the journal does not know them by."""
+        return LooseValues(in_cell=self._cell is not None)
+
+    @property
+    def age(self) -> float:
+        """Seconds since it began."""
+        return (self._clock.now() - self._began).total_seconds()
 
     @property
     def branch(self) -> Branch:
@@ -341,8 +372,11 @@ class Pass:
         name = branch.next_timer()
         seq = self._fired.pop(name, None)
         context = contextvars.copy_context() if context is None else context
-        timer = self.timers.set(loop, name, when, work, args, context, recorded=seq is not None)
-        timer.branch = branch
+        sleeps = getattr(work, "__module__", None) == "asyncio.futures"  # `asyncio.sleep` only completes a future
+        due = self.code_time(around_calls=not sleeps) + timedelta(seconds=when - loop.time())
+        timer = CodeTimer(name, due, when, functools.partial(context.run, work, *args), loop)
+        timer.branch, timer.sleeps = branch, sleeps
+        self.timers.add(loop, timer, recorded=seq is not None)
         if seq is not None:
             self._turn_of(seq).add_done_callback(lambda _: self._fire(timer, seq))
         return timer
@@ -362,10 +396,22 @@ class Pass:
         self.now = max(self.now, instant)
 
     @property
-    def code_time(self) -> datetime:
-        """The instant that the code has come to: what ran before a crash has come no further than then."""
+    def caught_up(self) -> bool:
+        """True once the code has come further than any earlier pass."""
         reached = max(self.now, self._tried)
-        return reached if reached < self._began else self._clock.now()
+        return not self._marks or reached >= min(self._began, self._marks[-1].at)
+
+    def code_time(self, *, around_calls: bool = True) -> datetime:
+        """Return the instant from which a timer counts that the code sets now: in a replay, when it was here before.
+
+        Args:
+            around_calls: whether it is a time-out, which was set right before the next call began.
+        """
+        if self.caught_up:
+            return self._clock.now()
+        reached = max(self.now, self._tried)
+        following = self._marks[bisect.bisect_right(self._marks, Mark(reached, True))]
+        return following.at if following.begins and around_calls else reached
 
     def _turn_of(self, seq: int) -> asyncio.Future[None]:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -70,7 +70,6 @@ class Steps:
         self._on_end = on_end
         # In a cell, an interrupted caller leaves its step running.
         self._detach = context.waiting == "in_place"
-        self._work: dict[str, tuple[str, tuple[object, ...]]] = {}
         self._times = Times(())
         self.learn_names()
 
@@ -95,29 +94,41 @@ class Steps:
             StepMismatch: it is new and unsafe, and may be a recorded one under another name.
         """
         if call.is_event:
-            return call._replace(told={"args": call.digest, "after": []})
+            return call._replace(told={"args": call.digest, "after": []}, since=now.since)
         branch = self.branch(now)
         now.changed()
-        names = self._first_version(call) or self._times.known(*call.what)
-        time = branch.counts[call.what]
-        if time < len(names):
-            name = names[time]
-        else:
-            if call.replay == "unsafe":
-                if (done := next((name for name in names if self._is_repeated(name, call)), None)) is not None:
-                    self._tell_repeated(call, done)
-                    return call._replace(name=done, told={"args": call.digest, "after": now.known_errors(branch)})
-                self._refuse_renamed(call, now, branch)
-            name = self._times.add(*call.what)
-        branch.count(call.what)
-        self._work.setdefault(name, (identity(call.function), call.parts))
+        what, function = call.what, identity(call.function)
+        work = function, now.loose.key(call.loose) if call.loose else ()
+        names = self._first_version(call) or self._times.known(*what)
+        time = branch.counts.get(what, 0)
+        if call.replay == "unsafe" and names and (before := now.work.get(names[0], work)[0]) != function:
+            raise ConfigError(
+                f"step {call.asked!r} was asked for with {before} before, and now with {function} and equal arguments: "
+                "give each of them a name of its own"
+            )
+        if time < len(names) and now.work.get(names[time], work) != work:
+            # Another branch has this one, and means other objects: only who asks tells the two apart in the journal.
+            own = codec.digest([call.digest, list(branch.path)])
+            return self.find(call._replace(digest=own, plain=own), now)
+        if call.replay == "unsafe" and time and (call.loose or time >= len(names)):
+            done = next((each for each in names[:time] if now.work.get(each) == work and self._is_repeated(each)), None)
+            if done is not None:
+                self._tell_repeated(call, done)
+                told = {"args": call.digest, "after": now.known_errors(branch)}
+                return call._replace(name=done, told=told, since=now.since)
+        if time >= len(names) and call.replay == "unsafe" and now.unasked:
+            self._refuse_renamed(call, now, branch)
+        name = names[time] if time < len(names) else self._times.add(*what)
+        branch.counts[what] = time + 1
+        now.work[name] = work
         now.unasked.pop(name, None)
-        told = {**told_of(name, call.asked, branch), "args": call.digest}
+        told = told_of(name, call.asked, branch)
+        told["args"] = call.digest
         if call.replay == "unsafe":
             told["after"] = now.known_errors(branch)
             if self._detach:
-                told["function"] = identity(call.function)
-        return call._replace(name=name, told=told)
+                told["function"] = function
+        return call._replace(name=name, told=told, since=now.since)
 
     def take_back(self, branch: Branch, calls: Sequence[StepCall], group: tuple[str, Asked] | None = None) -> None:
         """Count calls as not asked for, because one of them halts, and code is told nothing of any.
@@ -129,6 +140,8 @@ class Steps:
         """
         counts = branch.counts
         counts.subtract([call.what for call in calls])
+        for call in calls:
+            branch.of.work.pop(call.name, None)
         if group is not None:
             name, told = group
             counts[told.get("asked", name), told["args"]] -= 1
@@ -145,46 +158,30 @@ class Steps:
         name = names[time] if time < len(names) else self._times.add(asked, args)
         return name, {**told_of(name, asked, branch), "args": args}
 
-    def _is_repeated(self, name: str, call: StepCall) -> bool:
-        """True if a call asks once more for an unsafe step that is under way, has its value, or may have happened.
-
-        But not if it was undone since, or if other objects are meant, of which nothing is recorded.
-        """
+    def _is_repeated(self, name: str) -> bool:
+        """True if an unsafe step is under way, may have happened, or has its value and was not undone since."""
         step, facts = self.facts.steps.get(name), self.facts
-        function, parts = self._work.get(name, ("", ()))
-        if function and function != identity(call.function):
-            return True  # and refused
-        if len(parts) != len(call.parts) or any(one is not other for one, other in zip(parts, call.parts, strict=True)):
-            return False
         if step is None or step.final_record is None:
             return name in self.in_flight or (step is not None and step.outcome_unknown)
         return step.start_record.seq not in facts.compensated and (step.saga is None or step.saga not in facts.failed)
 
     def _first_version(self, call: StepCall) -> list[str]:
         """Return the names of a call as version 1 knew it: by its arguments alone, without what its function holds."""
-        names = self._times.known(call.asked, call.plain) if call.plain != call.digest else []
+        if call.plain == call.digest:
+            return []
+        names = self._times.known(call.asked, call.plain)
         marked = (step.marker for name in names if (step := self.facts.steps.get(name)) is not None)
         return names if any(marker is not None and marker.v == 1 for marker in marked) else []
 
     def _tell_repeated(self, call: StepCall, name: str) -> None:
-        """Warn a caller that asks for an equal unsafe step again: an event that comes twice is handled once.
-
-        Raises:
-            ConfigError: it is another function.
-        """
-        function = identity(call.function)
-        before, _ = self._work.get(name, (function, ()))
-        if before != function:
-            raise ConfigError(
-                f"step {call.asked!r} was asked for with {before} before, and now with {function} and equal arguments: "
-                "give each of them a name of its own"
-            )
+        """Warn a caller that asks for an equal unsafe step again: an event that comes twice is handled once."""
         step = self.facts.steps.get(name)
         if step is None or step.final_record is None:
             return  # it is under way, or halts
+        asked = call.asked.removeprefix(self._context.prefix)
         warnings.warn(
-            f"step {call.asked!r} is recorded with equal arguments: it is not done again, and its value is given. To "
-            f'do it once more, give it a name of its own, such as f"{call.asked} {{n}}"',
+            f"step {asked!r} is recorded with equal arguments: it is not done again, and its value is given. To "
+            f'do it once more, give it a name of its own, such as f"{asked} {{n}}"',
             stacklevel=5,
         )
 
@@ -214,7 +211,7 @@ class Steps:
         running = self.in_flight.get(call.name)
         if running is not None:
             self._report(call.name, "joined")
-            return await running.join(detach=self._detach, unsafe=lambda: self._is_whole(call))
+            return await running.join(detach=self._detach, unsafe=lambda: self.is_whole(call))
         recorded = self._recorded(call)
         if recorded is not None:
             self._journal.replayed += 1
@@ -225,9 +222,9 @@ class Steps:
             raise RollingBack(f"step {call.name!r} is not recorded, and nothing new begins in a rollback")
         running = self.in_flight[call.name] = InFlightStep(self._journal, call.name)
         running.start(self._run(call, running), self._ended)
-        return await running.join(detach=self._detach, unsafe=lambda: self._is_whole(call))
+        return await running.join(detach=self._detach, unsafe=lambda: self.is_whole(call))
 
-    def _is_whole(self, call: StepCall) -> bool:
+    def is_whole(self, call: StepCall) -> bool:
         """True if a step must not be cut by its caller."""
         return call.replay == "unsafe" and not self._journal.stopped
 
@@ -515,7 +512,7 @@ class InFlightStep:
                     await self.wait_ended()
                     break
                 except asyncio.CancelledError:
-                    if detach or not unsafe():
+                    if not unsafe():
                         raise
         except asyncio.CancelledError:
             if self._callers == 1 and not detach:

@@ -142,6 +142,11 @@ class PauseCoordinator:
         return not self._calls and not self._blocked and not self._in_flight
 
     @property
+    def live(self) -> bool:
+        """True while the code waits for something that the journal does not hold."""
+        return bool(self._blocked or self._waits or self._in_flight)
+
+    @property
     def rests(self) -> bool:
         """True while a tool call only waits, as far as is known here."""
         return 0 < self._waits == self._calls and not self._in_flight
@@ -354,9 +359,7 @@ class UnderWay:
         # What runs until the call has ended is our code, not the branch's.
         self._branch = branch = asking.get()
         if branch is not None and branch.overdue:
-            branch.overdue = False
-            if _cancelled():
-                raise asyncio.CancelledError("the time was over while an unsafe step was under way")
+            raise_overdue(branch)
         asking.set(None)
         try:
             await self._coordinator.begin(self._nested)
@@ -373,10 +376,12 @@ class UnderWay:
             asking.set(self._branch)
 
 
-def _cancelled() -> bool:
-    """True while the present task is cancelled, and within the time-out that has done it."""
+def raise_overdue(branch: Branch) -> None:
+    """End a branch's next call, if a time-out came during an unsafe step, and its task is still within that."""
+    overdue, branch.overdue = branch.overdue, False
     task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
+    if overdue and task is not None and task.cancelling():
+        raise asyncio.CancelledError("the time was over while an unsafe step was under way")
 
 
 def seconds_of(what: str, length: float | timedelta) -> float:

@@ -434,8 +434,8 @@ def facts(records: Sequence[Record]) -> Iterator[Violation]:
             case Timer():
                 rule, place = "each timer once", ("timer", record.name)
             case TimerFired():
-                # Those of the code's own are set anew in each new try.
-                of = record.name or f"code {record.code} of try {record.attempt}.{tries}"
+                # Those of the code's own are set anew in each turn, and in each new try.
+                of = record.name or f"code {record.code} of try {record.iteration}.{record.attempt}.{tries}"
                 rule, place = "each timer fires once", ("fired", of)
                 needs = None if record.name is None else ("timer", record.name)
             case Question():

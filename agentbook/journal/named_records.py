@@ -142,12 +142,15 @@ class NamedRecords:
         failpoint("after_timer", record.iteration, name)
         return record
 
-    async def store_fired(self, *, name: str | None = None, code: str | None = None) -> TimerFired:
+    async def store_fired(
+        self, *, name: str | None = None, code: str | None = None, waited: float | None = None
+    ) -> TimerFired:
         """Store that a timer has fired: a durable sleep, once; or one that the code has set itself."""
         async with self._alone():
             if name is not None and (known := self.facts.slept.get(name)) is not None:
                 return known
-            given = {"name": name} if name is not None else {"code": code}
+            fields = {"name": name, "code": code, "waited": waited}
+            given = {field: value for field, value in fields.items() if value is not None}
             record = await self.writer.append(TimerFired.model_validate(given))
             assert isinstance(record, TimerFired)
         failpoint("after_timer_fired", record.iteration, name or code or "")

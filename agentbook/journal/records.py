@@ -322,14 +322,16 @@ class TimerFired(Envelope, frozen=True):
     Attributes:
         name: of a durable sleep that others could have overtaken.
         code: of a timer that the code has set itself, as by `asyncio.timeout`: the path of its branch, and how many
-            that had set.
+            that had set. Of a cell, whose timers are its kernel's: ``around`` and the name of the call that it cut.
+        waited: of a cell, for how many seconds its block had run by then.
     """
 
-    of_2: ClassVar[frozenset[str]] = frozenset({"name", "code"})
+    of_2: ClassVar[frozenset[str]] = frozenset({"name", "code", "waited"})
 
     kind: Literal["timer.fired"] = "timer.fired"
     name: str | None = None
     code: str | None = None
+    waited: float | None = None
 
 
 class Question(_Named, frozen=True):

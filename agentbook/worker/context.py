@@ -85,6 +85,8 @@ class TaskContext(Turn):
         """Run a handler for this turn, or wait for the code that goes on here. Raises as `UserCode.until_left`."""
         if self.code is None:
             self.code = UserCode(handler(self), self._go_on_early)
+            if self._journal is not None:  # a sub-agent's is claimed before its code runs
+                self._journal.keeper = self.code
         # The steps of a workflow are cut where they are; its own code is left, as if its process had died.
         await self.code.until_left(self._ends_code)
 

@@ -290,11 +290,11 @@ async def test_an_interrupted_cell_leaves_its_function_running_and_the_next_call
     entered, go = asyncio.Event(), asyncio.Event()
     task = asyncio.create_task(run.step("charge", runs.held("charge", entered, go)))
     await entered.wait()
-    assert isinstance(await cancelled(task), asyncio.CancelledError)
+    task.cancel()
     again = asyncio.create_task(run.step("charge", runs.does("charge")))
     await asyncio.sleep(0)
     go.set()
-    assert await again == "charge"
+    assert await again == await task == "charge"
     assert runs.starts == ["charge"]
     assert await runs.told("charge") == ["start", "value"]
 
@@ -304,8 +304,9 @@ async def test_a_function_left_running_is_recorded_and_cut_by_the_run(runs):
     entered, go = asyncio.Event(), asyncio.Event()
     await_it = asyncio.create_task(run.step("charge", runs.held("charge", entered, go)))
     await entered.wait()
-    await cancelled(await_it)
+    await_it.cancel()
     await run.cut()
+    await cancelled(await_it)
     assert await runs.told("charge") == ["start", "unknown"]
 
 

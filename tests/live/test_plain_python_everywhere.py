@@ -1,0 +1,237 @@
+"""One program means the same in a workflow, a tool, a sub-agent's tool and a cell, and again in a replay."""
+
+import asyncio
+import functools
+import time
+from dataclasses import dataclass, field
+
+import pytest
+
+from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
+from agentbook.errors import AgentbookError
+
+pytestmark = [pytest.mark.live, pytest.mark.anyio]
+
+NAMES = ["ada", "ben", "cleo"]
+PLACES = ("workflow", "cell", "tool", "sub-agent")
+PROGRAMS = []
+
+
+def pays(*whom, places=PLACES, replayed_after=0.3):
+    def declare(program):
+        PROGRAMS.append(pytest.param(program, list(whom), places, replayed_after, id=program.__name__))
+
+    return declare
+
+
+@dataclass
+class Bank:
+    """It has a stored form, outlives a pass, and its own method changes it."""
+
+    paid: list = field(default_factory=list)
+    payments: int = 0
+
+    def pay(self, whom, takes=0.0):
+        time.sleep(takes)
+        self.paid.append(whom)
+        self.payments += 1
+        return whom
+
+
+class Row:
+    """It has no stored form."""
+
+    def __init__(self, name, pay=None):
+        self.name, self._pay = name, pay
+
+    def __call__(self):
+        return self._pay(self.name)
+
+
+class Declined(Exception):
+    __slots__ = ("by",)
+
+    def __init__(self, *, by):
+        self.by = by
+
+
+@pays(*NAMES)
+async def dictionaries_in_a_closure_of_which_one_comes_twice(run, pay):
+    events = [{"name": name} for name in ("ada", *NAMES)]
+    return [await run.step("pay", lambda event=event: pay(event["name"])) for event in events]
+
+
+@pays(*NAMES)
+async def objects_without_a_stored_form_at_once(run, pay):
+    return await asyncio.gather(*(run.step("pay", lambda row: pay(row.name), Row(name)) for name in NAMES))
+
+
+@pays(*NAMES)
+async def partials_with_a_connection_at_once(run, pay):
+    by = functools.partial(lambda _, name: pay(name), Row("connection"))
+    return await asyncio.gather(*(run.step("pay", functools.partial(by, name)) for name in NAMES))
+
+
+@pays(*NAMES)
+async def a_function_within_a_decorator(run, pay):
+    def logged(function):
+        return lambda: str(function())
+
+    return [await run.step("pay", logged(lambda name=name: pay(name))) for name in NAMES]
+
+
+@pays(*NAMES)
+async def objects_that_are_called(run, pay):
+    return [await run.step("pay", Row(name, pay)) for name in NAMES]
+
+
+@pays(*NAMES)
+async def a_step_that_counts_and_a_method_that_does(run, pay):
+    count = 0
+
+    def counted(name):
+        nonlocal count
+        count += 1
+        return pay(name)
+
+    return [await run.step(f"pay {name}", pay if name == "cleo" else counted, name) for name in NAMES]
+
+
+@pays("ben")
+async def an_error_with_slots(run, pay):
+    def declines():
+        raise Declined(by="ben")
+
+    try:
+        return await run.step("try", declines)
+    except Declined as error:
+        return await run.step("pay", pay, error.by)
+
+
+async def or_late(run, pay, seconds, work):
+    try:
+        async with asyncio.timeout(seconds):
+            return await work
+    except TimeoutError:
+        return await run.step("late", pay, "late")
+
+
+@pays("ada", "ben", "late")
+async def a_time_out_that_came_in_a_plain_sleep(run, pay):
+    got = []
+
+    async def slowly():
+        for name, rest in zip(NAMES, (0.01, 60, 0), strict=True):
+            got.append(await run.step("pay", pay, name))
+            await asyncio.sleep(rest)
+
+    return [await or_late(run, pay, 1.5, slowly()), got]
+
+
+@pays("ada", replayed_after=1.6)
+async def a_time_out_that_never_came(run, pay):
+    async def in_time():
+        await asyncio.to_thread(time.sleep, 0.1)
+        return await run.step("pay", pay, "ada")
+
+    return await or_late(run, pay, 1.5, in_time())
+
+
+@pays("late", replayed_after=1)
+async def a_safe_step_that_took_too_long(run, pay):
+    return await or_late(run, pay, 0.2, run.step("look", time.sleep, 1, replay="safe"))
+
+
+@pays("late", replayed_after=2)
+async def a_sleep_that_took_too_long(run, pay):
+    return await or_late(run, pay, 0.1, run.sleep("a while", 2))
+
+
+@pays("ada", "late")
+async def a_time_out_during_one_of_several_payments(run, pay):
+    async def each():
+        return [await run.step("pay", pay, name, 1) for name in NAMES]
+
+    return await or_late(run, pay, 0.3, each())
+
+
+@pays("ada", "ben", places=PLACES[:2])
+async def a_time_out_during_payments_side_by_side(run, pay):
+    return await or_late(run, pay, 0.3, run.parallel(Task("ada", pay, "ada", 0.6), Task("ben", pay, "ben", 0.6)))
+
+
+@pays("ada", places=PLACES[:2])
+async def a_time_out_during_a_payment_of_a_saga(run, pay):
+    async with run.saga() as saga:
+        return await or_late(run, pay, 0.3, saga.do("pay", pay, "ada", 0.6))
+
+
+@pytest.mark.filterwarnings("ignore:step 'pay' is recorded with equal arguments")
+@pytest.mark.parametrize(("program", "whom", "places", "replayed_after"), PROGRAMS)
+async def test_it_pays_the_same_people_once_and_a_replay_sees_the_same(new_book, program, whom, places, replayed_after):
+    book = new_book(replay_waits=True)
+
+    async def at(place):
+        bank, seen = Bank(), []
+
+        async def code(run, _=None):
+            seen.append(await program(run, bank.pay))
+            await run.sleep("until the replay", replayed_after)
+
+        try:
+            await run_at(book, place, code)
+        except AgentbookError as error:
+            return str(error)
+        return sorted(bank.paid), [each for each in seen if each != seen[0]]
+
+    assert await asyncio.gather(*map(at, places)) == [(whom, [])] * len(places)
+
+
+async def run_at(book, place, code):
+    if place == "cell":
+        for _ in range(2):
+            async with book.run(place) as run:
+                await code(run)
+    else:
+        await (await book.astart(workflow(place)(code) if place == "workflow" else agent_of(place, code), "go"))
+
+
+def agent_of(place, code):
+    @tool(replay="safe")
+    async def work(*, call: ToolCall) -> None:
+        await code(call)
+
+    agent = Agent(place, model=ScriptedModel([ToolCall("work"), "done"]), tools=[work])
+    asks = ScriptedModel([ToolCall("below", {"input": "go"}), "done"])
+    return agent if place == "tool" else Agent("above", model=asks, tools=[sub_agent("below", "Works.", agent)])
+
+
+def test_the_timers_of_a_tool_count_from_when_it_sets_them_however_old_its_run_is(book):
+    async def model(request):
+        await asyncio.sleep(0 if request.replies else 0.3)
+        return str(request.messages[-1].output) if request.replies else ToolCall("naps")
+
+    @tool(replay="safe")
+    async def naps(*, call: ToolCall) -> float:
+        began = time.monotonic()
+        await asyncio.sleep(0.15)
+        await asyncio.sleep(0.15)
+        return time.monotonic() - began
+
+    assert float(book.start(Agent("slow", model=model, tools=[naps]), "go").wait(20)) > 0.29
+
+
+def test_a_time_out_of_one_turn_of_a_handler_does_not_come_again_in_the_next(book):
+    @handler("twice")
+    async def twice(ctx):
+        run = await ctx.plain_run()
+        try:
+            async with asyncio.timeout(30 if ctx.iteration else 0.1):
+                said = await run.step(
+                    f"look {ctx.iteration}", asyncio.sleep, 0.2 if ctx.iteration else 30, "seen", replay="safe"
+                )
+        except TimeoutError:
+            said = "late"
+        await (ctx.complete(said) if ctx.iteration else ctx.continue_())
+
+    assert book.start(twice).wait(20) == "seen"
