@@ -701,7 +701,7 @@ class WorkflowContext:
         Args:
             whole: wait to the end, although a time-out or a sibling cancels the branch.
         """
-        last = max(ends, key=lambda end: end.seq, default=StepOutcome())
+        last = ends[0] if len(ends) == 1 else max(ends, key=lambda end: end.seq, default=StepOutcome())
         given = not last.seq
         while not given:
             try:

@@ -294,6 +294,8 @@ def name_of(function: object) -> str:
 
 
 def _is_async(function: Function) -> bool:
+    if type(function) is types.FunctionType and function.__code__.co_flags & inspect.CO_COROUTINE:
+        return True  # nearly always, and `inspect` takes ten times as long to say so
     plain = _plain(function)
     return inspect.iscoroutinefunction(plain) or inspect.iscoroutinefunction(type(plain).__call__)
 

@@ -14,6 +14,7 @@ import json
 import random
 import re
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import Context
 from typing import TypeVar, cast
 
 from pydantic_core import from_json
@@ -46,9 +47,10 @@ class _Waiting:
         subject: what it was sent to.
         future: the answer, or the message that ends a page.
         page: what came of a page until now; None for a request with one answer.
+        due: when it is late, by the loop's clock.
     """
 
-    __slots__ = ("_seen", "_timeout", "_timer", "future", "page", "subject")
+    __slots__ = ("_seen", "_timeout", "due", "future", "page", "subject")
 
     def __init__(self, subject: str, timeout: float, page: list[Message] | None = None) -> None:
         loop = asyncio.get_running_loop()
@@ -57,8 +59,7 @@ class _Waiting:
         self.page = page
         self._timeout = timeout
         self._seen = 0
-        # Not asyncio.timeout: this comes with every record of a step, and costs half as much.
-        self._timer = loop.call_later(timeout, self._late)
+        self.due = loop.time() + timeout
 
     def take(self, message: Message) -> None:
         if self.page is not None and message.status is None:
@@ -70,13 +71,10 @@ class _Waiting:
         if not self.future.done():
             self.future.set_exception(error)
 
-    def close(self) -> None:
-        self._timer.cancel()
-
-    def _late(self) -> None:
+    def late(self, now: float) -> None:
         if self.page is not None and len(self.page) > self._seen:
             self._seen = len(self.page)
-            self._timer = asyncio.get_running_loop().call_later(self._timeout, self._late)
+            self.due = now + self._timeout
         else:
             self.fail(Undecided(f"no answer on {self.subject} in {self._timeout:g} s"))
 
@@ -94,6 +92,7 @@ class Requests:
         self._tokens = itertools.count()
         self._waiting: dict[str, _Waiting] = {}
         self._no_inbox: PermissionDenied | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
     async def open(self) -> None:
         """Subscribe to the inbox. Call it once, after the transport is open."""
@@ -129,17 +128,33 @@ class Requests:
     async def _ask(self, waiting: _Waiting, data: bytes, headers: Mapping[str, str] | None = None) -> Message:
         token = str(next(self._tokens))
         self._waiting[token] = waiting
+        self._look_at(waiting.due)
         try:
             if self._no_inbox is not None:
                 raise self._no_inbox
             await self._transport.publish(waiting.subject, data, self._prefix + token, headers)
             reply = await waiting.future
         finally:
-            waiting.close()
             del self._waiting[token]
         if reply.status == "503" and not reply.data:
             raise NoResponders(f"nobody answers on {waiting.subject}")
         return reply
+
+    def _look_at(self, due: float) -> None:
+        """Look for late requests by then. One timer serves all: one for each would cost a twentieth of a step."""
+        if self._timer is None or due < self._timer.when():
+            if self._timer is not None:
+                self._timer.cancel()
+            # In an empty context: it outlives its caller, and is no timer of a run's code.
+            self._timer = Context().run(asyncio.get_running_loop().call_at, due, self._fail_late)
+
+    def _fail_late(self) -> None:
+        self._timer, now = None, asyncio.get_running_loop().time()
+        for waiting in self._waiting.values():
+            if waiting.due <= now:
+                waiting.late(now)
+            if not waiting.future.done():
+                self._look_at(waiting.due)
 
     def _dropped(self) -> None:
         for waiting in self._waiting.values():

@@ -100,13 +100,16 @@ class Envelope(Part, frozen=True):
         self, *, run: str, step: str, iteration: int, attempt: int, claim: str, n: int, at: str, seq: int = 0
     ) -> Self:
         """This record with its envelope."""
-        version = 1 if self.of_2.isdisjoint(self.model_fields_set) else 2
-        return self.model_copy(
-            update={
-                "v": version, "kind": self.kind, "run": run, "step": step, "iteration": iteration,
-                "attempt": attempt, "claim": claim, "n": n, "at": at, "seq": seq,
-            }
-        )  # fmt: skip
+        given = self.model_fields_set
+        envelope = {
+            "v": 1 if self.of_2.isdisjoint(given) else 2, "kind": self.kind, "run": run, "step": step,
+            "iteration": iteration, "attempt": attempt, "claim": claim, "n": n, "at": at, "seq": seq,
+        }  # fmt: skip
+        # As pickle makes a copy: `model_copy` takes twice as long, for each record.
+        stamped = object.__new__(type(self))
+        state = {"__dict__": self.__dict__ | envelope, "__pydantic_fields_set__": given.union(envelope)}
+        stamped.__setstate__({**state, "__pydantic_extra__": None, "__pydantic_private__": None})
+        return stamped
 
     def encode(self) -> bytes:
         """One JSON object, UTF-8. Fields that were never set are left out.
