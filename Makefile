@@ -27,7 +27,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows test notebooks notebooks-update docs e2e crash chaos races leaks guards bench bench-quick bench-quick-ratios bench-peers demo lab
+.PHONY: setup lint types arrows test notebooks notebooks-update docs e2e crash programs chaos races leaks guards bench bench-quick bench-quick-ratios bench-peers demo lab
 
 setup: $(INSTALLED)
 
@@ -72,6 +72,11 @@ e2e: setup
 
 crash: setup
 	$(PYTEST) $(ARGS) tests/crash
+
+# More made-up programs than in the suite, each killed at every record: COUNT of each kind.
+COUNT ?= 250
+programs: setup
+	PROGRAMS=$(COUNT) $(PYTEST) --dist load --timeout 0 $(ARGS) tests/unit/test_replay_programs.py
 
 # For longer than in the suite. SEED repeats a schedule; CLUSTER=1 is three servers and three replicas.
 SEED ?=

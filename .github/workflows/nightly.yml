@@ -31,6 +31,7 @@ jobs:
           - make chaos MINUTES=20 CLUSTER=1
           - make races
           - make races CLUSTER=1
+          - make programs
           - make leaks
           - make guards
           - make e2e

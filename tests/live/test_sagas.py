@@ -5,7 +5,7 @@
 import asyncio
 
 import pytest
-from compose_runs import Dies, Runs, cancelled, dies_at, outcome
+from compose_runs import Dies, Runs, dies_at, outcome
 from engine_runs import AT, a_run
 
 from agentbook.durable.call_types import did_not_happen, happened, unknown
@@ -491,8 +491,9 @@ async def test_a_run_that_is_rolled_back_undoes_what_is_recorded_and_begins_noth
 
     task = asyncio.ensure_future(book())
     await entered.wait()
-    await cancelled(task)
+    task.cancel()
     go.set()
+    assert isinstance(await outcome(task), asyncio.CancelledError)
     await run.idle()
     run = await runs.holder(waiting="pauses", undoing=CANCELLED)
 

@@ -3,6 +3,7 @@
 import asyncio
 import gc
 import json
+import os
 import random
 import weakref
 from collections import Counter
@@ -29,7 +30,8 @@ from agentbook.journal.writer import Place
 from agentbook.settings import Settings
 from agentbook.worker.user_code import UserCode
 
-PROGRAMS, WAITING = 15, 12
+PROGRAMS = int(os.environ.get("PROGRAMS") or 15)
+"""Of each kind; `make programs` takes hundreds."""
 
 BEGAN = datetime(2026, 1, 1, tzinfo=UTC)
 
@@ -287,11 +289,11 @@ async def kill_everywhere(program, rng):
 @pytest.mark.parametrize("has", [(), ("failures",), ("races", "equal"), ("failures", "races", "equal")])
 def test_a_program_that_waits_and_is_killed_at_any_record_does_nothing_twice_and_sees_again_what_it_saw(loop, has):
     def programs():
-        for seed in range(WAITING):
+        for seed in range(PROGRAMS):
             rng = random.Random(seed)
             yield a_program(rng, "waits", *has), rng
 
-    assert sum(loop.call(kill_everywhere, *each) for each in programs()) > 16 * WAITING
+    assert sum(loop.call(kill_everywhere, *each) for each in programs()) > 16 * PROGRAMS
 
 
 LOOK = ["step", "look", True, 0, 2]
