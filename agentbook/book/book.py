@@ -20,6 +20,8 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self, get_args
 
+from pydantic import SecretStr
+
 from agentbook import views
 from agentbook.book.cells import Cells, InCells
 from agentbook.book.code_loading import refuse_while_loading
@@ -303,8 +305,8 @@ class Book(InCells, Starting, Showing):
         self._check_open()
         return self.service.call(replay_dead, self.connection, seq)
 
-    def redact(self, value: str, name: str = "secret") -> None:
-        """Keep a text out of everything this book writes from now on; a mark takes its place.
+    def redact(self, value: str | SecretStr, name: str = "secret") -> None:
+        """Keep a text out of everything this book writes from now on, in any spelling; a mark takes its place.
 
         Args:
             value: the secret, at least 6 characters.
@@ -313,7 +315,7 @@ class Book(InCells, Starting, Showing):
         Raises:
             ConfigError: it is too short to be replaced.
         """
-        self.redactor.add(value, name)
+        self.redactor.add(value if isinstance(value, str) else value.get_secret_value(), name)
 
     def status(self) -> dict[str, object]:
         """The state of this book's parts, for people."""

@@ -1,7 +1,12 @@
 """Registered secrets never reach a record; what stands in their place says so."""
 
+import base64
+import html
 import json
+from urllib.parse import quote, quote_plus
+from uuid import UUID
 
+import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -126,3 +131,54 @@ def test_the_end_of_a_text_may_be_the_beginning_of_a_secret(text, kept):
     secrets = Redactor()
     secrets.add("sk-12345678", "KEY")
     assert secrets.begun(text) == kept
+
+
+KEY = "s3cret/k?>~+of \"ada's\" ü&=="
+SPELLED = [
+    quote(KEY), quote(KEY, safe="").lower(), quote_plus(KEY), quote(quote(KEY)), json.dumps(KEY), repr(KEY),
+    json.dumps(json.dumps(KEY)), repr(KEY.encode()), html.escape(KEY), KEY.encode().hex(),
+    *(
+        spell(b"a" * before + KEY.encode() + b"z").decode()
+        for before in (42, 43, 44)
+        for spell in (base64.b64encode, base64.urlsafe_b64encode, base64.encodebytes)
+    ),
+]  # fmt: skip
+
+
+def written(value, secret=KEY):
+    record = stamp(ToolResult(position=1, intent=2, output=codec.encode(value)))
+    return codec.decode(decode(Redactor(["KEY"], {"KEY": secret}).encoded(record.encode()), 7).output)
+
+
+@pytest.mark.parametrize("text", SPELLED)
+def test_a_secret_is_found_in_any_spelling_and_any_kind_of_value(text):
+    clean = written(text)
+    assert "«redacted: KEY»" in clean
+    for make in (str.encode, lambda text: {f"${text}": 1}, lambda text: f"\ud800{text}", lambda text: {(text,): 1}):
+        assert written(make(text)) == make(clean)
+
+
+@pytest.mark.parametrize("text", SPELLED)
+def test_no_spelling_of_a_secret_is_let_out_piece_by_piece(text):
+    secrets, sent, kept = Redactor(["KEY"], {"KEY": KEY}), "", ""
+    for character in text:
+        kept = secrets.text(kept + character)
+        end = len(kept) - secrets.begun(kept)
+        sent, kept = sent + kept[:end], kept[end:]
+    assert "«redacted: KEY»" in sent
+
+
+def test_a_value_can_be_read_without_its_secret():
+    assert written(np.array([KEY, "a"])).tolist() == ["*" * len(KEY), "a"]
+    assert written(UUID(int=7), str(UUID(int=7))) == "«redacted: KEY»"
+    assert written(ErrorInfo(type="a", message="message"), "message").message == "«redacted: KEY»"
+    assert written({"$type": "bytes", "base64": KEY}) == {"$type": "bytes", "base64": "«redacted: KEY»"}
+
+
+def test_a_secret_that_is_set_or_named_later_is_one_from_then_on(caplog):
+    environ = {"KEY": "the-first"}
+    secrets = Redactor(["KEY"], environ)
+    environ |= {"KEY": "the-second\n", "AGENTBOOK_SECRETS": "PIN, MORE", "MORE": "the-third", "PIN": "1234"}
+    assert secrets.text("the-first the-second the-third") == "«redacted: KEY» «redacted: KEY» «redacted: MORE»"
+    assert secrets.text("1234") == "1234"
+    assert caplog.text.count("PIN has 4 characters") == 1
