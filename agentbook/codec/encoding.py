@@ -9,19 +9,35 @@ from __future__ import annotations
 import functools
 import inspect
 import math
-from collections.abc import Callable
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, MappingView
+from decimal import Decimal
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, cast
 
 from pydantic import ConfigDict, JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
 from agentbook.codec import objects, scalars, tables
-from agentbook.codec.scalars import MAX_DEPTH, TAG, Fields, Unstorable, Whole
+from agentbook.codec.scalars import MAX_DEPTH, TAG, Fields, Part, Unstorable, Whole
 from agentbook.codec.schemas import canonical
 from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
 
 _ATOMS: frozenset[object] = frozenset({bool, type(None)})
 _LONG = 1 << 62
 _kind = cast(Callable[[object], object], type)
+
+COLLECTIONS: tuple[type, ...] = (Counter, OrderedDict, defaultdict, deque, MappingProxyType, SimpleNamespace)
+
+WITH_STORED_FORM: frozenset[type] = frozenset(
+    {type(None), bool, int, float, str, list, dict, tuple, set, frozenset, *COLLECTIONS, *scalars.TO_STORED}
+)
+"""The classes of Python itself whose values are stored."""
+
+_FACTORIES: dict[str, Callable[[], object]] = {
+    cls.__name__: cls
+    for cls in cast("list[type]", [bool, int, float, str, list, dict, tuple, set, frozenset, Counter, deque, Decimal])
+}
+"""What a defaultdict may make its missing values with."""
 
 
 def encode(value: object, path: str = "value") -> JsonValue:
@@ -146,7 +162,13 @@ class _Encoder:
         elif kind is set or kind is frozenset:
             # In an order of their own, so that one set has one stored form in every process.
             return {TAG: kind.__name__, "items": sorted((part(item, "{…}") for item in value), key=canonical)}
-        stored = objects.to_stored(value, part) or tables.array_to_stored(value, part)
+        elif kind in COLLECTIONS:
+            return {TAG: kind.__name__, **_collection(value, part)}
+        stored = (
+            objects.to_stored(value, part)
+            or scalars.library_time_to_stored(value)
+            or tables.array_to_stored(value, part)
+        )
         if stored is None:
             # A frame puts two levels more around its columns.
             stored = tables.frame_to_stored(value, lambda item, suffix: self.encode(item, path + suffix, depth - 4))
@@ -166,6 +188,18 @@ class _Encoder:
             for key, item in value.items()
         ]
         return {TAG: "dict", "items": pairs}
+
+
+def _collection(value: Any, part: Part) -> Fields:
+    kind = _kind(value)
+    if kind is deque:
+        return {"items": part(list(value), ""), "maxlen": value.maxlen}
+    stored: Fields = {"items": part(value.__dict__ if kind is SimpleNamespace else dict(value), "")}
+    if kind is defaultdict and value.default_factory is not None:
+        if value.default_factory not in _FACTORIES.values():
+            raise Unstorable("the default_factory of this defaultdict is code, not a value; pass dict(value)")
+        stored["factory"] = value.default_factory.__name__
+    return stored
 
 
 _NONE = object()
@@ -201,20 +235,32 @@ def _short(path: str) -> str:
 
 def _advice(value: object) -> str:
     kind = type(value)
-    name = kind.__qualname__
-    for base in (str, int, float, dict, list, tuple, set, frozenset, bytes):
-        if isinstance(value, base):
-            return f"a {name} would come back as a plain {base.__name__}; pass {base.__name__}(value)"
     if inspect.isawaitable(value):
-        return f"it is a {name} that nobody awaited"
-    if inspect.isgenerator(value) or inspect.isasyncgen(value) or hasattr(kind, "__next__"):
-        return f"a {name} can be read only once; pass list(value)"
+        return f"it is a {kind.__qualname__} that nobody awaited"
     if inspect.isroutine(value) or inspect.isclass(value):
-        return f"{getattr(value, '__qualname__', name)} is code, not a value"
-    if isinstance(value, BaseException):
+        return f"{getattr(value, '__qualname__', kind.__qualname__)} is code, not a value"
+    return advice(kind)
+
+
+def advice(kind: type) -> str:
+    """Say why the values of a class have no stored form, and what to use instead."""
+    name = kind.__qualname__
+    if objects.is_secret(kind):
+        return (
+            f"{name} has no stored form, because whoever reads the run could read the secret; keep it in an "
+            "environment variable, and read that in the step or tool that needs it"
+        )
+    for base in (str, int, float, dict, list, tuple, set, frozenset, bytes):
+        if base in kind.__mro__:
+            return f"a {name} would come back as a plain {base.__name__}; pass {base.__name__}(value)"
+    if hasattr(kind, "__next__") or hasattr(kind, "__anext__"):
+        return f"{name} can be read only once; pass list(value)"
+    if issubclass(kind, MappingView):
+        return f"a {name} is a view of a dictionary; pass list(value)"
+    if issubclass(kind, BaseException):
         return f"a {name} is an exception; raise it, or pass its text"
     full = name if kind.__module__ == "builtins" else f"{kind.__module__}.{name}"
-    return f"{full} has no stored form; pass JSON, a dataclass, a pydantic model, or one of the types the codec lists"
+    return f"{full} has no stored form; put what you need of it into a dict, a dataclass or a pydantic model"
 
 
 def decode(stored: JsonValue, type: Any = None) -> object:  # noqa: A002 - the field's word for it
@@ -283,6 +329,12 @@ _READERS: dict[str, Callable[[Any, Whole], object]] = {
     "set": lambda stored, whole: set(_items(stored, whole)),
     "frozenset": lambda stored, whole: frozenset(_items(stored, whole)),
     "dict": lambda stored, whole: {whole(key): whole(item) for key, item in stored["items"]},
+    "Counter": lambda stored, whole: Counter(cast("dict[object, int]", whole(stored["items"]))),
+    "OrderedDict": lambda stored, whole: OrderedDict(whole(stored["items"])),
+    "defaultdict": lambda stored, whole: defaultdict(_FACTORIES.get(stored.get("factory")), whole(stored["items"])),
+    "deque": lambda stored, whole: deque(whole(stored["items"]), stored["maxlen"]),
+    "mappingproxy": lambda stored, whole: MappingProxyType(whole(stored["items"])),
+    "SimpleNamespace": lambda stored, whole: SimpleNamespace(**whole(stored["items"])),
     **{tag: _scalar_reader(read) for tag, read in scalars.FROM_STORED.items()},
     **objects.FROM_STORED,
     **tables.ARRAYS_FROM_STORED,

@@ -23,7 +23,7 @@ def error_to_stored(error: BaseException, causes: int = _CAUSES) -> JsonValue:
     """The stored form of an exception. If its class cannot be found again, `error_from_stored` will say so."""
     kind, text = type(error), _text(error)
     try:
-        stored: Fields = {"class": class_name(kind), "text": text, **_parts(error, vars(error))}
+        stored: Fields = {"class": class_name(kind), "text": encode(text), **_parts(error, vars(error))}
         if _text(_from_parts(kind, stored)) != text:
             # Its text is made of something that has no stored form: that is kept as text, too.
             shown: dict[str, object] = {
@@ -31,7 +31,7 @@ def error_to_stored(error: BaseException, causes: int = _CAUSES) -> JsonValue:
             }
             stored |= _parts(error, shown)
     except Unstorable:
-        return {"class": f"{kind.__module__}:{kind.__qualname__}", "text": text}
+        return {"class": f"{kind.__module__}:{kind.__qualname__}", "text": encode(text)}
     if causes and error.__cause__ is not None:
         stored["cause"] = error_to_stored(error.__cause__, causes - 1)
     return stored
@@ -63,7 +63,7 @@ def _parts(error: BaseException, state: dict[str, object]) -> Fields:
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)  # pyright: ignore[reportUnnecessaryCast]
         errors = [error_to_stored(each) for each in group.exceptions]
-        return {"message": group.message, "errors": errors, "state": _storable(state)}
+        return {"message": encode(group.message), "errors": errors, "state": _storable(state)}
     if not hasattr(type(error).__init__, "__code__"):
         # Built-in code may keep what it was given elsewhere than in `args`, as OSError does with its file.
         _, args, *rest = cast("tuple[Any, ...]", error.__reduce__())
@@ -76,7 +76,7 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
         return cls.from_exception_data(str(stored["title"]), cast("list[Any]", decode(stored["faults"])))
     if issubclass(cls, BaseExceptionGroup):
         errors = [error_from_stored(each) for each in cast("list[JsonValue]", stored["errors"])]
-        error = cast("BaseException", cast(Any, BaseExceptionGroup).__new__(cls, stored["message"], errors))
+        error = cast("BaseException", cast(Any, BaseExceptionGroup).__new__(cls, decode(stored["message"]), errors))
         vars(error).update(cast("dict[str, object]", decode(stored["state"])))
         return error
     args = cast("list[object]", decode(stored["args"]))
@@ -84,8 +84,8 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
     error = cast("BaseException", builtin.__new__(cls, *args))
     builtin.__init__(error, *args)
     vars(error).update(cast("dict[str, object]", decode(stored["state"])))
-    if _text(error) != stored["text"]:
-        error.args = (stored["text"],)  # its text was made of something that has no stored form
+    if _text(error) != (text := decode(stored["text"])):
+        error.args = (text,)  # its text was made of something that has no stored form
     return error
 
 

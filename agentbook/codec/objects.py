@@ -7,13 +7,15 @@ default runs on the way back, so the value is the one that was stored.
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Callable, Iterable, Mapping
 from enum import Enum, Flag
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
+from importlib import import_module
 from typing import Any, cast
 
 import pydantic  # what is written as pydantic.… is loaded when it is first used
-from pydantic import BaseModel, JsonValue
+from pydantic import BaseModel, JsonValue, TypeAdapter
 from pydantic_core import PydanticUndefined
 
 from agentbook.codec.scalars import TAG, Fields, Part, Unstorable, Whole, class_name, find_class
@@ -33,14 +35,66 @@ def to_stored(value: Any, part: Part) -> Fields | None:
         return _model_to_stored(value, part)
     elif dataclasses.is_dataclass(cls):
         return _dataclass_to_stored(value, part)
-    elif _is_namedtuple(cls):
+    elif is_namedtuple(cls):
         if getattr(value, "__dict__", None):
             raise Unstorable(f"this {cls.__name__} has attributes beside its fields")
         fields: Fields = {name: part(item, f".{name}") for name, item in zip(cls._fields, value, strict=True)}
         return {TAG: "namedtuple", "class": class_name(cls), "fields": fields}
     elif isinstance(value, pydantic.AnyUrl):
         return {TAG: "url", "class": class_name(cls), "value": str(value)}
+    elif is_validated(cls):
+        try:
+            dumped = _adapter(cls).dump_python(value, mode="json")
+            back = _adapter(cls).validate_python(dumped)
+        except ValueError:
+            return None  # pydantic can only check it
+        if type(back) is cls and back == value:
+            return {TAG: "validated", "class": class_name(cls), "value": part(dumped, "")}
     return None
+
+
+def is_secret(cls: type) -> bool:
+    """Return whether a class is one of pydantic's secrets, which are never stored."""
+    return hasattr(cls, "get_secret_value")
+
+
+def is_validated(cls: type) -> bool:
+    """Return whether pydantic knows how to write the values of a class as JSON, and to read them back."""
+    # An ImportString would import by a name that the data holds.
+    if is_secret(cls) or issubclass(cls, cast(type, pydantic.ImportString)):
+        return False
+    of_python = cls.__module__ in ("fractions", "ipaddress", "zoneinfo") or cls is re.Pattern
+    return of_python or hasattr(cls, "__get_pydantic_core_schema__")
+
+
+@lru_cache(maxsize=256)
+def _adapter(cls: type) -> TypeAdapter[object]:
+    return TypeAdapter(cls)
+
+
+def _validated_from_stored(stored: Fields, whole: Whole) -> object:
+    import_module("pydantic.networks")  # pydantic itself does so only once one of these types is named
+    return _adapter(find_class(stored["class"], is_validated)).validate_python(whole(stored["value"]))
+
+
+def fields_of(cls: Any) -> dict[str, Callable[[], object] | None]:
+    """Return the fields of a model, dataclass or named tuple, each with what gives its default; None if it has none."""
+    if issubclass(cls, BaseModel):
+        return {
+            name: None
+            if field.is_required()
+            else partial(field.get_default, call_default_factory=True, validated_data={})
+            for name, field in cls.model_fields.items()
+        }
+    if is_namedtuple(cls):
+        return {name: _default(cls._field_defaults, name) for name in cls._fields}
+    declared: dict[str, Callable[[], object] | None] = {}
+    for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
+        if field.default is not dataclasses.MISSING:
+            declared[field.name] = _constant(field.default)
+        else:
+            declared[field.name] = None if field.default_factory is dataclasses.MISSING else field.default_factory
+    return declared
 
 
 def _enum_to_stored(value: Enum, part: Part) -> Fields:
@@ -68,15 +122,14 @@ def _flag_from_stored(stored: Fields, whole: Whole) -> Enum:
     return cast(type[Enum], find_class(stored["class"], lambda cls: issubclass(cls, Flag)))(whole(stored["value"]))
 
 
-def _is_namedtuple(cls: type) -> bool:
+def is_namedtuple(cls: type) -> bool:
     return issubclass(cls, tuple) and isinstance(getattr(cast(Any, cls), "_fields", None), tuple)
 
 
 def _namedtuple_from_stored(stored: Fields, whole: Whole) -> object:
-    cls: Any = find_class(stored["class"], _is_namedtuple)
+    cls: Any = find_class(stored["class"], is_namedtuple)
     fields = _decoded(stored["fields"], whole)
-    defaults: Mapping[str, object] = cls._field_defaults
-    values = _completed(stored["class"], fields, {name: _default(defaults, name) for name in cls._fields})
+    values = _completed(stored["class"], fields, fields_of(cls))
     return cast(Any, tuple).__new__(cls, [values[name] for name in cls._fields])
 
 
@@ -112,14 +165,8 @@ def _check_state(value: object, names: Iterable[str]) -> None:
 
 def _dataclass_from_stored(stored: Fields, whole: Whole) -> object:
     cls = find_class(stored["class"], dataclasses.is_dataclass)
-    declared: dict[str, Callable[[], object] | None] = {}
-    for field in dataclasses.fields(cast(Any, cls)):
-        if field.default is not dataclasses.MISSING:
-            declared[field.name] = _constant(field.default)
-        else:
-            declared[field.name] = None if field.default_factory is dataclasses.MISSING else field.default_factory
     value = cast(object, cast(Any, object).__new__(cls))
-    for name, item in _completed(stored["class"], _decoded(stored["fields"], whole), declared).items():
+    for name, item in _completed(stored["class"], _decoded(stored["fields"], whole), fields_of(cls)).items():
         object.__setattr__(value, name, item)
     return value
 
@@ -128,7 +175,7 @@ def _model_to_stored(value: BaseModel, part: Part) -> Fields:
     cls = type(value)
     name = class_name(cls)
     # The author's own serialiser speaks first: if it raises, its error is what a person must see.
-    dumped = cast(JsonValue, value.model_dump(mode="json")) if _has_serialiser(cls) else None
+    dumped = cast(JsonValue, value.model_dump(mode="json")) if has_serialiser(cls) else None
     try:
         return {TAG: "pydantic", "class": name, **_model_parts(value, part)}
     except (ValueNotJournalable, Unstorable):
@@ -149,7 +196,7 @@ def _kinds(value: BaseModel) -> list[type]:
     return [type(cast(object, item)) for item in value.__dict__.values()]
 
 
-def _has_serialiser(cls: type[BaseModel]) -> bool:
+def has_serialiser(cls: type[BaseModel]) -> bool:
     own = cls.__pydantic_decorators__
     return bool(own.field_serializers or own.model_serializers) or any(
         isinstance(mark, pydantic.PlainSerializer | pydantic.WrapSerializer)
@@ -180,28 +227,22 @@ def _model_from_stored(stored: Fields, whole: Whole) -> BaseModel:
     cls = cast(type[BaseModel], find_class(stored["class"], lambda cls: issubclass(cls, BaseModel)))
     if "dumped" in stored:
         return cls.model_validate(whole(stored["dumped"]))
-    declared: dict[str, Callable[[], object] | None] = {
-        name: None if field.is_required() else partial(field.get_default, call_default_factory=True, validated_data={})
-        for name, field in cls.model_fields.items()
-    }
-    given = _decoded(stored["fields"], whole)
+    declared, unset = fields_of(cls), cast(list[str], stored.get("unset", []))
+    # A field that nobody gave a value may be one that the class does not have here.
+    stored_fields = cast(Fields, stored["fields"])
+    given = {name: whole(item) for name, item in stored_fields.items() if name in declared or name not in unset}
     fields = _completed(stored["class"], given, declared)
     extra: dict[str, object] = whole(stored.get("extra", {}))
     defaults = {name: attribute.get_default() for name, attribute in cls.__private_attributes__.items()}
     private: dict[str, object] = {**defaults, **whole(stored.get("private", {}))}
     private = {name: item for name, item in private.items() if item is not PydanticUndefined}
     value = cls.__new__(cls)
-    unset = cast(list[str], stored.get("unset", []))
     object.__setattr__(value, "__dict__", fields)
     object.__setattr__(value, "__pydantic_fields_set__", ({*given} - {*unset}) | {*extra})
     if not cls.__pydantic_root_model__:
         object.__setattr__(value, "__pydantic_extra__", extra if cls.model_config.get("extra") == "allow" else None)
         object.__setattr__(value, "__pydantic_private__", private if cls.__private_attributes__ else None)
     return value
-
-
-def _url_from_stored(stored: Fields, _: Whole) -> object:
-    return find_class(stored["class"], lambda cls: issubclass(cls, pydantic.AnyUrl))(stored["value"])
 
 
 def _decoded(stored: JsonValue, whole: Whole) -> dict[str, object]:
@@ -239,5 +280,6 @@ FROM_STORED: dict[str, Callable[[Any, Whole], object]] = {
     "namedtuple": _namedtuple_from_stored,
     "dataclass": _dataclass_from_stored,
     "pydantic": _model_from_stored,
-    "url": _url_from_stored,
+    "url": _validated_from_stored,
+    "validated": _validated_from_stored,
 }

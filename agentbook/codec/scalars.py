@@ -6,11 +6,16 @@ A class keeps its first stored name for ever, even when it moves (`STORED_AS`).
 from __future__ import annotations
 
 import base64
+import contextlib
+import functools
 import sys
+import sysconfig
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
+from importlib import import_module
 from pathlib import PosixPath, PurePath, PurePosixPath, PureWindowsPath, WindowsPath
+from types import ModuleType
 from typing import Any, cast
 from uuid import UUID
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -63,6 +68,15 @@ STORED_AS = {
 
 _PRESENT = {stored: present for present, stored in STORED_AS.items()}
 
+NOTEBOOK = "__agentbook_notebook__"
+"""The module in which a worker runs the cells of a notebook."""
+
+served: list[str] = []
+"""The modules that this process has loaded as a worker: where their runs began, each may have been ``__main__``."""
+
+_found_in: dict[str, str] = {}
+"""The names that stored classes have in this process, where that is another one."""
+
 _LONG_INT = 4096
 """Bits beyond which an int is stored as text: JSON readers bound the digits of a number."""
 
@@ -101,19 +115,57 @@ def find_class(name: JsonValue, kind: Callable[[type], bool]) -> type:
         JournalError: there is none, or it is not of the kind.
     """
     name = _PRESENT.get(str(name), str(name))
-    found = _look_up(name)
+    found = known_class(name)
     if isinstance(found, type) and kind(found):
         return found
     module, _, qualname = name.partition(":")
     if found is not None:
         problem = f"{qualname} of {module} is no longer a class of the stored kind: bring the old definition back"
-    elif module == "__main__":
-        problem = f"run the cell (or script) that defines {qualname} first"
+    elif module in ("__main__", NOTEBOOK):
+        problem = f"run the cell (or script) that defines {qualname} first, or write `from … import {qualname}`"
     elif module in sys.modules:
         problem = f"module {module} no longer defines {qualname}: bring it back, or load the old version"
     else:
         problem = f"`import {module}` first"
     raise JournalError(f"a stored value is of class {name}, which is not known here: {problem}, then resume.")
+
+
+def known_class(name: str) -> object:
+    """Return what a stored name means in this process; None if nothing, or if it could mean several classes.
+
+    One file is ``__main__`` where it runs as a script, and a module where a worker loads it or a notebook imports it.
+    """
+    name = _PRESENT.get(name, name)
+    for here in (name, _found_in.get(name, "")):
+        if (found := _look_up(here)) is not None:
+            return found
+    module, _, qualname = name.partition(":")
+    files = {each: _file_of(loaded) for each, loaded in list(sys.modules.items())}
+    if module in ("__main__", NOTEBOOK):
+        choices = [["__main__", *served], [each for each, file in files.items() if _is_users(file)]]
+    else:
+        ending = f"/{module.rstrip('_').replace('.', '/')}.py"
+        choices = [[each for each, file in files.items() if f"/{file}".replace("\\", "/").endswith(ending)]]
+    for modules in choices:
+        names = [f"{each}:{qualname}" for each in modules]
+        classes = {cls: here for here in names if isinstance(cls := _look_up(here), type) and cls.__module__ in modules}
+        if len(classes) == 1:
+            found, _found_in[name] = classes.popitem()
+            return found
+    return None
+
+
+def _file_of(module: object) -> str:
+    return str(vars(module).get("__file__") or "") if type(module) is ModuleType else ""
+
+
+def _is_users(file: str) -> bool:
+    return bool(file) and "-packages" not in file and not file.startswith(_not_users())
+
+
+@functools.cache
+def _not_users() -> tuple[str, str]:
+    return sysconfig.get_path("stdlib"), str(PurePath(__file__).parents[1] / "_")[:-1]
 
 
 def _look_up(name: str) -> object:
@@ -137,6 +189,15 @@ def is_text(value: str) -> bool:
     return True
 
 
+def spelled_out(value: Any) -> Any:
+    """Return a text, or JSON, with an escape in place of each half of a character: UTF-8 cannot carry those."""
+    if isinstance(value, str):
+        return value.encode("utf-8", "backslashreplace").decode()
+    if isinstance(value, dict):
+        return {spelled_out(key): spelled_out(item) for key, item in cast("Fields", value).items()}
+    return [spelled_out(item) for item in cast("list[object]", value)] if isinstance(value, list) else value
+
+
 def is_short(value: int) -> bool:
     """Whether an int is stored as a JSON number."""
     return value.bit_length() <= _LONG_INT
@@ -150,24 +211,37 @@ def bytes_to_text(value: bytes | bytearray) -> str:
     return base64.b64encode(value).decode("ascii")
 
 
+def standard_zone(zone: tzinfo) -> ZoneInfo | timezone | None:
+    """Return the standard library's zone for that of any library; None if it has neither a name nor a fixed offset."""
+    if type(zone) is timezone:
+        return zone
+    # As zoneinfo and pendulum, pytz, and dateutil name theirs.
+    for attribute in ("key", "zone", "_filename"):
+        if isinstance(name := getattr(zone, attribute, None), str):
+            with contextlib.suppress(ZoneInfoNotFoundError, ValueError):
+                return ZoneInfo(name.rpartition("zoneinfo/")[2])
+    try:
+        offset = zone.utcoffset(None)
+    except (AttributeError, TypeError):
+        return None  # it needs a date
+    return None if offset is None else timezone(offset)
+
+
 def zone_to_stored(zone: tzinfo) -> JsonValue:
-    """The stored form of a time zone.
+    """The stored form of a time zone: it comes back as `standard_zone` has it.
 
     Raises:
-        Unstorable: it is not a named zone or a fixed offset of the standard library.
+        Unstorable: it has neither a name nor a fixed offset.
     """
-    if type(zone) is ZoneInfo:
-        key = cast(str | None, zone.key)
-        if key is not None:
-            return key
-    elif type(zone) is timezone:
-        # A name that is not the offset's own is part of what the zone prints.
-        name = zone.tzname(None)
-        named = {} if name == timezone(zone.utcoffset(None)).tzname(None) else {"name": name}
-        offset = zone.utcoffset(None)
-        return {"days": offset.days, "seconds": offset.seconds, "microseconds": offset.microseconds, **named}
-    name = f"{type(zone).__module__}.{type(zone).__name__}"
-    raise Unstorable(f"its time zone is a {name}; use zoneinfo or datetime.timezone")
+    standard = standard_zone(zone)
+    if standard is None:
+        raise Unstorable(f"its time zone, a {type(zone).__name__}, has no name; convert it: .tz_convert('UTC')")
+    if isinstance(standard, ZoneInfo):
+        return standard.key
+    # A name that is not the offset's own is part of what the zone prints.
+    name, offset = standard.tzname(None), standard.utcoffset(None)
+    named = {} if name == timezone(offset).tzname(None) else {"name": name}
+    return {"days": offset.days, "seconds": offset.seconds, "microseconds": offset.microseconds, **named}
 
 
 def zone_from_stored(stored: JsonValue) -> tzinfo:
@@ -188,7 +262,20 @@ def zone_from_stored(stored: JsonValue) -> tzinfo:
     return timezone(offset) if offset else UTC
 
 
+def _in_standard_zone(value: datetime | time) -> datetime | time:
+    """Return the same wall time and instant in a zone of the standard library: the named one, else its offset."""
+    if value.tzinfo is None or type(value.tzinfo) is timezone:
+        return value
+    zone, offset = standard_zone(value.tzinfo), value.utcoffset()
+    # pytz tells the two hours of an autumn night apart by their zones, not by their fold.
+    for fold in (value.fold, 1 - value.fold):
+        if (moved := value.replace(tzinfo=zone, fold=fold)).utcoffset() == offset:
+            return moved
+    return value.replace(tzinfo=None if offset is None else timezone(offset))
+
+
 def _clock_to_stored(kind: str, value: datetime | time) -> Fields:
+    value = _in_standard_zone(value)
     # Wall time, zone and fold are the value; an offset is derived from them.
     stored: Fields = {TAG: kind, "value": value.replace(tzinfo=None).isoformat()}
     if value.tzinfo is not None:
@@ -203,6 +290,38 @@ def _zone_and_fold(stored: Fields) -> dict[str, Any]:
 
 def _timedelta_to_stored(value: timedelta) -> Fields:
     return {TAG: "timedelta", "days": value.days, "seconds": value.seconds, "microseconds": value.microseconds}
+
+
+def _datetime_from_stored(stored: Any) -> datetime:
+    return datetime.fromisoformat(stored["value"]).replace(**_zone_and_fold(stored))
+
+
+def library_time_to_stored(value: Any) -> Fields | None:
+    """The stored form of a time of arrow, dateutil or pendulum; None for any other value."""
+    cls = type(cast(object, value))
+    match cls.__module__.partition(".")[0], cls.__name__:
+        case "arrow", "Arrow":
+            return {TAG: "arrow", "value": TO_STORED[datetime](value.datetime)}
+        case "pendulum", "DateTime":
+            standard = datetime.combine(datetime.date(value), datetime.timetz(value))
+            return {TAG: "pendulum", "value": TO_STORED[datetime](standard)}
+        case "pendulum", "Date" | "Time":
+            return {TAG: "pendulum", "value": TO_STORED[date if isinstance(value, date) else time](value)}
+        case "pendulum", "Duration":
+            units = {unit: getattr(value, unit) for unit in ("years", "months", "weeks", "seconds", "microseconds")}
+            return {TAG: "pendulum", "value": {**units, "days": value.remaining_days}}
+        case "pendulum", "Interval":
+            return {TAG: "pendulum.Interval", "items": [*map(library_time_to_stored, (value.start, value.end))]}
+        case "dateutil", "relativedelta" if value.weekday is None:
+            units = {unit: n for unit, n in value.__dict__.items() if n is not None and not unit.startswith("_")}
+            return {TAG: "relativedelta", "value": units}
+        case _:
+            return None
+
+
+def _pendulum_from_stored(stored: Any) -> object:
+    pendulum, value = import_module("pendulum"), stored["value"]
+    return pendulum.instance(FROM_STORED[value[TAG]](value), tz=None) if TAG in value else pendulum.duration(**value)
 
 
 def _path_to_stored(value: PurePath) -> Fields:
@@ -237,6 +356,8 @@ TO_STORED: dict[type, Callable[[Any], Fields]] = {
     bytes: lambda value: {TAG: "bytes", "base64": bytes_to_text(value)},
     bytearray: lambda value: {TAG: "bytearray", "base64": bytes_to_text(value)},
     complex: lambda value: {TAG: "complex", "real": repr(value.real), "imag": repr(value.imag)},
+    range: lambda value: {TAG: "range", "start": value.start, "stop": value.stop, "step": value.step},
+    timezone: lambda value: {TAG: "timezone", "zone": zone_to_stored(value)},
     **dict.fromkeys(_PATHS, _path_to_stored),
 }
 """By exact type: a subclass would come back as its base."""
@@ -245,7 +366,7 @@ FROM_STORED: dict[str, Callable[[Any], object]] = {
     "str": _str_from_stored,
     "int": lambda stored: int(stored["hex"], 16),
     "float": lambda stored: float(stored["value"]),
-    "datetime": lambda stored: datetime.fromisoformat(stored["value"]).replace(**_zone_and_fold(stored)),
+    "datetime": _datetime_from_stored,
     "time": lambda stored: time.fromisoformat(stored["value"]).replace(**_zone_and_fold(stored)),
     "date": lambda stored: date.fromisoformat(stored["value"]),
     "timedelta": lambda stored: timedelta(stored["days"], stored["seconds"], stored["microseconds"]),
@@ -255,4 +376,12 @@ FROM_STORED: dict[str, Callable[[Any], object]] = {
     "bytearray": lambda stored: bytearray(base64.b64decode(stored["base64"])),
     "complex": lambda stored: complex(float(stored["real"]), float(stored["imag"])),
     "path": _path_from_stored,
+    "range": lambda stored: range(stored["start"], stored["stop"], stored["step"]),
+    "timezone": lambda stored: zone_from_stored(stored["zone"]),
+    "arrow": lambda stored: import_module("arrow").Arrow.fromdatetime(_datetime_from_stored(stored["value"])),
+    "pendulum": _pendulum_from_stored,
+    "pendulum.Interval": lambda stored: import_module("pendulum").interval(
+        *map(_pendulum_from_stored, stored["items"])
+    ),
+    "relativedelta": lambda stored: import_module("dateutil.relativedelta").relativedelta(**stored["value"]),
 }

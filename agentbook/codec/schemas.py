@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Never, cast
 from pydantic import JsonValue
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
+from agentbook.codec.scalars import spelled_out
 from agentbook.errors import ValueNotJournalable
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ def fault_of(value: object, schema: JsonValue) -> str:
 
     try:
         # As JSON has it: a tuple is an array, an instant is text.
-        given: object = to_jsonable_python(value)
+        given: object = spelled_out(to_jsonable_python(spelled_out(value)))
     except (PydanticSerializationError, ValueError) as error:
         return f"it has no JSON form: {error}"[:_SHOWN]
     try:
@@ -59,6 +60,19 @@ def described(schema: JsonValue) -> str:
         return ""
     simple = schema.get("type")
     return simple if isinstance(simple, str) and simple not in ("object", "array") else str(schema)[:_SHOWN]
+
+
+def takes_the_same(recorded: JsonValue, now: JsonValue) -> bool:
+    """Whether a JSON Schema is the recorded one, but for new properties that may be left out."""
+    if not isinstance(recorded, dict) or not isinstance(now, dict):
+        return recorded == now
+    for keyword in recorded.keys() | now.keys():
+        old, new = recorded.get(keyword, {}), now.get(keyword, {})
+        if keyword in ("properties", "$defs") and isinstance(old, dict) and isinstance(new, dict):
+            new = {name: schema for name, schema in new.items() if name in old}
+        if not takes_the_same(old, new):
+            return False
+    return True
 
 
 def _refuse(uri: str) -> Never:

@@ -9,12 +9,22 @@ from __future__ import annotations
 import base64
 import sys
 from collections.abc import Callable
+from datetime import timezone
 from importlib import import_module
 from typing import Any
 
 from pydantic import JsonValue
 
-from agentbook.codec.scalars import TAG, Fields, Part, Unstorable, Whole, zone_from_stored, zone_to_stored
+from agentbook.codec.scalars import (
+    TAG,
+    Fields,
+    Part,
+    Unstorable,
+    Whole,
+    standard_zone,
+    zone_from_stored,
+    zone_to_stored,
+)
 
 _KINDS = frozenset("biufcMmSU")
 _WIDEST = {"f": 8, "c": 16}
@@ -33,10 +43,13 @@ def frame_to_stored(value: Any, part: Part) -> Fields | None:
     elif value is pd.NA or value is pd.NaT:
         return {TAG: "pandas.NA" if value is pd.NA else "pandas.NaT"}
     elif type(value) is pd.Timestamp:
-        zone: Fields = {} if value.tz is None else {"zone": zone_to_stored(value.tz)}
+        standard = value.tz and (standard_zone(value.tz) or timezone(value.utcoffset()))
+        zone: Fields = {} if standard is None else {"zone": zone_to_stored(standard)}
         return {TAG: "pandas.Timestamp", "value": part(value.to_datetime64(), ""), **zone}
     elif type(value) is pd.Timedelta:
         return {TAG: "pandas.Timedelta", "value": part(value.to_timedelta64(), "")}
+    elif type(value) is pd.Period:
+        return {TAG: "pandas.Period", "value": str(value), "ordinal": value.ordinal, "freq": value.freqstr}
     elif type(value) is pd.DataFrame:
         columns = [
             _array_to_stored(pd, value.iloc[:, n].array, part, f"[{name!r}]") for n, name in enumerate(value.columns)
@@ -58,7 +71,7 @@ def frame_to_stored(value: Any, part: Part) -> Fields | None:
         codes = [part(pd.Index(codes).to_numpy(), f".codes[{n}]") for n, codes in enumerate(value.codes)]
         names = part(list(value.names), ".names")
         return {TAG: "pandas.MultiIndex", "levels": [*levels], "codes": [*codes], "names": names}
-    elif type(value) in (pd.Index, pd.DatetimeIndex, pd.TimedeltaIndex, pd.CategoricalIndex):
+    elif type(value) in (pd.Index, pd.DatetimeIndex, pd.TimedeltaIndex, pd.CategoricalIndex, pd.PeriodIndex):
         frequency: Fields = {"freq": value.freqstr} if getattr(value, "freq", None) is not None else {}
         data = _array_to_stored(pd, value.array, part, ".array")
         return {TAG: "pandas.Index", "data": data, "name": part(value.name, ".name"), **frequency}
@@ -79,6 +92,8 @@ def _array_to_stored(pd: Any, array: Any, part: Part, suffix: str) -> JsonValue:
     elif isinstance(dtype, pd.DatetimeTZDtype):
         instants = part(array.tz_convert("UTC").tz_localize(None).to_numpy(), suffix)
         return {"kind": "zoned", "zone": zone_to_stored(dtype.tz), "instants": instants}
+    elif isinstance(dtype, pd.PeriodDtype):
+        return {"kind": "period", "dtype": dtype.name, "ordinals": part(array.view("i8"), suffix)}
     elif isinstance(dtype, pd.StringDtype):
         texts: list[JsonValue] = [
             None if absent else part(text, f"{suffix}[{n}]")
@@ -106,6 +121,8 @@ def _array_of(pd: Any, stored: Any, whole: Whole) -> Any:
     elif kind == "zoned":
         instants = pd.DatetimeIndex(whole(stored["instants"]))
         return instants.tz_localize("UTC").tz_convert(zone_from_stored(stored["zone"])).array
+    elif kind == "period":
+        return pd.arrays.PeriodArray(whole(stored["ordinals"]), dtype=stored["dtype"])
     elif kind == "text":
         missing = pd.NA if stored["na"] == "NA" else float("nan")
         dtype = pd.StringDtype(storage=stored["storage"], na_value=missing)
@@ -136,9 +153,28 @@ def check_same(back: Any, value: Any) -> None:
         return
     given: dict[str, bool] = {} if same == "assert_index_equal" else {"check_freq": True, "check_flags": True}
     try:
-        getattr(pd.testing, same)(back, value, check_exact=True, **given)
+        getattr(pd.testing, same)(back, _in_standard_zones(pd, value), check_exact=True, **given)
     except Exception as error:
         raise Unstorable(f"it would not come back the same: {error}") from error
+
+
+def _in_standard_zones(pd: Any, value: Any) -> Any:
+    """Return a frame, series or index with the zones that it comes back with."""
+    if isinstance(value, pd.MultiIndex):
+        return value.set_levels([_in_standard_zones(pd, level) for level in value.levels])
+    if isinstance(value, pd.Index):
+        if getattr(value, "tz", None) is None:
+            return value
+        return pd.DatetimeIndex(value.tz_convert(standard_zone(value.tz)), freq=value.freq)
+    value = value.copy(deep=False)
+    value.index = _in_standard_zones(pd, value.index)
+    if isinstance(value, pd.Series):
+        return value.dt.tz_convert(standard_zone(value.dt.tz)) if isinstance(value.dtype, pd.DatetimeTZDtype) else value
+    value.columns = _in_standard_zones(pd, value.columns)
+    for n, dtype in enumerate(value.dtypes):
+        if isinstance(dtype, pd.DatetimeTZDtype):
+            value.isetitem(n, value.iloc[:, n].array.tz_convert(standard_zone(dtype.tz)))
+    return value
 
 
 def _frame_from_stored(stored: Any, whole: Whole) -> object:
@@ -171,7 +207,7 @@ def _index_from_stored(stored: Any, whole: Whole) -> object:
 
     array = _array_of(pd, stored["data"], whole)
     index: Any = pd.Index(array, dtype=array.dtype, name=whole(stored["name"]))
-    if "freq" in stored:
+    if "freq" in stored and index.freq is None:
         index.freq = stored["freq"]
     return index
 
@@ -217,6 +253,7 @@ FRAMES_FROM_STORED: dict[str, Callable[[Any, Whole], object]] = {
     "pandas.MultiIndex": _multi_from_stored,
     "pandas.Timestamp": _timestamp_from_stored,
     "pandas.Timedelta": _timedelta_from_stored,
+    "pandas.Period": lambda stored, _: import_module("pandas").Period(ordinal=stored["ordinal"], freq=stored["freq"]),
     "pandas.NA": _constant_from_stored,
     "pandas.NaT": _constant_from_stored,
 }

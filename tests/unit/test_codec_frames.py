@@ -8,6 +8,7 @@ from decimal import Decimal
 import numpy as np
 import pandas as pd
 import pytest
+from dateutil import tz
 from unit.codec_types import Pair, Point, spelled, through_the_journal
 
 from agentbook.codec import encode
@@ -144,7 +145,7 @@ class MyFrame(pd.DataFrame):
         (np.array([1, Thing()], dtype=object), r"result\[1\]", "Thing"),
         (np.ma.masked_array([1], [True]), "result", "MaskedArray has no stored form"),
         (pd.DataFrame({"a": [1], "b": [Thing()]}), r"result\['b'\]\[0\]", "Thing"),
-        (pd.DataFrame({"p": pd.period_range("2024", periods=1)}), "result", r"\['p'\] has dtype period"),
+        (pd.DataFrame({"p": pd.interval_range(0, 1)}), "result", r"\['p'\] has dtype interval"),
         (pd.DataFrame({"a": pd.arrays.SparseArray([0, 1])}), "result", r"\['a'\] has dtype Sparse"),
         (pd.Series([1], name=Thing()), r"result\.name", "Thing"),
         (pd.DataFrame({"a": [1]}).set_flags(allows_duplicate_labels=False), "result", "duplicate labels"),
@@ -169,3 +170,14 @@ def test_the_codec_imports_neither_numpy_nor_pandas():
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
     assert done.stdout == "[]\n"
+
+
+@pytest.mark.parametrize(
+    "zone", [tz.gettz("Europe/Berlin"), tz.UTC, tz.tzoffset(None, 3600)], ids=["name", "utc", "offset"]
+)
+def test_a_frame_keeps_its_periods_and_its_times_in_the_zone_of_any_library(zone):
+    days, months = pd.date_range("2024-03-30", periods=3, tz=zone), pd.period_range("2024-01", periods=3, freq="M")
+    frame = pd.DataFrame({"day": days, "month": months}, index=days)
+    for table in (frame, frame["day"], frame.set_index("month"), frame.set_index(["day", "month"])):
+        assert through_the_journal(table).to_csv() == table.to_csv()
+    assert through_the_journal([days[0], months[0]]) == [days[0], months[0]]

@@ -3,19 +3,28 @@
 import asyncio
 import inspect
 import json
+import re
 import subprocess
 import sys
 import zoneinfo
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from fractions import Fraction
+from ipaddress import ip_address, ip_network
 from pathlib import Path, PurePosixPath, PureWindowsPath
-from typing import Annotated
+from types import MappingProxyType, SimpleNamespace
+from typing import Annotated, Any, Literal, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import arrow  # JupyterLab brings it
 import pytest
-from pydantic import BaseModel, SecretStr
+from dateutil import tz
+from dateutil.relativedelta import relativedelta
+from pydantic import AwareDatetime, BaseModel, ByteSize, HttpUrl, JsonValue, PostgresDsn, SecretStr, TypeAdapter
 from unit.codec_types import (
     Basket,
     Box,
@@ -47,6 +56,7 @@ from unit.codec_types import (
 )
 
 from agentbook.codec import decode, encode
+from agentbook.codec.annotations import fault_of_output, fault_of_result
 from agentbook.codec.scalars import MAX_DEPTH
 from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
 
@@ -248,16 +258,13 @@ def coroutine():
 
 
 REFUSED = [
-    (
-        lambda: {"items": [0, 0, 0, {"when": datetime(2024, 1, 1, tzinfo=LoudZone())}]},
-        "result.items[3].when",
-        "LoudZone",
-    ),
+    (lambda: {"items": [0, 0, 0, {"when": LoudZone()}]}, "result.items[3].when", "LoudZone"),
+    (lambda: defaultdict(lambda: 1), "result", "pass dict(value)"),
     (lambda: {"a": Point(1, Pair(left=[Bad()]))}, "result.a.y.left[0]", "Bad has no stored form"),
     (lambda: {"two words": Bad(), 3: 1}, "result['two words']", "Bad"),
     (lambda: {3: Bad()}, "result[3]", "Bad"),
     (lambda: {Bad(): 1}, "result.keys()", "Bad"),
-    (lambda: [{1, Fraction(1, 2)}], "result[0]{…}", "Fraction"),
+    (lambda: [{1, Bad()}], "result[0]{…}", "Bad"),
     (lambda: MyDict(a=1), "result", "would come back as a plain dict; pass dict(value)"),
     (lambda: [MyList()], "result[0]", "plain list"),
     (lambda: {"a": MyInt(3)}, "result.a", "plain int"),
@@ -344,7 +351,7 @@ def test_a_models_own_serialiser_stores_what_the_codec_cannot():
     ("stored", "text"),
     [
         ({"$type": "pydantic", "class": "not_imported_here:Item", "fields": {}}, "`import not_imported_here` first"),
-        ({"$type": "enum", "class": "__main__:Colour", "name": "x"}, r"run the cell \(or script\) that defines Colour"),
+        ({"$type": "enum", "class": "__main__:Hue", "name": "x"}, r"run the cell \(or script\) that defines Hue"),
         ({"$type": "dataclass", "class": "unit.codec_types:Gone", "fields": {}}, "no longer defines Gone"),
         (
             {"$type": "dataclass", "class": "unit.codec_types:Item", "fields": {}},
@@ -436,8 +443,73 @@ def test_a_stack_that_is_too_deep_is_a_refusal():
         deeper(sys.getrecursionlimit() - len(inspect.stack()) - 60)
 
 
-def test_a_zone_without_a_name_is_refused():
+def test_a_zone_without_a_name_keeps_its_offset():
     with (Path(zoneinfo.TZPATH[0]) / "Europe/Berlin").open("rb") as file:
         zone = ZoneInfo.from_file(file)
-    with pytest.raises(ValueNotJournalable, match="ZoneInfo"):
-        encode(datetime(2024, 1, 1, tzinfo=zone))
+    assert through_the_journal(datetime(2024, 1, 1, tzinfo=zone)).isoformat() == "2024-01-01T00:00:00+01:00"
+
+
+@pytest.mark.parametrize("fold", [0, 1])
+@pytest.mark.parametrize(
+    "zone",
+    [
+        TypeAdapter(datetime).validate_python("2024-01-01T00:00+05:30").tzinfo, tz.UTC, tz.tzoffset("x", -60),
+        tz.tzlocal(), tz.gettz("Europe/Berlin"), tz.tzstr("CET-1CEST,M3.5.0,M10.5.0/3"), LoudZone(),
+    ],
+    ids=lambda zone: type(zone).__name__,
+)  # fmt: skip
+def test_a_time_in_the_zone_of_any_library_keeps_its_wall_time_and_instant(zone, fold):
+    value = datetime(2024, 10, 27, 2, 30, tzinfo=zone, fold=fold)
+    back = through_the_journal(value)
+    assert back.isoformat() == value.isoformat()
+    assert encode(back) == encode(value)
+
+
+def test_a_named_zone_of_another_library_keeps_its_rules():
+    assert through_the_journal(datetime(2024, 1, 1, tzinfo=tz.gettz("Europe/Berlin"))).tzinfo == BERLIN
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        Counter("aab"), Counter([1, 1]), OrderedDict(b=1, a=(2,)), defaultdict(list, a=[1]), deque([1], 3),
+        MappingProxyType({"a": 1}), SimpleNamespace(a={1}), Fraction(1, 3), ip_address("::1"), ip_network("10.0.0.0/8"),
+        re.compile("a+"), BERLIN, UTC, ByteSize(5), PostgresDsn("postgres://a,b/c"),
+        range(1, 9, 2), arrow.get("2024-01-01T10:00+01:00"), relativedelta(months=1, hour=0),
+    ],
+    ids=lambda value: type(value).__name__,
+)  # fmt: skip
+def test_everyday_collections_and_the_types_of_pydantic_come_back(value):
+    back = through_the_journal(value)
+    assert (back, type(back), repr(back)) == (value, type(value), repr(value))
+
+
+@dataclass
+class Login:
+    password: SecretStr
+
+
+class Visit(BaseModel):
+    login: Login | None = None
+
+
+class Row(TypedDict):
+    when: AwareDatetime
+
+
+@pytest.mark.parametrize("annotation", [Bad, Bad | None, list[Login], Iterator[int], Box[str], MyDict])
+def test_a_type_tells_that_its_values_have_no_stored_form(annotation):
+    assert fault_of_result(annotation)
+    assert fault_of_output(annotation)
+
+
+@pytest.mark.parametrize("annotation", [Visit, Iterable[int], Bad | str])
+def test_a_function_may_do_without_the_part_of_a_type_that_a_model_may_choose(annotation):
+    assert not fault_of_result(annotation)
+    assert fault_of_output(annotation)
+
+
+def test_a_type_whose_values_may_be_stored_is_not_refused():
+    kinds = [Any, object, None, Row, Path, Basket, Weather, Pair, HttpUrl, JsonValue, Literal["a"], Annotated[int, []]]
+    for annotation in [*kinds, Mapping[str, Sequence[Color]], tuple[int, ...], Counter[str], BaseModel]:
+        assert fault_of_result(annotation) == fault_of_output(annotation) == ""
