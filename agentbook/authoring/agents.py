@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import dataclasses
+import json
 import re
-import typing
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import Enum
 from functools import cached_property
 from typing import Any, cast
 
-from pydantic import BaseModel, JsonValue, TypeAdapter, ValidationError
+from pydantic import JsonValue, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
-from pydantic_core import from_json
 
 from agentbook import codec
 from agentbook.authoring.tools import Tool, decoded, faults, source
 from agentbook.authoring.workflows import check_timeout
-from agentbook.codec.scalars import Unstorable, class_name
+from agentbook.codec.annotations import fault_of_output
 from agentbook.durable.call_types import Reconcile
 from agentbook.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.ids import check_name
@@ -259,12 +256,13 @@ class Output:
 
     def __init__(self, wanted: object, agent: str) -> None:
         self.wanted = wanted
-        _check_names(wanted, agent)
         try:
             self._adapter: TypeAdapter[object] = TypeAdapter(cast(Any, wanted))
             schema = _at_the_top(self._adapter.json_schema())
         except PydanticUserError as error:
             raise ConfigError(f"agent {agent}: output={wanted!r} has no form in JSON: {error.message}") from error
+        if fault := fault_of_output(wanted):
+            raise ConfigError(f"agent {agent}: an output of type {wanted!r} cannot be kept: {fault}")
         self._wrapped = schema.get("type") != "object"
         self.spec = ToolSpec(FINAL_ANSWER, _DESCRIPTION, _wrapped(schema) if self._wrapped else schema)
 
@@ -285,8 +283,8 @@ class Output:
         """What a call of the tool would hold that says the same as a text."""
         fenced = _FENCED.fullmatch(text)
         try:
-            given = cast("JsonValue", from_json(fenced[1] if fenced else text))
-        except ValueError:
+            given = cast("JsonValue", json.loads(fenced[1] if fenced else text))
+        except (ValueError, RecursionError):
             return text
         # 42 may be a number, or the text that is wanted.
         return text if not self._fits(given) and self._fits(text) else given
@@ -297,18 +295,6 @@ class Output:
         except InvalidOutput:
             return False
         return True
-
-
-def _check_names(wanted: object, agent: str) -> None:
-    """Refuse a class whose values nobody could read back, before any model is asked for one."""
-    kind = cast("type[object]", wanted) if isinstance(wanted, type) else type(None)
-    if issubclass(kind, BaseModel | Enum) or dataclasses.is_dataclass(kind):
-        try:
-            class_name(kind)
-        except Unstorable as error:
-            raise ConfigError(f"agent {agent}: an output of type {wanted!r} cannot be kept: {error}") from None
-    for part in typing.get_args(wanted):
-        _check_names(part, agent)
 
 
 def _at_the_top(schema: dict[str, Any]) -> dict[str, JsonValue]:

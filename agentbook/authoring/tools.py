@@ -18,6 +18,8 @@ from pydantic.errors import PydanticUserError
 from pydantic_core import to_json
 
 from agentbook import codec
+from agentbook.codec.annotations import fault_of_result
+from agentbook.codec.scalars import spelled_out
 from agentbook.durable.call_types import ToolCall
 from agentbook.durable.functions import Reconcile, closed_over, in_thread, name_of, returns
 from agentbook.durable.functions import call as call_function
@@ -105,6 +107,8 @@ class Tool(Generic[P, R]):
         self.description = inspect.cleandoc(description if description is not None else _docstring(function))
         self.timeout = timeout
         self._signature = Signature(function, self.name)
+        if fault := fault_of_result(returns(function)):
+            raise ConfigError(f"tool {self.name}: what its return annotation names cannot be stored: {fault}")
         arguments = self._signature.arguments
         self._approve = approve
         self._rule = Rule(approve, self.name, arguments)
@@ -581,7 +585,7 @@ def decoded(adapter: TypeAdapter[T], given: JsonValue, *, strict: bool = True) -
     Raises:
         ValidationError: it is something else; see `faults`.
     """
-    return adapter.validate_json(to_json(_whole_numbers(given), inf_nan_mode="constants"), strict=strict)
+    return adapter.validate_json(to_json(_whole_numbers(spelled_out(given)), inf_nan_mode="constants"), strict=strict)
 
 
 def faults(error: ValidationError, known: Sequence[str] = ()) -> str:

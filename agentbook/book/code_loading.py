@@ -7,13 +7,13 @@ import importlib
 import json
 import linecache
 import re
-import runpy
 import sys
 from contextvars import ContextVar
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple, cast
 
+from agentbook.codec.scalars import NOTEBOOK, served
 from agentbook.errors import ConfigError
 
 TAG = "agentbook"
@@ -56,21 +56,21 @@ def load_source(source: str) -> dict[str, object]:
     """
     token = _loading.set(source)
     try:
-        return _loaded(source)
+        module = _loaded(source)
+        served.append(module.__name__)
+        return dict(vars(module))
     finally:
         _loading.reset(token)
 
 
-def _loaded(source: str) -> dict[str, object]:
+def _loaded(source: str) -> ModuleType:
     if source.endswith(".ipynb"):
         return _run_cells(_file(source), tagged_cells(_file(source)))
     if source.endswith(".py"):
-        path = _file(source)
-        sys.path.insert(0, str(path.parent))
-        return dict(runpy.run_path(str(path), run_name=path.stem))
+        return _run_file(_file(source))
     sys.path.insert(0, "")
     try:
-        return dict(vars(importlib.import_module(source)))
+        return importlib.import_module(source)
     except ModuleNotFoundError as error:
         if error.name is None or not (source + ".").startswith(error.name + "."):
             raise
@@ -124,9 +124,27 @@ def _refuse_magics(path: Path, cell: Cell) -> None:
         ) from None
 
 
-def _run_cells(path: Path, cells: list[Cell]) -> dict[str, object]:
+def _run_file(path: Path) -> ModuleType:
+    """Import a file as a module that stays: stored values find their classes there."""
+    sys.path.insert(0, str(path.parent))
+    name = path.stem
+    while name in sys.modules:
+        if getattr(sys.modules[name], "__file__", None) == str(path):
+            return sys.modules[name]
+        name += "_"  # a file may be called email.py
+    module = sys.modules[name] = ModuleType(name)
+    module.__file__ = str(path)
+    try:
+        exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(module))  # noqa: S102 - as for cells
+    except BaseException:
+        del sys.modules[name]
+        raise
+    return module
+
+
+def _run_cells(path: Path, cells: list[Cell]) -> ModuleType:
     """Run the cells one after the other in one namespace, so that tracebacks and sources are found."""
-    module = ModuleType("__agentbook_notebook__")
+    module = ModuleType(NOTEBOOK)
     sys.modules[module.__name__] = module
     sys.path.insert(0, str(path.parent))
     for cell in cells:
@@ -137,7 +155,7 @@ def _run_cells(path: Path, cells: list[Cell]) -> dict[str, object]:
         # Without a time of change, linecache keeps what it is told; None as the third says it is no file.
         linecache.cache[name] = (len(cell.text), None, lines, name)
         exec(compile(cell.text, name, "exec"), vars(module))  # noqa: S102 - running it is what the person asked for
-    return dict(vars(module))
+    return module
 
 
 def _file(source: str) -> Path:

@@ -433,7 +433,7 @@ class Run(Readable, Approving, Selecting):
         for record in records:
             for digest, name in references(record).items():
                 blobs[digest] = await fetch_value(self.book.connection, self.id, reference(record, name))
-        return Whole(snapshot, records, blobs)
+        return Whole(await storage.with_input(self.book.connection, snapshot), records, blobs)
 
 
 def show_runs_with(show: Show | None) -> None:

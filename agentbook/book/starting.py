@@ -220,7 +220,7 @@ class Starting(Serving):
 
     async def _start(self, first: RunSnapshot) -> None:
         book = self._open_book()
-        run, created = await start(book.connection, first)
+        run, created = await start(book.connection, first, book.redactor)
         if created:
             book.engine.keep(run)
             return

@@ -11,9 +11,13 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
 from datetime import datetime, timedelta
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
+
+from pydantic import JsonValue
 
 from agentbook import codec
+from agentbook.codec.scalars import spelled_out
+from agentbook.codec.schemas import takes_the_same
 from agentbook.durable import parallel, waits
 from agentbook.durable.code_timers import CodeTimer
 from agentbook.durable.functions import Reconcile, StepCall, Task, check_name, check_unique, step_call
@@ -428,7 +432,9 @@ class WorkflowContext:
         self._checks.not_inside("ask", name)
         wanted, now, branch = waits.question_schema(name, schema), self._now, self._now.branch
         asked = self._context.prefix + check_name("question", name)
-        id_ = self._find(self._questions, asked, waits.question_digest(prompt, wanted), now)
+        id_ = self._find(self._questions, asked, self._question_digest(asked, prompt, wanted), now)
+        if id_ not in self._named.facts.questions:
+            waits.refuse_secret(name, schema)
         if self._waiting == "in_place":
             self._asking[branch] = asyncio.current_task(), id_, schema
         told = {**told_of(id_, asked, branch), "after": now.known_errors(branch)}
@@ -463,6 +469,17 @@ class WorkflowContext:
             finally:
                 self._askers[id_] -= 1
             return waits.answer_value(answer, schema)
+
+    def _question_digest(self, asked: str, prompt: str, schema: JsonValue) -> str:
+        """Return what a question is known by: what its record holds, though its type has gained an optional field."""
+        redactor = self._journal.writer.redactor
+        written, schema = redactor.value(spelled_out(prompt)), redactor.value(schema)
+        digest = waits.question_digest(cast("str", written), schema)
+        for each in self._named.facts.questions.values() if (asked, digest) not in self._questions else ():
+            alike = (each.asked or each.id) == asked and redactor.text(each.prompt) == written
+            if alike and takes_the_same(each.schema_, schema):
+                return waits.question_digest(each.prompt, each.schema_)
+        return digest
 
     async def _answer_to(self, id_: str, now: Pass) -> Answer:
         """Wait for the answer to a question that is asked."""
@@ -685,6 +702,7 @@ class WorkflowContext:
         call = step_call(
             name, function, args, kwargs, prefix=self._context.prefix, replay=replay, timeout=timeout,
             reconcile=reconcile, unknown_on=unknown_on, failed_on=failed_on, saga=saga,
+            in_cell=self._waiting == "in_place",
         )  # fmt: skip
         if replay == "unsafe":
             self._checks.not_inside("unsafe step", name)

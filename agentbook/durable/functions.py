@@ -24,6 +24,7 @@ from typing import NamedTuple, cast, get_args
 from pydantic import JsonValue
 
 from agentbook import codec
+from agentbook.codec.encoding import COLLECTIONS
 from agentbook.errors import ConfigError, ValueNotJournalable
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.named_records import Asked
@@ -83,6 +84,7 @@ class StepCall(NamedTuple):
         parts: what has no stored form of what it is called with or its function holds: in one process, another object
             is another call.
         is_event: True if its run is there for this one call, whatever a redelivery calls it with.
+        typed: the stored form that `digest` is of, if that is more than JSON: its classes may change.
         since: where the new try began that it is part of, if the journal does not tell: a cell's.
     """
 
@@ -102,6 +104,7 @@ class StepCall(NamedTuple):
     saga: str | None = None
     told: Asked = MappingProxyType({})
     parts: tuple[object, ...] = ()
+    typed: JsonValue = None
     since: int = 0
     is_event: bool = False
 
@@ -129,11 +132,13 @@ def step_call(
     unknown_on: ErrorTypes | None = None,
     failed_on: ErrorTypes | None = None,
     saga: str | None = None,
+    in_cell: bool = False,
 ) -> StepCall:
     """Check the arguments of a step.
 
     Args:
         prefix: comes before the name: in a tool, its call's key, so that two calls never share a step.
+        in_cell: True if a cell asks, whose variables are globals.
 
     Raises:
         ConfigError: the name, the function or an option cannot be used. Nothing was written.
@@ -149,10 +154,10 @@ def step_call(
     if timeout is not None and not 0 < timeout < math.inf:
         raise ConfigError(f"step {name!r}: timeout is a positive number of seconds, not {timeout}")
     kwargs = kwargs or {}
-    digest, plain, parts = _told_apart_by(function, args, kwargs)
+    digest, plain, parts, typed = _told_apart_by(_held(function, in_cell), args, kwargs)
     return StepCall(
         prefix + name, prefix + name, function, args, kwargs, replay, digest, plain, returns(function), timeout,
-        reconcile, unknown_on, failed_on, saga, parts=parts,
+        reconcile, unknown_on, failed_on, saga, parts=parts, typed=typed,
     )  # fmt: skip
 
 
@@ -193,30 +198,33 @@ def shown_input(call: StepCall) -> JsonValue:
 
 
 def _told_apart_by(
-    function: Function, args: tuple[object, ...], kwargs: Mapping[str, object]
-) -> tuple[str, str, tuple[object, ...]]:
-    """Return what tells a call from others of its name: see `digest`, `plain` and `parts` of `StepCall`."""
+    held: dict[str, object], args: tuple[object, ...], kwargs: Mapping[str, object]
+) -> tuple[str, str, tuple[object, ...], JsonValue]:
+    """Return what tells a call from others of its name: see `digest`, `plain`, `parts` and `typed` of `StepCall`."""
+    given: object = [list(args), dict(kwargs)]
     try:
-        plain = codec.digest(codec.encode([list(args), dict(kwargs)], "arguments"))
+        stored = codec.encode(given, "arguments")
+        digest = plain = codec.digest(stored)
     except ValueNotJournalable:
-        plain = ""
-    held = _held(function)
-    if plain and not held:
-        return plain, plain, ()
-    named = {**{str(place): value for place, value in enumerate(args)}, **{f".{k}": v for k, v in kwargs.items()}}
-    told: list[dict[str, object]] = [{}, {}]
+        stored, digest, plain = None, "", ""
     parts: list[object] = []
-    for kept, values in zip(told, (named, held), strict=True):
-        for name, value in values.items():
-            if _has_stored_form(value):
-                kept[name] = value
-            else:
-                parts.append(value)
-    digest = codec.digest(codec.encode(told, "arguments")) if told[1] or not plain else plain
-    return digest, plain, tuple(parts)
+    if held or not plain:
+        named = {**{str(place): value for place, value in enumerate(args)}, **{f".{k}": v for k, v in kwargs.items()}}
+        told: list[dict[str, object]] = [{}, {}]
+        for kept, values in zip(told, (named, held), strict=True):
+            for name, value in values.items():
+                # The function may fill a collection that it holds: the object counts, not what is in it.
+                if (values is named or type(value) not in COLLECTIONS) and _has_stored_form(value):
+                    kept[name] = value
+                else:
+                    parts.append(value)
+        if told[1] or not plain:
+            given, stored = told, codec.encode(told, "arguments")
+            digest = codec.digest(stored)
+    return digest, plain, tuple(parts), None if stored is given else stored
 
 
-def _held(function: Function) -> dict[str, object]:
+def _held(function: Function, in_cell: bool) -> dict[str, object]:
     """Return the values that a function brings along: of a partial, a method's object, a closure, a lambda's defaults.
 
     What it may fill itself (lists, dictionaries, sets) says nothing of which call it is.
@@ -234,8 +242,8 @@ def _held(function: Function) -> dict[str, object]:
         held |= {each.name: each.default for each in names if each.default is not each.empty}
         cells = zip(code.co_freevars, getattr(function, "__closure__", None) or (), strict=True)
         held |= {name: cell.cell_contents for name, cell in cells if cell != _EMPTY}
-        if function.__module__ == "__main__":
-            # The variables of a cell's loop are globals.
+        if in_cell and function.__module__ == "__main__":
+            # The variables of a cell's loop are globals. Other code must mean the same on a worker, as a module.
             variables = cast("dict[str, object]", vars(sys.modules["__main__"]))
             held |= {name: variables[name] for name in code.co_names if name in variables}
     return {name: value for name, value in held.items() if type(value) not in _FILLED and not inspect.isroutine(value)}
@@ -259,7 +267,7 @@ def closed_over(function: object) -> dict[str, JsonValue]:
         value: object = None if cell == _EMPTY else cell.cell_contents
         if inspect.isclass(value):
             found[name] = f"{value.__module__}.{value.__qualname__}"
-        elif value is not None and type(value) not in _FILLED and _has_stored_form(value):
+        elif value is not None and type(value) not in (*_FILLED, *COLLECTIONS) and _has_stored_form(value):
             found[name] = codec.encode(value)
     return found
 

@@ -139,6 +139,9 @@ class Times:
             self._names.setdefault((asked, args), []).append(name)
             self._taken[name] = 1
 
+    def __contains__(self, what: tuple[str, str]) -> bool:
+        return bool(self._names.get(what))
+
     def known(self, asked: str, args: str | None) -> list[str]:
         """The journal's names for equal calls, in the order in which they were asked for first."""
         names = self._names.setdefault((asked, args), [])

@@ -21,6 +21,8 @@ from typing import Literal, NamedTuple, Protocol
 
 from agentbook import codec, tracing
 from agentbook.clock import Clock, SystemClock
+from agentbook.codec.annotations import fault_of_result
+from agentbook.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.codec.exceptions import error_from_stored, error_to_stored
 from agentbook.durable.call_types import Answers, no_answers, verdict_of
 from agentbook.durable.functions import Function, StepCall, call, identity, shown_input
@@ -72,6 +74,7 @@ class Steps:
         self._detach = context.waiting == "in_place"
         self._work: dict[str, tuple[str, tuple[object, ...]]] = {}
         self._times = Times(())
+        self._classes: dict[str, list[Classes]] = {}
         self.learn_names()
 
     @property
@@ -85,6 +88,21 @@ class Steps:
         # Equal calls are numbered in their order: charge, charge·2. Records do not tell: one may be tried again.
         recorded = sorted(steps, key=lambda each: (len(each[0]), each[0]))
         self._times = Times((name, step.asked, step.args) for name, step in recorded)
+        for _, step in recorded:
+            self._learn_classes(step.asked, step.classes)
+
+    def _learn_classes(self, asked: str, classes: Classes) -> None:
+        if classes and classes not in self._classes.setdefault(asked, []):
+            self._classes[asked].append(classes)
+
+    def _as_recorded(self, call: StepCall) -> tuple[StepCall, Classes]:
+        """Return a call with the digest that it had before the classes of its arguments changed, and those classes."""
+        classes = classes_in(call.typed)
+        for earlier in self._classes.get(call.asked, ()) if call.what not in self._times else ():
+            if earlier != classes and (call.asked, digest := codec.digest(as_of(call.typed, earlier))) in self._times:
+                return call._replace(digest=digest), earlier
+        self._learn_classes(call.asked, classes)
+        return call, classes
 
     def find(self, call: StepCall, now: Pass) -> StepCall:
         """Return a call under the name that the journal has for it, or that it gets there.
@@ -92,12 +110,16 @@ class Steps:
         Equal calls are told apart by the order in which their branch asks for them.
 
         Raises:
+            ConfigError: it is new, and its annotation says that its value could not be stored.
             StepMismatch: it is new and unsafe, and may be a recorded one under another name.
         """
         if call.is_event:
+            if call.name not in self.facts.steps:
+                _check_returns(call)
             return call._replace(told={"args": call.digest, "after": []})
         branch = self.branch(now)
         now.changed()
+        call, classes = (call, None) if call.typed is None else self._as_recorded(call)
         names = self._first_version(call) or self._times.known(*call.what)
         time = branch.counts[call.what]
         if time < len(names):
@@ -108,11 +130,14 @@ class Steps:
                     self._tell_repeated(call, done)
                     return call._replace(name=done, told={"args": call.digest, "after": now.known_errors(branch)})
                 self._refuse_renamed(call, now, branch)
+            _check_returns(call)
             name = self._times.add(*call.what)
         branch.count(call.what)
         self._work.setdefault(name, (identity(call.function), call.parts))
         now.unasked.pop(name, None)
         told = {**told_of(name, call.asked, branch), "args": call.digest}
+        if classes:
+            told["classes"] = classes
         if call.replay == "unsafe":
             told["after"] = now.known_errors(branch)
             if self._detach:
@@ -311,6 +336,7 @@ class Steps:
             if call.replay == "unsafe":
                 # It happened, so it must not run again: a person gives it a value that can be stored. The code sees no
                 # error, or it might have the same done elsewhere.
+                error.args = (f"it has returned, so resolve it with a value that can be stored, since {error}",)
                 await self._named.store_error(call.name, error, "unknown")
                 return StepOutcome(error=error, halted=self.halted(call, self.facts.steps[call.name]))
             return StepOutcome(error=error)
@@ -381,6 +407,14 @@ class Steps:
 
     def _report(self, name: str, how: StepProgressKind) -> None:
         self._context.observe(StepProgress(name, how))
+
+
+def _check_returns(call: StepCall) -> None:
+    if call.returns is not None and (fault := fault_of_result(call.returns)):
+        raise ConfigError(
+            f"step {call.asked!r} was not started: what the return annotation of its function names cannot be stored: "
+            f"{fault}"
+        )
 
 
 class StepOutcome(NamedTuple):

@@ -114,7 +114,16 @@ class ToolRunner:
 
     def recorded(self, call: ToolCall) -> JsonValue:
         """A call's input as its intent holds it: a replay compares like with like."""
-        return self._writer.redactor.value(codec.encode(call.input, f"the input of {call.name}"))
+        writer, stored = self._writer, codec.encode(call.input, f"the input of {call.name}")
+        value = writer.redactor.value(stored)
+        if stored is call.input and value == stored:
+            return value
+        # An earlier holder may have known other classes, or fewer secrets.
+        intents = (past.intent for past in writer.fold.intents.values() if past.intent is not None)
+        earlier = [each.input for each in intents if each.name == call.name and each.claim != writer.claim]
+        if value in earlier:
+            return value
+        return next((each for each in earlier if codec.same(writer.redactor.value(each), value)), value)
 
     async def run(
         self, position: int, execution: PreparedCall, answer: replay_rules.ToolDecision,

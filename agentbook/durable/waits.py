@@ -26,6 +26,7 @@ from pydantic.errors import PydanticUserError
 from agentbook import codec
 from agentbook.clock import LONGEST_WAIT
 from agentbook.codec import schemas
+from agentbook.codec.annotations import holds_secret
 from agentbook.durable.call_types import Blocked
 from agentbook.durable.code_timers import CodeTimers
 from agentbook.durable.journal import Journal
@@ -453,6 +454,20 @@ def question_schema(question: str, schema: object) -> JsonValue:
         return cast("JsonValue", TypeAdapter(cast("type[object]", schema)).json_schema())
     except PydanticUserError as error:
         raise ConfigError(f"question {question!r}: {schema!r} has no JSON Schema: {error.message}") from error
+
+
+def refuse_secret(question: str, schema: object) -> None:
+    """Refuse to ask a person for a secret: a replay needs the answer, so it would be stored.
+
+    Raises:
+        ConfigError: the type is a `SecretStr` or the like, or has such a field.
+    """
+    if holds_secret(schema):
+        raise ConfigError(
+            f"question {question!r} asks for a secret, but answers are stored, and whoever reads the run sees them. "
+            "Keep the secret in an environment variable or a vault, and read it inside the step that needs it. If the "
+            "answer may be stored (a code that works once), ask for a str instead of a SecretStr"
+        )
 
 
 def question_digest(prompt: str, schema: JsonValue) -> str:

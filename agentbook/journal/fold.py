@@ -316,6 +316,12 @@ class NamedStep:
         return next((each.args for each in (self.marker, self.value, self.error) if each and each.args), None)
 
     @property
+    def classes(self) -> dict[str, list[str]]:
+        """The classes of what it was asked for with, each with its fields."""
+        first = self.marker or self.value or self.error
+        return first.classes or {} if first else {}
+
+    @property
     def work(self) -> tuple[str | None, str | None]:
         """What it was called with, and the function, where that is recorded."""
         return self.args, self.marker.function if self.marker is not None else None

@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, cast
 
+from pydantic import JsonValue
 from pydantic_core import from_json, to_json
 
 from agentbook.errors import JournalTruncated, JournalUnavailable, PayloadTooLarge
@@ -23,7 +24,7 @@ if TYPE_CHECKING:  # views need `is_blob`, and no server
 INLINE_BYTES = 256 * 1024
 """A record larger than this, or than half of what the server accepts, is made smaller by spilling."""
 
-FIELDS = ("response", "preamble", "output", "input", "state", "content", "value")
+FIELDS = ("response", "preamble", "output", "input", "state", "content", "value", "raised")
 """Fields whose value may lie in the object store. What an interrupted call had emitted may, too, as one list."""
 
 _INTERRUPTED = "interrupted"
@@ -67,6 +68,19 @@ async def spill(connection: Connection, run: str, data: bytes, what: str) -> byt
         data = to_json(fields)
     failpoint("after_spill", cast("int", fields["iteration"]))
     return data
+
+
+async def spilled(connection: Connection, run: str, value: JsonValue, what: str) -> JsonValue:
+    """Return a value as a message holds it: a large one is stored, and a reference stands for it. Raises as `spill`."""
+    data = to_json(value)
+    if len(data) <= min(INLINE_BYTES, connection.max_payload // 2):
+        return value
+    return cast("JsonValue", {"$blob": await store_value(connection, run, data, what)})
+
+
+async def unspilled(connection: Connection, run: str, value: JsonValue) -> JsonValue:
+    """Return the value that `spilled` was given. Raises as `fetch_value`."""
+    return from_json(await fetch_value(connection, run, value)) if is_blob(value) else value
 
 
 async def store_value(connection: Connection, run: str, value: bytes, what: str, *, name: str | None = None) -> Json:

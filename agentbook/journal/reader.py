@@ -19,10 +19,21 @@ from agentbook.journal import memo
 from agentbook.journal.check import CheckReport, Violation, check
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import fetch_value, filled, is_blob
-from agentbook.journal.records import Answer, Claim, Commit, Purged, Record, Resolution, StepRuling, StepValue, decode
+from agentbook.journal.records import (
+    Answer,
+    Claim,
+    Commit,
+    Purged,
+    Record,
+    Resolution,
+    StepError,
+    StepRuling,
+    StepValue,
+    decode,
+)
 
 _CACHED_FOLDS = 256
-_KEPT = (Commit, StepValue, Answer, Resolution)
+_KEPT = (Commit, StepValue, StepError, Answer, Resolution)
 """Records whose values matter after their iteration has ended."""
 
 

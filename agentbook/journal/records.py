@@ -10,8 +10,9 @@ from datetime import UTC, datetime
 from typing import ClassVar, Literal, Self, cast, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError, model_validator
-from pydantic_core import from_json
+from pydantic_core import PydanticSerializationError, from_json, to_json
 
+from agentbook.codec.scalars import spelled_out
 from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
 from agentbook.usage import Spent
 
@@ -114,7 +115,11 @@ class Envelope(Part, frozen=True):
         Raises:
             ValueNotJournalable: a field holds NaN or an infinity, which JSON has no number for.
         """
-        data = self.__pydantic_serializer__.to_json(self, exclude_unset=True, by_alias=True)
+        try:
+            data = self.__pydantic_serializer__.to_json(self, exclude_unset=True, by_alias=True)
+        except PydanticSerializationError:
+            # Half a character in a prompt, a reason or a name. Values have none: the codec has a form for it.
+            data = to_json(spelled_out(self.model_dump(exclude_unset=True, by_alias=True)))
         if b"NaN" in data or b"Infinity" in data:
             try:
                 from_json(data, allow_inf_nan=False)
@@ -245,12 +250,14 @@ class _Named(Envelope, frozen=True):
     Attributes:
         asked: what the code called it, where that is another name: a name may come again.
         branch: which task of the code asked for it; none for its first one.
+        classes: of a step's arguments, each with its fields: the step is known again when they have gained one.
     """
 
-    of_2: ClassVar[frozenset[str]] = frozenset({"asked", "branch", "after", "raised"})
+    of_2: ClassVar[frozenset[str]] = frozenset({"asked", "branch", "after", "raised", "classes"})
 
     asked: str | None = None
     branch: list[int] = Field(default_factory=list[int])
+    classes: dict[str, list[str]] | None = None
 
 
 class StepAttempt(_Named, frozen=True):

@@ -61,7 +61,7 @@ class StatedOutcome:
             return False
         if self.outcome == "failed":
             return _type_and_message(self.error) == _type_and_message(recorded.error)
-        return self.outcome == "did_not_happen" or codec.equal(self.value, recorded.value)
+        return self.outcome == "did_not_happen" or codec.same(recorded.value, self.value)
 
 
 async def resolve(

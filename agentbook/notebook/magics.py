@@ -39,6 +39,7 @@ from agentbook.notebook.widgets import settle, show, show_chat, show_graph, show
 from agentbook.recordings.recording import Models
 from agentbook.runs.limits_and_retries import budget_of
 from agentbook.runs.snapshots import TERMINAL
+from agentbook.runs.storage import with_input
 
 _RESUMED = {
     "dispatched": "dispatched: the next free worker that knows its agent goes on",
@@ -730,7 +731,7 @@ def say(agent: Agent, text: str, run_id: str | None, *, conversation: bool = Fal
     if run is None:
         return book.start(agent, text, run_id=run_id, conversation=conversation)
     snapshot = run._snapshot()  # pyright: ignore[reportPrivateUsage] - of one package
-    started_with = snapshot.input
+    started_with = book.redactor.value(book.service.call(with_input, book.connection, snapshot).input)
     if snapshot.type != agent.name or (started_with == book.redactor.value(text) and not again):
         return book.start(agent, text, run_id=run_id, conversation=snapshot.conversation)
     book.register(agent)

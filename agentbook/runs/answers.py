@@ -157,7 +157,7 @@ async def _asking(
 def _check_same(run: str, question: str, first: GivenAnswer, value: object, redactor: Redactor) -> None:
     """Refuse an answer that is not the first one: that one stands, since the run may have gone on with it."""
     wanted = redactor.value(codec.encode(value, "the answer"))
-    if codec.digest(first.value) != codec.digest(wanted):
+    if not codec.same(redactor.value(first.value), wanted):
         raise AlreadyAnswered(run, question, first.value, first.by)
 
 

@@ -13,7 +13,7 @@ from typing import Literal
 
 from pydantic import JsonValue
 
-from agentbook.codec import digest
+from agentbook.codec import digest, same
 from agentbook.errors import (
     HeldElsewhere,
     NotHalted,
@@ -28,6 +28,7 @@ from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import Commit, Pause, Record, decode
+from agentbook.journal.redaction import Redactor
 from agentbook.journal.tool_results import shortened
 from agentbook.runs import storage
 from agentbook.runs.effects import ensure, overrun
@@ -44,11 +45,14 @@ _NOT_READ_YET = 0.02
 Resumed = Literal["ended", "viewing", "dispatched"]
 
 
-async def start(connection: Connection, snapshot: RunSnapshot) -> tuple[Versioned, bool]:
+async def start(
+    connection: Connection, snapshot: RunSnapshot, redactor: Redactor | None = None
+) -> tuple[Versioned, bool]:
     """Create a run and dispatch it, or attach to the run that has its id.
 
     Args:
         snapshot: the run as it begins.
+        redactor: took the secrets out of its input; it may know more of them than whoever began the run.
 
     Returns:
         The run as it is now, and True if this call created it.
@@ -72,7 +76,10 @@ async def start(connection: Connection, snapshot: RunSnapshot) -> tuple[Versione
                 return created, True
         existing = await storage.load(connection, snapshot.run)
         if existing is not None:
-            attachable(existing.snapshot, snapshot)
+            there = await storage.with_input(connection, existing.snapshot)
+            if redactor is not None:
+                there = there.model_copy(update={"input": redactor.value(there.input)})
+            attachable(there, snapshot)
             # The process that started it may have died before the effects: finish them.
             await ensure(connection, existing)
             return existing, False
@@ -94,6 +101,8 @@ def attachable(run: RunSnapshot, wanted: RunSnapshot) -> None:
     """
     if run.status == "purged":
         raise RunEnded(f"run {run.run} was purged, its id cannot be used again yet: start it under another id")
+    if same(run.input, wanted.input):
+        wanted = wanted.model_copy(update={"input": run.input})
     if _identity(run) != _identity(wanted):
         pairs = zip(_IDENTITY, _identity(run), _identity(wanted), strict=True)
         other = " and ".join(name for name, there, here in pairs if there != here)

@@ -18,7 +18,7 @@ from collections.abc import Collection, Sequence
 from typing import Literal, cast, get_args
 
 from pydantic import BaseModel, ConfigDict, JsonValue, ValidationError
-from pydantic_core import from_json, to_json
+from pydantic_core import from_json
 
 from agentbook import codec
 from agentbook.errors import (
@@ -39,8 +39,7 @@ from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import Stored
 from agentbook.jetstream.streams import INPUTS
 from agentbook.journal.fold import Fold
-from agentbook.journal.payloads import INLINE_BYTES, fetch_value, is_blob
-from agentbook.journal.payloads import store_value as store_blob
+from agentbook.journal.payloads import spilled, unspilled
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import InputPlaced, timestamp
 from agentbook.journal.redaction import Redactor
@@ -209,7 +208,7 @@ async def submit(
     await _check_room(connection, run, step)
     wanted = StoredInput(
         run=run, step=step, request_id=request_id, mode=cast("Mode", mode),
-        content=await _spilled(connection, run, value), by=by, at=timestamp(connection.clock.now()),
+        content=await spilled(connection, run, value, "an input"), by=by, at=timestamp(connection.clock.now()),
         reason=None if reason is None else redactor.text(shortened(reason)),
     )  # fmt: skip
     stored = await _write(connection, wanted, 0)
@@ -326,9 +325,7 @@ async def settle_one(connection: Connection, current: StoredInput) -> StoredInpu
 
 async def content_of(connection: Connection, given: StoredInput) -> JsonValue:
     """Return the content of an input, encoded; a large one comes from the object store."""
-    if not is_blob(given.content):
-        return given.content
-    return from_json(await fetch_value(connection, given.run, given.content))
+    return await unspilled(connection, given.run, given.content)
 
 
 def _check(request_id: str, mode: str, by: object) -> None:
@@ -376,13 +373,6 @@ async def _check_room(connection: Connection, run: str, step: str) -> None:
     queued = sum(each.state == "queued" for each in await listed(connection, run, step))
     if queued >= limit:
         raise InputsFull(run, step, queued, limit)
-
-
-async def _spilled(connection: Connection, run: str, value: JsonValue) -> JsonValue:
-    data = to_json(value)
-    if len(data) <= min(INLINE_BYTES, connection.max_payload // 2):
-        return value
-    return cast("JsonValue", {"$blob": await store_blob(connection, run, data, "an input")})
 
 
 def _read(stored: Stored) -> StoredInput:

@@ -30,7 +30,7 @@ from agentbook.jetstream.refusals import (
     WrongLastSequence,
 )
 from agentbook.jetstream.streams import JOURNAL, RUNS
-from agentbook.journal.payloads import filled
+from agentbook.journal.payloads import filled, spilled, unspilled
 from agentbook.journal.records import Commit, decode
 from agentbook.runs.snapshots import VERSION, RunSnapshot
 
@@ -56,7 +56,23 @@ class Versioned:
 
 async def create(connection: Connection, snapshot: RunSnapshot) -> Versioned | None:
     """Store a run's first snapshot; None if the id is taken. This write is the claim on the id."""
-    return await save(connection, snapshot, 0)
+    given = await spilled(connection, snapshot.run, snapshot.input, "the input")
+    return await save(connection, snapshot.model_copy(update={"input": given}), 0)
+
+
+async def with_input(connection: Connection, run: RunSnapshot) -> RunSnapshot:
+    """Return a snapshot with its input in place, though that is large and lies in the object store: not to be saved.
+
+    Raises:
+        JournalTruncated: it is missing there.
+    """
+    given = await unspilled(connection, run.run, run.input)
+    return run if given is run.input else run.model_copy(update={"input": given})
+
+
+async def input_of(connection: Connection, run: RunSnapshot) -> object:
+    """Return what a run was started with, decoded. Raises as `with_input`."""
+    return codec.decode(await unspilled(connection, run.run, run.input))
 
 
 async def load(connection: Connection, run: str) -> Versioned | None:

@@ -31,6 +31,7 @@ from agentbook.errors import (
     Parked,
     ToolError,
     UsageError,
+    ValueNotJournalable,
 )
 from agentbook.journal.fold import Fold
 from agentbook.journal.named_records import NamedRecords
@@ -279,7 +280,14 @@ def checked(output: Output, call: ToolCall, *, alone: bool) -> PreparedCall:
     async def check(call: ToolCall) -> object:
         if not alone:
             raise UsageError("a final answer is given alone: read first what the other calls came to")
-        return output.read(call.input)
+        answer = output.read(call.input)
+        try:
+            codec.encode(answer, "the model's answer")
+        except ValueNotJournalable as error:
+            # No fault of the model: it is not asked again, and its reply is read anew once the type is mended.
+            assert call.binding is not None, "a call that runs is bound"
+            raise Parked(call.binding.run, f"{error}. Change that in the agent's output= type") from error
+        return answer
 
     return PreparedCall(call, "safe", check, durable=False)
 

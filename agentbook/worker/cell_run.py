@@ -75,7 +75,7 @@ class EndedCell:
         given = self._journal.writer.redactor.value(codec.encode(output, "output"))
         if not isinstance(standing, Commit) or standing.action != "complete":
             raise RunEnded(f"run {self.run} is {self._status}: it cannot be completed any more")
-        if codec.digest(standing.output) != codec.digest(given):
+        if not codec.same(standing.output, given):
             raise RunEnded(
                 f"run {self.run} was completed with another output, which stands: {standing.output!r:.200}. For "
                 "another one, write a run of another id"

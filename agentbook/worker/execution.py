@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from enum import Enum, auto
 
-from agentbook import codec, tracing
+from agentbook import tracing
 from agentbook.authoring import Agent
 from agentbook.durable.call_types import CallProgress
 from agentbook.durable.opening import JournalRequest, Limits
@@ -44,7 +44,7 @@ from agentbook.runs import storage
 from agentbook.runs.events import Dispatch
 from agentbook.runs.liveness import FencedNotice, Holder, ask_holder
 from agentbook.runs.snapshots import RunSnapshot
-from agentbook.runs.storage import results_before
+from agentbook.runs.storage import input_of, results_before
 from agentbook.settings import Settings
 from agentbook.worker.attempt import attempt, end_raised, is_cancelled
 from agentbook.worker.context import TaskContext
@@ -294,7 +294,7 @@ class Execution:
             request,
             Limits(settings.append_deadline, settings.restart_limit, settings.max_calls),
             snapshot,
-            codec.decode(snapshot.input),
+            await input_of(self._loops.user, snapshot),
             await results_before(self._loops.user, snapshot, self.dispatch.step),
             self.dispatch.woken,
         )

@@ -123,7 +123,7 @@ class SubAgents:
             if child is None or child.ended:
                 continue
             wanted = self._toolbox.get(intent.name)
-            context = self._context(journal, child, wanted.agent if isinstance(wanted, SubAgent) else None)
+            context = await self._context(journal, child, wanted.agent if isinstance(wanted, SubAgent) else None)
             try:
                 await context.journal()
             except Paused as signal:
@@ -225,7 +225,7 @@ class SubAgents:
             return child
         context = self._open.get(child.run)
         if context is None or context.ended:
-            context = self._open[child.run] = self._context(journal, child, agent)
+            context = self._open[child.run] = await self._context(journal, child, agent)
         try:
             await self._attempt(context, agent, self._turns.back if child.rolling_back else self._turns.forward)
         except Paused as signal:
@@ -253,7 +253,7 @@ class SubAgents:
 
         await attempt(context, handler)
 
-    def _context(self, journal: Journal, child: RunSnapshot, agent: Agent | None) -> SubAgentContext:
+    async def _context(self, journal: Journal, child: RunSnapshot, agent: Agent | None) -> SubAgentContext:
         step, above = child.steps[AGENT_STEP], self._parent.task
         halting = frozenset[str]()
         if agent is not None and not child.rolling_back:
@@ -265,7 +265,8 @@ class SubAgents:
             halting=halting,
             reconcile=agent.reconcilers if agent is not None else {},
         )  # fmt: skip
-        task = replace(above, request=request, snapshot=child, input=codec.decode(child.input), results={}, woken=None)
+        given = await storage.input_of(self._parent.connection, child)
+        task = replace(above, request=request, snapshot=child, input=given, results={}, woken=None)
         context = SubAgentContext(self._parent, journal, task)
         context.sub_agents = SubAgents(context, agent, self._turns)
         return context

@@ -1,0 +1,270 @@
+"""Values on their ways into and out of a run: large ones, half characters, secrets, and classes that change."""
+
+import dataclasses
+import json
+import subprocess
+import sys
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from typing import Annotated
+
+import pydantic
+import pytest
+from pydantic import AfterValidator, BaseModel, SecretStr
+
+import agentbook
+from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
+from agentbook.errors import ConfigError, Failure, OutcomeUnknown, RunConflict, RunFailed, RunHalted, RunWaiting
+
+pytestmark = pytest.mark.live
+
+HALF = "caf\udce9"
+awkward = pytest.mark.parametrize("text", ["ü" * 600_000, HALF], ids=["large", "half"])
+
+
+def asked(run):
+    with pytest.raises(RunWaiting):
+        run.wait(20, until="pause")
+    return run
+
+
+def halted(run, why=None):
+    with pytest.raises(RunHalted, match=why):
+        run.wait(20)
+    return run
+
+
+def look_at(run):
+    for view in (run.chat, run.timeline, run.graph(), run.gantt(), run.book.pending()):
+        str(view).encode()
+
+
+@awkward
+def test_any_text_goes_through_a_workflow_and_its_replay(new_book, tmp_path, text):
+    def fail(kind, given):
+        raise kind(given)
+
+    @workflow()
+    async def flow(run, given):
+        try:
+            await run.step("fail", fail, ValueError, given)
+        except ValueError as error:
+            raised = str(error)
+        answer = await run.ask("more", f"After {given[:9]}?", str)
+        return [given, raised, answer, await run.step("lost", fail, OutcomeUnknown, given)]
+
+    book = new_book(replay_waits=True)
+    run = asked(book.start(flow, text, run_id="r"))
+    run.answer("more", text)
+    look_at(halted(run, "may or may not"))
+    run.resolve("r.main.@lost", value=text, evidence=text[:9])
+    assert book.start(flow, text, run_id="r").wait(20) == [text] * 4
+    with pytest.raises(RunConflict):
+        book.start(flow, text + ".", run_id="r")
+    look_at(run)
+    loaded = agentbook.load(run.export(tmp_path / "r.jsonl"))
+    assert agentbook.codec.decode(loaded.snapshot.input) == text
+
+
+@awkward
+def test_any_text_goes_through_an_agent_its_tools_and_its_sub_agents(book, text):
+    @tool(replay="unsafe", approve=True)
+    def echo(said: str) -> str:
+        raise ValueError(text)
+
+    clerk = Agent("clerk", model=ScriptedModel([text]))
+    calls = [ToolCall("echo", {"said": text}), ToolCall("ask", {"input": text}), ToolCall(text[:9]), text]
+    boss = Agent("boss", model=ScriptedModel(calls), tools=[echo, sub_agent("ask", "Ask.", clerk)])
+    run = asked(book.start(boss, text, run_id="r"))
+    look_at(run)
+    run.steer(text)
+    run.approve("r.agent.0.1")
+    assert run.wait(20) == text
+    errors = [record.error and record.error.type for record in run.journal() if record.kind == "tool.result"]
+    assert errors == ["ValueError", None, "LookupError"]
+    look_at(run)
+
+
+@awkward
+def test_any_text_may_be_why_a_run_stops(book, text):
+    @workflow()
+    async def flow(run, final):
+        raise (Failure if final else ValueError)(text)
+
+    @handler("bare")
+    async def bare(ctx):
+        raise ValueError(ctx.input)
+
+    halted(book.start(flow, False), text[:3]).cancel(text)
+    halted(book.start(bare, text), text[:3])
+    with pytest.raises(RunFailed, match=text[:3]):
+        book.start(flow, True).wait(20)
+
+
+class Login(BaseModel):
+    password: SecretStr | None = None
+
+
+def test_a_type_that_cannot_be_stored_is_refused_before_anything_is_done(book):
+    paid = []
+
+    def pay() -> Iterator[int]:
+        paid.append(1)
+        return iter(paid)
+
+    @workflow()
+    async def flow(run, pays):
+        await (run.step("pay", pay) if pays else run.ask("login", "Who?", Login, timeout=0.1))
+
+    halted(book.start(flow, True), "was not started")
+    halted(book.start(flow, False), "asks for a secret")
+    assert not paid
+    with pytest.raises(ConfigError, match="return annotation"):
+        tool(replay="unsafe")(pay)
+    with pytest.raises(ConfigError, match="field password of Login"):
+        Agent("a", model=ScriptedModel(["{}"]), output=Login)
+
+
+def test_a_right_answer_that_cannot_be_stored_is_paid_for_once(book):
+    requests = []
+
+    async def model(request):
+        requests.append(request)
+        return "[1]"
+
+    odd = Annotated[list[int], AfterValidator(iter)]
+    halted(book.start(Agent("a", model=model, output=odd), "?", run_id="r"), "output= type")
+    assert book.start(Agent("a", model=model, output=list[int]), "?", run_id="r").wait(20) == [1]
+    assert len(requests) == 1
+
+
+@pytest.fixture(params=["pydantic", "dataclass"])
+def order_class(request, monkeypatch):
+    """Defines the class Order anew, as a cell does that is run again."""
+
+    def define(*, more):
+        field = pydantic.Field if request.param == "pydantic" else dataclasses.field
+        fields = {"number": (int, field())}
+        if more:
+            fields |= {"gift": (bool, False), "notes": (list[str], field(default_factory=list))}
+            fields |= {"id": (uuid.UUID, field(default_factory=uuid.uuid4))}
+        if request.param == "pydantic":
+            made = pydantic.create_model("Order", **fields)
+        else:
+            made = dataclasses.make_dataclass("Order", [(name, *each) for name, each in fields.items()])
+        made.__module__ = __name__
+        monkeypatch.setitem(globals(), "Order", made)
+        return made
+
+    return define
+
+
+def test_a_field_that_may_be_left_out_changes_no_input_step_race_or_question(book, order_class):
+    done = []
+
+    @workflow()
+    async def ship(run, order):
+        await run.step("pack", done.append, [order])
+        await run.step("label", lambda: done.append(order))
+        await run.first_completed("courier", Task("post", done.append, order, replay="safe"))
+        return (await run.ask("next", "And then?", type(order), timeout=10)).gift
+
+    run = asked(book.start(ship, order_class(more=False)(number=42), run_id="r"))
+    run.answer("next", {"number": 43})
+    halted(run, "gift")
+    order = order_class(more=True)
+    filled = order(number=42)
+    filled.notes.append("fragile")
+    for other in (order(number=42, gift=True), order(number=41), filled):
+        with pytest.raises(RunConflict):
+            book.start(ship, other, run_id="r")
+    assert book.start(ship, order(number=42), run_id="r").wait(20) is False
+    assert len(done) == 3
+
+
+def test_a_field_that_may_be_left_out_changes_no_call_of_a_tool(book, order_class):
+    done = []
+
+    async def pack(call):
+        done.append(call.input)
+
+    @handler("ship")
+    async def ship(ctx):
+        await (await ctx.journal()).tool(ToolCall("pack", {"order": ctx.input}), "unsafe", pack)
+        await ctx.complete(ctx.input.gift)
+
+    halted(book.start(ship, order_class(more=False)(number=42), run_id="r"), "gift")
+    assert book.start(ship, order_class(more=True)(number=42), run_id="r").wait(20) is False
+    assert len(done) == 1
+
+
+def test_a_secret_changes_no_input_or_question_whenever_it_is_named(new_book):
+    book, calls = new_book(replay_waits=True), Counter()
+
+    @workflow()
+    async def flow(run, _):
+        await run.step("count", lambda: calls.update("a"))
+        return await run.ask("use", "Use sk-early or sk-later?", bool, timeout=5)
+
+    book.redact(SecretStr("sk-early"))
+    asked(book.start(flow, "sk-later", run_id="r"))
+    book.redact("sk-later")
+    run = book.start(flow, "sk-later", run_id="r")
+    run.answer("use", True)
+    assert run.wait(20) is True
+    assert calls == {"a": 1}
+
+
+SHOP = """
+import agentbook, dataclasses
+
+@dataclasses.dataclass
+class Order:
+    number: int
+
+class Declined(Exception): ...
+
+CENTS = 5
+
+def charge(order, cents):
+    print("charged")
+    raise Declined(order)
+
+@agentbook.workflow()
+async def deliver(run, order):
+    try:
+        await run.step("charge", lambda: charge(order, CENTS))
+    except Declined as error:
+        return [error.args[0], await run.ask("next", "And then?", Order)]
+
+def go(answer):
+    with agentbook.open() as book:
+        run = book.start(deliver, Order(1), run_id="r")
+        if answer:
+            run.answer("next", Order(2))
+        try:
+            print(run.wait(20, until="pause") == [Order(1), Order(2)])
+        except agentbook.RunWaiting:
+            print("asked")
+
+if __name__ == "__main__":
+    go(False)
+"""
+
+
+@pytest.mark.parametrize("shop", ["load_source('shop.py')", "load_source('shop.ipynb')", "vars(__import__('shop'))"])
+def test_the_classes_of_a_script_are_those_of_its_code_in_any_other_process(book, tmp_path, monkeypatch, shop):
+    def python(*arguments):
+        done = subprocess.run([sys.executable, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stderr
+        return done.stdout.split()
+
+    for name in ("dir", "namespace", "durability"):
+        monkeypatch.setenv(f"AGENTBOOK_{name.upper()}", str(getattr(book.settings, name)))
+    (tmp_path / "shop.py").write_text(SHOP)
+    cell = {"cell_type": "code", "source": SHOP, "metadata": {"tags": ["agentbook"]}}
+    (tmp_path / "shop.ipynb").write_text(json.dumps({"cells": [cell]}))
+    assert python("shop.py") == ["charged", "asked"]
+    assert python("-c", f"from agentbook.book.code_loading import load_source; {shop}['go'](True)") == ["True"]
+    assert python("shop.py") == ["True"]
