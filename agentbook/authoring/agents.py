@@ -13,13 +13,14 @@ from pydantic import JsonValue, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
 
 from agentbook import codec
-from agentbook.authoring.tools import Tool, decoded, faults, source
+from agentbook.authoring.fingerprints import Declared
+from agentbook.authoring.tools import Tool, decoded, faults
 from agentbook.authoring.workflows import check_timeout
 from agentbook.codec.annotations import fault_of_output
 from agentbook.durable.call_types import Reconcile
 from agentbook.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.ids import check_name
-from agentbook.models import Model, ToolSpec, as_model
+from agentbook.models import Model, ScriptedModel, ToolSpec, as_model
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import FunctionModel, ModelLike, function_name
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
@@ -33,7 +34,7 @@ _FENCED = re.compile(r"\s*```(?:json)?\s*\n(.*?)\n?```\s*", re.DOTALL)
 
 
 @dataclass(frozen=True, eq=False, init=False)
-class Agent:
+class Agent(Declared):
     """An agent: the loop of model and tools that a run of it goes through.
 
     Attributes:
@@ -154,21 +155,15 @@ class Agent:
         specs = [ToolSpec(entry.name, entry.description, entry.schema) for entry in self.tools]
         return specs if self.output is None else [*specs, self.output.spec]
 
-    @cached_property
-    def code(self) -> str:
-        """Digest of what this agent runs: the sources of its model and tools, and its instructions.
-
-        The same in every process that runs the same code. Each claim records it, so the timeline shows where the code
-        changed.
-        """
-        model = self.model.function if isinstance(self.model, FunctionModel) else self.model
-        parts: dict[str, JsonValue] = {
-            "name": self.name,
-            "model": [source(model), self.model.name],
-            "instructions": self.instructions,
-            "tools": [entry.code for entry in self.tools],
-        }
-        return codec.digest(parts if self.output is None else {**parts, "output": self.output.spec.schema})
+    @property
+    def made_of(self) -> list[object]:
+        model: object = self.model
+        if isinstance(model, FunctionModel):
+            model = model.function
+        elif type(model) is ScriptedModel:
+            model = model.script
+        output = None if self.output is None else codec.digest(self.output.spec.schema)
+        return [self.name, model, self.model.name, self.instructions, output, *self.tools]
 
 
 def _check_tool(agent: str, entry: object) -> None:
@@ -210,8 +205,8 @@ class SubAgent(Tool[..., object]):
         return True
 
     @property
-    def code(self) -> JsonValue:
-        return [self.name, self.description, self.agent.code]
+    def made_of(self) -> list[object]:
+        return [self.name, self.description, self.agent]
 
 
 def sub_agent(name: str, description: str, agent: Agent) -> SubAgent:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
-from agentbook import codec
 from agentbook.authoring.agents import Agent
+from agentbook.authoring.fingerprints import Declared
 from agentbook.authoring.workflows import Handler, WorkflowFunction, check_timeout
 from agentbook.errors import ConfigError
 from agentbook.ids import check_name
@@ -72,7 +71,7 @@ class StepSpec:
 
 
 @dataclass(frozen=True, eq=False, init=False)
-class Workflow:
+class Workflow(Declared):
     """Steps that depend on each other: a run of it does them in the order of their arrows, several at once.
 
     One step that fails for good ends the run, and the others with it. The run's output is that of its last
@@ -125,10 +124,9 @@ class Workflow:
         object.__setattr__(self, "name", name)
         object.__setattr__(self, "steps", tuple(by_name[each] for each in order))
 
-    @cached_property
-    def code(self) -> str:
-        """Digest of its shape and of what its steps run."""
-        return codec.digest([[spec.name, spec.task.code, list(spec.after)] for spec in self.steps])
+    @property
+    def made_of(self) -> list[object]:
+        return [[spec.name, spec.task, spec.task.code, *spec.after] for spec in self.steps]
 
 
 def _check_types(name: str, steps: Sequence[StepSpec]) -> None:

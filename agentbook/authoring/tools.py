@@ -10,7 +10,6 @@ import typing
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextvars import ContextVar
 from functools import partial
-from types import CodeType
 from typing import Any, Generic, ParamSpec, TypeVar, cast, get_args
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
@@ -18,10 +17,11 @@ from pydantic.errors import PydanticUserError
 from pydantic_core import to_json
 
 from agentbook import codec
+from agentbook.authoring.fingerprints import Declared
 from agentbook.codec.annotations import fault_of_result
 from agentbook.codec.scalars import spelled_out
 from agentbook.durable.call_types import ToolCall
-from agentbook.durable.functions import Reconcile, closed_over, in_thread, name_of, returns
+from agentbook.durable.functions import Reconcile, in_thread, name_of, returns
 from agentbook.durable.functions import call as call_function
 from agentbook.errors import ConfigError, InvalidInput, OutcomeUnknown
 from agentbook.ids import check_name
@@ -56,7 +56,7 @@ running_call: ContextVar[ToolCall | None] = ContextVar("running_call", default=N
 """The call that the present code runs in; None outside of tools."""
 
 
-class Tool(Generic[P, R]):
+class Tool(Declared, Generic[P, R]):
     """A declared tool. Made by `tool`; calling it calls the plain function.
 
     Attributes:
@@ -133,11 +133,10 @@ class Tool(Generic[P, R]):
         return module != "__main__" and getattr(sys.modules.get(module or ""), name, None) is self
 
     @property
-    def code(self) -> JsonValue:
-        """What it runs, as an agent's digest of its code counts it."""
+    def made_of(self) -> list[object]:
         undo = self.compensation.undo if self.compensation is not None else None
         functions = (self.function, self._approve, self.reconcile, undo)
-        return [self.name, self.replay, self.description, *(source(each) for each in functions if callable(each))]
+        return [self.name, self.replay, self.description, *functions]
 
     @property
     def transactional(self) -> bool:
@@ -623,35 +622,3 @@ def _whole_numbers(given: JsonValue) -> JsonValue:
     if isinstance(given, list):
         return [_whole_numbers(value) for value in given]
     return given
-
-
-def source(subject: object) -> JsonValue:
-    """What a function or an object's class is: its text, else its bytecode, and what its closure holds."""
-    while isinstance(subject, functools.partial):
-        subject = cast(object, subject.func)
-    held = closed_over(subject)
-    return [_text_of(subject), held] if held else _text_of(subject)
-
-
-def _text_of(subject: object) -> JsonValue:
-    target = subject if inspect.isroutine(subject) or inspect.isclass(subject) else type(subject)
-    try:
-        return inspect.getsource(target)
-    except (OSError, TypeError):
-        pass
-    code = getattr(target, "__code__", None)
-    name = f"{getattr(target, '__module__', '')}:{getattr(target, '__qualname__', '')}"
-    return [name, _bytecode(code)] if isinstance(code, CodeType) else name
-
-
-def _bytecode(code: CodeType) -> JsonValue:
-    return [code.co_code.hex(), list(code.co_names), [_constant(constant) for constant in code.co_consts]]
-
-
-def _constant(constant: object) -> JsonValue:
-    if isinstance(constant, CodeType):
-        return _bytecode(constant)
-    if isinstance(constant, frozenset):
-        # The order of a set of text differs from process to process.
-        return [*sorted(repr(item) for item in cast(frozenset[object], constant))]
-    return repr(constant)

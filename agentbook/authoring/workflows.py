@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from agentbook import codec
-from agentbook.authoring.tools import source
+from agentbook.authoring.fingerprints import Declared
 from agentbook.errors import ConfigError
 from agentbook.ids import check_name
 from agentbook.models.model import function_name, is_async
@@ -21,7 +19,7 @@ Context = TypeVar("Context", contravariant=True)
 
 
 @dataclass(frozen=True, eq=False)
-class Handler(Generic[Context]):
+class Handler(Declared, Generic[Context]):
     """A declared handler. Made by `handler`; calling it calls the plain function.
 
     Attributes:
@@ -44,10 +42,9 @@ class Handler(Generic[Context]):
     def __repr__(self) -> str:
         return f"Handler({self.name})"
 
-    @cached_property
-    def code(self) -> str:
-        """Digest of what this handler runs."""
-        return codec.digest({"name": self.name, "handler": source(self.function)})
+    @property
+    def made_of(self) -> list[object]:
+        return ["handler", self.name, self.function]
 
 
 def handler(
@@ -99,7 +96,7 @@ def handler(
 
 
 @dataclass(frozen=True, eq=False)
-class WorkflowFunction:
+class WorkflowFunction(Declared):
     """A declared workflow function. Made by `workflow`; calling it calls the plain function.
 
     Attributes:
@@ -122,10 +119,9 @@ class WorkflowFunction:
     def __repr__(self) -> str:
         return f"workflow({self.name})"
 
-    @cached_property
-    def code(self) -> str:
-        """Digest of what this workflow runs."""
-        return codec.digest({"name": self.name, "workflow": source(self.function)})
+    @property
+    def made_of(self) -> list[object]:
+        return ["workflow", self.name, self.function]
 
 
 def workflow(

@@ -19,6 +19,7 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self, get_args
+from weakref import WeakKeyDictionary
 
 from pydantic import SecretStr
 
@@ -143,7 +144,7 @@ class Book(InCells, Starting, Showing):
         self._waker = waker
         self._closed = False
         self._closing = threading.Lock()
-        self._registered = {}
+        self._started = WeakKeyDictionary()
         self.redactor = Redactor(settings.secrets)
         self.refusals = FencedHolders()
         self.service = LoopThread("agentbook-service")
@@ -176,7 +177,7 @@ class Book(InCells, Starting, Showing):
             await self._service_api.start()
 
     async def _answer(self, question: Message) -> None:
-        """Say that this book lives; or whether it goes on with the task of a run whose code waits here."""
+        """Say that this book lives; or whether it goes on with the task of a run whose code is here."""
         taken = bool(question.data) and await self.worker.take_over(question.data)
         await self.connection.respond(question, TAKEN if taken else self.name.encode())
 
@@ -204,13 +205,15 @@ class Book(InCells, Starting, Showing):
         registered waits for a worker that knows it.
 
         Args:
-            force: take it over from a live holder, which is fenced.
+            force: take it over from a live holder, which is fenced; with the code that is here, as `Run.resume` does.
 
         Raises:
             RunNotFound: there is no such run.
         """
         self._check_open()
         check_any_run_id(run_id)
+        if force:
+            self.renew(run_id, resumed=True, force=True)
         self.service.call(control.resume, self.connection, run_id, force=force)
         return Run(self, run_id)
 

@@ -132,7 +132,9 @@ class Run(Readable, Approving, Selecting):
         self.book.service.call(control.cancel, self.book.connection, self.id, why)
 
     def resume(self, *, force: bool = False, budget: Budget | None = None) -> str:
-        """Make sure that a worker takes the run up, unless a live holder has it; this book's has the newest code here.
+        """Make sure that a worker takes the run up, unless a live holder has it.
+
+        It goes on with the code as it is now: mended here, or that of the workers if its own process is gone.
 
         Args:
             force: take it over from a live holder, which is fenced.
@@ -142,7 +144,7 @@ class Run(Readable, Approving, Selecting):
         Returns:
             ``dispatched``, ``viewing`` (a live holder has it) or ``ended``.
         """
-        self.book.renew(self.info.type)
+        self.book.renew(self.id, resumed=True, force=force)
         return self.book.service.call(control.resume, self.book.connection, self.id, force=force, budget=budget)
 
     def retry(self, step: str | None = None) -> None:
@@ -154,7 +156,7 @@ class Run(Readable, Approving, Selecting):
         if step is not None:
             self._rule(StepRuling(name=step, ruling="retried", by=person()))
             return
-        self.book.renew(self.info.type)
+        self.book.renew(self.id, resumed=True)
         self.book.service.call(control.retry, self.book.connection, self.id)
 
     def renamed(self, recorded: str, now: str) -> None:
@@ -179,7 +181,7 @@ class Run(Readable, Approving, Selecting):
         self._rule(StepRuling(name=step, ruling="undone", was=step, by=person()))
 
     def _rule(self, ruling: StepRuling) -> None:
-        self.book.renew(self.info.type)
+        self.book.renew(self.id, resumed=True)
         self.book.service.call(self._ruled, ruling)
 
     def resolve(
@@ -222,7 +224,7 @@ class Run(Readable, Approving, Selecting):
             ...     run.resolve(halted.halt.subject, value="receipt 7", evidence="seen in the bank's ledger")
         """
         answer = answer_of(value, error, did_not_happen, by or person(), evidence)
-        self.book.renew(self.info.type)
+        self.book.renew(self.id)
         age = min_age.total_seconds() if isinstance(min_age, timedelta) else min_age
         self.book.service.call(self._resolve, subject, answer, age)
 
@@ -267,7 +269,7 @@ class Run(Readable, Approving, Selecting):
             AnswerTooLate: the run has given up waiting for it.
             RunEnded: the run has ended.
         """
-        self.book.renew(self.info.type)
+        self.book.renew(self.id)
         return self.book.service.call(self._answered, question_id, value, step, by, reason)
 
     def inputs(self, step: str | None = None) -> list[Input]:

@@ -7,6 +7,7 @@ import sys
 from collections.abc import Generator, Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, cast
+from weakref import WeakKeyDictionary
 
 from pydantic import JsonValue
 
@@ -15,7 +16,7 @@ from agentbook.authoring import Agent, Handler, Runnable, StepSpec, SubAgent, Wo
 from agentbook.book.loop_thread import refuse_on_our_loops
 from agentbook.book.run import Run
 from agentbook.errors import ConfigError, MissingExtra, ValueNotJournalable
-from agentbook.ids import check_run_id, new_run_id
+from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.records import timestamp_now
 from agentbook.journal.redaction import Redactor
@@ -25,7 +26,7 @@ from agentbook.runs.control import start
 from agentbook.runs.limits_and_retries import Budget
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
 from agentbook.runs.timers import now_of
-from agentbook.worker.registry import registrations_of
+from agentbook.worker.ownership import Started, ask_owner, tasks_of
 
 if TYPE_CHECKING:
     from agentbook.book.book import Book
@@ -37,10 +38,13 @@ Startable = Runnable | Workflow
 class Serving:
     """What a book has for serving agents, handlers and workflows."""
 
-    _registered: dict[str, object]
+    _started: WeakKeyDictionary[Startable, str | None]
+    """What this book has started runs with, and the variable of the notebook or script that held it."""
 
     def register(self, *what: Startable) -> None:
-        """Let this book's worker work on the runs of these agents, handlers and workflows.
+        """Work on the runs that any process has started with the same code, when that process is gone or busy.
+
+        Register what is made once for all runs, not an agent that is made for one customer.
 
         Raises:
             ConfigError: something else; or a model's key is not set.
@@ -50,35 +54,91 @@ class Serving:
         for each in what:
             check_startable(each)
             prepare(each, book.redactor)
-            for registration in registrations_of(each):
-                if self._registered.get(registration.type) is not registration.task:
-                    book.service.call(book.worker.register, registration)
-                    self._registered[registration.type] = registration.task
+            for task in tasks_of(each).values():
+                _ = task.pin  # read now: its files may change
+                book.service.call(book.worker.register, task)
 
-    def _serves(self, what: Startable) -> bool:
-        """True if this book's worker works on its runs."""
-        return all(self._registered.get(each.type) is each.task for each in registrations_of(what))
-
-    def renew(self, kind: str, *, begin: bool = False) -> None:
-        """Work on the runs of an agent, handler or workflow with its newest definition in the notebook or script.
-
-        If there is none there, it goes on with the one that is registered.
+    def renew(self, run_id: str, *, resumed: bool = False, begin: bool = False, force: bool = False) -> None:
+        """Have a run go on with mended code, if there is some here: a person answers it or resumes it.
 
         Args:
-            kind: its name.
-            begin: even if this book leaves its runs to others so far.
+            resumed: the person means the code as it is now. If none is here, that of the workers.
+            begin: even if this book leaves the runs of its name to others so far.
+            force: even if another book works on it.
         """
         refuse_on_our_loops("book.renew()")
-        defined = [value for name, value in list(vars(sys.modules["__main__"]).items()) if not name.startswith("_")]
-        for value in reversed(defined):
-            if isinstance(value, Agent | Handler | Workflow | WorkflowFunction) and value.name == kind:
-                newest = cast("Startable", value)
-                if begin or any(each.type in self._registered for each in registrations_of(newest)):
-                    self.register(newest)
-                return
-        if (known := self._registered.get(kind)) is not None:
-            # Its models may have another key by now.
-            prepare(cast("Startable", known), self._open_book().redactor)
+        book = self._open_book()
+        current = book.service.call(storage.load, book.connection, root_of(run_id))
+        if current is None or (run := current.snapshot).ended or run.driver != "worker":
+            return
+        if (started := book.worker.known.runs.get(run.run)) is not None:
+            what = self._mended(started, resumed) or (started.what if resumed else None)
+        else:
+            what = self._defined(run, begin) if resumed else None
+        if what is not None:
+            self._adopt(run.run, what, force=force)
+        elif resumed:
+            book.service.call(storage.change, book.connection, run.run, _for_any_code)
+
+    def _mended(self, started: Started, resumed: bool) -> Startable | None:
+        """Return what has taken the place of an object. One that was made for another run has not."""
+        old, registered = started.what, self._open_book().worker.known.registered
+        for new in (_variables(old.name).get(started.variable or ""), registered.get(old.name)):
+            if new is None or new is old or new is started.beside:
+                continue
+            if new.fingerprint.mends(old.fingerprint) or (resumed and new not in self._started):
+                return new
+        return None
+
+    def _defined(self, run: RunSnapshot, begin: bool) -> Startable | None:
+        """Return what is defined or registered here for a run of another process, if it is plain which one."""
+        worker = self._open_book().worker
+        only = worker.known.only(run.type)
+        # One that has a run of its own may have been made for that.
+        registered = worker.known.registered.get(run.type)
+        defined = list(_variables(run.type).values()) or ([registered] if registered else [])
+        found = {each for each in defined if begin or each is only or each not in self._started}
+        same = {each for each in found if all(_code(each, run, step) == run.code_of(step) for step in run.steps)}
+        found = same or found
+        serves = begin or any(run.type_of(step) in worker.types for step in run.steps)
+        return found.pop() if serves and len(found) == 1 else None
+
+    def _adopt(self, run: str, what: Startable, *, force: bool = False) -> None:
+        """Have a run that exists go on with an object, in this book. Raises as `register`.
+
+        Args:
+            force: even if another book works on it.
+        """
+        book = self._open_book()
+        prepare(what, book.redactor)
+        book.service.call(self._take_up, run, self._as_started(what), force)
+
+    async def _take_up(self, run: str, started: Started, force: bool = False) -> None:
+        book, tasks = self._open_book(), tasks_of(started.what)
+        current = await storage.load(book.connection, run)
+        if current is None or (now := current.snapshot).ended:
+            book.worker.known.runs.pop(run, None)
+            return
+        book.worker.known.runs[run] = started
+        await self._work_on(started.what)
+        pins = {step: tasks[now.type_of(step)].pin for step in now.steps if now.type_of(step) in tasks}
+        mended = any(_code(started.what, now, step) != now.code_of(step) for step in pins)
+        stands = now.status == "halted" or (now.status == "waiting" and mended)
+        if force or stands or now.book == book.id or await ask_owner(book.connection, now) == "gone":
+            await storage.change(
+                book.connection, run, lambda there: there.with_code(pins).model_copy(update={"book": book.id})
+            )
+
+    async def _work_on(self, what: Startable) -> None:
+        worker = self._open_book().worker
+        for name, task in tasks_of(what).items():
+            worker.known.note(task)
+            await worker.pull(name)
+
+    def _as_started(self, what: Startable) -> Started:
+        if what not in self._started:
+            self._started[what] = next((name for name, each in _variables(what.name).items() if each is what), None)
+        return Started(what, self._started[what], self._open_book().worker.known.registered.get(what.name))
 
     def unregister(self, *what: Startable) -> None:
         """Leave their runs to other processes from now on. What is in hand goes on; `register` takes them up again.
@@ -89,14 +149,33 @@ class Serving:
         book = self._open_book()
         for each in what:
             check_startable(each)
-            for registration in registrations_of(each):
-                book.service.call(book.worker.unregister, registration.type)
-                self._registered.pop(registration.type, None)
+            for name in tasks_of(each):
+                book.service.call(book.worker.unregister, name)
 
     def _open_book(self) -> Book:
         book = cast("Book", self)
         book._check_open()  # pyright: ignore[reportPrivateUsage] - the book's own part
         return book
+
+
+def _variables(name: str) -> dict[str, Startable]:
+    """Return the variables of the notebook or script that hold an agent, a handler or a workflow of a name."""
+    return {
+        variable: cast("Startable", value)
+        for variable, value in list(vars(sys.modules["__main__"]).items())
+        if isinstance(value, Agent | Handler | Workflow | WorkflowFunction)
+        and value.name == name
+        and not variable.startswith("_")
+    }
+
+
+def _code(what: Startable, run: RunSnapshot, step: str) -> str | None:
+    task = tasks_of(what).get(run.type_of(step))
+    return None if task is None else task.code
+
+
+def _for_any_code(run: RunSnapshot) -> RunSnapshot:
+    return run.with_code({step: run.code_of(step) for step in run.steps})
 
 
 class Starting(Serving):
@@ -120,7 +199,7 @@ class Starting(Serving):
         after a crash of this process, and a run that has ended returns its recorded answer.
 
         Args:
-            what: the agent, handler or workflow; it is registered with this book's worker.
+            what: the agent, handler or workflow. This very object works on the run, whatever else has its name.
             input: what it is given, an agent as its first message; any value that can be journaled.
             run_id: 1 to 64 letters, digits, '-' and '_'; None for a new one.
             conversation: an agent goes on after a final answer: it waits, without a worker, until somebody says
@@ -141,7 +220,7 @@ class Starting(Serving):
         """
         book = self._open_book()
         with self._first(what, input, run_id, conversation, saga, budget, labels, title) as first:
-            book.service.call(self._start, first)
+            book.service.call(self._start, first, self._as_started(what))
         return Run(book, first.run)
 
     async def astart(
@@ -168,12 +247,12 @@ class Starting(Serving):
         """
         book = self._open_book()
         check_startable(what, conversation=conversation, saga=saga, budget=budget)
-        if not self._serves(what):
+        if what not in self._started:
             with suppress(ConfigError, MissingExtra):  # `_first` tells them, unless the run has ended
-                await asyncio.to_thread(self.register, what)
+                await asyncio.to_thread(prepare, what, book.redactor)
         with self._first(what, input, run_id, conversation, saga, budget, labels, title) as first:
             # Shielded: cut between its two writes, the run would be there, and nobody would work on it.
-            await asyncio.shield(asyncio.wrap_future(book.service.submit(self._start(first))))
+            await asyncio.shield(asyncio.wrap_future(book.service.submit(self._start(first, self._as_started(what)))))
         return Run(book, first.run)
 
     @contextmanager
@@ -194,7 +273,7 @@ class Starting(Serving):
         check_startable(what, conversation=conversation, saga=saga, budget=budget)
         # First of all, since it tells which keys must not be written, also in what follows.
         try:
-            self.register(what)
+            prepare(what, book.redactor)
         except (ConfigError, MissingExtra):
             # Its models cannot be asked; nor need they be, if the run has ended and only gives its answer again.
             if run_id is None or not book.service.call(has_ended, book.connection, run):
@@ -218,12 +297,25 @@ class Starting(Serving):
                 budget=budget,
             )
 
-    async def _start(self, first: RunSnapshot) -> None:
+    async def _start(self, first: RunSnapshot, started: Started | None = None) -> None:
+        """Create a run or attach to it; without `started`, it is left to whoever has its code."""
         book = self._open_book()
-        run, created = await start(book.connection, first, book.redactor)
+        known = book.worker.known
+        if started is not None:
+            await known.sweep(book.connection)
+            await self._work_on(started.what)
+            known.runs.setdefault(first.run, started)  # before the run is there: its task may come at once
+        try:
+            run, created = await start(book.connection, first, book.redactor)
+        except Exception:
+            if known.runs.get(first.run) is started:
+                known.runs.pop(first.run, None)
+            raise
         if created:
             book.engine.keep(run)
             return
+        if started is not None:
+            await self._take_up(first.run, started)
         if first.budget is not None:
             await control.allow(book.connection, first.run, first.budget, only_more=True)
         await control.resume(book.connection, first.run, code=first.code_of)
@@ -298,7 +390,7 @@ def first_snapshot(
             kind = "steps"
             steps = {spec.name: _planned(spec) for spec in what.steps}
     return RunSnapshot(
-        run=run, title=title, labels=labels or {}, what=kind, type=what.name, code=what.code, input=given,
+        run=run, title=title, labels=labels or {}, what=kind, type=what.name, code=what.pin, input=given,
         created=created or timestamp_now(), steps=steps, book=book, trace=trace, conversation=conversation,
         saga=saga, budget=budget,
     )  # fmt: skip
@@ -311,7 +403,7 @@ def _step(task: Runnable) -> StepSnapshot:
 def _planned(spec: StepSpec) -> StepSnapshot:
     later = bool(spec.after)
     return StepSnapshot(
-        status="pending" if later else "running", dispatch=0 if later else 1, task=spec.task.name, code=spec.task.code,
+        status="pending" if later else "running", dispatch=0 if later else 1, task=spec.task.name, code=spec.task.pin,
         after=list(spec.after), retry=spec.retry, timeout=spec.timeout, loop=spec.loop,
     )  # fmt: skip
 

@@ -255,23 +255,6 @@ _FILLED = (list, dict, set, bytearray, types.ModuleType)
 """Types of what a function may fill itself, which says nothing of what it is."""
 
 
-def closed_over(function: object) -> dict[str, JsonValue]:
-    """Return what the same source may differ in: the values of a function's closure that have a stored form, by name.
-
-    Of a class its name counts.
-    """
-    code = getattr(function, "__code__", None)
-    cells = zip(code.co_freevars, getattr(function, "__closure__", None) or (), strict=True) if code else ()
-    found: dict[str, JsonValue] = {}
-    for name, cell in cells:
-        value: object = None if cell == _EMPTY else cell.cell_contents
-        if inspect.isclass(value):
-            found[name] = f"{value.__module__}.{value.__qualname__}"
-        elif value is not None and type(value) not in (*_FILLED, *COLLECTIONS) and _has_stored_form(value):
-            found[name] = codec.encode(value)
-    return found
-
-
 def _has_stored_form(value: object) -> bool:
     try:
         codec.encode(value)

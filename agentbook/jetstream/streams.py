@@ -93,6 +93,14 @@ class Names:
     def refused(self, run: str) -> str:
         return self.subject("agent", "refused", run)
 
+    def owner(self, book: str) -> str:
+        """Where a book is asked whether it works on a run that it has started."""
+        return f"{self.book(book)}.owns"
+
+    def heirs(self) -> str:
+        """Where all books are asked for one that has the code of a run."""
+        return self.book("any")
+
     def book(self, book: str) -> str:
         return self.subject("agent", "book", book)
 

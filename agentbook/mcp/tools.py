@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, cast
 
 from pydantic import JsonValue
 
+from agentbook import codec
 from agentbook.authoring import Tool
 from agentbook.authoring.tools import Signature
 from agentbook.codec.schemas import fault_of
@@ -82,9 +83,10 @@ class MCPTool(Tool[..., object]):
         )  # fmt: skip
 
     @property
-    def code(self) -> JsonValue:
+    def made_of(self) -> list[object]:
         """What it is told to be: how it is reached differs from machine to machine."""
-        return [self.name, self.remote, self.replay, self.description, self.schema]
+        connection = object()  # may be one customer's, and cannot be compared
+        return [self.name, self.remote, self.replay, self.description, codec.digest(self.schema), connection]
 
     async def _ask(self, arguments: dict[str, object]) -> object:
         from mcp import MCPError

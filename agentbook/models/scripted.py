@@ -69,6 +69,11 @@ class ScriptedModel:
                 self._replies.append(item)
 
     @property
+    def script(self) -> list[object]:
+        """Its replies, without the exceptions between them."""
+        return list(self._replies)
+
+    @property
     def requests(self) -> int:
         """How many requests this object has really received."""
         return len(self._asked)

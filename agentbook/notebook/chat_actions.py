@@ -48,10 +48,10 @@ async def act(run: Run, asked: Mapping[str, object]) -> bool:
         case "raise":
             await control.resume(connection, run.id, budget=budget_of({subject: _said(asked)}))
         case "resume":
-            await asyncio.to_thread(lambda: run.book.renew(run.info.type))
+            await asyncio.to_thread(run.book.renew, run.id, resumed=True)
             await control.resume(connection, run.id)
         case "retry":
-            await asyncio.to_thread(lambda: run.book.renew(run.info.type))
+            await asyncio.to_thread(run.book.renew, run.id, resumed=True)
             await control.retry(connection, run.id)
         case _:
             return False

@@ -309,7 +309,7 @@ class RunMagics(AgentbookMagics):
         """
         run, given = self.run_of(_taking("%attach"), line)
         laboratory.struck(run, _DEATH_SECONDS)
-        run.book.renew(run.info.type, begin=True)
+        run.book.renew(run.id, resumed=True, begin=True, force=given.force)
         run = agentbook.current().attach(run.id, force=given.force)
         _say_who_is_missing(run)
         self.kept(run, given.name)
@@ -331,7 +331,7 @@ class RunMagics(AgentbookMagics):
         run, given = self.run_of(arguments, line)
         budget = budget_of(vars(given))
         laboratory.struck(run, _DEATH_SECONDS)
-        run.book.renew(run.info.type, begin=True)
+        run.book.renew(run.id, resumed=True, begin=True)
         resumed = run.resume(force=given.force, budget=budget)
         print(f"run {run.id}: {_RESUMED[resumed]}")  # noqa: T201 - it is what the magic is for
         _say_who_is_missing(run)
@@ -343,7 +343,7 @@ class RunMagics(AgentbookMagics):
     def retry(self, line: str) -> object:
         """Begin a halted turn again, as a new attempt: ``%retry RUN [--wait] [-o NAME]``, ``run.retry()``."""
         run, given = self.run_of(Arguments("%retry", keeps=True, waits=True), line)
-        run.book.renew(run.info.type, begin=True)
+        run.book.renew(run.id, resumed=True, begin=True)
         run.retry()
         print(f"run {run.id}: a new attempt is dispatched")  # noqa: T201
         self.kept(run, given.name)
@@ -734,7 +734,7 @@ def say(agent: Agent, text: str, run_id: str | None, *, conversation: bool = Fal
     started_with = book.redactor.value(book.service.call(with_input, book.connection, snapshot).input)
     if snapshot.type != agent.name or (started_with == book.redactor.value(text) and not again):
         return book.start(agent, text, run_id=run_id, conversation=snapshot.conversation)
-    book.register(agent)
+    book._adopt(run.id, agent)  # pyright: ignore[reportPrivateUsage] - of one package
     if snapshot.ended:
         raise RunEnded(f"run {run_id} is {snapshot.status}: it was started with another text, and takes no more.")
     said = hashlib.sha256(text.encode("utf-8", "backslashreplace")).hexdigest()[:32]

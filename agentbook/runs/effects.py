@@ -142,6 +142,9 @@ async def halts_of(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]
     for name, step in run.steps.items():
         if step.status != "halted":
             continue
+        if step.lacks_code:
+            resolved = False
+            continue
         try:
             fold = await read_fold(connection, run.run, name, step.head, FoldCache())
             halts = open_halts(fold) + await _below(connection, run.run, fold)
@@ -157,7 +160,7 @@ async def halts_of(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]
 async def overrun(connection: Connection, run: RunSnapshot) -> tuple[Overrun, str] | None:
     """The budget that halts a run, its own or one within its tree, and what to tell a person; None if none does."""
     for name, step in run.steps.items():
-        if step.status != "halted":
+        if step.status != "halted" or step.lacks_code:
             continue
         try:
             closed = (await read_fold(connection, run.run, name, step.head, FoldCache())).closed_by

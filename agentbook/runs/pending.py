@@ -142,7 +142,7 @@ async def _parked(connection: Connection, run: RunSnapshot, name: str, step: Ste
         closed = (await read_fold(connection, run.run, name, step.head, FoldCache())).closed_by
     except JournalError:
         closed = None  # its journal cannot be read, and that halts it
-    if isinstance(closed, Pause):
+    if isinstance(closed, Pause) and not step.lacks_code:
         if closed.reason == "halt":
             return None
         since = closed.at

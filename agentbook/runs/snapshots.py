@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, JsonValue
@@ -19,6 +20,9 @@ AGENT_STEP = "agent"
 """The one step of an agent's run."""
 
 TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "aborted", "purged"})
+
+OTHER_CODE = "it was started with another definition of"
+"""How the halt of a step begins whose code no process has."""
 
 Driver = Literal["worker", "cell", "parent"]
 WhatKind = Literal["agent", "workflow", "handler", "steps"]
@@ -70,7 +74,8 @@ class StepSnapshot(_SnapshotPart):
         retry: how a failed attempt is tried again; None for not at all.
         timeout: seconds that an attempt may take; None for ever.
         loop: what bounds its turns.
-        code: digest of its code when the run was started; None for the run's own.
+        code: ``digest@origin`` of the code that goes on with it, a digest alone if any code may; None for
+            the run's own.
         dispatch: the number `d` of its newest dispatch; 0 before the first.
         supersedes: True if the newest dispatch takes the step from a holder that has not settled the one before.
         forced: True if a person had the newest dispatch take the step from a holder that was not known to be dead.
@@ -123,6 +128,11 @@ class StepSnapshot(_SnapshotPart):
     state: JsonValue = None
     output: JsonValue = None
 
+    @property
+    def lacks_code(self) -> bool:
+        """True if it is halted because no process has its code. Its journal does not tell: nobody has claimed it."""
+        return (self.halt or "").startswith(OTHER_CODE)
+
 
 class RunSnapshot(_SnapshotPart):
     """A run as the engine sees it. Its journal is the truth about what it did.
@@ -131,8 +141,7 @@ class RunSnapshot(_SnapshotPart):
         type: the name of the agent, workflow or handler it was started with.
         driver: ``worker``; the ``cell`` that holds a plain run; or the ``parent`` whose holder runs a sub-agent.
         parent: the run whose sub-agent it is.
-        book: the book that started it, which is asked while its first claim is open; of a cell's run, the one that
-            holds it.
+        book: the book that it belongs to, which has started it; of a cell's run, the one that holds it.
         trace: the W3C traceparent of whoever started it.
         budget: what it may spend, where that was said of this run; its agent may have bounds of its own.
         final: how it ended; of a saga that is rolled back, how it will end.
@@ -178,8 +187,22 @@ class RunSnapshot(_SnapshotPart):
         return self.steps[step].task or self.type
 
     def code_of(self, step: str) -> str | None:
-        """The digest of a step's code when the run was started."""
-        return self.steps[step].code or self.code
+        """The digest of the code that a step was started with, or given since."""
+        return (self.steps[step].code or self.code or "").partition("@")[0] or None
+
+    def pin_of(self, step: str) -> str | None:
+        """That digest with its origin; None if any code may go on: a person has said so, or version 0.1 began it."""
+        code = self.steps[step].code or self.code or ""
+        return code if "@" in code else None
+
+    def with_code(self, codes: Mapping[str, str | None]) -> RunSnapshot:
+        """The run with another `code` for some of its steps."""
+        changed = {
+            name: step.model_copy(update={"code": codes[name]})
+            for name, step in self.steps.items()
+            if name in codes and codes[name] != (step.code or self.code)
+        }
+        return self.model_copy(update={"steps": self.steps | changed})
 
     def encode(self) -> bytes:
         # What has its default is left out: a snapshot is read and written at each turn.

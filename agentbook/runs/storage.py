@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 
 from pydantic_core import from_json
@@ -83,6 +83,14 @@ async def load(connection: Connection, run: str) -> Versioned | None:
     """
     stored = await connection.last(RUNS, connection.names.run(run))
     return None if stored is None else Versioned(decode_snapshot(stored.data, run), stored.seq)
+
+
+async def change(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> None:
+    """Change what a snapshot notes, without any effect; nothing if the run has ended or is not there."""
+    while (current := await load(connection, run)) is not None and not current.snapshot.ended:
+        following = changed(current.snapshot)
+        if following == current.snapshot or await save(connection, following, current.seq):
+            return
 
 
 async def every(connection: Connection) -> AsyncIterator[RunSnapshot]:

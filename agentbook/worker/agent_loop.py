@@ -33,9 +33,12 @@ from agentbook.errors import (
     UsageError,
     ValueNotJournalable,
 )
+from agentbook.ids import root_of
 from agentbook.journal.fold import Fold
 from agentbook.journal.named_records import NamedRecords
-from agentbook.journal.records import ErrorInfo, FailedRequest, ToolIntent, timestamp
+from agentbook.journal.payloads import filled
+from agentbook.journal.reader import read_journal
+from agentbook.journal.records import ErrorInfo, FailedRequest, ModelResponse, ToolIntent, timestamp
 from agentbook.journal.replay_rules import denial_of
 from agentbook.models import AssistantMessage, Message, Model, ModelReply, ModelRequest, ToolMessage, UserMessage
 from agentbook.models.messages import FINAL_ANSWER, ToolRequest, restored, stored
@@ -70,6 +73,7 @@ async def agent_turn(ctx: TaskContext, agent: Agent, sub_agents: SubAgents) -> N
     if not calls:
         await _end_with_answer(ctx, messages, reply.text)
         return
+    await _halt_for_missing_tools(ctx, agent, journal, request, calls)
     alone = len(calls) == 1
     outcomes = await journal.tools(
         [_prepared(ctx, agent, sub_agents, wanted, alone=alone) for wanted in calls],
@@ -108,6 +112,36 @@ async def _ask_within_budget(ctx: TaskContext, agent: Agent, journal: Journal, r
     if live:
         tally.add(reply.usage)
     return reply
+
+
+async def _halt_for_missing_tools(
+    ctx: TaskContext, agent: Agent, journal: Journal, request: ModelRequest, calls: Sequence[ToolRequest]
+) -> None:
+    """Halt the run if a tool is gone that the model was offered and has called. Of one it made up, it is told."""
+    fold, known = journal.writer.fold, {spec.name for spec in request.tools}
+    missing = {place: call.name for place, call in enumerate(calls, journal.position) if call.name not in known}
+    if not missing or fold.preamble == codec.digest(ctx.redactor.value(request.preamble)):
+        return
+    ended = {call.position for call in fold.attempt(ctx.attempt).tool_calls() if call.result is not None}
+    needed = {name for place, name in missing.items() if place not in ended}
+    if needed and (gone := needed & await _offered(ctx)):
+        root = root_of(ctx.run)
+        anew = f" Or have the model asked anew, without that tool: run.retry(), or `agentbook retry {root}`."
+        cause = (
+            f"the model has called the tool {', '.join(map(repr, sorted(gone)))}, which agent {agent.name!r} had then "
+            f"and does not have now.\nPut it back into tools=[…], and start run {root} again with the same id and "
+            f"input.{anew if root == ctx.run else ''}"
+        )
+        raise await journal.block([Parked(ctx.run, cause)])
+
+
+async def _offered(ctx: TaskContext) -> set[str]:
+    """Return the names of the tools that the model was told of when it gave its newest reply."""
+    for record in reversed(await read_journal(ctx.connection, ctx.run, ctx.step)):
+        if isinstance(record, ModelResponse) and record.preamble is not None:
+            preamble = cast("ModelResponse", await filled(ctx.connection, record)).preamble
+            return {tool["name"] for tool in cast("dict[str, list[dict[str, str]]]", codec.decode(preamble))["tools"]}
+    return set()
 
 
 async def _fail_saga(ctx: TaskContext, cause: ErrorInfo) -> None:

@@ -18,7 +18,7 @@ from dataclasses import replace
 from enum import Enum, auto
 
 from agentbook import tracing
-from agentbook.authoring import Agent
+from agentbook.authoring import Agent, Runnable
 from agentbook.durable.call_types import CallProgress
 from agentbook.durable.opening import JournalRequest, Limits
 from agentbook.errors import (
@@ -43,12 +43,13 @@ from agentbook.journal.writer import KEEPER, Place, fenced_by
 from agentbook.runs import storage
 from agentbook.runs.events import Dispatch
 from agentbook.runs.liveness import FencedNotice, Holder, ask_holder
-from agentbook.runs.snapshots import RunSnapshot
-from agentbook.runs.storage import input_of, results_before
+from agentbook.runs.snapshots import OTHER_CODE, RunSnapshot
+from agentbook.runs.storage import Versioned, input_of, results_before
 from agentbook.settings import Settings
 from agentbook.worker.attempt import attempt, end_raised, is_cancelled
 from agentbook.worker.context import TaskContext
-from agentbook.worker.registry import Registration, for_other_code
+from agentbook.worker.ownership import KnownCode, ask_owner, find_heir
+from agentbook.worker.registry import Registration, registrations_of
 from agentbook.worker.turn import Loops, TurnTask, superseded
 
 log = logging.getLogger(__name__)
@@ -56,6 +57,8 @@ log = logging.getLogger(__name__)
 _LONGEST_HAND_ON = 1.0
 """Seconds after which a task that was handed on is delivered again, at the most."""
 
+_PATIENCE = 5
+"""Deliveries after which a run halts whose code no process has: one that has it may be starting, or reconnecting."""
 
 _HAND_OVER = 0.5
 """Seconds within which the process that keeps a run's code takes its task; else the code is replayed here."""
@@ -83,7 +86,7 @@ class Settlement(Enum):
     """The worker stops, and nobody else has claimed: another worker can go on at once."""
 
     HAND_ON = auto()
-    """The run was started with other code, by a book that is alive: that one takes the task."""
+    """The task is for another process, which cannot take it now."""
 
 
 class Execution:
@@ -93,14 +96,14 @@ class Execution:
         dispatch: the task message: run, step, turn, attempt.
     """
 
-    def __init__(
-        self, loops: Loops, settings: Settings, worker: str, registration: Registration, delivery: Delivery
-    ) -> None:
+    _registration: Registration
+
+    def __init__(self, loops: Loops, settings: Settings, worker: str, known: KnownCode, delivery: Delivery) -> None:
         self.dispatch = Dispatch.decode(delivery.data)
         self._loops = loops
         self._settings = settings
         self._worker = worker
-        self._registration = registration
+        self._known = known
         self._delivery = delivery
         self._since = timestamp_now()
         self._position = 0
@@ -116,14 +119,15 @@ class Execution:
         """The run's id."""
         return self.dispatch.run
 
-    async def execute(self, heartbeat: float) -> Settlement:
+    async def execute(self, heartbeat: float, *, handed: bool = False) -> Settlement:
         """Execute the turn and settle its task message.
 
         Args:
             heartbeat: seconds between two heartbeats.
+            handed: whether another process has handed the task to this one.
         """
         try:
-            settlement = await self._outcome(heartbeat)
+            settlement = await self._outcome(heartbeat, handed)
         finally:
             if self._answering is not None:
                 await self._answering.close()
@@ -144,10 +148,10 @@ class Execution:
         if step == self.dispatch.step and (iteration, attempt) > mine:
             self._interrupt(Stale(f"run {self.run}: turn {iteration}, attempt {attempt} is under way"))
 
-    async def _outcome(self, heartbeat: float) -> Settlement:
+    async def _outcome(self, heartbeat: float, handed: bool) -> Settlement:
         """Execute the turn, unless the task is for nobody or for another worker."""
         first = self._delivery.delivered == 1
-        if first and await self._keeper_takes_it():
+        if first and not handed and await self._keeper_takes_it():
             return Settlement.LEAVE
         if first:
             # The next answer on this connection, that of the read, says that the server knows of it.
@@ -155,8 +159,14 @@ class Execution:
         versioned = await storage.load(self._loops.service, self.run)
         if versioned is None or self._is_done(versioned.snapshot):
             return Settlement.ACK
-        if await for_other_code(self._loops, versioned.snapshot, self.dispatch, self._registration.code):
-            return Settlement.HAND_ON
+        task = await self._code_for(versioned)
+        if isinstance(task, Settlement):
+            return task
+        (self._registration,) = registrations_of(task)
+        if versioned.snapshot.pin_of(step := self.dispatch.step) is None:
+            await storage.change(
+                self._loops.service, self.run, lambda run: run.with_code({step: run.pin_of(step) or task.pin})
+            )
         if not first:
             if await self._held_elsewhere(self._loops.service):
                 return Settlement.LEAVE
@@ -169,6 +179,52 @@ class Execution:
             beating.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await beating
+            others = (each for name, each in versioned.snapshot.steps.items() if name != step)
+            completed = self._context is not None and self._context.outcome == "step.completed"
+            if completed and all(each.status == "completed" for each in others):
+                self._known.runs.pop(self.run, None)
+
+    async def _code_for(self, current: Versioned) -> Runnable | Settlement:
+        """Return what works on the task here; if nothing may, pass the task to a process that has its code."""
+        run, step, service = current.snapshot, self.dispatch.step, self._loops.service
+        owner = "gone" if run.book == self._loops.book else await ask_owner(service, run)
+        if owner == "gone":
+            task = self._known.heir(run, step)
+        elif owner == "busy" or (self.run, step) in self._loops.waiting:
+            task = self._known.own(run, step) or self._known.serving(run, step)
+        else:
+            task = None
+        if task is not None:
+            return task
+        if self._answering is not None:
+            await self._answering.close()
+            self._answering = None
+        taker = await find_heir(service, self.run, step) if owner == "gone" else run.book
+        if taker is None:
+            return await self._halt_for_code(current)
+        try:
+            return Settlement.LEAVE if owner != "busy" and await self._hand_over(taker) else Settlement.HAND_ON
+        except TimeoutError:
+            return Settlement.LEAVE  # it may take it yet
+
+    async def _halt_for_code(self, current: Versioned) -> Settlement:
+        """Halt a run whose code no process has, unless somebody has changed it meanwhile."""
+        if self._delivery.delivered < _PATIENCE or await self._held_elsewhere(self._loops.service):
+            return Settlement.HAND_ON
+        name = current.snapshot.type_of(self.dispatch.step)
+        why = (
+            f"{OTHER_CODE} {name!r} than the running processes have (other code, or made with other values), and the "
+            "process that started it has left it.\n"
+            f"To go on, start it again with the {name!r} that is meant and the same input: "
+            f"book.start(…, run_id={self.run!r}), or run its cell again. Or, if your workers (`agentbook worker`, "
+            f"book.register) have the right code now: `agentbook resume {self.run}`. Nothing that finished is repeated."
+        )
+        return Settlement.ACK if await self._save_halted(current, why) else Settlement.HAND_ON
+
+    async def _hand_over(self, book: str) -> bool:
+        """Offer the task to another book. Raises TimeoutError if that does not say whether it takes it."""
+        service = self._loops.service
+        return await service.request(service.names.book(book), self._delivery.encode(), _HAND_OVER) == TAKEN
 
     async def _keeper_takes_it(self) -> bool:
         """Ask the process that keeps the code of a run that has waited to go on: it need not replay anything."""
@@ -180,7 +236,7 @@ class Execution:
         if keeper == self._loops.book:
             return False
         try:
-            return await service.request(service.names.book(keeper), self._delivery.encode(), _HAND_OVER) == TAKEN
+            return await self._hand_over(keeper)
         except TimeoutError:
             return False
 
@@ -394,14 +450,14 @@ class Execution:
     async def _halt(self, error: JournalError) -> None:
         """Halt a run whose journal cannot take a record that says so."""
         while versioned := await storage.load(self._loops.service, self.run):
-            snapshot, name = versioned.snapshot, self.dispatch.step
-            if self._is_done(snapshot):
+            if self._is_done(versioned.snapshot) or await self._save_halted(versioned, str(error)):
                 return
-            step = snapshot.steps[name].model_copy(update={"status": "halted", "halt": str(error), "times_out": None})
-            steps = {**snapshot.steps, name: step}
-            halted = snapshot.model_copy(update={"status": "halted", "steps": steps})
-            if await storage.save(self._loops.service, halted, versioned.seq):
-                return
+
+    async def _save_halted(self, current: Versioned, why: str) -> bool:
+        snapshot, name = current.snapshot, self.dispatch.step
+        step = snapshot.steps[name].model_copy(update={"status": "halted", "halt": why, "times_out": None})
+        halted = snapshot.model_copy(update={"status": "halted", "steps": {**snapshot.steps, name: step}})
+        return await storage.save(self._loops.service, halted, current.seq) is not None
 
     async def _announce_fenced(self, fenced: Fenced) -> None:
         """Tell people who watch that this holder was fenced: the journal cannot, since it writes nothing more."""

@@ -10,19 +10,14 @@ from typing import cast
 from agentbook.authoring import Agent, Handler, Runnable, Workflow, WorkflowFunction
 from agentbook.durable.call_types import Reconcile
 from agentbook.errors import ConfigError, SagaAborted
-from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.tool_results import error_info
-from agentbook.runs.events import Dispatch
-from agentbook.runs.snapshots import RunSnapshot
 from agentbook.worker.agent_loop import agent_turn
 from agentbook.worker.context import TaskContext
+from agentbook.worker.ownership import tasks_of
 from agentbook.worker.rollback import agent_undone, handler_undone, undone
 from agentbook.worker.sub_agents import AgentTurn, AgentTurns, SubAgents
-from agentbook.worker.turn import Loops
 
 HandlerFunction = Callable[[TaskContext], Awaitable[None]]
-
-_SILENCE = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +28,7 @@ class Registration:
         type: its name; one word, part of a subject.
         handler: executes one turn.
         code: digest of what it runs.
-        task: what was registered, an agent or a handler; the same object again is not registered anew.
+        task: the agent, handler or workflow itself.
         halting: names of the tools whose calls halt the run if it is unknown how they ended: a person says so then.
         transactional: the same, in a run that is a saga.
         undo: takes the place of `handler` once the run is rolled back, and ends in a commit that aborts.
@@ -62,8 +57,7 @@ def registrations_of(what: Runnable | Workflow) -> list[Registration]:
             turn, undo = partial(workflow_turn, flow=what), partial(workflow_undone, flow=what)
             return [Registration(what.name, turn, what.code, task=what, undo=undo)]
         case Workflow():
-            tasks = {spec.task.name: spec.task for spec in what.steps}
-            return [registration for task in tasks.values() for registration in registrations_of(task)]
+            return [registration for task in tasks_of(what).values() for registration in registrations_of(task)]
 
 
 def startables_in(namespace: Mapping[str, object]) -> dict[str, Runnable | Workflow]:
@@ -125,23 +119,3 @@ async def workflow_undone(ctx: TaskContext, flow: WorkflowFunction) -> None:
             return await flow.function(run, ctx.input)
 
     await undone(ctx, again)
-
-
-async def for_other_code(loops: Loops, run: RunSnapshot, dispatch: Dispatch, code: str) -> bool:
-    """Return True if the task is to be handed on: the run was started with other code, by a book that is alive.
-
-    So two notebooks never run each other's agent of the same name. Once a step has a claim, other code may go on with
-    it: that is how people mend an agent.
-
-    Args:
-        code: the digest of our code.
-    """
-    if run.book is None or run.book == loops.book or run.code_of(dispatch.step) in (None, code):
-        return False
-    names = loops.service.names
-    if dispatch.head is not None or await loops.service.last(JOURNAL, names.journal(run.run, dispatch.step)):
-        return False
-    try:
-        return await loops.service.request(names.book(run.book), b"", _SILENCE) is not None
-    except TimeoutError:
-        return True  # it listens, and is busy

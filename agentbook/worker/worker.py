@@ -12,16 +12,18 @@ from collections.abc import Callable, Iterable
 
 from pydantic import ValidationError
 
+from agentbook.authoring import Runnable
 from agentbook.errors import FormatVersion
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.reading import Delivery, Puller
 from agentbook.jetstream.streams import TASKS
 from agentbook.jetstream.transport import Subscription
+from agentbook.runs import storage
 from agentbook.runs.events import Dispatch
 from agentbook.runs.liveness import Superseded
 from agentbook.settings import Settings
 from agentbook.worker.execution import Execution, end_waiting
-from agentbook.worker.registry import Registration
+from agentbook.worker.ownership import KnownCode, Owner, tasks_of
 from agentbook.worker.turn import Loops
 
 log = logging.getLogger(__name__)
@@ -44,6 +46,7 @@ class Worker:
 
     Attributes:
         name: who it is, for people: ``kernel 4188``.
+        known: the agents, handlers and workflows that it has.
     """
 
     def __init__(self, loops: Loops, settings: Settings, name: str) -> None:
@@ -51,7 +54,7 @@ class Worker:
         self._loops = loops
         self._settings = settings
         self._slots = asyncio.Semaphore(settings.concurrency)
-        self._types: dict[str, Registration] = {}
+        self.known = KnownCode(loops.book)
         self._pulling: dict[str, PullLoop] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._registering = asyncio.Lock()
@@ -78,7 +81,7 @@ class Worker:
     @property
     def types(self) -> list[str]:
         """The types this worker serves."""
-        return sorted(self._types)
+        return sorted(self._pulling)
 
     @property
     def holding(self) -> list[str]:
@@ -86,18 +89,44 @@ class Worker:
         return sorted(each.run for each in self._executions)
 
     async def start(self) -> None:
-        """Subscribe to the announcements that runs have ended."""
-        everywhere = self._loops.service.names.cancel("*")
-        self._announcements = await self._loops.service.subscribe(everywhere, self._announced)
+        """Listen to what other books ask, and to the announcements that runs have ended."""
+        service = self._loops.service
+        await service.subscribe(service.names.owner(self._loops.book), self._answer_as_owner, wait=False)
+        await service.subscribe(service.names.heirs(), self._answer_as_heir, wait=False)
+        self._announcements = await service.subscribe(service.names.cancel("*"), self._announced)
 
-    async def register(self, registration: Registration) -> None:
-        """Serve a type; a second registration of its name replaces the first for new deliveries."""
+    async def _answer_as_owner(self, question: Message) -> None:
+        started = self.known.runs.get(question.data.decode())
+        answer: Owner = "gone"
+        if started is not None and all(map(self._pulls, tasks_of(started.what))):
+            answer = "free" if not self._slots.locked() and await self._user_loop_is_free() else "busy"
+        await self._loops.service.respond(question, answer.encode())
+
+    async def _user_loop_is_free(self) -> bool:
+        turned = asyncio.run_coroutine_threadsafe(asyncio.sleep(0), self._loops.user_loop)
+        done, _ = await asyncio.wait([asyncio.wrap_future(turned)], timeout=_TURN_SECONDS)
+        return bool(done)
+
+    async def _answer_as_heir(self, question: Message) -> None:
+        run, _, step = question.data.decode().partition(".")
+        current = await storage.load(self._loops.service, run) if self._pulling else None
+        if current and self._pulls(current.snapshot.type_of(step)) and self.known.heir(current.snapshot, step):
+            await self._loops.service.respond(question, self._loops.book.encode())
+
+    def _pulls(self, kind: str) -> bool:
+        return kind in self._tasks and not self._tasks[kind].done()
+
+    async def register(self, task: Runnable) -> None:
+        """Work on the runs of any process that have this code, in place of what was registered under its name."""
+        self.known.registered[task.name] = task
+        await self.pull(task.name)
+
+    async def pull(self, kind: str) -> None:
+        """Take the tasks of a type from now on."""
         async with self._registering:
-            await self._register(registration)
+            await self._pull(kind)
 
-    async def _register(self, registration: Registration) -> None:
-        kind = registration.type
-        self._types[kind] = registration
+    async def _pull(self, kind: str) -> None:
         if kind in self._pulling:
             return
         loop = PullLoop(self._loops, self._settings, kind, self._slots, self._fetch_seconds, self._take)
@@ -112,7 +141,7 @@ class Worker:
             if kind in self._pulling:
                 del self._pulling[kind]
                 await _cancel_all([self._tasks.pop(kind)])
-                del self._types[kind]
+                self.known.forget(kind)
 
     async def drain(self, timeout: float) -> bool:
         """Take no more tasks, and let those in hand finish.
@@ -148,42 +177,38 @@ class Worker:
 
     def _fetch_seconds(self) -> float:
         """Return how long one fetch may keep a slot: types take turns where slots are few."""
-        return _IDLE_SECONDS if len(self._types) < self._settings.concurrency else _TURN_SECONDS
+        return _IDLE_SECONDS if len(self._pulling) < self._settings.concurrency else _TURN_SECONDS
 
     async def take_over(self, data: bytes) -> bool:
-        """Go on with a task that another process was given, if the run's code waits here, and there is room."""
+        """Go on with a task that another process was given, and whose code is here, if there is room."""
         try:
             delivery = self._loops.service.handed_over(data)
-            dispatch = Dispatch.decode(delivery.data)
+            Dispatch.decode(delivery.data)
         except (ValueError, FormatVersion) as error:
             log.warning("a task that was handed over cannot be read: %s", error)
             return False
         kind = delivery.subject.split(".")[-4]
-        if (
-            (dispatch.run, dispatch.step) not in self._loops.waiting
-            or kind not in self._pulling
-            or self._slots.locked()
-        ):
+        if not self._pulls(kind) or self._slots.locked():
             return False
         await self._slots.acquire()
-        self._take(kind, delivery, self._settings.heartbeat_every)
+        self._take(delivery, self._pulling[kind].heartbeat, handed=True)
         return True
 
-    def _take(self, kind: str, delivery: Delivery, heartbeat: float) -> None:
+    def _take(self, delivery: Delivery, heartbeat: float, *, handed: bool = False) -> None:
         try:
-            execution = Execution(self._loops, self._settings, self.name, self._types[kind], delivery)
+            execution = Execution(self._loops, self._settings, self.name, self.known, delivery)
         except (ValueError, FormatVersion) as error:
             # Left alone: it comes back, and a worker that reads its format may take it.
             log.warning("task %s cannot be read: %s", delivery.subject, error)
             self._slots.release()
             return
-        task = asyncio.create_task(self._execute(execution, heartbeat), name=f"execute {execution.run}")
+        task = asyncio.create_task(self._execute(execution, heartbeat, handed), name=f"execute {execution.run}")
         self._executions[execution] = task
         task.add_done_callback(lambda _: self._ended(execution))
 
-    async def _execute(self, execution: Execution, heartbeat: float) -> None:
+    async def _execute(self, execution: Execution, heartbeat: float, handed: bool) -> None:
         try:
-            await execution.execute(heartbeat)
+            await execution.execute(heartbeat, handed=handed)
         except Exception:
             # The task message is left alone: after the ack wait it is delivered again.
             log.exception("run %s: this delivery was given up", execution.run)
@@ -200,6 +225,7 @@ class Worker:
         except ValidationError:
             superseded = None
         if superseded is None:
+            self.known.runs.pop(run, None)
             for each in [each for each in self._loops.waiting if each[0] == run]:
                 asyncio.run_coroutine_threadsafe(end_waiting(self._loops, *each), self._loops.user_loop)
         for execution in list(self._executions):
@@ -223,6 +249,7 @@ class PullLoop:
 
     Attributes:
         kind: the type.
+        heartbeat: seconds between two heartbeats for its tasks.
         error: what keeps it from pulling; None while it pulls.
     """
 
@@ -233,7 +260,7 @@ class PullLoop:
         kind: str,
         slots: asyncio.Semaphore,
         fetch_seconds: Callable[[], float],
-        take: Callable[[str, Delivery, float], None],
+        take: Callable[[Delivery, float], None],
     ) -> None:
         """A pull loop.
 
@@ -243,6 +270,7 @@ class PullLoop:
             take: is handed each delivery, with the seconds between heartbeats.
         """
         self.kind = kind
+        self.heartbeat = settings.heartbeat_every
         self.error: BaseException | None = None
         self._loops = loops
         self._settings = settings
@@ -292,7 +320,7 @@ class PullLoop:
             TASKS, durable, filters=[service.names.task(self.kind, "*", "*", "*")], ack_wait=self._settings.ack_wait
         )
         # The consumer may be older than this book: its own ack wait sets the pace.
-        heartbeat = min(self._settings.heartbeat_every, ack_wait / 3)
+        self.heartbeat = min(self._settings.heartbeat_every, ack_wait / 3)
         puller = await service.pull(TASKS, durable)
         if not self._served.done():
             self._served.set_result(None)
@@ -301,7 +329,7 @@ class PullLoop:
             while True:
                 found = await self._fetch(puller, await self._room(wanted))
                 for delivery in found:
-                    self._take(self.kind, delivery, heartbeat)
+                    self._take(delivery, self.heartbeat)
                 # One slot waits for work; where work waits, more is taken at once.
                 wanted = min(2 * len(found), _MOST_AT_ONCE) or 1
         finally:

@@ -436,8 +436,8 @@ _WORKER = (
     Guard(
         "a run begins with the code that it was started with",
         "worker/execution.py",
-        "        if await for_other_code(self._loops, versioned.snapshot, self.dispatch, self._registration.code):\n",
-        "        if False:\n",
+        "        task = await self._code_for(versioned)\n",
+        "        task = self._known.registered[versioned.snapshot.type]\n",
         "live/test_code_handed_on.py::test_two_books_never_run_each_others_agent_of_one_name",
     ),
     Guard(
@@ -655,7 +655,7 @@ _WAITS = (
     Guard(
         "the process that keeps the code is asked first to go on",
         "worker/execution.py",
-        "        if first and await self._keeper_takes_it():\n",
+        "        if first and not handed and await self._keeper_takes_it():\n",
         "        if False:\n",
         "live/test_plain_python.py::test_a_run_goes_on_in_place_in_the_process_that_keeps_it_though_another_would_take_it",
     ),

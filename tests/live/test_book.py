@@ -16,7 +16,6 @@ import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.book import Book, Run
 from agentbook.errors import ConfigError, RunConflict, RunNotFound, UsageError, ValueNotJournalable
-from agentbook.worker.registry import registrations_of
 
 pytestmark = pytest.mark.live
 
@@ -47,7 +46,7 @@ def test_a_thread_starts_a_run_and_waits(book):
 
 def test_an_agent_is_registered_twice_at_once_and_served_once(book):
     async def both():
-        await asyncio.gather(*(book.worker.register(registrations_of(greeter())[0]) for _ in range(2)))
+        await asyncio.gather(*(book.worker.register(greeter()) for _ in range(2)))
         return [task.get_name() for task in asyncio.all_tasks() if task.get_name().startswith("pull ")]
 
     assert book.service.submit(both()).result(10) == ["pull greeter"]

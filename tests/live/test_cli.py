@@ -13,12 +13,12 @@ import pytest
 from processes import environment, wait_until
 
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, tool
+from agentbook.authoring import Handler
 from agentbook.cli.output import short_duration
 from agentbook.errors import CallLimit, Failure, RunNotFound
 from agentbook.jetstream import embedded
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.settings import Settings
-from agentbook.worker.registry import Registration
 
 pytestmark = pytest.mark.live
 
@@ -97,9 +97,7 @@ def halted(book):
             raise CallLimit("too many calls")
         await ctx.complete(DONE)
 
-    book._registered["hand"] = agent = Agent("hand", model=ScriptedModel([DONE]))
-    book.service.call(book.worker.register, Registration("hand", handle, "code"))
-    run = book.start(agent, "hi", run_id="r")
+    run = book.start(Handler("hand", handle), "hi", run_id="r")
     wait_until(lambda: run.status == "halted", 20)
     mended.set()
     return run

@@ -1,14 +1,16 @@
-"""Which code a run begins with (runs/README.md, Runs, steps, dispatch)."""
+"""Which code works on a run (runs/README.md, Whose code)."""
 
-import time
+import gc
+import sys
+import weakref
+from functools import partial
 
 import pytest
 from handler_runs import snapshot
 from processes import wait_until
 
-from agentbook import Agent, ScriptedModel, handler
+from agentbook import Agent, RunHalted, ScriptedModel, ToolCall, handler, sub_agent, tool
 from agentbook.book.starting import first_snapshot
-from agentbook.runs import control
 
 pytestmark = pytest.mark.live
 
@@ -38,27 +40,6 @@ def test_two_books_never_run_each_others_agent_of_one_name(new_book):
     assert [run.wait(30) for run, _ in runs] == [said for _, said in runs]
 
 
-def test_what_a_dead_book_started_is_run_by_whoever_knows_its_name(new_book):
-    one, two = new_book(), new_book()
-
-    async def model(request):
-        return "two"
-
-    async def other(request):
-        return "one"
-
-    held = one.service.call(control.cancel, one.connection, one.start(Agent("greeter", model=other), 0, run_id="x").id)
-    assert held.snapshot.ended
-    one.service.call(one.worker.drain, 5.0)
-    one.service.call(one._start, first_snapshot(Agent("greeter", model=other), "r", "hi", book=one.id))
-    two.register(Agent("greeter", model=model))
-    time.sleep(0.5)  # nothing must happen in this time
-    assert two.get("r").status == "running"
-    assert two.get("r").journal() == []
-    one.close()
-    assert two.get("r").wait(20) == "two"
-
-
 def counter(said, turns=2):
     """A handler of one name, whose code is another for each text."""
 
@@ -74,27 +55,134 @@ def counter(said, turns=2):
     return greeter
 
 
-def test_a_run_that_has_begun_goes_on_with_the_code_that_is_there(new_book):
-    one, two = new_book(), new_book()
+def test_other_code_goes_on_with_a_run_only_once_a_person_says_so(new_book):
+    one, two, terminal = new_book(), new_book(), new_book()
     run = one.start(counter("one"), run_id="r")
     wait_until(lambda: run.status == "waiting")
     one.close()
     two.register(counter("two"))
-    run = two.get("r")
+    run = terminal.get("r")
     run.follow_up("go on")
+    with pytest.raises(RunHalted, match=r"(?s)another definition of 'greeter'.*agentbook resume r"):
+        run.wait(20)
+    assert [each.kind for each in terminal.pending()] == ["parked"]
+    run.resume()
     assert run.wait(20) == ["one", "two"]
     assert [record.code for record in run.journal() if record.kind == "claim"] == ["1", "2"]
-    assert snapshot(run).code == "1"
+    assert snapshot(run).code_of("main") == "2"
 
 
-def test_a_run_that_has_begun_is_not_kept_for_the_book_that_started_it(new_book):
+def test_among_old_and_new_workers_a_run_finds_one_with_its_code(new_book):
+    starter, old, new = new_book(), new_book(), new_book()
+    old.register(counter("one", turns=1))
+    new.register(counter("two", turns=1))
+    for run in "abcd":
+        starter.service.call(starter._start, first_snapshot(counter("one"), run, None, book=starter.id))
+    assert [starter.get(run).wait(20) for run in "abcd"] == [["one"]] * 4
+
+
+async def looks_it_up(request):
+    last = request.messages[-1]
+    return ToolCall("whose", {"input": ""}) if last.role == "user" else last.output
+
+
+def clerk(customer, **options):
+    """An agent that no digest tells from another customer's."""
+    session = [[customer]]
+
+    @tool(replay="safe", **options)
+    async def whose(input: str) -> str:  # noqa: A002 - as a sub-agent takes it
+        return session[0][0]
+
+    return Agent("clerk", model=looks_it_up, tools=[whose])
+
+
+def desk(customer):
+    return Agent("desk", model=looks_it_up, tools=[sub_agent("whose", "Knows.", clerk(customer))])
+
+
+@pytest.mark.parametrize("make", [clerk, desk])
+def test_each_run_keeps_the_object_that_was_started_in_every_turn_and_beside_other_books(new_book, make):
+    books = [new_book(), new_book()]
+    runs = {who: books[who > "c"].start(make(who), "?", conversation=True) for who in "abcdef"}
+    assert [run.wait(20) for run in runs.values()] == list(runs)
+    for run in runs.values():
+        run.follow_up("and now?")
+    assert [run.wait(20) for run in runs.values()] == list(runs)
+
+
+def test_another_customers_agent_never_inherits_a_run(new_book):
     one, two = new_book(), new_book()
-    two.register(counter("two"))
-    run = one.start(counter("one"), run_id="r")
+    one.start(clerk("Ada"), "?", run_id="ada", conversation=True).wait(20)
+    one.close()
+    two.start(clerk("Ben"), "?", conversation=True).wait(20)
+    two.get("ada").resume()
+    two.get("ada").follow_up("and now?")
+    with pytest.raises(RunHalted, match="another definition"):
+        two.get("ada").wait(20)
+    assert two.start(clerk("Ada"), "?", run_id="ada", conversation=True).wait(20) == "Ada"
+
+
+def test_a_process_that_has_started_the_same_code_inherits_a_run(new_book):
+    one, two = new_book(), new_book()
+    one.start(counter("one"), run_id="r")
+    wait_until(lambda: one.get("r").status == "waiting")
+    one.close()
+    two.start(counter("one"))
+    two.get("r").follow_up("go on")
+    assert two.get("r").wait(20) == ["one", "one"]
+
+
+def test_a_variable_that_holds_the_next_customers_agent_mends_nothing(book, monkeypatch):
+    runs = {}
+    for who in ("Ada", "Ben"):
+        monkeypatch.setattr(sys.modules["__main__"], "agent", agent := clerk(who, approve=True), raising=False)
+        runs[who] = book.start(agent, "?")
+    wait_until(lambda: len(book.pending()) == 2)
+    for each in book.pending():
+        book.get(each.run).resume()
+        book.get(each.run).approve(each.subject)
+    assert [run.wait(20) for run in runs.values()] == list(runs)
+
+
+def test_the_agents_of_runs_that_have_ended_are_let_go(book):
+    made = weakref.WeakSet()
+    for number in range(10):
+        made.add(agent := clerk(str(number)))
+        run = book.start(agent, "?", conversation=bool(number % 2))
+        run.wait(20)
+        run.cancel()
+    wait_until(lambda: gc.collect() >= 0 and len(made) == 1)
+
+
+def test_what_a_function_brings_along_is_part_of_its_code():
+    async def greet(who, ctx): ...
+
+    def by_default(who):
+        async def greet(ctx, who=who): ...
+
+        return greet
+
+    def by_helper(who):
+        helper = by_default(who)
+
+        async def greet(ctx):
+            await helper(ctx)
+
+        return greet
+
+    for make in (partial(partial, greet), by_default, by_helper):
+        ada, again, ben = (handler("greeter")(make(who)).code for who in ("Ada", "Ada", "Ben"))
+        assert ada == again != ben
+
+
+def test_a_tool_that_was_offered_and_is_gone_halts_the_run(book):
+    run = book.start(clerk("Ada", approve=True), "?", run_id="r")
     wait_until(lambda: run.status == "waiting")
-    one.service.call(one.worker.drain, 5.0)
-    run.follow_up("go on")
-    assert run.wait(20) == ["one", "two"]
+    with pytest.raises(RunHalted, match="called the tool 'whose'"):
+        book.start(Agent("clerk", model=looks_it_up), "?", run_id="r").wait(20)
+    book.start(clerk("Ada", approve=True), "?", run_id="r").approve("r.agent.0.1")
+    assert run.wait(20) == "Ada"
 
 
 def test_a_book_that_knows_the_same_code_takes_the_run_of_another(new_book):

@@ -10,30 +10,34 @@ from processes import wait_until
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, SettableClock, ToolCall, handler, tool
 from agentbook import open as open_book
+from agentbook.authoring import Handler
 from agentbook.book.starting import first_snapshot
 from agentbook.errors import RunCancelledError, RunHalted
 from agentbook.jetstream.streams import JOURNAL, TASKS
 from agentbook.runs.control import start
 from agentbook.runs.timers import now_of
 from agentbook.worker.execution import Execution
-from agentbook.worker.registry import Registration
 
 pytestmark = pytest.mark.live
 
 DONE = "done"
 
 
+def by_hand(function):
+    """A handler that passes for the same code, whichever function stands for it in a book."""
+    made = Handler("hand", function)
+    object.__setattr__(made, "code", "code")
+    return made
+
+
 def serve(book, handler):
     """Have a low-level handler work on the runs of type `hand`."""
-    book.service.call(book.worker.register, Registration("hand", handler, "code"))
+    book.register(by_hand(handler))
 
 
 def begin(book, handler):
     """Start a run of a low-level handler."""
-    # `start` takes agents only, and would register it in the handler's place.
-    book._registered["hand"] = agent = Agent("hand", model=ScriptedModel([DONE]))
-    serve(book, handler)
-    return book.start(agent, "hi", run_id="r")
+    return book.start(by_hand(handler), "hi", run_id="r")
 
 
 def kinds(run):
@@ -281,8 +285,6 @@ def test_a_handler_that_swallows_exceptions_swallows_no_fence(new_book, way):
         await ctx.complete("finished by another")
 
     second = new_book()
-    # Both serve the type; the first one's new deliveries are finished the same way.
-    serve(first, finish)
     serve(second, finish)
     run = second.attach("r", force=True)
     assert run.wait(20) == "finished by another"

@@ -163,7 +163,7 @@ def test_of_a_notebook_only_the_tagged_cells_run_and_its_agent_has_the_notebooks
     with a_worker(book, folder, notebook, "--no-engine"):
         assert run.wait(20) == "done"
     # The starter lives and has other code by name only: it would have been handed on, had the digests differed.
-    assert claims(run)[0].code == run._snapshot().code
+    assert claims(run)[0].code == run._snapshot().code_of("agent")
 
 
 @pytest.mark.parametrize(

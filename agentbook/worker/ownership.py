@@ -1,0 +1,132 @@
+"""Which object works on a run, and in which process (runs/README.md, Whose code).
+
+A name only says on which queue the tasks of a run are. **The run belongs to the object that was started**, in the book
+that started it. When that book is gone, the same code goes on with it; other code only once a person says so.
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass
+from typing import Literal, cast
+from weakref import WeakValueDictionary
+
+from agentbook.authoring import Runnable, Workflow
+from agentbook.jetstream.connection import Connection
+from agentbook.runs import storage
+from agentbook.runs.liveness import SILENCE
+from agentbook.runs.snapshots import RunSnapshot
+
+_SWEEP_FROM = 32
+
+Owner = Literal["free", "busy", "gone"]
+"""What the book of a run says of it. ``busy``: it has no room, or does not answer. ``gone``: or has let it go."""
+
+
+@dataclass(frozen=True, slots=True)
+class Started:
+    """What a run was started with.
+
+    Attributes:
+        variable: that of the notebook or script which held it then: a mended one is looked for there.
+        beside: what was registered under its name then, and so is no mended one.
+    """
+
+    what: Runnable | Workflow
+    variable: str | None
+    beside: Runnable | None
+
+
+class KnownCode:
+    """The agents, handlers and workflows that a book has. Changed on the service loop.
+
+    Attributes:
+        registered: by name, those that a person has declared to be for the runs of any process.
+        runs: by run, what this book has started it with, until it ends.
+    """
+
+    def __init__(self, book: str) -> None:
+        self.registered: dict[str, Runnable] = {}
+        self.runs: dict[str, Started] = {}
+        self._book = book
+        self._newest: dict[str, Runnable] = {}
+        self._several: set[str] = set()
+        self._by_pin: WeakValueDictionary[str, Runnable] = WeakValueDictionary()
+        self._sweep_at = _SWEEP_FROM
+
+    def note(self, task: Runnable) -> None:
+        """Remember something that is started: it may go on with an equal one's runs."""
+        if self._newest.get(task.name, task) is not task:
+            self._several.add(task.name)
+        self._newest[task.name] = self._by_pin[task.pin] = task
+
+    def forget(self, name: str) -> None:
+        """Let go of everything of a name."""
+        self.registered.pop(name, None)
+        self._newest.pop(name, None)
+        self.runs = {run: started for run, started in self.runs.items() if started.what.name != name}
+
+    def own(self, run: RunSnapshot, step: str) -> Runnable | None:
+        """Return what this book has started a step with, unless another one has since, with other code."""
+        started = self.runs.get(run.run)
+        task = None if started is None else tasks_of(started.what).get(run.type_of(step))
+        return task if task is not None and (run.book == self._book or run.code_of(step) == task.code) else None
+
+    def serving(self, run: RunSnapshot, step: str) -> Runnable | None:
+        """Return what is registered for a step, if it is the same code."""
+        task = self.registered.get(run.type_of(step))
+        return task if task is not None and task.code == run.code_of(step) else None
+
+    def heir(self, run: RunSnapshot, step: str) -> Runnable | None:
+        """Return what may go on with a step whose book is gone."""
+        if (task := self.own(run, step) or self.serving(run, step)) is not None:
+            return task
+        name, pin = run.type_of(step), run.pin_of(step)
+        if pin is None:
+            return self.registered.get(name) or self.only(name)
+        task = self._by_pin.get(pin)
+        return task if task is not None and (task.fingerprint.whole or task is self.only(name)) else None
+
+    def only(self, name: str) -> Runnable | None:
+        """Return what was started under a name, if it was made for all runs: one object, at the top of a module."""
+        task = self._newest.get(name)
+        if task is None or name in self._several:
+            return None
+        namespaces = (getattr(module, "__dict__", {}) for module in reversed(list(sys.modules.values())))
+        return task if any(value is task for each in namespaces for value in list(each.values())) else None
+
+    async def sweep(self, connection: Connection) -> None:
+        """Let go of the runs whose end this book has not seen, each time that their number may have doubled."""
+        if len(self.runs) < self._sweep_at:
+            return
+        self._sweep_at = 2 * len(self.runs)
+        for run in list(self.runs):
+            current = await storage.load(connection, run) if run in self.runs else None
+            if current is not None and current.snapshot.ended:
+                self.runs.pop(run, None)
+        self._sweep_at = max(_SWEEP_FROM, 2 * len(self.runs))
+
+
+def tasks_of(what: Runnable | Workflow) -> dict[str, Runnable]:
+    """Return what the steps of a run of something execute, by name."""
+    return {spec.task.name: spec.task for spec in what.steps} if isinstance(what, Workflow) else {what.name: what}
+
+
+async def ask_owner(connection: Connection, run: RunSnapshot) -> Owner:
+    """Ask the book that a run belongs to whether it works on it."""
+    if run.book is None:
+        return "gone"
+    try:
+        answer = await connection.request(connection.names.owner(run.book), run.run.encode(), SILENCE / 2)
+    except TimeoutError:
+        return "busy"
+    return "gone" if answer is None else cast("Owner", answer.decode())
+
+
+async def find_heir(connection: Connection, run: str, step: str) -> str | None:
+    """Ask all books for one that has the code of a step. Return its id; None if none says so."""
+    try:
+        answer = await connection.request(connection.names.heirs(), f"{run}.{step}".encode(), SILENCE / 2)
+    except TimeoutError:
+        return None
+    return None if answer is None else answer.decode()
