@@ -175,4 +175,4 @@ def _question(call: str) -> str:
 
 async def read(book: Book, stored: StoredInput) -> Input:
     """The handle of a stored input. Lives on the service loop."""
-    return Input(book, stored, codec.decode(await inputs.content_of(book.connection, stored)))
+    return Input(book, stored, codec.shown(await inputs.content_of(book.connection, stored)))

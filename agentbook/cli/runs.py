@@ -16,12 +16,14 @@ import typer
 from rich.cells import cell_len, set_cell_size
 from rich.progress import track
 
+from agentbook import codec
 from agentbook.book import Input, Run, RunInfo
 from agentbook.book.answers import answer_in_words, json_or_text
 from agentbook.cli.output import AsJson, Folder, RunId, Url, as_json, console, opened, say, short_duration
-from agentbook.errors import ConfigError, MissingExtra, UsageError
+from agentbook.errors import ConfigError, JournalError, MissingExtra, UsageError
 from agentbook.journal.check import CheckReport
 from agentbook.journal.records import Commit, Pause, Record
+from agentbook.runs import storage
 from agentbook.runs.limits_and_retries import budget_of
 from agentbook.views.text import legend, render
 from agentbook.views.untrusted_text import prose, visible, whole
@@ -115,7 +117,14 @@ def attach(run: RunId, folder: Folder = None, url: Url = None, force: Force = Fa
         handle = book.attach(run, force=force)
         info = handle.info
         say(f"run {run} is {info.status}" + ("; Ctrl-C leaves it, it goes on" if info.ended is None else ""))
-        say(handle.wait())
+        try:
+            say(handle.wait())
+        except JournalError:
+            ended = book.service.call(storage.load, book.connection, run)
+            if ended is None or ended.snapshot.status != "completed":
+                raise
+            # A terminal does not have the class of a typed result.
+            say(book.service.call(storage.output_of_run, book.connection, ended.snapshot, codec.shown))
 
 
 def resume(

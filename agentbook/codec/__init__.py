@@ -9,7 +9,7 @@ stored form.
 from __future__ import annotations
 
 from agentbook.codec.changed_classes import same
-from agentbook.codec.encoding import decode, encode, plain
+from agentbook.codec.encoding import decode, encode, plain, shown
 from agentbook.codec.schemas import canonical, digest, equal
 
-__all__ = ["canonical", "decode", "digest", "encode", "equal", "plain", "same"]
+__all__ = ["canonical", "decode", "digest", "encode", "equal", "plain", "same", "shown"]

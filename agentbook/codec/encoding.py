@@ -364,6 +364,14 @@ def _adapter(type: Any) -> TypeAdapter[object]:  # noqa: A002 - as in `decode`
 _cached_adapter = functools.lru_cache(maxsize=256)(_adapter)
 
 
+def shown(stored: JsonValue) -> object:
+    """The value of a stored form for somebody who only looks: as `plain` has it, if its class is not known here."""
+    try:
+        return decode(stored)
+    except JournalError:
+        return plain(stored)
+
+
 def plain(stored: JsonValue) -> JsonValue:
     """The JSON that says the same without naming its classes, which need not be known here.
 
@@ -377,7 +385,7 @@ def plain(stored: JsonValue) -> JsonValue:
         return stored
     if TAG not in stored:
         return {name[1:] if name[:1] == "$" else name: plain(item) for name, item in stored.items()}
-    for part in ("fields", "items", "dumped", "value", "name"):
+    for part in ("fields", "items", "dumped", "value", "name", "escaped"):
         if part in stored:
             return plain(stored[part])
     return stored

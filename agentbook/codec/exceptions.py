@@ -7,9 +7,11 @@ not see more before a crash than after it.
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import Any, cast, get_args
 
 from pydantic import JsonValue, ValidationError
+from pydantic_core import PydanticCustomError
+from pydantic_core.core_schema import ErrorType
 
 from agentbook.codec.encoding import decode, encode
 from agentbook.codec.scalars import Fields, Unstorable, class_name, find_class
@@ -58,7 +60,7 @@ def error_from_stored(stored: JsonValue) -> BaseException:
 
 def _parts(error: BaseException, state: dict[str, object]) -> Fields:
     if isinstance(error, ValidationError):
-        return {"title": error.title, "faults": _storable([*error.errors(include_url=False)])}
+        return {"title": error.title, "faults": [_fault_to_stored(each) for each in error.errors(include_url=False)]}
     args = error.args
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)  # pyright: ignore[reportUnnecessaryCast]
@@ -73,7 +75,8 @@ def _parts(error: BaseException, state: dict[str, object]) -> Fields:
 
 def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
     if issubclass(cls, ValidationError):
-        return cls.from_exception_data(str(stored["title"]), cast("list[Any]", decode(stored["faults"])))
+        faults = cast("list[Any]", decode(stored["faults"]))
+        return cls.from_exception_data(str(stored["title"]), [_fault_from_stored(each) for each in faults])
     if issubclass(cls, BaseExceptionGroup):
         errors = [error_from_stored(each) for each in cast("list[JsonValue]", stored["errors"])]
         error = cast("BaseException", cast(Any, BaseExceptionGroup).__new__(cls, decode(stored["message"]), errors))
@@ -87,6 +90,20 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
     if _text(error) != (text := decode(stored["text"])):
         error.args = (text,)  # its text was made of something that has no stored form
     return error
+
+
+def _fault_to_stored(fault: Any) -> JsonValue:
+    """The stored form of one fault that pydantic has found; what a validator raised is kept as its text."""
+    kept = {**fault, "input": fault["input"] if _is_storable(fault["input"]) else None}
+    if "ctx" in fault:
+        kept["ctx"] = {name: value if _is_storable(value) else str(value) for name, value in fault["ctx"].items()}
+    return encode(kept)
+
+
+def _fault_from_stored(fault: Any) -> Any:
+    if fault["type"] in get_args(ErrorType):
+        return fault
+    return {**fault, "type": PydanticCustomError(fault["type"], fault["msg"], fault.get("ctx"))}
 
 
 def _text(error: BaseException) -> str:

@@ -550,7 +550,10 @@ class WorkflowContext:
         time = now.branch.count(what)
         while time < len(names) and names[time] in closed and now.was_told(closed[names[time]].seq):
             time = now.branch.count(what)  # another branch has given this one up: it is asked once more
-        return names[time] if time < len(names) else times.add(asked, args)
+        if time < len(names):
+            return names[time]
+        self._journal.writer.redactor.refuse_in_name(asked.removeprefix(self._context.prefix))
+        return times.add(asked, args)
 
     async def resolve(self, subject: str, answer: StatedOutcome, *, min_age: float | None = None) -> None:
         """Say how one of this run's steps ended, under the claim that holds it.

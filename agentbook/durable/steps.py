@@ -110,7 +110,8 @@ class Steps:
         Equal calls are told apart by the order in which their branch asks for them.
 
         Raises:
-            ConfigError: it is new, and its annotation says that its value could not be stored.
+            ConfigError: it is new, and its annotation says that its value could not be stored, or its name
+                holds a secret.
             StepMismatch: it is new and unsafe, and may be a recorded one under another name.
         """
         if call.is_event:
@@ -131,6 +132,7 @@ class Steps:
                     return call._replace(name=done, told={"args": call.digest, "after": now.known_errors(branch)})
                 self._refuse_renamed(call, now, branch)
             _check_returns(call)
+            self._named.writer.redactor.refuse_in_name(call.asked.removeprefix(self._context.prefix))
             name = self._times.add(*call.what)
         branch.count(call.what)
         self._work.setdefault(name, (identity(call.function), call.parts))
@@ -336,7 +338,7 @@ class Steps:
             if call.replay == "unsafe":
                 # It happened, so it must not run again: a person gives it a value that can be stored. The code sees no
                 # error, or it might have the same done elsewhere.
-                error.args = (f"it has returned, so resolve it with a value that can be stored, since {error}",)
+                error.args = (f"{error}. The function did return, so resolve the step with value=…",)
                 await self._named.store_error(call.name, error, "unknown")
                 return StepOutcome(error=error, halted=self.halted(call, self.facts.steps[call.name]))
             return StepOutcome(error=error)

@@ -33,6 +33,7 @@ _OWN = frozenset(
     {
         "kind", "run", "step", "claim", "at", "name", "replay", "key", "action", "reason", "outcome", "mode",
         "code", "request", "subjects", "id", "request_id", "inputs", "args", "wake_at", "wait", "classes",
+        "asked", "saga",
     }
 )  # fmt: skip
 """Fields by which a record is read and its calls are told apart: no values of a tool, a model or a person."""
@@ -104,6 +105,15 @@ class Redactor:
     def text(self, text: str) -> str:
         """A text without the secrets."""
         return self._text(text) if self._knows_any() else text
+
+    def refuse_in_name(self, name: str) -> None:
+        """Refuse a secret in the name of a step, a sleep or a question: keys are made of those, so they stay whole.
+
+        Raises:
+            ConfigError: it holds one.
+        """
+        if (marked := self.text(name)) != name:
+            raise ConfigError(f"the name {marked!r} holds a secret, and names are stored as they are: leave it out")
 
     def begun(self, text: str) -> int:
         """How many characters at the end of a text may be the beginning of a secret that goes on after it."""

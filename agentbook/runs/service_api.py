@@ -233,7 +233,7 @@ def _seconds(wait: object) -> float:
 
 def _plain(stored: JsonValue) -> object:
     """A stored value as JSON has it, or in its stored form where JSON has no word for it."""
-    content = codec.decode(stored)
+    content = codec.shown(stored)
     try:
         json.dumps(content, allow_nan=False)
     except (TypeError, ValueError):

@@ -8,6 +8,7 @@ import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 
+from pydantic import JsonValue
 from pydantic_core import from_json
 
 from agentbook import codec
@@ -35,6 +36,8 @@ from agentbook.journal.records import Commit, decode
 from agentbook.runs.snapshots import VERSION, RunSnapshot
 
 log = logging.getLogger(__name__)
+
+Read = Callable[[JsonValue], object]
 
 _WRITE = "Agentbook-Write"
 """Names one write, so that its writer knows it again: two writers may save the same bytes."""
@@ -224,22 +227,22 @@ async def store(
         ) from error
 
 
-async def output_of(connection: Connection, run: RunSnapshot, name: str) -> object:
-    """What a completed step completed with, decoded.
+async def output_of(connection: Connection, run: RunSnapshot, name: str, read: Read = codec.decode) -> object:
+    """What a completed step completed with, decoded by `read`.
 
     Raises:
         JournalTruncated: the commit that holds it is gone.
     """
     step = run.steps[name]
     if step.accepted_seq is None:
-        return codec.decode(step.output)
+        return read(step.output)
     stored = await connection.at(JOURNAL, step.accepted_seq)
     record = await filled(connection, decode(stored.data, stored.seq)) if stored else None
     if not isinstance(record, Commit):
         raise JournalTruncated(
             f"the commit that ended step {name} of run {run.run} (record {step.accepted_seq}) is gone"
         )
-    return codec.decode(record.output)
+    return read(record.output)
 
 
 async def results_before(connection: Connection, run: RunSnapshot, name: str) -> dict[str, object]:
@@ -247,9 +250,9 @@ async def results_before(connection: Connection, run: RunSnapshot, name: str) ->
     return {before: await output_of(connection, run, before) for before in run.steps[name].after}
 
 
-async def output_of_run(connection: Connection, run: RunSnapshot) -> object:
+async def output_of_run(connection: Connection, run: RunSnapshot, read: Read = codec.decode) -> object:
     """What a completed run gives: its last step's output, or a dict of them if several have none after them."""
-    return of_last_steps({name: await output_of(connection, run, name) for name in last_steps(run)})
+    return of_last_steps({name: await output_of(connection, run, name, read) for name in last_steps(run)})
 
 
 def last_steps(run: RunSnapshot) -> list[str]:

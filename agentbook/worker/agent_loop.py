@@ -320,7 +320,10 @@ def checked(output: Output, call: ToolCall, *, alone: bool) -> PreparedCall:
         except ValueNotJournalable as error:
             # No fault of the model: it is not asked again, and its reply is read anew once the type is mended.
             assert call.binding is not None, "a call that runs is bound"
-            raise Parked(call.binding.run, f"{error}. Change that in the agent's output= type") from error
+            raise Parked(
+                call.binding.run,
+                f"{error}. Change that in the agent's output= type, and start the run again with the same id",
+            ) from error
         return answer
 
     return PreparedCall(call, "safe", check, durable=False)

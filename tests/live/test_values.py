@@ -12,9 +12,12 @@ from typing import Annotated
 import pydantic
 import pytest
 from pydantic import AfterValidator, BaseModel, SecretStr
+from pydantic_core import PydanticCustomError
+from typer.testing import CliRunner
 
 import agentbook
 from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
+from agentbook.cli.app import app
 from agentbook.errors import ConfigError, Failure, OutcomeUnknown, RunConflict, RunFailed, RunHalted, RunWaiting
 
 pytestmark = pytest.mark.live
@@ -214,6 +217,47 @@ def test_a_secret_changes_no_input_or_question_whenever_it_is_named(new_book):
     run.answer("use", True)
     assert run.wait(20) is True
     assert calls == {"a": 1}
+
+
+def test_a_name_that_holds_a_secret_is_refused(book):
+    @workflow()
+    async def flow(run, sleeps):
+        await (run.sleep("for sk-early", 0) if sleeps else run.step("get sk-early", int))
+
+    book.redact("sk-early")
+    for sleeps in (True, False):
+        assert "sk-early" not in str(halted(book.start(flow, sleeps), "holds a secret").journal())
+
+
+@pytest.mark.parametrize("raised", [ValueError("too few"), PydanticCustomError("few", "too {n}", {"n": "few"})])
+def test_what_a_validator_refuses_in_a_step_is_caught_as_pydantic_raises_it(book, raised):
+    def refuse(_):
+        raise raised
+
+    @workflow()
+    async def flow(run, _):
+        try:
+            await run.step("check", pydantic.TypeAdapter(Annotated[int, AfterValidator(refuse)]).validate_python, 1)
+        except pydantic.ValidationError as error:
+            return error.errors()[0]["msg"]
+
+    assert book.start(flow).wait(20).endswith("too few")
+
+
+def test_a_terminal_shows_typed_values_without_their_classes(book, order_class, monkeypatch):
+    @workflow()
+    async def flow(run, _):
+        return await run.ask("next", "Which?")
+
+    run = asked(book.start(flow, run_id="r"))
+    run.answer("next", order_class(more=False)(number=42))
+    run.wait(20)
+    monkeypatch.delitem(globals(), "Order")
+    monkeypatch.setenv("AGENTBOOK_NAMESPACE", book.settings.namespace)
+    monkeypatch.setenv("AGENTBOOK_DURABILITY", book.settings.durability)
+    monkeypatch.setenv("AGENTBOOK_DIR", str(book.settings.dir))
+    for command in ("attach", "inputs"):
+        assert "number" in CliRunner().invoke(app, [command, "r"]).output
 
 
 SHOP = """
