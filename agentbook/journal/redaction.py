@@ -134,7 +134,11 @@ class Redactor:
 
     def _text(self, text: str) -> str:
         for secret in self._secrets.values() if len(text) >= SHORTEST else ():
-            text = secret.replaced(text)
+            if secret.may_be_in(text):
+                # Marks stay as they are: what is stored is redacted again, to be compared.
+                marks = "|".join(re.escape(each.mark) for each in self._secrets.values())
+                pieces = re.split(f"({marks})", text)
+                text = "".join(piece if n % 2 else secret.replaced(piece) for n, piece in enumerate(pieces))
         return text
 
     def _walk(self, value: JsonValue) -> JsonValue:
@@ -185,7 +189,7 @@ class _Secret:
     """One secret in all its spellings."""
 
     def __init__(self, secret: str, mark: str) -> None:
-        self._mark = mark
+        self.mark = mark
         # A key that was read from a file is sent without the end of its line.
         self._secret = secret.strip() if len(secret.strip()) >= SHORTEST else secret
         data = self._secret.encode("utf-8", "surrogateescape")
@@ -204,7 +208,7 @@ class _Secret:
         return any(map(text.__contains__, self._signs))
 
     def replaced(self, text: str, by: Callable[[re.Match[str]], str] | None = None) -> str:
-        return self._pattern.sub(by or (lambda _: self._mark), text) if self.may_be_in(text) else text
+        return self._pattern.sub(by or (lambda _: self.mark), text) if self.may_be_in(text) else text
 
     def begun(self, text: str) -> int:
         first = max(0, len(text) - 12 * len(self._secret))

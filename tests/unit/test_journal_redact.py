@@ -182,3 +182,9 @@ def test_a_secret_that_is_set_or_named_later_is_one_from_then_on(caplog):
     assert secrets.text("the-first the-second the-third") == "«redacted: KEY» «redacted: KEY» «redacted: MORE»"
     assert secrets.text("1234") == "1234"
     assert caplog.text.count("PIN has 4 characters") == 1
+
+
+def test_a_mark_stays_as_it_is_though_a_secret_is_one_of_its_words():
+    secrets = Redactor()
+    secrets.add("secret")
+    assert secrets.text(secrets.text("a secret")) == "a «redacted: secret»"
