@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from agentbook.durable.call_types import ToolCall, did_not_happen, happened, unknown
     from agentbook.durable.context import WorkflowContext
     from agentbook.durable.functions import Task
+    from agentbook.durable.parallel import TasksFailed
     from agentbook.durable.saga import Saga
     from agentbook.mcp import mcp_tools
     from agentbook.models import Image, ModelReply, ModelRequest, ProviderModel, ScriptedModel
@@ -54,7 +55,8 @@ __all__ = [
     "RecordedModel", "ReplayMismatch", "ResumeHalt", "RetryPolicy", "Run", "RunCancelledError", "RunConflict",
     "RunEnded", "RunFailed", "RunHalted", "RunNotFound", "RunWaiting", "Saga", "SagaAborted", "ScriptedModel",
     "ServerError", "ServerNotFound", "ServerTooOld", "SettableClock", "Settings", "Signal", "Sleeping",
-    "StepMismatch", "StepSpec", "StoreUnavailable", "StreamEvent", "Task", "TaskContext", "Tool", "ToolCall",
+    "StepMismatch", "StepSpec", "StoreUnavailable", "StreamEvent", "Task", "TaskContext", "TasksFailed",
+    "Tool", "ToolCall",
     "ToolError", "UsageError", "ValueNotJournalable", "Waker", "Workflow", "WorkflowContext", "WrongAnswer",
     "__version__", "current", "did_not_happen", "handler", "happened", "load", "mcp_tools", "record", "sub_agent",
     "tool", "unknown", "workflow",
@@ -85,6 +87,7 @@ _HOME = {
     "StreamEvent": "agentbook.views.events",
     "Task": "agentbook.durable.functions",
     "TaskContext": "agentbook.worker.context",
+    "TasksFailed": "agentbook.durable.parallel",
     "Tool": "agentbook.authoring",
     "ToolCall": "agentbook.durable.call_types",
     "Waker": "agentbook.runs.timers",

@@ -272,12 +272,13 @@ class WorkflowContext:
         """True while something is to be undone should the run end otherwise than completed."""
         return self._sagas.open
 
-    async def parallel(self, *tasks: Task, limit: int | None = None) -> list[object]:
+    async def parallel(self, *tasks: Task, limit: int | None = None, return_exceptions: bool = False) -> list[object]:
         """Run several steps at once, all of them to their end.
 
         Args:
             tasks: the steps.
             limit: how many run at once; None or less than 1 for all.
+            return_exceptions: return the error of a failed task in place of its value, instead of raising.
 
         Returns:
             Their values, in the order of the tasks.
@@ -285,7 +286,7 @@ class WorkflowContext:
         Raises:
             ConfigError: two tasks share a name; nothing was written.
             ResumeHalt: in a cell: a person must say how one of them ended. The others have ended and are recorded.
-            ExceptionGroup: every failure. What succeeded is kept.
+            TasksFailed: an ExceptionGroup of every failure: `failed` says which, `values` what the others returned.
 
         Example:
             >>> checks = await run.parallel(  # doctest: +SKIP
@@ -298,8 +299,12 @@ class WorkflowContext:
         async with self.pausing.under_way():
             ends = await self._known(now, branch, calls, lambda: parallel.run_all(self._steps, calls, limit))
             await self._give(now, branch, ends)
-            self._raise(ends, "tasks failed")
-            return [parallel.step_value(self._steps, call) for call in calls]
+            if not return_exceptions or not all(isinstance(end.error, Exception | None) for end in ends):
+                self._raise(calls, ends)
+            return [
+                parallel.step_value(self._steps, call) if end.error is None else end.error
+                for call, end in zip(calls, ends, strict=True)
+            ]
 
     async def first_completed(self, name: str, *tasks: Task) -> Completed:
         """Run several steps at once until one has its value. That one wins, now and on every resume.
@@ -312,7 +317,7 @@ class WorkflowContext:
         Raises:
             ConfigError: there is no task, or two share a name; nothing was written.
             ResumeHalt: in a cell: a person must say how one of them ended.
-            ExceptionGroup: every one failed.
+            TasksFailed: every one failed.
         """
         calls = await self._found(lambda: self._calls(tasks, name))
         now, branch = self._asker()
@@ -324,7 +329,7 @@ class WorkflowContext:
             await self._give(now, branch, ends)
             winner = parallel.winner_of(self._steps, race)
             if winner is None:
-                self._raise(ends, "every task failed")
+                self._raise(calls, ends)
             call = next((call for call in calls if call.name == winner), None)
             known = self._named.facts.steps.get(str(winner))
             if known is None or known.final_record is None:
@@ -335,7 +340,7 @@ class WorkflowContext:
     def as_completed(self, name: str, *tasks: Task) -> AsyncIterator[Completed]:
         """Run several steps at once, and go through them in the order in which they end.
 
-        A resumed run sees the same order. What fails is raised at the end, as one ExceptionGroup.
+        A resumed run sees the same order. What fails is raised at the end, as one `TasksFailed`.
 
         Raises:
             ConfigError: there is no task, or two share a name; nothing was written.
@@ -746,7 +751,7 @@ class WorkflowContext:
                     continue
                 if done is None:
                     await self._give(now, branch, ends)
-                    self._raise(ends, "tasks failed")
+                    self._raise(calls, ends)
                     return
                 if done.name in given:
                     continue
@@ -821,10 +826,9 @@ class WorkflowContext:
         timer.fire()
         self.pausing.changed()
 
-    def _raise(self, ends: Sequence[StepOutcome], what: str) -> None:
+    def _raise(self, calls: Sequence[StepCall], ends: Sequence[StepOutcome]) -> None:
         """Raise every failure of several steps, if there is one."""
-        if errors := parallel.failures(ends):
-            raise BaseExceptionGroup(f"{len(errors)} of {len(ends)} {what}", errors)
+        parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
 
     async def _halt(self, halted: tuple[Halted, ...], why: BaseException | None) -> None:
         """Wait until a person has said how some calls ended.

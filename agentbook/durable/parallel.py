@@ -17,6 +17,7 @@ from agentbook.durable.steps import StepOutcome, Steps, recorded_outcome
 from agentbook.errors import JournalError, Signal
 from agentbook.journal.halts import Halted
 from agentbook.journal.named_records import Asked, NamedRecords
+from agentbook.journal.tool_results import errors_in
 
 
 class Completed(NamedTuple):
@@ -29,6 +30,40 @@ class Completed(NamedTuple):
 
     name: str
     value: object
+
+
+class TasksFailed(ExceptionGroup[Exception]):
+    """The errors of tasks that ran side by side, with the values of the others. ``except*`` keeps both.
+
+    Attributes:
+        values: what each task returned that did not fail, by its name.
+
+    Example:
+        >>> try:  # doctest: +SKIP
+        ...     await run.parallel(Task("credit", check_credit, who), Task("fraud", check_fraud, who))
+        ... except TasksFailed as some:
+        ...     print(list(some.failed), some.values)
+    """
+
+    values: dict[str, object]
+    _names: list[str]
+
+    @classmethod
+    def of(cls, message: str, failed: dict[str, Exception], values: dict[str, object]) -> TasksFailed:
+        """Make the group of some errors, each by the name of its task."""
+        group = cls(message, list(failed.values()))
+        group._names, group.values = list(failed), values
+        return group
+
+    @property
+    def failed(self) -> dict[str, Exception]:
+        """What each failed task raised, by its name."""
+        return dict(zip(self._names, self.exceptions, strict=True))
+
+    def derive(self, excs: Sequence[Exception], /) -> TasksFailed:  # pyright: ignore[reportIncompatibleMethodOverride] - it holds only `Exception`s
+        """Make the group of some of its errors, as ``except*`` does."""
+        names = {id(each): name for name, error in self.failed.items() for each in errors_in(error)}
+        return self.of(self.message, {names[id(errors_in(error)[0])]: error for error in excs}, self.values)
 
 
 async def run_all(steps: Steps, calls: Sequence[StepCall], limit: int | None) -> list[StepOutcome]:
@@ -143,6 +178,25 @@ def failures(outcomes: Sequence[StepOutcome]) -> list[BaseException]:
     return errors
 
 
+def raise_failures(steps: Steps, calls: Sequence[StepCall], outcomes: Sequence[StepOutcome], prefix: str) -> None:
+    """Raise the errors of steps that have all ended, if there are any, as one group.
+
+    Args:
+        prefix: what comes before the names that the code knows them by.
+    """
+    if not (errors := failures(outcomes)):
+        return
+    names = {call.name: call.asked.removeprefix(prefix) for call in calls}
+    raised = {names[outcome.name]: outcome.error for outcome in outcomes if outcome.error is not None}
+    message = f"{len(raised)} of {len(calls)} tasks failed ({', '.join(map(repr, raised))})"
+    failed = {name: error for name, error in raised.items() if isinstance(error, Exception)}
+    if len(failed) < len(raised):
+        raise BaseExceptionGroup(message, errors)  # such as SystemExit, which `except Exception` must not catch
+    done = set(_with_value(steps, calls))
+    values = {names[call.name]: step_value(steps, call) for call in calls if call.name in done}
+    raise TasksFailed.of(message, failed, values)
+
+
 def halts(outcomes: Sequence[StepOutcome]) -> tuple[Halted, ...]:
     """Return the steps of which a person must say how they ended."""
     return tuple(outcome.halted for outcome in outcomes if outcome.halted is not None)
@@ -151,9 +205,9 @@ def halts(outcomes: Sequence[StepOutcome]) -> tuple[Halted, ...]:
 async def _outcome(steps: Steps, call: StepCall) -> StepOutcome:
     """Run a step. Whatever it raises is part of its outcome, so that its siblings end first."""
     try:
-        return await steps.run(call)
+        return (await steps.run(call))._replace(name=call.name)
     except (Exception, Signal) as error:  # noqa: BLE001 - raised by `failures` once all have ended
-        return StepOutcome(error=error)
+        return StepOutcome(error=error, name=call.name)
 
 
 def _with_value(steps: Steps, calls: Sequence[StepCall]) -> list[str]:

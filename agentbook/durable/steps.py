@@ -45,6 +45,7 @@ from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted
 from agentbook.journal.named_records import Asked, NamedRecords
 from agentbook.journal.records import ErrorInfo, Record, Resolution, StepError, StepValue
+from agentbook.journal.tool_results import errors_in
 from agentbook.settings import Settings
 
 log = logging.getLogger(__name__)
@@ -428,6 +429,7 @@ class StepOutcome(NamedTuple):
         halted: set if it may or may not have happened, and a person must say which.
         seq: the sequence of the record that its callers are answered with; 0 if there is none.
         at: when that was written.
+        name: the step's name in the journal, where it is one of several.
     """
 
     record: StepValue | Resolution | None = None
@@ -435,6 +437,7 @@ class StepOutcome(NamedTuple):
     halted: Halted | None = None
     seq: int = 0
     at: str = ""
+    name: str = ""
 
 
 def recorded_outcome(record: StepValue | Resolution) -> StepOutcome:
@@ -469,6 +472,8 @@ def as_recorded(error: BaseException, record: StepError) -> BaseException:
         again = recorded_error(record)
     except JournalError:
         return error  # a replay will say what is wrong with its class
+    for copy, original in zip(errors_in(again), errors_in(error), strict=False):
+        copy.__traceback__ = original.__traceback__
     return again.with_traceback(error.__traceback__)
 
 

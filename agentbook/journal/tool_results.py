@@ -6,15 +6,19 @@ import re
 import traceback
 from collections.abc import Sequence
 from pathlib import Path, PurePath
+from typing import cast
 
 from pydantic import JsonValue
 
-from agentbook.errors import PayloadTooLarge, ToolError, ValueNotJournalable
+from agentbook.errors import Failure, PayloadTooLarge, ToolError, ValueNotJournalable
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Answer, ErrorInfo, Interruption, Replay, ToolResult
 from agentbook.journal.writer import Writer
 
 _ERROR_CHARACTERS = 16_384
+_FRAMES = 12
+_OF_A_GROUP = 3
+"""How many errors of a group are shown."""
 
 _FRAME = re.compile(
     r'^  File "(?P<file>[^"\n]+)", line (?P<line>\d+), in (?P<name>\S+)(?:\n    (?P<code>\S.*))?$', re.M
@@ -32,10 +36,31 @@ def error_info(error: BaseException | str) -> ErrorInfo:
         return ErrorInfo(type="Error", message=shortened(error))
     kind = type(error).__name__
     try:
-        text, trace = str(error), "".join(traceback.format_exception(error, limit=-12))
+        text, trace = _text_and_trace(error)
     except Exception as broken:  # noqa: BLE001 - user code: whatever its `__str__` raises must not hide the error itself
         text = trace = f"its text cannot be made: {type(broken).__name__}"
     return ErrorInfo(type=kind, message=shortened(text), traceback=shortened(trace))
+
+
+def _text_and_trace(error: BaseException) -> tuple[str, str]:
+    """Return what an exception says, and where it was raised. A group says neither itself: its errors do."""
+    within = errors_in(error)
+    if within[0] is error:
+        return str(error), "".join(traceback.format_exception(error, limit=-_FRAMES))
+    # A mistake comes last, after declared failures: the last line of the user's code is the one that a halt shows.
+    shown = [error_info(each) for each in sorted(within, key=lambda each: not isinstance(each, Failure))[-_OF_A_GROUP:]]
+    texts = [f"{each.type}: {each.message}".removesuffix(": ") for each in shown]
+    more = f", of {len(within)} errors the last" if len(within) > len(shown) else ""
+    traces = [*traceback.format_tb(error.__traceback__, limit=-_FRAMES), *(each.traceback or "" for each in shown)]
+    return f"{cast('BaseExceptionGroup', error).message}{more}: {'; '.join(texts)}", "".join(traces)
+
+
+def errors_in(error: BaseException) -> list[BaseException]:
+    """Return the errors of a group and of the groups within it; of any other exception, itself."""
+    if not isinstance(error, BaseExceptionGroup):
+        return [error]
+    group = cast("BaseExceptionGroup[BaseException]", error)  # pyright: ignore[reportUnnecessaryCast]
+    return [each for part in group.exceptions for each in errors_in(part)]
 
 
 def resolved_result(past: PastCall) -> ToolResult:

@@ -388,3 +388,37 @@ async def test_a_halt_among_completions_pauses_once_the_others_have_ended(runs):
     assert isinstance(await outcome(consume()), ResumeHalt)
     assert seen == ["b"]
     assert (await runs.step.records())[-1].subjects == [runs.key("a")]
+
+
+@pytest.mark.parametrize("how", ["parallel", "first_completed", "as_completed", "within a step"])
+async def test_a_failure_among_several_says_which_and_keeps_the_values_of_the_others(runs, how):
+    run = await runs.holder()
+    errors = {"a": ValueError("a"), "c": ExceptionGroup("two", [KeyError("c"), ValueError("c")])}
+    values = {} if how == "first_completed" else {"b": "b"}
+    tasks = [Task(name, runs.does(name, errors.get(name)), replay="safe") for name in sorted(errors | values)]
+
+    async def in_order():
+        return [done async for done in run.as_completed("order", *tasks)]
+
+    ways = {
+        "parallel": lambda: run.parallel(*tasks),
+        "first_completed": lambda: run.first_completed("race", *tasks),
+        "as_completed": in_order,
+        "within a step": lambda: run.step("all", lambda: run.parallel(*tasks), replay="safe"),
+    }
+    with pytest.raises(ExceptionGroup, match=rf"2 of {len(tasks)} tasks failed \('a', 'c'\)") as caught:
+        await ways[how]()
+    seen = []
+    try:
+        raise caught.value
+    except* KeyError as some:
+        seen.append((list(some.failed), some.values))
+    except* ValueError as some:
+        seen.append((list(some.failed), some.values))
+    assert seen == [(["c"], values), (["a", "c"], values)]
+    assert same(caught.value.failed["a"], errors["a"])
+
+
+async def test_errors_are_returned_in_place_of_values_if_that_is_asked_for(runs):
+    tasks = Task("a", runs.does("a", KeyError("a"))), Task("b", runs.does("b"))
+    assert repr(await (await runs.holder()).parallel(*tasks, return_exceptions=True)) == "[KeyError('a'), 'b']"

@@ -211,7 +211,7 @@ def test_what_says_that_it_is_a_failure_ends_the_run(book, together):
             await run.parallel(Task("card", pay), Task("account", pay))
         await run.step("card", pay)
 
-    with pytest.raises(RunFailed, match="ExceptionGroup" if together else "CardDeclined: no funds"):
+    with pytest.raises(RunFailed, match="CardDeclined: no funds"):
         book.start(order, run_id="r").wait(20)
     assert book.get("r").status == "failed"
 
@@ -225,10 +225,27 @@ def test_of_errors_that_come_together_one_mistake_halts_the_run(book):
 
     @workflow("order")
     async def order(run, given):
-        await run.parallel(Task("card", pay), Task("account", typo))
+        await run.parallel(Task("account", typo), Task("card", pay))
 
-    with pytest.raises(RunHalted, match="ExceptionGroup"):
+    with pytest.raises(RunHalted, match=r"'account', 'card'.*KeyError: 'eur' · raised at .*, in typo: raise KeyError"):
         book.start(order, run_id="r").wait(20)
+
+
+@pytest.mark.parametrize("in_step", [False, True])
+def test_a_halt_by_a_task_group_shows_the_mistake_and_its_line(book, in_step):
+    async def typo():
+        raise KeyError("eur")
+
+    async def together():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(typo())
+
+    @workflow("order")
+    async def order(run, given):
+        await (run.step("all", together) if in_step else together())
+
+    with pytest.raises(RunHalted, match=r"KeyError: 'eur' · raised at .*, in typo: raise KeyError"):
+        book.start(order).wait(20)
 
 
 def test_a_retry_policy_comes_first_and_a_run_that_has_used_it_up_has_failed(book):

@@ -19,7 +19,7 @@ EXPORTED = {
         "Agent", "Budget", "Handler", "Image", "LoopBounds", "ModelReply", "ModelRequest", "ProviderModel",
         "RecordedModel", "RetryPolicy", "Saga", "ScriptedModel",
         "StepSpec", "Task", "TaskContext", "Tool", "ToolCall", "Workflow", "WorkflowContext", "did_not_happen",
-        "handler", "happened", "mcp_tools", "record", "sub_agent", "tool", "unknown", "workflow",
+        "TasksFailed", "handler", "happened", "mcp_tools", "record", "sub_agent", "tool", "unknown", "workflow",
     ],
     "errors": [
         "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "BudgetExceeded",
