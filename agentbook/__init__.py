@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from agentbook.durable.saga import Saga
     from agentbook.mcp import mcp_tools
     from agentbook.models import Image, ModelReply, ModelRequest, ProviderModel, ScriptedModel
+    from agentbook.notices import AgentbookWarning
     from agentbook.recordings.recorded_model import RecordedModel
     from agentbook.recordings.recording import record
     from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
@@ -46,7 +47,8 @@ if TYPE_CHECKING:
     __version__: str
 
 __all__ = [
-    "Agent", "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "Book", "Budget",
+    "Agent", "AgentbookError", "AgentbookWarning",
+    "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "Book", "Budget",
     "BudgetExceeded", "CancelSignal", "Clock", "ConfigError", "Failure", "Fenced", "FormatVersion", "HaltInFlight",
     "HaltTooYoung", "Handler", "HeldElsewhere", "Image", "Input", "InputsFull", "InputsQueued", "InvalidInput",
     "InvalidOutput", "JournalError", "JournalFull", "JournalTruncated", "JournalUnavailable", "LoopBound",
@@ -65,6 +67,7 @@ __all__ = [
 
 _HOME = {
     "Agent": "agentbook.authoring",
+    "AgentbookWarning": "agentbook.notices",
     "Book": "agentbook.book",
     "Budget": "agentbook.runs.limits_and_retries",
     "Clock": "agentbook.clock",

@@ -11,6 +11,7 @@ import functools
 import hashlib
 import logging
 import re
+import warnings
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -23,15 +24,17 @@ from agentbook.book.outcome import outcome_of
 from agentbook.book.run import Run
 from agentbook.book.waiting_reasons import watch
 from agentbook.durable.context import WorkflowContext
-from agentbook.durable.functions import Task
+from agentbook.durable.functions import StepCall, Task, identity, step_call
 from agentbook.durable.parallel import Completed
 from agentbook.durable.passes import Branch, Pass, code_of
 from agentbook.durable.saga import Saga
 from agentbook.durable.waits import seconds_of
 from agentbook.errors import Committed, ConfigError, Fenced, JournalError, RollingBack, RunEnded, Stale
 from agentbook.ids import check_run_id
+from agentbook.journal.fold import NamedStep
 from agentbook.journal.records import Replay, StepRuling
 from agentbook.journal.resolutions import StatedOutcome
+from agentbook.notices import AgentbookWarning
 from agentbook.runs.control import first_of_cell, keep_head, leave, take_up
 from agentbook.runs.timers import now_of
 from agentbook.settings import Settings
@@ -49,6 +52,9 @@ _PLAIN = re.compile(r"[A-Za-z0-9_-]{1,48}")
 
 P = ParamSpec("P")
 
+Handled = tuple[object, NamedStep]
+Event = Callable[[WorkflowContext], Awaitable[Handled]]
+
 
 class Cells:
     """Lives on the user loop.
@@ -62,7 +68,7 @@ class Cells:
         self._loops = loops
         self._settings = settings
         self._worker = worker
-        self._events: dict[str, asyncio.Task[object]] = {}
+        self._events: dict[str, asyncio.Task[Handled]] = {}
         self._entering: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def enter(self, run: str, *, title: str | None = None, takeover: bool = False) -> HeldCell | EndedCell:
@@ -104,7 +110,7 @@ class Cells:
             self.held[run] = held
             return held
 
-    async def once(self, run: str, title: str, event: Callable[[WorkflowContext], Awaitable[object]]) -> object:
+    async def once(self, run: str, title: str, event: Event) -> Handled:
         """Handle an event as a run of its own; one that is under way here is joined.
 
         Whoever waits for it may go: it is handled to its end.
@@ -115,13 +121,13 @@ class Cells:
             handling.add_done_callback(lambda done: (self._events.pop(run) and done.cancelled()) or done.exception())
         return await asyncio.shield(handling)
 
-    async def _once(self, run: str, title: str, event: Callable[[WorkflowContext], Awaitable[object]]) -> object:
+    async def _once(self, run: str, title: str, event: Event) -> Handled:
         cell = await self.enter(run, title=title)
         try:
-            value = await cell.call(_started(cell.plain.new_try().root, event, cell.plain))
+            value, step = await cell.call(_started(cell.plain.new_try().root, event, cell.plain))
             if isinstance(cell, HeldCell):
                 await cell.complete(value)
-            return value
+            return value, step
         finally:
             await self.release(run)
 
@@ -384,7 +390,7 @@ class InCells:
         Args:
             key: what tells the event from all others, for example its id at the sender's.
             fn: an async function, or a plain one, which runs in a thread.
-            args: its arguments; those of the delivery that runs count.
+            args: its arguments; those of the delivery that runs count, and one with others gets an `AgentbookWarning`.
             replay: ``safe`` if it may be started again where it may have happened.
             timeout: seconds after which it is cut.
 
@@ -404,8 +410,26 @@ class InCells:
         book._check_open()  # pyright: ignore[reportPrivateUsage] - the book's own part
         run = _run_of(key)
         title = book._written("key", key)  # pyright: ignore[reportPrivateUsage]
+        delivery = step_call("event", fn, args)
         event = book.cells.once(run, title, lambda plain: plain.handle_event(fn, args, replay=replay, timeout=timeout))
-        return await awaited(book.user.submit(event), detached(run))
+        value, step = await awaited(book.user.submit(event), detached(run))
+        if other := _difference(step, delivery):
+            warnings.warn(
+                f"event {title!r} was handled before {other}: nothing is done now, and the first result is returned. "
+                "If this is other work, give it a key of its own: book.once(OTHER_KEY, …)",
+                AgentbookWarning,
+                stacklevel=2,
+            )
+        return value
+
+
+def _difference(handled: NamedStep, delivery: StepCall) -> str:
+    """Return how an event was handled, if a delivery of it asks for something else; otherwise an empty text."""
+    args, function = handled.work
+    # Without its module, which is `__main__` in one process and imported in another.
+    if function is not None and function.rpartition(".")[2] != identity(delivery.function).rpartition(".")[2]:
+        return f"by another function ({function})"
+    return "" if args in (None, delivery.digest, delivery.plain) else "with other arguments"
 
 
 async def _undone(book: Book, cell: HeldCell | EndedCell) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import warnings
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import suppress
 from datetime import timedelta
@@ -26,6 +27,7 @@ from agentbook.journal.payloads import fetch_value, reference, references
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Record, StepRuling
 from agentbook.journal.resolutions import StatedOutcome
+from agentbook.notices import AgentbookWarning
 from agentbook.runs import control, inputs, storage
 from agentbook.runs.answers import answer, resolve, rule
 from agentbook.runs.children import children_in
@@ -235,7 +237,8 @@ class Run(Readable, Approving, Selecting):
 
         Args:
             content: what to say; text, or any value that can be journaled.
-            request_id: the same id again gives the original, whatever its content; None for a new one.
+            request_id: None for a new one. The same id again gives the original; another content is not sent then,
+                and an `AgentbookWarning` says so.
             step: the step's name, where the run has several.
             by: who says it, if not you: such a text is marked, and not to be trusted.
 
@@ -390,14 +393,20 @@ class Run(Readable, Approving, Selecting):
 
     def _submit(self, mode: str, content: object, request_id: str | None, step: str | None, by: str | None) -> Input:
         identity = request_id if request_id is not None else new_run_id()
-        return self.book.service.call(self._submitted, mode, content, identity, step, by)
+        given, dropped = self.book.service.call(self._submitted, mode, content, identity, step, by)
+        if dropped:
+            warnings.warn(dropped, AgentbookWarning, stacklevel=3)
+        return given
 
-    async def _submitted(self, mode: str, content: object, request_id: str, step: str | None, by: str | None) -> Input:
-        stored, _ = await inputs.submit(
-            self.book.connection, self.id, step, request_id=request_id, mode=mode, content=content, by=by,
-            redactor=self.book.redactor,
-        )  # fmt: skip
-        return await read(self.book, stored)
+    async def _submitted(
+        self, mode: str, content: object, request_id: str, step: str | None, by: str | None
+    ) -> tuple[Input, str]:
+        connection, redactor = self.book.connection, self.book.redactor
+        stored, created = await inputs.submit(
+            connection, self.id, step, request_id=request_id, mode=mode, content=content, by=by, redactor=redactor
+        )
+        dropped = "" if created else await inputs.why_dropped(connection, stored, mode, content, redactor)
+        return await read(self.book, stored), dropped
 
     async def _answered(
         self, question: str, value: object, step: str | None, by: str | None, reason: str | None

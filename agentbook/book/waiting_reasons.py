@@ -9,7 +9,6 @@ import asyncio
 import logging
 import os
 import shlex
-import sys
 from typing import TYPE_CHECKING
 
 from agentbook.book.loop_thread import process_kind
@@ -17,6 +16,7 @@ from agentbook.book.outcome import outcome_of
 from agentbook.errors import AgentbookError
 from agentbook.jetstream.streams import JOURNAL, TASKS
 from agentbook.journal.records import FailedRequest, Record, Timer, ToolIntent, decode
+from agentbook.notices import tell
 from agentbook.runs import storage
 from agentbook.runs.liveness import Stalled, ask_holder, holding_of
 from agentbook.runs.pending import waiting_in
@@ -76,18 +76,11 @@ async def watch(book: Book, run: str, known: set[str]) -> None:
             # What stands at two looks lasts; anything else was about to pass.
             for each in found.keys() & before - known:
                 known.add(each)
-                _say(f"run {run} {found[each]}")
+                tell(log, f"run {run} {found[each]}", logging.INFO)
             before = set(found)
             pause = min(pause * 2, _LONGEST_PAUSE) if before and before <= known else _PAUSE
     finally:
         _watched.discard(watching)
-
-
-def _say(line: str) -> None:
-    if sys.stderr is not None and sys.stderr.isatty():  # pyright: ignore[reportUnnecessaryComparison] - pythonw has none
-        sys.stderr.write(f"agentbook: {line}\n")
-    else:
-        log.info("%s", line)
 
 
 async def waiting_reasons(book: Book, run: str) -> dict[str, str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import warnings
 
 import typer
 
@@ -10,6 +11,9 @@ import agentbook
 from agentbook.cli import demo, runs, server, worker
 from agentbook.cli.output import fail
 from agentbook.errors import AgentbookError
+from agentbook.notices import AgentbookWarning
+
+_with_place = warnings.formatwarning
 
 app = typer.Typer(
     name="agentbook",
@@ -43,8 +47,17 @@ def _root(  # pyright: ignore[reportUnusedFunction] - typer calls it
     pass
 
 
+def _warning_line(
+    message: Warning | str, category: type[Warning], filename: str, lineno: int, line: str | None = None
+) -> str:
+    """Format a warning. Of one of agentbook's, the text says all that whoever types a command needs."""
+    ours = category is AgentbookWarning
+    return f"warning: {message}\n" if ours else _with_place(message, category, filename, lineno, line)
+
+
 def main() -> None:
     """Run the command line. An error of ours is one message, without a traceback."""
+    warnings.formatwarning = _warning_line
     try:
         app()
     except AgentbookError as error:

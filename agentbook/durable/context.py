@@ -41,6 +41,7 @@ from agentbook.errors import (
 )
 from agentbook.ids import step_key
 from agentbook.journal.error_outcomes import ErrorTypes
+from agentbook.journal.fold import NamedStep
 from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.named_records import Asked, NamedRecords
 from agentbook.journal.records import Answer, Replay, StepRuling, Timer, timestamp
@@ -238,9 +239,14 @@ class WorkflowContext:
 
     async def handle_event(
         self, fn: Callable[..., object], args: tuple[object, ...], *, replay: Replay, timeout: float | None
-    ) -> object:
-        """Run the one step of a run that is there for an event: the arguments of the delivery that runs it count."""
-        return await self._perform(self._call("event", fn, args, {}, replay=replay, timeout=timeout, is_event=True))
+    ) -> tuple[object, NamedStep]:
+        """Run the one step of a run that is there for an event: the arguments of the delivery that runs it count.
+
+        Returns:
+            Its value, and what is recorded of it.
+        """
+        call = self._call("event", fn, args, {}, replay=replay, timeout=timeout, is_event=True)
+        return await self._perform(call), self._named.facts.steps[call.name]
 
     def saga(self, name: str = "saga") -> Saga:
         """Steps that are undone together, the latest first, if the block is left by an exception.

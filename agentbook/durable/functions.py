@@ -42,6 +42,8 @@ Reconcile = Callable[..., object]
 
 Function = Callable[..., object]
 
+_SCALARS = (str, int, float, bytes, types.NoneType)
+
 _AWAITED = (collections.abc.Awaitable, collections.abc.Coroutine)
 
 
@@ -195,6 +197,16 @@ def shown_input(call: StepCall) -> JsonValue:
         return codec.encode(call.input, "input")
     except ValueNotJournalable:
         return {"args": [_text(value) for value in call.args], "kwargs": {k: _text(v) for k, v in call.kwargs.items()}}
+
+
+def has_filled(call: StepCall, returned: object) -> bool:
+    """True if the arguments of a call have changed since it was asked for, and its function returns none of them."""
+    mutable = [each for each in (*call.args, *call.kwargs.values()) if not isinstance(each, _SCALARS)]
+    parts = cast("tuple[object, ...]", returned) if isinstance(returned, tuple) else (returned,)
+    if not mutable or any(each is part for each in mutable for part in parts):
+        return False
+    digest, plain, _ = _told_apart_by(call.function, call.args, call.kwargs)
+    return plain != call.plain if call.plain else digest != call.digest
 
 
 def _told_apart_by(

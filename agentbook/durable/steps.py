@@ -25,7 +25,7 @@ from agentbook.codec.annotations import fault_of_result
 from agentbook.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.codec.exceptions import error_from_stored, error_to_stored
 from agentbook.durable.call_types import Answers, no_answers, verdict_of
-from agentbook.durable.functions import Function, StepCall, call, identity, shown_input
+from agentbook.durable.functions import Function, StepCall, call, has_filled, identity, name_of, shown_input
 from agentbook.durable.journal import Journal
 from agentbook.durable.passes import Branch, Pass, Times, told_of
 from agentbook.durable.reconciling import record_verdict
@@ -46,6 +46,7 @@ from agentbook.journal.halts import Halted
 from agentbook.journal.named_records import Asked, NamedRecords
 from agentbook.journal.records import ErrorInfo, Record, Resolution, StepError, StepValue
 from agentbook.journal.tool_results import errors_in
+from agentbook.notices import AgentbookWarning
 from agentbook.settings import Settings
 
 log = logging.getLogger(__name__)
@@ -118,7 +119,8 @@ class Steps:
         if call.is_event:
             if call.name not in self.facts.steps:
                 _check_returns(call)
-            return call._replace(told={"args": call.digest, "after": []})
+            function = {"function": identity(call.function)} if call.replay == "unsafe" else {}
+            return call._replace(told={"args": call.digest, "after": [], **function})
         branch = self.branch(now)
         now.changed()
         call, classes = (call, None) if call.typed is None else self._as_recorded(call)
@@ -213,6 +215,7 @@ class Steps:
         warnings.warn(
             f"step {call.asked!r} is recorded with equal arguments: it is not done again, and its value is given. To "
             f'do it once more, give it a name of its own, such as f"{call.asked} {{n}}"',
+            AgentbookWarning,
             stacklevel=5,
         )
 
@@ -328,7 +331,17 @@ class Steps:
         failpoint("inside_step", self._named.writer.place.iteration, call.name)
         if result.error is not None:
             return await self._store_error(call, running, result, result.error)
-        return await self._store_value(call, result.value)
+        filled = has_filled(call, result.value)
+        outcome = await self._store_value(call, result.value)
+        if filled:
+            warnings.warn(
+                f"step {call.asked.removeprefix(self._context.prefix)!r}: {name_of(call.function)} has changed one of "
+                "its arguments. Only what a step returns is recorded, so the change will be missing when the code runs "
+                "again, as after a crash. Let the function return the data, and use that: `data = await run.step(…)`",
+                AgentbookWarning,
+                stacklevel=1,
+            )
+        return outcome
 
     async def _store_value(self, call: StepCall, value: object) -> StepOutcome:
         try:

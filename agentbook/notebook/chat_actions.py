@@ -28,10 +28,7 @@ async def act(run: Run, asked: Mapping[str, object]) -> bool:
     subject = _text(asked, "subject")
     match asked.get("type"):
         case "say":
-            await inputs.submit(
-                connection, run.id, None, request_id=_text(asked, "request"), mode=_text(asked, "mode"),
-                content=_said(asked), redactor=redactor,
-            )  # fmt: skip
+            await _say(run, _text(asked, "request"), _text(asked, "mode"), _said(asked))
         case "withdraw":
             found = await inputs.withdraw(connection, run.id, _text(asked, "step") or None, _text(asked, "request"))
             if found.state != "withdrawn":
@@ -56,6 +53,15 @@ async def act(run: Run, asked: Mapping[str, object]) -> bool:
         case _:
             return False
     return True
+
+
+async def _say(run: Run, request: str, mode: str, text: str) -> None:
+    connection, redactor = run.book.connection, run.book.redactor
+    stored, created = await inputs.submit(
+        connection, run.id, None, request_id=request, mode=mode, content=text, redactor=redactor
+    )
+    if not created and (dropped := await inputs.why_dropped(connection, stored, mode, text, redactor)):
+        raise UsageError(dropped)
 
 
 def _outcome(asked: Mapping[str, object]) -> StatedOutcome:

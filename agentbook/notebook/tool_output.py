@@ -13,11 +13,12 @@ from typing import TextIO, cast
 
 from agentbook.authoring.tools import running_call
 from agentbook.book.loop_thread import on_our_loops
+from agentbook.notices import is_notice
 
 _KEPT = 200
 
 NO_RUN = ""
-"""Where the words are kept that no tool said: a model's, or a warning of our own."""
+"""Where the words are kept that no tool said: a model's, or what agentbook logs."""
 
 _kept: dict[str, deque[str]] = {}
 
@@ -30,7 +31,7 @@ class Router:
 
     def write(self, text: str) -> int:
         call = running_call.get()
-        if call is None and not on_our_loops():
+        if (call is None and not on_our_loops()) or is_notice(text):
             return self.stream.write(text)
         _kept.setdefault(call.run if call else NO_RUN, deque(maxlen=_KEPT)).append(text)
         return len(text)

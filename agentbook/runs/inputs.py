@@ -185,7 +185,8 @@ async def submit(
         reason: why, of an answer.
 
     Returns:
-        The input, and True if this call queued it: a repeat of an id gives the original, whatever its content.
+        The input, and True if this call queued it: a repeat of an id gives the original, whatever its content. Its
+        sender is to be told `why_dropped`.
 
     Raises:
         RunNotFound: there is no such run.
@@ -221,6 +222,20 @@ async def submit(
     if ended.ended or ended.steps[step].status in TERMINAL:
         return await settle_one(connection, stored), True
     return stored, True
+
+
+async def why_dropped(
+    connection: Connection, original: StoredInput, mode: str, content: object, redactor: Redactor
+) -> str:
+    """Return what a sender must be told who has used the id of `original` again; empty if it is the same message."""
+    first, second = await content_of(connection, original), redactor.value(codec.encode(content, "content"))
+    if (original.mode, codec.digest(first)) == (mode, codec.digest(second)):
+        return ""
+    return (
+        f"the {mode} {second!r:.100} was not sent: run {original.run} has another message with the request id "
+        f"{original.request_id!r}, the {original.mode} {first!r:.100}, and the first one stands. Send the new one "
+        "with a new id"
+    )
 
 
 async def get(connection: Connection, run: str, step: str, request_id: str) -> StoredInput | None:

@@ -5,7 +5,8 @@ whose tools run with the agents' permissions: give that right as you would give 
 
 submit
     Request: ``run``, ``request_id``, ``mode`` (``steer`` or ``follow_up``), ``content`` (any JSON), ``step?``, ``by?``.
-    Reply: the input, and ``created``. A repeat of a request id gives the original, whatever its content.
+    Reply: the input, and ``created``. A repeat of a request id gives the original, whatever its content;
+    if that differs, ``warning`` says that the new one was not sent.
 get
     Request: ``run``, ``request_id``, ``step?``, ``wait?`` (seconds, or ``"30s"``; 60 at the most).
     Reply: the input, once it is settled or the wait is over.
@@ -170,7 +171,11 @@ class ServiceApi:
             request_id=cast("str", _text(given, "request_id")), mode=_mode(given), content=given["content"],
             by=f"nats:{by}" if by else "nats", redactor=self._redactor,
         )  # fmt: skip
-        return {**await self._described(stored), "created": created}
+        reply: Fields = {**await self._described(stored), "created": created}
+        if created:
+            return reply
+        dropped = await inputs.why_dropped(self._connection, stored, _mode(given), given["content"], self._redactor)
+        return {**reply, "warning": dropped} if dropped else reply
 
     async def _get(self, given: Fields) -> Fields:
         found = await self._found(given)

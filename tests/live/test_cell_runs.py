@@ -556,3 +556,23 @@ async def test_an_events_key_is_a_text(book, key, steps):
     with pytest.raises(ConfigError, match="key"):
         await book.once(key, steps.does("e"))
     assert steps.starts == []
+
+
+async def test_other_work_under_the_key_of_an_event_is_not_done_and_its_sender_is_told(book):
+    with pytest.warns(UserWarning, match="'e' was handled before with other arguments"):
+        assert await asyncio.gather(book.once("e", str.upper, "ada"), book.once("e", str.upper, "ben")) == ["ADA"] * 2
+    with pytest.warns(UserWarning, match="by another function .*upper"):
+        assert await book.once("e", str.title, "ada") == "ADA"
+
+
+async def test_a_step_that_fills_its_argument_instead_of_returning_it_is_told(book):
+    def load(rows, database=None):
+        rows.append(1)
+
+    async with book.run("r") as run:
+        with pytest.warns(UserWarning, match="step 'a': load has changed one of its arguments.*return"):
+            await run.step("a", load, [])
+        with pytest.warns(UserWarning, match="step 'b'"):
+            await run.parallel(Task("b", load, rows=[], database=object()))
+        assert await run.step("c", lambda rows: load(rows) or rows, []) == [1]
+        assert await run.step("d", len, [1]) == 1

@@ -84,7 +84,10 @@ def test_a_repeat_of_an_id_gives_the_original_whatever_it_says(book):
     listener = Listener()
     run = book.start(listener.agent, "hi", run_id="r")
     first = run.steer("one", request_id="m")
-    again = run.follow_up("two", request_id="m")
+    run.steer("one", request_id="m")
+    with pytest.warns(UserWarning, match="follow_up 'two' was not sent.*'m', the steer 'one'.*new id") as told:
+        again = run.follow_up("two", request_id="m")
+    assert told[0].filename == __file__
     assert (again.content, again.mode) == (first.content, first.mode) == ("one", "steer")
     listener.gate.set()
     run.wait(20)

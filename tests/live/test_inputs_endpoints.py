@@ -114,6 +114,8 @@ def test_submit_get_and_withdraw_from_a_process_without_agentbook(client, run):
     )  # fmt: skip
     told, code = client.ask("submit", mode="follow_up", content="other")
     assert (told["created"], told["content"], told["mode"], code) == (False, {"use": "staging"}, "steer", None)
+    assert "'other' was not sent" in told.get("warning", "")
+    assert "warning" not in client.ask("submit", mode="steer", content={"use": "staging"})[0]
     assert client.ask("get", step="main")[0]["state"] == "queued"
     told, code = client.ask("withdraw")
     assert (told["state"], code) == ("withdrawn", None)

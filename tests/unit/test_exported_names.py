@@ -37,6 +37,7 @@ EXPORTED = {
         "Fenced", "Paused", "QuestionPending", "ResumeHalt",
         "CancelSignal", "Signal", "Sleeping",
     ],
+    "warnings": ["AgentbookWarning"],
     "about itself": ["__version__"],
 }  # fmt: skip
 NAMES = sorted(name for group in EXPORTED.values() for name in group)
