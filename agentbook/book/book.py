@@ -24,6 +24,7 @@ from weakref import WeakKeyDictionary
 from pydantic import SecretStr
 
 from agentbook import views
+from agentbook.book.blocked_loop import name_blockers
 from agentbook.book.cells import Cells, InCells
 from agentbook.book.code_loading import refuse_while_loading
 from agentbook.book.live_facts import FencedHolders
@@ -167,6 +168,7 @@ class Book(InCells, Starting, Showing):
         await self.connection.subscribe(self.connection.names.book(self.id), self._answer, wait=False)
         await self.refusals.begin(self.connection)
         loops = Loops(self.connection, self._user_connection, self.user.loop, self.id, self.redactor)
+        self._blockers = asyncio.create_task(name_blockers(self.user), name="blockers")
         self.worker = Worker(loops, self.settings, self.name)
         self.cells = Cells(loops, self.settings, self.name)
         await self.worker.start()
@@ -359,6 +361,7 @@ class Book(InCells, Starting, Showing):
 
     async def _stop(self) -> None:
         if hasattr(self, "worker"):
+            self._blockers.cancel()
             await self.worker.stop()
             if self.cells.held:
                 with contextlib.suppress(TimeoutError):

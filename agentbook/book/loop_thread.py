@@ -12,6 +12,7 @@ import contextlib
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Collection, Coroutine, Generator
 from contextlib import contextmanager
 from types import FrameType
@@ -99,6 +100,11 @@ class LoopThread:
             # An interrupt frees the caller; what it asked for must not go on behind its back.
             future.cancel()
             raise
+
+    def stack(self) -> list[FrameType]:
+        """Return the frames that the thread is in now, the outermost first."""
+        innermost = sys._current_frames().get(self._thread.ident or 0)  # pyright: ignore[reportPrivateUsage] - documented
+        return [] if innermost is None else [frame for frame, _ in traceback.walk_stack(innermost)][::-1]
 
     def close(self, last: Callable[[], Coroutine[Any, Any, None]] | None = None, *, timeout: float = 5.0) -> None:
         """Run `last`, cancel what is left on the loop, stop it, and wait for its thread.

@@ -45,7 +45,7 @@ from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted
 from agentbook.journal.named_records import Asked, NamedRecords
 from agentbook.journal.records import ErrorInfo, Record, Resolution, StepError, StepValue
-from agentbook.journal.tool_results import errors_in
+from agentbook.journal.tool_results import errors_in, loop_advice
 from agentbook.notices import AgentbookWarning
 from agentbook.settings import Settings
 
@@ -364,6 +364,8 @@ class Steps:
         self, call: StepCall, running: InFlightStep, result: FunctionResult, error: BaseException
     ) -> StepOutcome:
         """Record what a step raised, and whether its effect failed, did not start, or may have happened."""
+        if advice := loop_advice(error):
+            error.args = (f"{advice}{error}",)  # in a cell, the error itself is all that a person reads
         outcome = "failed" if call.replay == "safe" else "not_started"
         if call.replay == "safe" and running.is_cut:
             self._report(call.name, "failed")

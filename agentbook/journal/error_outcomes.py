@@ -119,6 +119,8 @@ def _is_cut(error: BaseException, unknown_errors: Collection[str]) -> bool:
         return True
     if isinstance(error, OSError) and error.errno in _UNREACHED:
         return True
+    if type(error) is RuntimeError and "attached to a different loop" in str(error):
+        return True  # a connection of another event loop sends the request, and fails only to wait for the answer
     names = set(_names_of(error))
     return not names.isdisjoint(unknown_errors) or (
         names.isdisjoint(_ANSWERED) and not names.isdisjoint(UNKNOWN_ERRORS)

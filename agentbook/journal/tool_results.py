@@ -27,6 +27,16 @@ _NOT_THEIRS = re.compile(r"[\\/](site-packages|dist-packages|lib[\\/]python3[^\\
 _OURS = str(Path(__file__).parent.parent / "_")[:-1]
 _CELL = re.compile(r"[\\/]ipykernel_\d+[\\/]|^<ipython-input-")
 
+# In the words of asyncio, and of aiohttp.
+_OTHER_LOOP = re.compile(r"to a different (event )?loop|Timeout context manager should be used inside a task")
+_LOOP_ADVICE = (
+    "this code uses a connection, lock or other object of another event loop: agentbook runs tools, steps, models and "
+    "workflows on a loop of its own. Create the object inside the function. Or keep `loop = "
+    "asyncio.get_running_loop()` where you create it, and write "
+    "`await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(query(…), loop))` in place of `await query(…)`; then "
+    "wait with `await run`, since `run.wait()` would block that loop. Python said: "
+)
+
 
 def error_info(error: BaseException | str) -> ErrorInfo:
     """What went wrong as it is stored: an exception, or a text that says it; a stand-in is stored as what it is for."""
@@ -46,13 +56,19 @@ def _text_and_trace(error: BaseException) -> tuple[str, str]:
     """Return what an exception says, and where it was raised. A group says neither itself: its errors do."""
     within = errors_in(error)
     if within[0] is error:
-        return str(error), "".join(traceback.format_exception(error, limit=-_FRAMES))
+        return loop_advice(error) + str(error), "".join(traceback.format_exception(error, limit=-_FRAMES))
     # A mistake comes last, after declared failures: the last line of the user's code is the one that a halt shows.
     shown = [error_info(each) for each in sorted(within, key=lambda each: not isinstance(each, Failure))[-_OF_A_GROUP:]]
     texts = [f"{each.type}: {each.message}".removesuffix(": ") for each in shown]
     more = f", of {len(within)} errors the last" if len(within) > len(shown) else ""
     traces = [*traceback.format_tb(error.__traceback__, limit=-_FRAMES), *(each.traceback or "" for each in shown)]
     return f"{cast('BaseExceptionGroup', error).message}{more}: {'; '.join(texts)}", "".join(traces)
+
+
+def loop_advice(error: BaseException) -> str:
+    """Return what to put before the text of an error that comes from using another loop's object; else nothing."""
+    text = error.args[0] if type(error) in (RuntimeError, ValueError) and error.args else None
+    return _LOOP_ADVICE if isinstance(text, str) and _OTHER_LOOP.search(text) and _LOOP_ADVICE not in text else ""
 
 
 def errors_in(error: BaseException) -> list[BaseException]:

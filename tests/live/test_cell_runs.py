@@ -576,3 +576,25 @@ async def test_a_step_that_fills_its_argument_instead_of_returning_it_is_told(bo
             await run.parallel(Task("b", load, rows=[], database=object()))
         assert await run.step("c", lambda rows: load(rows) or rows, []) == [1]
         assert await run.step("d", len, [1]) == 1
+
+
+async def test_code_that_uses_an_object_of_the_callers_loop_is_told_a_way_that_works(book):
+    loop = asyncio.get_running_loop()
+
+    async def query(*_):
+        answer = loop.create_future()
+        if asyncio.get_running_loop() is loop:
+            loop.call_soon(answer.set_result, 42)
+        return await answer
+
+    async def as_told():
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(query(), loop))
+
+    with pytest.raises(agentbook.RunHalted, match="run_coroutine_threadsafe"):
+        await book.start(Agent("clerk", model=query), "hi")
+    async with book.run("r") as run:
+        with pytest.raises(RuntimeError, match="run_coroutine_threadsafe"):
+            await run.step("read", query, replay="safe")
+        with pytest.raises(ResumeHalt, match="run_coroutine_threadsafe"):
+            await run.step("write", query)
+        assert await run.step("mended", as_told) == 42

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from processes import wait_until
 
-from agentbook import Agent, RetryPolicy, ScriptedModel, SettableClock, ToolCall, handler, tool
+from agentbook import Agent, RetryPolicy, ScriptedModel, SettableClock, ToolCall, handler, tool, workflow
 from agentbook import open as open_book
 from agentbook.authoring import Handler
 from agentbook.book.starting import first_snapshot
@@ -374,3 +374,22 @@ def test_an_attempt_that_timed_out_before_anybody_took_it_up_is_not_begun(agentb
         clock.advance(timedelta(seconds=60))
         assert run.wait(20) == "done"
     assert begun == [2]
+
+
+@pytest.mark.parametrize(
+    ("kind", "named", "mend"),
+    [("tool", "tool 'rows'", "Write `def`"), ("step", "step 'rows'", "Write `def`"), ("model", "`async", "to_thread")],
+)
+def test_code_that_blocks_the_loop_is_named_with_the_mend(book, caplog, kind, named, mend):
+    async def count(given: object = None) -> str:
+        wait_until(lambda: caplog.messages, 10)
+        return DONE
+
+    async def flow(run, given):
+        return await run.step("rows", count)
+
+    model = count if kind == "model" else ScriptedModel([ToolCall("rows"), DONE])
+    agent = Agent("counter", model=model, tools=[tool(replay="safe", name="rows")(count)])
+    assert book.start(workflow()(flow) if kind == "step" else agent, "hi").wait(20) == DONE
+    assert [line[: len(named)] for line in caplog.messages] == [named]
+    assert all(part in caplog.messages[0] for part in ("async def count", "test_worker.py:", mend))
