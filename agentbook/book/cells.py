@@ -29,13 +29,13 @@ from agentbook.durable.parallel import Completed
 from agentbook.durable.passes import Branch, Pass, code_of
 from agentbook.durable.saga import Saga
 from agentbook.durable.waits import seconds_of
-from agentbook.errors import Committed, ConfigError, Fenced, JournalError, RollingBack, RunEnded, Stale
+from agentbook.errors import Committed, ConfigError, Fenced, HeldElsewhere, JournalError, RollingBack, RunEnded, Stale
 from agentbook.ids import check_run_id
 from agentbook.journal.fold import NamedStep
 from agentbook.journal.records import Replay, StepRuling
 from agentbook.journal.resolutions import StatedOutcome
-from agentbook.notices import AgentbookWarning
-from agentbook.runs.control import first_of_cell, keep_head, leave, take_up
+from agentbook.notices import AgentbookWarning, tell
+from agentbook.runs.control import first_of_cell, keep_head, leave, take_up, until_free
 from agentbook.runs.timers import now_of
 from agentbook.settings import Settings
 from agentbook.worker.cell_run import EndedCell, HeldCell, claim_cell, ended_cell
@@ -110,19 +110,21 @@ class Cells:
             self.held[run] = held
             return held
 
-    async def once(self, run: str, title: str, event: Event) -> Handled:
+    async def once(self, run: str, title: str, event: Event, *, takeover: bool) -> Handled:
         """Handle an event as a run of its own; one that is under way here is joined.
 
         Whoever waits for it may go: it is handled to its end.
         """
         handling = self._events.get(run)
         if handling is None:
-            handling = self._events[run] = asyncio.create_task(self._once(run, title, event), name=f"once {run}")
+            handling = self._events[run] = asyncio.create_task(
+                self._once(run, title, event, takeover), name=f"once {run}"
+            )
             handling.add_done_callback(lambda done: (self._events.pop(run) and done.cancelled()) or done.exception())
         return await asyncio.shield(handling)
 
-    async def _once(self, run: str, title: str, event: Event) -> Handled:
-        cell = await self.enter(run, title=title)
+    async def _once(self, run: str, title: str, event: Event, takeover: bool) -> Handled:
+        cell = await self.enter(run, title=title, takeover=takeover)
         try:
             value, step = await cell.call(_started(cell.plain.new_try().root, event, cell.plain))
             if isinstance(cell, HeldCell):
@@ -328,19 +330,23 @@ class InCells:
     """What a book has for control flow of one's own."""
 
     @asynccontextmanager
-    async def run(self, run_id: str, *, takeover: bool = False) -> AsyncGenerator[CellRun]:
+    async def run(self, run_id: str, *, takeover: bool = False, wait: bool = True) -> AsyncGenerator[CellRun]:
         """A run whose control flow is the block's: each named step is done once, however often the block is run.
 
         The run is held by this book until it is closed, or the run is completed: leaving the block writes nothing, and
         entering it again, from another cell too, goes on under the same claim. After a crash the next process that
         enters it takes it over: what is recorded is not done again.
 
+        If another process holds it, a line says which, and this one waits until that has completed the run, closed its
+        book or died. Then the block runs, and is given what is recorded.
+
         Args:
             run_id: 1 to 64 letters, digits, '-' and '_'.
             takeover: take the run from another process that lives, too, which is fenced.
+            wait: False raises HeldElsewhere instead of waiting for another process.
 
         Raises:
-            HeldElsewhere: another process holds it, and lives.
+            HeldElsewhere: another process holds it, and `wait` is False.
             RunConflict: the id is taken by another kind of run.
             RunEnded: the run of this id was purged.
             RunCancelledError, SagaAborted: the run was to end, and its sagas have undone what they did.
@@ -355,7 +361,13 @@ class InCells:
         book = cast("Book", self)
         book._check_open()  # pyright: ignore[reportPrivateUsage] - the book's own part
         run = check_run_id(run_id)
-        cell, block = await awaited(book.user.submit(book.cells.begin_block(run, takeover=takeover)), detached(run))
+        cell, block = await _when_free(
+            book,
+            run,
+            lambda: book.cells.begin_block(run, takeover=takeover),
+            f"book.run({run!r}, takeover=True)",
+            wait=wait,
+        )
         try:
             yield CellRun(book, cell, block)
         except JournalError:
@@ -370,20 +382,21 @@ class InCells:
     @overload
     async def once(
         self, key: str, fn: Callable[..., Awaitable[T]], *args: object, replay: Replay = "unsafe",
-        timeout: float | None = None,
+        timeout: float | None = None, takeover: bool = False, wait: bool = True,
     ) -> T: ...  # fmt: skip
     @overload
     async def once(
-        self, key: str, fn: Callable[..., T], *args: object, replay: Replay = "unsafe", timeout: float | None = None
-    ) -> T: ...
+        self, key: str, fn: Callable[..., T], *args: object, replay: Replay = "unsafe", timeout: float | None = None,
+        takeover: bool = False, wait: bool = True,
+    ) -> T: ...  # fmt: skip
     async def once(
         self, key: str, fn: Callable[..., object], *args: object, replay: Replay = "unsafe",
-        timeout: float | None = None,
+        timeout: float | None = None, takeover: bool = False, wait: bool = True,
     ) -> object:  # fmt: skip
         """Handle an event that may come more than once, such as a webhook: the first delivery runs, others replay.
 
         The event is a run of its own, ``once-…``, so that a person sees what it came to. While it is handled, a second
-        delivery in this process waits for the first; in another process it is refused, to be delivered again later. If
+        delivery waits for the first, in this process or in another, where a line says who is handling the event. If
         `fn` raises, the event is not handled, and its next delivery tries again. If the process dies within `fn`,
         nobody knows what it did: the next delivery runs a safe one again, and raises ResumeHalt for any other.
 
@@ -393,12 +406,14 @@ class InCells:
             args: its arguments; those of the delivery that runs count, and one with others gets an `AgentbookWarning`.
             replay: ``safe`` if it may be started again where it may have happened.
             timeout: seconds after which it is cut.
+            takeover: take the event from another process that handles it now, which is fenced.
+            wait: False raises HeldElsewhere instead of waiting for another process.
 
         Returns:
             What `fn` returned, this time or the first time.
 
         Raises:
-            HeldElsewhere: another process that lives handles it now.
+            HeldElsewhere: another process handles it now, and `wait` is False.
             ResumeHalt: it may or may not have happened: see `Book.pending` and `Run.resolve`.
             RunEnded: it was cancelled before it was handled.
             Exception: what `fn` raises.
@@ -411,8 +426,9 @@ class InCells:
         run = _run_of(key)
         title = book._written("key", key)  # pyright: ignore[reportPrivateUsage]
         delivery = step_call("event", fn, args)
-        event = book.cells.once(run, title, lambda plain: plain.handle_event(fn, args, replay=replay, timeout=timeout))
-        value, step = await awaited(book.user.submit(event), detached(run))
+        event = functools.partial(WorkflowContext.handle_event, fn=fn, args=args, replay=replay, timeout=timeout)
+        handle = functools.partial(book.cells.once, run, title, event, takeover=takeover)
+        value, step = await _when_free(book, run, handle, f"book.once({title!r}, …, takeover=True)", wait=wait)
         if other := _difference(step, delivery):
             warnings.warn(
                 f"event {title!r} was handled before {other}: nothing is done now, and the first result is returned. "
@@ -421,6 +437,30 @@ class InCells:
                 stacklevel=2,
             )
         return value
+
+
+async def _when_free(
+    book: Book, run: str, enter: Callable[[], Coroutine[Any, Any, T]], takeover: str, *, wait: bool
+) -> T:
+    """Enter a run on the user loop, once no other process holds it.
+
+    Args:
+        takeover: what a person writes who does not want to wait.
+    """
+    while True:
+        try:
+            return await awaited(book.user.submit(enter()), detached(run))
+        except HeldElsewhere as held:
+            if not wait or held.run != run:
+                raise
+            tell(
+                log,
+                f"run {run} is held by {held.holder}. Waiting until that one completes the run, closes its book or "
+                f"dies; nothing is done twice. To take the run away from it now, write {takeover}",
+            )
+        await awaited(
+            book.service.submit(until_free(book.connection, run, book.id)), f"no longer waiting for run {run}"
+        )
 
 
 def _difference(handled: NamedStep, delivery: StepCall) -> str:

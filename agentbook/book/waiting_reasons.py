@@ -1,6 +1,7 @@
 """Why a run does not go on, said on the terminal of a script that waits for it, with the command that helps.
 
-In a notebook the run's view says the same. Without a terminal it goes to `logging`, as information.
+In a notebook the run's view says the same. Without a terminal it goes to `logging`, as information; that another
+process came first, as a warning.
 """
 
 from __future__ import annotations
@@ -35,6 +36,8 @@ _PAUSE = 1.0
 _LONGEST_PAUSE = 5.0
 _LOOKS = 10
 """Looks a second, over all that a process waits for: a thousand waits must not keep it busy."""
+
+_HELD = "held elsewhere"
 
 _URL = "AGENTBOOK_URL"
 
@@ -76,7 +79,7 @@ async def watch(book: Book, run: str, known: set[str]) -> None:
             # What stands at two looks lasts; anything else was about to pass.
             for each in found.keys() & before - known:
                 known.add(each)
-                tell(log, f"run {run} {found[each]}", logging.INFO)
+                tell(log, f"run {run} {found[each]}", logging.WARNING if each == _HELD else logging.INFO)
             before = set(found)
             pause = min(pause * 2, _LONGEST_PAUSE) if before and before <= known else _PAUSE
     finally:
@@ -129,6 +132,10 @@ async def _at_work(book: Book, run: RunSnapshot, name: str) -> dict[str, str]:
         case Timer() as timer if run.driver == "cell" and timer.wake_at > now_of(book.connection):
             # Only a cell sleeps in place. Elsewhere it is the time-out of what is under way.
             return {f"{name} {timer.wake_at}": f"waits until {instant(timer.wake_at)}. {_MEANWHILE}"}
+        case _ if run.book != book.id and holder.worker != book.name and run.type_of(name) in book.worker.types:
+            # This process could do the work, and came too late.
+            force = f"To take the run away from it now, write book.attach({run.run!r}, force=True)"
+            return {_HELD: f"is held by {holder.worker}. Waiting for its result; nothing is done twice. {force}"}
         case _:
             return {}
 

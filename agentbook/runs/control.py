@@ -42,6 +42,10 @@ from agentbook.runs.transitions import Moment, begun, dispatched, finish, waitin
 
 _NOT_READ_YET = 0.02
 
+_LOOK_SECONDS = 0.25
+_MISSED_LOOKS = 8
+"""Looks in a row without a holder after which it counts as dead: after a restart of the server it comes back sooner."""
+
 Resumed = Literal["ended", "viewing", "dispatched"]
 
 
@@ -399,6 +403,19 @@ async def take_up(connection: Connection, first: RunSnapshot, *, takeover: bool 
             failpoint("after_save")
             await ensure(connection, saved)
             return saved
+
+
+async def until_free(connection: Connection, run: str, book: str) -> None:
+    """Wait until a book can take up a cell's run: it has ended, or its holder has let it go or is dead."""
+    missed = 0
+    while missed < _MISSED_LOOKS:
+        await asyncio.sleep(_LOOK_SECONDS)
+        current = await storage.load(connection, run)
+        if current is None or current.snapshot.ended or current.snapshot.book in (None, book):
+            return
+        if await _committed(connection, current.snapshot):
+            return
+        missed = missed + 1 if await living_holder(connection, current.snapshot) is None else 0
 
 
 async def _committed(connection: Connection, run: RunSnapshot) -> bool:

@@ -12,6 +12,7 @@ from dataclasses import asdict
 import pytest
 from agents import cells
 from agents.ledger import Ledger
+from processes import wait_until
 
 from agentbook import HeldElsewhere, ResumeHalt
 from agentbook.crashlab import Fault, HolderProcess
@@ -97,7 +98,7 @@ async def test_a_stalled_process_is_not_taken_over_unasked_and_wakes_to_nothing(
         await asyncio.to_thread(child.wait_stalled)
         assert ledger.count("pay") == 1, "it stalled elsewhere"
         with pytest.raises(HeldElsewhere, match="does not answer"):
-            await cells.cell(book, "r")
+            await book.run("r", wait=False).__aenter__()
         async with book.run("r", takeover=True) as run:
             with pytest.raises(ResumeHalt) as caught:
                 await run.step("pay", cells.pay, 5)
@@ -111,3 +112,14 @@ async def test_a_stalled_process_is_not_taken_over_unasked_and_wakes_to_nothing(
     written = [record for record in book.get("r").journal() if record.claim == zombie]
     assert [record.kind for record in written] == ["claim", "step.value", "step.attempt"]
     assert book.get("r").check()
+
+
+async def test_who_waits_for_a_held_run_goes_on_when_its_holder_dies(book, ledger, caplog):
+    with victim(book, "r", Fault("inside_step", "stall", tool="look")) as child:
+        await asyncio.to_thread(child.wait_stalled)
+        late = asyncio.create_task(cells.cell(book, "r"))
+        await asyncio.to_thread(wait_until, lambda: caplog.messages or late.done())
+        assert not late.done()
+        child.kill()
+        assert await late == ENDED
+    assert ledger.count("pay") == 1

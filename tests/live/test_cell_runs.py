@@ -66,7 +66,7 @@ async def eventually(condition, seconds=20):
 
 async def enter(book, run):
     """Enter a run, and leave it at once."""
-    async with book.run(run):
+    async with book.run(run, wait=False):
         pass
 
 
@@ -209,7 +209,7 @@ async def test_of_five_books_that_enter_at_once_one_has_the_run(new_book, steps)
 
     async def enters(book):
         try:
-            async with book.run("r") as run:
+            async with book.run("r", wait=False) as run:
                 return await run.step("a", steps.does("a"))
         except HeldElsewhere:
             return "held"
@@ -227,7 +227,7 @@ async def test_of_five_books_that_enter_a_run_that_was_left_one_has_it(new_book,
 
     async def enters(book):
         try:
-            async with book.run("r") as run:
+            async with book.run("r", wait=False) as run:
                 return await run.step("b", steps.does("b"))
         except HeldElsewhere:
             return "held"
@@ -512,7 +512,7 @@ async def test_two_deliveries_at_once_are_one(new_book, steps):
     deliveries = [asyncio.create_task(first.once("e", steps.held("e", gate, entered))) for _ in range(3)]
     await eventually(entered.is_set)
     with pytest.raises(HeldElsewhere):
-        await second.once("e", steps.does("e"))
+        await second.once("e", steps.does("e"), wait=False)
     deliveries[0].cancel()
     gate.set()
     assert await asyncio.gather(*deliveries[1:]) == ["e", "e"]
@@ -598,3 +598,26 @@ async def test_code_that_uses_an_object_of_the_callers_loop_is_told_a_way_that_w
         with pytest.raises(ResumeHalt, match="run_coroutine_threadsafe"):
             await run.step("write", query)
         assert await run.step("mended", as_told) == 42
+
+
+@pytest.mark.parametrize("how", ["run", "once"])
+async def test_who_comes_too_late_reads_who_has_the_run_and_waits_for_its_end(new_book, steps, caplog, how):
+    first, second = new_book(), new_book()
+    gate, entered = asyncio.Event(), asyncio.Event()
+
+    async def pays(book):
+        if how == "once":
+            return await book.once("r", steps.held("pay", gate, entered))
+        async with book.run("r") as run:
+            await run.complete(paid := await run.step("pay", steps.held("pay", gate, entered)))
+            return paid
+
+    early = asyncio.create_task(pays(first))
+    await eventually(entered.is_set)
+    late = asyncio.create_task(pays(second))
+    await eventually(lambda: caplog.messages or late.done())
+    gate.set()
+    assert await asyncio.gather(early, late, return_exceptions=True) == ["pay", "pay"]
+    assert steps.starts == ["pay"]
+    (line,) = caplog.messages
+    assert all(part in line for part in (f"held by {first.name}", f"book.{how}('r', ", "takeover=True"))
