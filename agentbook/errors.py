@@ -546,8 +546,9 @@ class RunWaiting(AgentbookError):
         questions: the ids of the questions that it asks, each to be answered by a person.
     """
 
-    def __init__(self, run: str, waits: str, questions: Sequence[str] = ()) -> None:
+    def __init__(self, run: str, waits: str, questions: Sequence[str] = (), prompts: Sequence[str] = ()) -> None:
         asks = "; ".join(how_to_answer(run, question) for question in questions)
+        asks = "".join(f'It asks: "{prompt}" ' for prompt in prompts) + asks
         super().__init__(f"run {run} waits" + (f" {waits}" if waits else "") + (f". {asks}" if asks else ""))
         self.run = run
         self.waits = waits

@@ -10,6 +10,7 @@ from json import loads
 from typing import TYPE_CHECKING
 
 from agentbook import codec
+from agentbook.book.outcome import goes_on
 from agentbook.errors import UsageError, WrongAnswer
 from agentbook.journal.records import ErrorInfo
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, approval_id
@@ -17,6 +18,7 @@ from agentbook.journal.resolutions import StatedOutcome
 from agentbook.journal.tool_results import error_info
 from agentbook.runs import inputs
 from agentbook.runs.inputs import StoredInput
+from agentbook.views.untrusted_text import gist
 from agentbook.views.words import input_note
 
 if TYPE_CHECKING:
@@ -70,6 +72,26 @@ def answer_in_words(run: Run, question: str, value: str, *, by: str | None = Non
             return run.answer(question, value, by=by, step=step)
         except WrongAnswer:
             raise wrong from None
+
+
+def what_next(run: Run, commands: str) -> list[str]:
+    """The lines for a person who has just answered: what the run needs next, and what to type.
+
+    Args:
+        commands: what comes before the name of a command here: ``agentbook `` or ``%``.
+    """
+    lines: list[str] = []
+    for each in run.pending():
+        lines.append(
+            f"run {each.run} {'asks next' if each.prompt else 'is halted'}: {gist(each.prompt or each.cause, 400)}"
+        )
+        lines.append(f"    {each.command.replace('agentbook ', commands)}")
+    if not lines and goes_on(run._snapshot()):  # pyright: ignore[reportPrivateUsage] - of one package
+        lines.append(
+            f"run {run.id} has asked nothing more so far: `{commands}pending` shows it when it does. If its script, "
+            "cell or worker is not running, start that again"
+        )
+    return lines
 
 
 def json_or_text(value: str) -> object:

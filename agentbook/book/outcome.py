@@ -37,11 +37,12 @@ from agentbook.runs import storage
 from agentbook.runs.children import children_in
 from agentbook.runs.effects import halts_of, overrun
 from agentbook.runs.inputs import queued
-from agentbook.runs.pending import asked_by, questions_of
+from agentbook.runs.pending import Waiting, asked_by, questions_of, waiting_in
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.storage import output_of, output_of_run
 from agentbook.usage import amounts
 from agentbook.views.timeline import left_to_check
+from agentbook.views.untrusted_text import gist
 from agentbook.views.words import waiting
 
 if TYPE_CHECKING:
@@ -167,7 +168,8 @@ async def _settled(connection: Connection, run: str, until_pause: bool) -> RunSn
         if _waits(snapshot):
             open_questions = tuple(await questions_of(connection, snapshot))
             if len(open_questions) == len(asked_by(snapshot)):
-                raise RunWaiting(run, info_of(snapshot).waits or "", open_questions)
+                prompts = [gist(each.prompt, 200) async for each in waiting_in(connection, snapshot) if each.prompt]
+                raise RunWaiting(run, info_of(snapshot).waits or "", open_questions, prompts)
             # One is answered, and the engine has not heard of it yet.
             await until(connection, run, lambda now, seen=snapshot: now != seen)
             continue
@@ -183,6 +185,25 @@ async def _settled(connection: Connection, run: str, until_pause: bool) -> RunSn
             raise RunHalted(run, cause, halts[0] if halts else None)
         # Somebody has said how each call ended; the engine has not heard of it yet.
         await until(connection, run, lambda now, seen=snapshot: now != seen)
+
+
+async def next_for_people(connection: Connection, run: str, seconds: float) -> list[Waiting]:
+    """What a run needs of a person. While it works and needs nothing, it is given so many seconds to come to that."""
+    loop = asyncio.get_running_loop()
+    end, pause = loop.time() + seconds, _STORED_SECONDS
+    while not (snapshot := await until(connection, run, lambda _: True)).ended:
+        found = [each async for each in waiting_in(connection, snapshot)]
+        if found or not goes_on(snapshot) or loop.time() >= end:
+            return found
+        # No waiting for the next snapshot: that of a cell's run does not change when it asks.
+        await asyncio.sleep(min(pause, end - loop.time()))
+        pause = min(pause * 2, _SOON_SECONDS)
+    return []
+
+
+def goes_on(run: RunSnapshot) -> bool:
+    """True if a run that needs nothing of a person has work to do: it has not ended, and waits for nothing else."""
+    return not run.ended and (run.status != "waiting" or run.driver == "cell" or bool(asked_by(run)))
 
 
 def _waits(run: RunSnapshot) -> bool:

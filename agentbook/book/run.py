@@ -18,10 +18,10 @@ from agentbook.book.event_stream import records as following
 from agentbook.book.export import LoadedRun, Readable, Whole, loaded, write
 from agentbook.book.live_facts import Selecting, chat_facts, facts_now
 from agentbook.book.loop_thread import awaited, closed, detached, refuse_on_our_loops
-from agentbook.book.outcome import RunInfo, RunResult, check_tree, info_of, result_of
+from agentbook.book.outcome import RunInfo, RunResult, check_tree, info_of, next_for_people, result_of
 from agentbook.book.waiting_reasons import outcome_with_reasons
 from agentbook.errors import RunNotFound, UsageError
-from agentbook.ids import new_run_id
+from agentbook.ids import new_run_id, root_of
 from agentbook.journal.check import CheckReport
 from agentbook.journal.payloads import fetch_value, reference, references
 from agentbook.journal.reader import read_journal
@@ -32,6 +32,7 @@ from agentbook.runs import control, inputs, storage
 from agentbook.runs.answers import answer, resolve, rule
 from agentbook.runs.children import children_in
 from agentbook.runs.limits_and_retries import Budget
+from agentbook.runs.pending import Waiting
 from agentbook.runs.snapshots import RunSnapshot
 
 if TYPE_CHECKING:
@@ -260,6 +261,8 @@ class Run(Readable, Approving, Selecting):
     ) -> Input:  # fmt: skip
         """Answer a question that the run waits for; the first answer stands, and the same one again is fine.
 
+        It returns at once. `pending` gives the next question.
+
         Args:
             question_id: the question's id, as the timeline and `Book.pending` say it.
             value: what the question asks for; it is checked against the question's schema.
@@ -274,6 +277,21 @@ class Run(Readable, Approving, Selecting):
         """
         self.book.renew(self.id)
         return self.book.service.call(self._answered, question_id, value, step, by, reason)
+
+    def pending(self, timeout: float = 3.0) -> list[Waiting]:
+        """What this run needs of a person, as `Book.pending`; after an answer, its next question.
+
+        Args:
+            timeout: seconds for which to wait while the run works, and needs nothing yet.
+
+        Returns:
+            Its open questions, approvals and halts. Empty if it has ended, sleeps, or still works.
+
+        Example:
+            >>> while asked := run.pending(60):  # doctest: +SKIP
+            ...     run.answer(asked[0].subject, input(asked[0].prompt))
+        """
+        return self.book.service.call(next_for_people, self.book.connection, root_of(self.id), timeout)
 
     def inputs(self, step: str | None = None) -> list[Input]:
         """Every input of the run, in the order of submission, with what became of each.

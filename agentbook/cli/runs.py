@@ -18,7 +18,7 @@ from rich.progress import track
 
 from agentbook import codec
 from agentbook.book import Input, Run, RunInfo
-from agentbook.book.answers import answer_in_words, json_or_text
+from agentbook.book.answers import answer_in_words, json_or_text, what_next
 from agentbook.cli.output import AsJson, Folder, RunId, Url, as_json, console, opened, say, short_duration
 from agentbook.errors import ConfigError, JournalError, MissingExtra, UsageError
 from agentbook.journal.check import CheckReport
@@ -453,14 +453,14 @@ def answer(
     """Answer a question that a run waits for. The first answer stands."""
     with opened(folder, url) as book:
         given = answer_in_words(book.get(run), question, value, by=by, step=step)
-    say(f"run {run}: {question} is answered: {given.content!r}")
+        _answered(book.get(run), f"{question} is answered: {given.content!r}")
 
 
 def approve(run: RunId, call: Call, folder: Folder = None, url: Url = None, by: Decider = None) -> None:
     """Let a call run that waits for an approval."""
     with opened(folder, url) as book:
         given = book.get(run).approve(call, by=by)
-    say(f"run {run}: {_stands(given.content)}")
+        _answered(book.get(run), _stands(given.content))
 
 
 def deny(
@@ -469,7 +469,13 @@ def deny(
     """Do not let a call run, for good. The model reads it."""
     with opened(folder, url) as book:
         given = book.get(run).deny(call, by=by, reason=reason)
-    say(f"run {run}: {_stands(given.content)}")
+        _answered(book.get(run), _stands(given.content))
+
+
+def _answered(run: Run, how: str) -> None:
+    say(f"run {run.id}: {how}")
+    for line in what_next(run, "agentbook "):
+        say(line)
 
 
 def _stands(answer: object) -> str:

@@ -25,8 +25,8 @@ from IPython.core.magic import Magics, cell_magic, line_magic, magics_class, no_
 
 import agentbook
 from agentbook.authoring import Agent
-from agentbook.book import Book, Run
-from agentbook.book.answers import answer_in_words, json_or_text
+from agentbook.book import Book, Input, Run
+from agentbook.book.answers import answer_in_words, json_or_text, what_next
 from agentbook.book.loop_thread import detached
 from agentbook.crashlab import failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install
@@ -416,7 +416,12 @@ class PeopleMagics(AgentbookMagics):
         question, line = _word(line)
         if not line.strip():
             raise UsageError(f"a RUN, a QUESTION and a VALUE are required. Write: {_ANSWER}")
-        return answer_in_words(self.handle(run), question, _unquoted(line.strip()), **options)
+        return self._answered(run, answer_in_words(self.handle(run), question, _unquoted(line.strip()), **options))
+
+    def _answered(self, run: str, answer: Input) -> Input:
+        for line in what_next(self.handle(run), "%"):
+            _say(line)
+        return answer
 
     @line_magic
     @no_var_expand
@@ -425,7 +430,7 @@ class PeopleMagics(AgentbookMagics):
         """Let a call run that waits for an approval: ``%approve RUN CALL [--by NAME]``, ``run.approve(CALL)``."""
         arguments = _about_a_call("%approve")
         given = arguments.read(line)
-        return self.handle(given.run).approve(given.call, by=given.by)
+        return self._answered(given.run, self.handle(given.run).approve(given.call, by=given.by))
 
     @line_magic
     @no_var_expand
@@ -438,7 +443,7 @@ class PeopleMagics(AgentbookMagics):
         arguments = _about_a_call("%deny")
         arguments.add_argument("--reason", metavar="TEXT")
         given = arguments.read(line)
-        return self.handle(given.run).deny(given.call, by=given.by, reason=given.reason)
+        return self._answered(given.run, self.handle(given.run).deny(given.call, by=given.by, reason=given.reason))
 
     @line_magic
     @no_var_expand

@@ -9,7 +9,17 @@ from processes import wait_until
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
-from agentbook import AlreadyAnswered, RunEnded, StepSpec, UsageError, Workflow, WrongAnswer, handler, workflow
+from agentbook import (
+    AlreadyAnswered,
+    RunEnded,
+    RunWaiting,
+    StepSpec,
+    UsageError,
+    Workflow,
+    WrongAnswer,
+    handler,
+    workflow,
+)
 from agentbook.cli.app import app
 
 pytestmark = pytest.mark.live
@@ -126,3 +136,18 @@ def test_the_command_line_takes_json_else_text_and_text_where_the_question_wants
     refused = cli(book, "answer", "wrong", "pay", "maybe", code=1)
     assert '"maybe" is not of type "boolean". It asks for: boolean' in refused
     assert '5 is not of type "boolean"' in cli(book, "answer", "wrong", "pay", "5", code=1)
+
+
+def test_who_has_answered_is_shown_the_next_question(book):
+    @workflow()
+    async def form(run, given):
+        return [await run.ask(name, f"Which {name}?") for name in ("colour", "size", "day")]
+
+    run = book.start(form, run_id="r")
+    with pytest.raises(RunWaiting, match="Which colour"):
+        run.wait(20, until="pause")
+    assert "asks next: Which size?\n    agentbook answer r size VALUE" in cli(book, "answer", "r", "colour", "red")
+    run.answer("size", 9)
+    assert [each.prompt for each in run.pending(20)] == ["Which day?"]
+    run.answer("day", "Monday")
+    assert (run.pending(20), run.status) == ([], "completed")

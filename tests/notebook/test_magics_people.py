@@ -29,6 +29,12 @@ async def post(run, given=None):
     return await run.ask("post code", prompt="Where to?", schema={"type": "string"})
 
 
+@workflow()
+async def form(run, given=None):
+    """Ask two things."""
+    return [await run.ask(each, f"Which {each}?") for each in ("colour", "day")]
+
+
 @tool(replay="unsafe", approve=True)
 async def wire(cents: int) -> str:
     """Ask before it runs."""
@@ -105,6 +111,12 @@ def test_an_answer_is_the_rest_of_the_line_as_it_is(asking, name, value):
     given = asking.execute("print(json.dumps(await run))").text
     assert json.loads(given) == json.loads(value.strip("'"))
     assert asking.value("[each.by for each in run.inputs()]") == "['ann']"
+
+
+def test_who_has_answered_is_shown_the_next_question(asking, name):
+    question = began(asking, "form", name)
+    assert f"Which day?\n    %answer {name} day VALUE" in asking.execute(f"%answer {name} {question} red").text
+    assert "asks next" not in asking.execute(f"%answer {name} day Monday").text
 
 
 def test_an_answer_that_reads_like_json_may_be_a_text(asking, name):
