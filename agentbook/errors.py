@@ -91,10 +91,18 @@ def rendered(error: BaseException) -> list[str]:
     return tracebacks.rendered(error)
 
 
+def _pickled(error: BaseException) -> tuple[object, ...]:
+    """Pickle an error without its ``__init__``, which takes other arguments: a pool of processes would hang on it."""
+    from functools import partial  # only where one is pickled
+
+    return partial(type(error).__new__, type(error)), error.args, vars(error)
+
+
 class AgentbookError(Exception):
     """Base class of every error that agentbook raises."""
 
     _render_traceback_ = rendered
+    __reduce__ = _pickled
 
 
 class ConfigError(AgentbookError):
@@ -653,6 +661,7 @@ class Signal(BaseException):
     """Not a failure: control flow of the worker. Pass it on."""
 
     _render_traceback_ = rendered
+    __reduce__ = _pickled
 
 
 class Settled(Signal):

@@ -341,6 +341,8 @@ class Book(InCells, Starting, Showing):
             UsageError: called inside a tool or a handler.
         """
         refuse_on_our_loops("book.close()")
+        if self.service.inherited:
+            return  # it is for the parent process to close
         with self._closing:
             if self._closed:
                 return
@@ -463,6 +465,18 @@ def _close_all() -> None:
     """Give running tasks back at exit, so that the next process need not wait for them."""
     for book in list(open_books):
         book.close()
+
+
+_inherited: list[Book] = []
+"""The books of the parent process, in a forked child. Kept: to delete them would run the `finally` of their code."""
+
+
+def _after_fork() -> None:
+    _inherited.extend(open_books)
+    open_books.clear()
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 def show_books_with(show: Callable[[Any], object] | None) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import os
 import signal
 import sys
 import threading
@@ -26,6 +27,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 _here = threading.local()
+os.register_at_fork(after_in_child=lambda: vars(_here).clear())  # a child that a tool forks is on no loop
 
 _TICK_SECONDS = 0.1
 
@@ -53,6 +55,7 @@ class LoopThread:
         self.name = name
         self.loop = asyncio.new_event_loop() if loop is None else loop
         self._spared = spared
+        self._pid = os.getpid()
         self.closing = False
         self._last: Callable[[], Coroutine[Any, Any, None]] | None = None
         started = threading.Event()
@@ -60,12 +63,23 @@ class LoopThread:
         self._thread.start()
         started.wait()
 
+    @property
+    def inherited(self) -> bool:
+        """True in a forked child, which has this object, and not its thread."""
+        return self._pid != os.getpid()
+
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Run a coroutine on the loop; its future can be awaited from anywhere.
 
         Raises:
-            UsageError: the loop is closed.
+            UsageError: the loop is closed, or that of the parent process.
         """
+        if self.inherited:
+            work.close()
+            raise UsageError(
+                f"this book was opened by process {self._pid}, and a forked child cannot use it: call "
+                "`book = agentbook.open()` in the child, with the same arguments, and find a run by book.get(ID)"
+            )
         guarded = self._while_open(work)
         try:
             return asyncio.run_coroutine_threadsafe(guarded, self.loop)

@@ -15,9 +15,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import os
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from agentbook.jetstream.messages import Message, Target, encode_headers
 from agentbook.jetstream.nats_py import Client, errors, speak_websockets, transport
@@ -427,6 +429,7 @@ class DirectClient(Client):
         if isinstance(socket, transport.TcpTransport) and socket:
             reader: Any = socket._io_reader
             writer: Any = socket._io_writer
+            _sockets[self] = writer.get_extra_info("socket")
             frames = Frames(self.takers, reader.feed_data, self.stats)
 
             def arrived(data: bytes) -> None:
@@ -440,6 +443,22 @@ class DirectClient(Client):
             reader.feed_data = arrived
             arrived(begun)
         await super()._read_loop()
+
+
+_sockets: WeakKeyDictionary[DirectClient, Any] = WeakKeyDictionary()
+
+
+def _after_fork() -> None:
+    """Let go of the parent's sockets: while a child keeps them open, a parent that has died seems to hold its runs."""
+    # Replaced, not closed: their objects would close whatever has their numbers by then.
+    nothing = os.open(os.devnull, os.O_RDWR)
+    for socket in _sockets.values():
+        if socket is not None and socket.fileno() >= 0:
+            os.dup2(nothing, socket.fileno(), inheritable=False)
+    os.close(nothing)
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 class Frames:

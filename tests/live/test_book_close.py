@@ -2,10 +2,13 @@
 
 import asyncio
 import contextlib
+import subprocess
+import sys
 import threading
 import time
 
 import pytest
+from processes import environment
 
 from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
 from agentbook.errors import UsageError
@@ -210,3 +213,39 @@ def test_what_loses_its_connection_because_the_book_closes_is_told_that(book):
     book.service.closing = True
     with pytest.raises(UsageError, match="this book is closed: open it again"):
         book.service.submit(subscribes()).result(10)
+
+
+FORKS = """
+import asyncio, os, signal, sys, agentbook
+
+async def holds():
+    async with book.run("r") as run:
+        return await run.step("a", str, 7)
+
+with agentbook.open() as book:
+    asyncio.run(holds())
+    if not os.fork():
+        signal.alarm(10)
+        try:
+            book.runs()
+        except agentbook.UsageError as refused:
+            print("forked child" in str(refused), len(agentbook.open().runs()), end=" ")
+        sys.exit()
+    print(os.wait()[1], asyncio.run(holds()), book.get("r").status, end="", flush=True)
+    if not os.fork():
+        print(flush=True)
+        sys.stdin.read()
+    os._exit(0)
+"""
+
+
+@pytest.mark.anyio
+async def test_a_forked_child_is_told_to_open_its_own_book_and_neither_closes_nor_keeps_that_of_its_parent(book):
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    command = [sys.executable, "-Wignore::DeprecationWarning", "-c", FORKS]
+    with subprocess.Popen(command, env=environment(book.settings), text=True, **pipes) as parent:  # noqa: ASYNC220 - nothing else runs
+        assert parent.stdout.readline() == "True 1 0 7 running\n"
+        parent.wait()
+        async with asyncio.timeout(10), book.run("r") as run:  # while the second child lives
+            await run.complete()
+        assert parent.communicate() == ("", "")

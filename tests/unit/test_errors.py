@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import pickle
 import re
 
 import pytest
@@ -140,3 +141,9 @@ def test_a_halt_carries_the_key_to_resolve() -> None:
     halt = errors.ResumeHalt("r", "r.agent.0.2", "charge", "killed")
     assert (halt.run, halt.subject, halt.name, halt.cause) == ("r", "r.agent.0.2", "charge", "killed")
     assert errors.RunHalted("r", "charge", halt).halt is halt
+
+
+def test_an_error_can_be_sent_to_another_process() -> None:
+    error = errors.RunHalted("r", "charge", errors.ResumeHalt("r", "r.agent.0.2", "charge"))
+    again = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own
+    assert (type(again), str(again), again.halt.subject) == (errors.RunHalted, str(error), "r.agent.0.2")
