@@ -384,3 +384,11 @@ def test_the_version_and_what_there_is(cli):
     listed = cli("--help")
     for command in ("demo", "up", "down", "status", "doctor", "runs", "show", "attach", "resume", "cancel", "journal"):
         assert command in listed
+
+
+def test_another_text_under_a_used_id_is_told_in_one_line(book):
+    run = book.start(Agent("talker", model=ScriptedModel([DONE, DONE])), "hi", run_id="r", conversation=True)
+    run.steer("one", request_id="m")
+    command = [*COMMAND, "steer", "r", "two", "--id", "m"]
+    done = subprocess.run(command, env=environment(book.settings), capture_output=True, text=True, check=True)
+    assert re.fullmatch(r"warning: the steer 'two' was not sent: .*\n", done.stderr)

@@ -177,3 +177,21 @@ def test_what_ends_in_time_says_nothing(book, told):
 
     assert book.start(Agent("a", model=ScriptedModel([ToolCall("slow"), "done"]), tools=[slow])).wait(20) == "done"
     assert told() == []
+
+
+def test_who_starts_a_run_that_another_process_has_is_told_who_and_how_to_take_it(book, told, waiting, new_book):
+    began, go = threading.Event(), threading.Event()
+
+    @workflow()
+    async def slow(run, given):
+        return await run.step("work", lambda: began.set() or go.wait(20))
+
+    book.start(slow, run_id="r")
+    assert began.wait(20)
+    late = new_book()
+    late.name = "another process"
+    waiting(late.start(slow, run_id="r"))
+    wait_until(told)
+    go.set()
+    assert f"is held by {book.name}" in told()[0]
+    assert "book.attach('r', force=True)" in told()[0]

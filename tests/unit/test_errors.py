@@ -145,5 +145,5 @@ def test_a_halt_carries_the_key_to_resolve() -> None:
 
 def test_an_error_can_be_sent_to_another_process() -> None:
     error = errors.RunHalted("r", "charge", errors.ResumeHalt("r", "r.agent.0.2", "charge"))
-    again = pickle.loads(pickle.dumps(error))  # noqa: S301 - our own
+    again = pickle.loads(pickle.dumps(error))
     assert (type(again), str(again), again.halt.subject) == (errors.RunHalted, str(error), "r.agent.0.2")
