@@ -72,6 +72,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from agentbook.notices import how_to_answer, how_to_resolve
+
 __all__ = [
     "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "BudgetExceeded", "CancelSignal",
     "ConfigError", "Failure", "Fenced", "FormatVersion", "HaltInFlight", "HaltTooYoung", "HeldElsewhere",
@@ -834,26 +836,3 @@ class Parked(Paused):
         self.run = run
         self.cause = cause
         self.seq = seq
-
-
-def how_to_resolve(run: str, subject: str) -> str:
-    """What to write to say how a halted call ended."""
-    root = run.partition("~")[0]
-    return (
-        f"run.resolve({subject!r}, …) with value=…, error=… or did_not_happen=True, or "
-        f"`agentbook resolve {root} {_quoted(subject)}` with --value, --error or --did-not-happen"
-    )
-
-
-def how_to_answer(run: str, question: str) -> str:
-    """What to write to answer a question, or to let a call run."""
-    root, key = run.partition("~")[0], question.removeprefix("approve:")
-    if key != question:
-        return f"Say so: run.approve({key!r}) or run.deny({key!r}), or `agentbook approve {root} {_quoted(key)}`"
-    return f"Answer it: run.answer({question!r}, …), or `agentbook answer {root} {_quoted(question)} VALUE`"
-
-
-def _quoted(word: str) -> str:
-    import shlex  # a third of a millisecond that no `import agentbook` has to take
-
-    return shlex.quote(word)

@@ -79,7 +79,7 @@ async def watch(book: Book, run: str, known: set[str]) -> None:
             # What stands at two looks lasts; anything else was about to pass.
             for each in found.keys() & before - known:
                 known.add(each)
-                tell(log, f"run {run} {found[each]}", logging.WARNING if each == _HELD else logging.INFO)
+                tell(log, f"run {run} {found[each]}", warning=each == _HELD)
             before = set(found)
             pause = min(pause * 2, _LONGEST_PAUSE) if before and before <= known else _PAUSE
     finally:

@@ -22,7 +22,6 @@ from agentbook.errors import (
     RunNotFound,
     UsageError,
     WrongAnswer,
-    how_to_answer,
 )
 from agentbook.ids import root_of, run_of, step_asking
 from agentbook.jetstream.connection import Connection
@@ -32,6 +31,7 @@ from agentbook.journal.records import Resolution, StepRuling, timestamp
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.replay_rules import key_of_approval
 from agentbook.journal.resolutions import StatedOutcome
+from agentbook.notices import how_to_answer
 from agentbook.runs import inputs, storage
 from agentbook.runs.control import resume
 from agentbook.runs.effects import halts_of

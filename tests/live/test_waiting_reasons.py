@@ -179,7 +179,7 @@ def test_what_ends_in_time_says_nothing(book, told):
     assert told() == []
 
 
-def test_who_starts_a_run_that_another_process_has_is_told_who_and_how_to_take_it(book, told, waiting, new_book):
+def test_who_starts_a_run_that_another_process_has_is_told_who_and_how_to_take_it(book, new_book, told, waiting):
     began, go = threading.Event(), threading.Event()
 
     @workflow()
