@@ -93,11 +93,11 @@ def rendered(error: BaseException) -> list[str]:
     return tracebacks.rendered(error)
 
 
-def _pickled(error: BaseException) -> tuple[object, ...]:
+def _pickled(self: BaseException) -> tuple[object, ...]:
     """Pickle an error without its ``__init__``, which takes other arguments: a pool of processes would hang on it."""
     from functools import partial  # only where one is pickled
 
-    return partial(type(error).__new__, type(error)), error.args, vars(error)
+    return partial(type(self).__new__, type(self)), self.args, vars(self)
 
 
 class AgentbookError(Exception):

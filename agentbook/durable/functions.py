@@ -206,7 +206,7 @@ def has_filled(call: StepCall, returned: object) -> bool:
     if not mutable or any(each is part for each in mutable for part in parts):
         return False
     digest, plain, _ = _told_apart_by(call.function, call.args, call.kwargs)
-    return plain != call.plain if call.plain else digest != call.digest
+    return plain != call.plain if call.plain else digest != call.digest and any(map(_has_stored_form, mutable))
 
 
 def _told_apart_by(

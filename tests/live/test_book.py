@@ -185,6 +185,7 @@ class Calls:
             "approve": lambda: run.approve("r.agent.0.1"),
             "deny": lambda: run.deny("r.agent.0.1"),
             "inputs": run.inputs,
+            "pending": run.pending,
             "withdraw": lambda: run.withdraw("x"),
             "journal": run.journal,
             "check": run.check,
