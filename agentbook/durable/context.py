@@ -148,7 +148,8 @@ class WorkflowContext:
 
     def new_try(self) -> Pass:
         """Begin to run the code of a cell, under the same claim as before: failed steps are asked for again."""
-        return self.new_pass(since=self._journal.writer.fold.upto)
+        # A run that has ended tries nothing again, so its code is given the errors that it went on from.
+        return self.new_pass(since=0 if self._checks.ended else self._journal.writer.fold.upto)
 
     def code(self) -> AbstractContextManager[None]:
         """What runs in this block is the run's own code, from its top: its tasks are told apart."""
@@ -729,7 +730,8 @@ class WorkflowContext:
         if call.name in running_steps(self._journal):
             raise ConfigError(f"step {name!r} is asked for within its own function, and would wait for itself")
         step = self._named.facts.steps.get(call.name)
-        if (step is None or step.final_record is None) and (saga is None or saga not in self._named.facts.failed):
+        recorded = step is not None and (step.final_record or self._named.facts.seen_error(call.name, call.since))
+        if not recorded and (saga is None or saga not in self._named.facts.failed):
             self._checks.not_ended()
         return call
 

@@ -621,3 +621,12 @@ async def test_who_comes_too_late_reads_who_has_the_run_and_waits_for_its_end(ne
     assert steps.starts == ["pay"]
     (line,) = caplog.messages
     assert all(part in line for part in (f"held by {first.name}", f"book.{how}('r', ", "takeover=True"))
+
+
+async def test_a_completed_run_gives_the_errors_again_that_its_code_went_on_from(new_book, steps):
+    for book in new_book(), new_book():
+        async with book.run("r") as run:
+            tasks = Task("a", steps.does("a", KeyError("a"))), Task("b", steps.does("b"))
+            await run.complete(ended := repr(await run.parallel(*tasks, return_exceptions=True)))
+        assert ended == "[KeyError('a'), 'b']"
+    assert sorted(steps.starts) == ["a", "b"]
