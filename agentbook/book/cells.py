@@ -425,7 +425,7 @@ class InCells:
         book._check_open()  # pyright: ignore[reportPrivateUsage] - the book's own part
         run = _run_of(key)
         title = book._written("key", key)  # pyright: ignore[reportPrivateUsage]
-        delivery = step_call("event", fn, args)
+        delivery = step_call("event", fn, args, in_cell=True)
         event = functools.partial(WorkflowContext.handle_event, fn=fn, args=args, replay=replay, timeout=timeout)
         handle = functools.partial(book.cells.once, run, title, event, takeover=takeover)
         value, step = await _when_free(book, run, handle, f"book.once({title!r}, …, takeover=True)", wait=wait)

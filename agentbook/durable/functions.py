@@ -199,14 +199,18 @@ def shown_input(call: StepCall) -> JsonValue:
         return {"args": [_text(value) for value in call.args], "kwargs": {k: _text(v) for k, v in call.kwargs.items()}}
 
 
-def has_filled(call: StepCall, returned: object) -> bool:
-    """True if the arguments of a call have changed since it was asked for, and its function returns none of them."""
+def arguments_digest(call: StepCall) -> str:
+    """Return a digest of those arguments that have a stored form, as they are now; `plain`, if all have one."""
+    return _told_apart_by({}, call.args, call.kwargs)[0]
+
+
+def has_filled(call: StepCall, before: str, returned: object) -> bool:
+    """True if the `arguments_digest` of a call is not what it was, and its function returns none of the arguments."""
     mutable = [each for each in (*call.args, *call.kwargs.values()) if not isinstance(each, _SCALARS)]
     parts = cast("tuple[object, ...]", returned) if isinstance(returned, tuple) else (returned,)
     if not mutable or any(each is part for each in mutable for part in parts):
         return False
-    digest, plain, _ = _told_apart_by(call.function, call.args, call.kwargs)
-    return plain != call.plain if call.plain else digest != call.digest and any(map(_has_stored_form, mutable))
+    return arguments_digest(call) != before
 
 
 def _told_apart_by(

@@ -25,7 +25,16 @@ from agentbook.codec.annotations import fault_of_result
 from agentbook.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.codec.exceptions import error_from_stored, error_to_stored
 from agentbook.durable.call_types import Answers, no_answers, verdict_of
-from agentbook.durable.functions import Function, StepCall, call, has_filled, identity, name_of, shown_input
+from agentbook.durable.functions import (
+    Function,
+    StepCall,
+    arguments_digest,
+    call,
+    has_filled,
+    identity,
+    name_of,
+    shown_input,
+)
 from agentbook.durable.journal import Journal
 from agentbook.durable.passes import Branch, Pass, Times, told_of
 from agentbook.durable.reconciling import record_verdict
@@ -323,6 +332,7 @@ class Steps:
         if stopped is not None:
             return StepOutcome(error=stopped)
         self._report(call.name, "started")
+        before = call.plain or arguments_digest(call)
         redact = self._named.writer.redactor.text
         with tracing.span(f"step {call.name}", {"agentbook.replay": call.replay}, redact) as opened:
             result = await running.call(call.function, call.args, call.kwargs, call.timeout)
@@ -331,7 +341,7 @@ class Steps:
         failpoint("inside_step", self._named.writer.place.iteration, call.name)
         if result.error is not None:
             return await self._store_error(call, running, result, result.error)
-        filled = has_filled(call, result.value)
+        filled = has_filled(call, before, result.value)
         outcome = await self._store_value(call, result.value)
         if filled:
             warnings.warn(
