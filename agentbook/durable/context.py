@@ -307,7 +307,7 @@ class WorkflowContext:
             ends = await self._known(now, branch, calls, lambda: parallel.run_all(self._steps, calls, limit))
             await self._give(now, branch, ends)
             if not return_exceptions or not all(isinstance(end.error, Exception | None) for end in ends):
-                self._raise(calls, ends)
+                parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
             return [
                 parallel.step_value(self._steps, call) if end.error is None else end.error
                 for call, end in zip(calls, ends, strict=True)
@@ -336,7 +336,7 @@ class WorkflowContext:
             await self._give(now, branch, ends)
             winner = parallel.winner_of(self._steps, race)
             if winner is None:
-                self._raise(calls, ends)
+                parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
             call = next((call for call in calls if call.name == winner), None)
             known = self._named.facts.steps.get(str(winner))
             if known is None or known.final_record is None:
@@ -759,7 +759,7 @@ class WorkflowContext:
                     continue
                 if done is None:
                     await self._give(now, branch, ends)
-                    self._raise(calls, ends)
+                    parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
                     return
                 if done.name in given:
                     continue
@@ -833,10 +833,6 @@ class WorkflowContext:
             return
         timer.fire()
         self.pausing.changed()
-
-    def _raise(self, calls: Sequence[StepCall], ends: Sequence[StepOutcome]) -> None:
-        """Raise every failure of several steps, if there is one."""
-        parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
 
     async def _halt(self, halted: tuple[Halted, ...], why: BaseException | None) -> None:
         """Wait until a person has said how some calls ended.

@@ -1,7 +1,7 @@
 """Several named steps at once: all of them, until the first has its value, or in the order in which they end.
 
 Every step that has begun ends and is recorded, also when another one fails or halts (durable/README.md, parallel).
-These functions return the steps' outcomes; `WorkflowContext` decides what to raise.
+These functions return the steps' outcomes; `WorkflowContext` decides when to raise.
 """
 
 from __future__ import annotations
