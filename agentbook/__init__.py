@@ -31,9 +31,11 @@ if TYPE_CHECKING:
     from agentbook.durable.call_types import ToolCall, did_not_happen, happened, unknown
     from agentbook.durable.context import WorkflowContext
     from agentbook.durable.functions import Task
+    from agentbook.durable.parallel import TasksFailed
     from agentbook.durable.saga import Saga
     from agentbook.mcp import mcp_tools
     from agentbook.models import Image, ModelReply, ModelRequest, ProviderModel, ScriptedModel
+    from agentbook.notices import AgentbookWarning
     from agentbook.recordings.recorded_model import RecordedModel
     from agentbook.recordings.recording import record
     from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
@@ -45,7 +47,8 @@ if TYPE_CHECKING:
     __version__: str
 
 __all__ = [
-    "Agent", "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "Book", "Budget",
+    "Agent", "AgentbookError", "AgentbookWarning",
+    "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "Book", "Budget",
     "BudgetExceeded", "CancelSignal", "Clock", "ConfigError", "Failure", "Fenced", "FormatVersion", "HaltInFlight",
     "HaltTooYoung", "Handler", "HeldElsewhere", "Image", "Input", "InputsFull", "InputsQueued", "InvalidInput",
     "InvalidOutput", "JournalError", "JournalFull", "JournalTruncated", "JournalUnavailable", "LoopBound",
@@ -54,7 +57,8 @@ __all__ = [
     "RecordedModel", "ReplayMismatch", "ResumeHalt", "RetryPolicy", "Run", "RunCancelledError", "RunConflict",
     "RunEnded", "RunFailed", "RunHalted", "RunNotFound", "RunWaiting", "Saga", "SagaAborted", "ScriptedModel",
     "ServerError", "ServerNotFound", "ServerTooOld", "SettableClock", "Settings", "Signal", "Sleeping",
-    "StepMismatch", "StepSpec", "StoreUnavailable", "StreamEvent", "Task", "TaskContext", "Tool", "ToolCall",
+    "StepMismatch", "StepSpec", "StoreUnavailable", "StreamEvent", "Task", "TaskContext", "TasksFailed",
+    "Tool", "ToolCall",
     "ToolError", "UsageError", "ValueNotJournalable", "Waker", "Workflow", "WorkflowContext", "WrongAnswer",
     "__version__", "current", "did_not_happen", "handler", "happened", "load", "mcp_tools", "record", "sub_agent",
     "tool", "unknown", "workflow",
@@ -63,6 +67,7 @@ __all__ = [
 
 _HOME = {
     "Agent": "agentbook.authoring",
+    "AgentbookWarning": "agentbook.notices",
     "Book": "agentbook.book",
     "Budget": "agentbook.runs.limits_and_retries",
     "Clock": "agentbook.clock",
@@ -85,6 +90,7 @@ _HOME = {
     "StreamEvent": "agentbook.views.events",
     "Task": "agentbook.durable.functions",
     "TaskContext": "agentbook.worker.context",
+    "TasksFailed": "agentbook.durable.parallel",
     "Tool": "agentbook.authoring",
     "ToolCall": "agentbook.durable.call_types",
     "Waker": "agentbook.runs.timers",

@@ -72,6 +72,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from agentbook.notices import how_to_answer, how_to_resolve
+
 __all__ = [
     "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "BudgetExceeded", "CancelSignal",
     "ConfigError", "Failure", "Fenced", "FormatVersion", "HaltInFlight", "HaltTooYoung", "HeldElsewhere",
@@ -91,10 +93,18 @@ def rendered(error: BaseException) -> list[str]:
     return tracebacks.rendered(error)
 
 
+def _pickled(self: BaseException) -> tuple[object, ...]:
+    """Pickle an error without its ``__init__``, which takes other arguments: a pool of processes would hang on it."""
+    from functools import partial  # only where one is pickled
+
+    return partial(type(self).__new__, type(self)), self.args, vars(self)
+
+
 class AgentbookError(Exception):
     """Base class of every error that agentbook raises."""
 
     _render_traceback_ = rendered
+    __reduce__ = _pickled
 
 
 class ConfigError(AgentbookError):
@@ -546,8 +556,9 @@ class RunWaiting(AgentbookError):
         questions: the ids of the questions that it asks, each to be answered by a person.
     """
 
-    def __init__(self, run: str, waits: str, questions: Sequence[str] = ()) -> None:
+    def __init__(self, run: str, waits: str, questions: Sequence[str] = (), prompts: Sequence[str] = ()) -> None:
         asks = "; ".join(how_to_answer(run, question) for question in questions)
+        asks = "".join(f'It asks: "{prompt}" ' for prompt in prompts) + asks
         super().__init__(f"run {run} waits" + (f" {waits}" if waits else "") + (f". {asks}" if asks else ""))
         self.run = run
         self.waits = waits
@@ -652,6 +663,7 @@ class Signal(BaseException):
     """Not a failure: control flow of the worker. Pass it on."""
 
     _render_traceback_ = rendered
+    __reduce__ = _pickled
 
 
 class Settled(Signal):
@@ -824,26 +836,3 @@ class Parked(Paused):
         self.run = run
         self.cause = cause
         self.seq = seq
-
-
-def how_to_resolve(run: str, subject: str) -> str:
-    """What to write to say how a halted call ended."""
-    root = run.partition("~")[0]
-    return (
-        f"run.resolve({subject!r}, …) with value=…, error=… or did_not_happen=True, or "
-        f"`agentbook resolve {root} {_quoted(subject)}` with --value, --error or --did-not-happen"
-    )
-
-
-def how_to_answer(run: str, question: str) -> str:
-    """What to write to answer a question, or to let a call run."""
-    root, key = run.partition("~")[0], question.removeprefix("approve:")
-    if key != question:
-        return f"Say so: run.approve({key!r}) or run.deny({key!r}), or `agentbook approve {root} {_quoted(key)}`"
-    return f"Answer it: run.answer({question!r}, …), or `agentbook answer {root} {_quoted(question)} VALUE`"
-
-
-def _quoted(word: str) -> str:
-    import shlex  # a third of a millisecond that no `import agentbook` has to take
-
-    return shlex.quote(word)

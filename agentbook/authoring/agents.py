@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-import dataclasses
+import json
 import re
-import typing
 from collections.abc import Sequence
 from dataclasses import dataclass
-from enum import Enum
 from functools import cached_property
 from typing import Any, cast
 
-from pydantic import BaseModel, JsonValue, TypeAdapter, ValidationError
+from pydantic import JsonValue, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
-from pydantic_core import from_json
 
 from agentbook import codec
-from agentbook.authoring.tools import Tool, decoded, faults, source
+from agentbook.authoring.fingerprints import Declared
+from agentbook.authoring.tools import Tool, decoded, faults
 from agentbook.authoring.workflows import check_timeout
-from agentbook.codec.scalars import Unstorable, class_name
+from agentbook.codec.annotations import fault_of_output
 from agentbook.durable.call_types import Reconcile
 from agentbook.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.ids import check_name
-from agentbook.models import Model, ToolSpec, as_model
+from agentbook.models import Model, ScriptedModel, ToolSpec, as_model
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import FunctionModel, ModelLike, function_name
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
@@ -36,7 +34,7 @@ _FENCED = re.compile(r"\s*```(?:json)?\s*\n(.*?)\n?```\s*", re.DOTALL)
 
 
 @dataclass(frozen=True, eq=False, init=False)
-class Agent:
+class Agent(Declared):
     """An agent: the loop of model and tools that a run of it goes through.
 
     Attributes:
@@ -157,21 +155,15 @@ class Agent:
         specs = [ToolSpec(entry.name, entry.description, entry.schema) for entry in self.tools]
         return specs if self.output is None else [*specs, self.output.spec]
 
-    @cached_property
-    def code(self) -> str:
-        """Digest of what this agent runs: the sources of its model and tools, and its instructions.
-
-        The same in every process that runs the same code. Each claim records it, so the timeline shows where the code
-        changed.
-        """
-        model = self.model.function if isinstance(self.model, FunctionModel) else self.model
-        parts: dict[str, JsonValue] = {
-            "name": self.name,
-            "model": [source(model), self.model.name],
-            "instructions": self.instructions,
-            "tools": [entry.code for entry in self.tools],
-        }
-        return codec.digest(parts if self.output is None else {**parts, "output": self.output.spec.schema})
+    @property
+    def made_of(self) -> list[object]:
+        model: object = self.model
+        if isinstance(model, FunctionModel):
+            model = model.function
+        elif type(model) is ScriptedModel:
+            model = model.script
+        output = None if self.output is None else codec.digest(self.output.spec.schema)
+        return [self.name, model, self.model.name, self.instructions, output, *self.tools]
 
 
 def _check_tool(agent: str, entry: object) -> None:
@@ -213,8 +205,8 @@ class SubAgent(Tool[..., object]):
         return True
 
     @property
-    def code(self) -> JsonValue:
-        return [self.name, self.description, self.agent.code]
+    def made_of(self) -> list[object]:
+        return [self.name, self.description, self.agent]
 
 
 def sub_agent(name: str, description: str, agent: Agent) -> SubAgent:
@@ -259,12 +251,13 @@ class Output:
 
     def __init__(self, wanted: object, agent: str) -> None:
         self.wanted = wanted
-        _check_names(wanted, agent)
         try:
             self._adapter: TypeAdapter[object] = TypeAdapter(cast(Any, wanted))
             schema = _at_the_top(self._adapter.json_schema())
         except PydanticUserError as error:
             raise ConfigError(f"agent {agent}: output={wanted!r} has no form in JSON: {error.message}") from error
+        if fault := fault_of_output(wanted):
+            raise ConfigError(f"agent {agent}: an output of type {wanted!r} cannot be kept: {fault}")
         self._wrapped = schema.get("type") != "object"
         self.spec = ToolSpec(FINAL_ANSWER, _DESCRIPTION, _wrapped(schema) if self._wrapped else schema)
 
@@ -285,8 +278,8 @@ class Output:
         """What a call of the tool would hold that says the same as a text."""
         fenced = _FENCED.fullmatch(text)
         try:
-            given = cast("JsonValue", from_json(fenced[1] if fenced else text))
-        except ValueError:
+            given = cast("JsonValue", json.loads(fenced[1] if fenced else text))
+        except (ValueError, RecursionError):
             return text
         # 42 may be a number, or the text that is wanted.
         return text if not self._fits(given) and self._fits(text) else given
@@ -297,18 +290,6 @@ class Output:
         except InvalidOutput:
             return False
         return True
-
-
-def _check_names(wanted: object, agent: str) -> None:
-    """Refuse a class whose values nobody could read back, before any model is asked for one."""
-    kind = cast("type[object]", wanted) if isinstance(wanted, type) else type(None)
-    if issubclass(kind, BaseModel | Enum) or dataclasses.is_dataclass(kind):
-        try:
-            class_name(kind)
-        except Unstorable as error:
-            raise ConfigError(f"agent {agent}: an output of type {wanted!r} cannot be kept: {error}") from None
-    for part in typing.get_args(wanted):
-        _check_names(part, agent)
 
 
 def _at_the_top(schema: dict[str, Any]) -> dict[str, JsonValue]:

@@ -19,8 +19,12 @@ from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, Self, get_args
+from weakref import WeakKeyDictionary
+
+from pydantic import SecretStr
 
 from agentbook import views
+from agentbook.book.blocked_loop import name_blockers
 from agentbook.book.cells import Cells, InCells
 from agentbook.book.code_loading import refuse_while_loading
 from agentbook.book.live_facts import FencedHolders
@@ -141,7 +145,7 @@ class Book(InCells, Starting, Showing):
         self._waker = waker
         self._closed = False
         self._closing = threading.Lock()
-        self._registered = {}
+        self._started = WeakKeyDictionary()
         self.redactor = Redactor(settings.secrets)
         self.refusals = FencedHolders()
         self.service = LoopThread("agentbook-service")
@@ -164,6 +168,7 @@ class Book(InCells, Starting, Showing):
         await self.connection.subscribe(self.connection.names.book(self.id), self._answer, wait=False)
         await self.refusals.begin(self.connection)
         loops = Loops(self.connection, self._user_connection, self.user.loop, self.id, self.redactor)
+        self._blockers = asyncio.create_task(name_blockers(self.user), name="blockers")
         self.worker = Worker(loops, self.settings, self.name)
         self.cells = Cells(loops, self.settings, self.name)
         await self.worker.start()
@@ -174,7 +179,7 @@ class Book(InCells, Starting, Showing):
             await self._service_api.start()
 
     async def _answer(self, question: Message) -> None:
-        """Say that this book lives; or whether it goes on with the task of a run whose code waits here."""
+        """Say that this book lives; or whether it goes on with the task of a run whose code is here."""
         taken = bool(question.data) and await self.worker.take_over(question.data)
         await self.connection.respond(question, TAKEN if taken else self.name.encode())
 
@@ -202,13 +207,15 @@ class Book(InCells, Starting, Showing):
         registered waits for a worker that knows it.
 
         Args:
-            force: take it over from a live holder, which is fenced.
+            force: take it over from a live holder, which is fenced; with the code that is here, as `Run.resume` does.
 
         Raises:
             RunNotFound: there is no such run.
         """
         self._check_open()
         check_any_run_id(run_id)
+        if force:
+            self.renew(run_id, resumed=True, force=True)
         self.service.call(control.resume, self.connection, run_id, force=force)
         return Run(self, run_id)
 
@@ -303,8 +310,8 @@ class Book(InCells, Starting, Showing):
         self._check_open()
         return self.service.call(replay_dead, self.connection, seq)
 
-    def redact(self, value: str, name: str = "secret") -> None:
-        """Keep a text out of everything this book writes from now on; a mark takes its place.
+    def redact(self, value: str | SecretStr, name: str = "secret") -> None:
+        """Keep a text out of everything this book writes from now on, in any spelling; a mark takes its place.
 
         Args:
             value: the secret, at least 6 characters.
@@ -313,7 +320,7 @@ class Book(InCells, Starting, Showing):
         Raises:
             ConfigError: it is too short to be replaced.
         """
-        self.redactor.add(value, name)
+        self.redactor.add(value if isinstance(value, str) else value.get_secret_value(), name)
 
     def status(self) -> dict[str, object]:
         """The state of this book's parts, for people."""
@@ -334,6 +341,8 @@ class Book(InCells, Starting, Showing):
             UsageError: called inside a tool or a handler.
         """
         refuse_on_our_loops("book.close()")
+        if self.service.inherited:
+            return  # it is for the parent process to close
         with self._closing:
             if self._closed:
                 return
@@ -354,6 +363,7 @@ class Book(InCells, Starting, Showing):
 
     async def _stop(self) -> None:
         if hasattr(self, "worker"):
+            self._blockers.cancel()
             await self.worker.stop()
             if self.cells.held:
                 with contextlib.suppress(TimeoutError):
@@ -455,6 +465,18 @@ def _close_all() -> None:
     """Give running tasks back at exit, so that the next process need not wait for them."""
     for book in list(open_books):
         book.close()
+
+
+_inherited: list[Book] = []
+"""The books of the parent process, in a forked child. Kept: to delete them would run the `finally` of their code."""
+
+
+def _after_fork() -> None:
+    _inherited.extend(open_books)
+    open_books.clear()
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 def show_books_with(show: Callable[[Any], object] | None) -> None:

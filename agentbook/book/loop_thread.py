@@ -9,9 +9,11 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import os
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Collection, Coroutine, Generator
 from contextlib import contextmanager
 from types import FrameType
@@ -25,6 +27,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 _here = threading.local()
+os.register_at_fork(after_in_child=lambda: vars(_here).clear())  # a child that a tool forks is on no loop
 
 _TICK_SECONDS = 0.1
 
@@ -52,6 +55,7 @@ class LoopThread:
         self.name = name
         self.loop = asyncio.new_event_loop() if loop is None else loop
         self._spared = spared
+        self._pid = os.getpid()
         self.closing = False
         self._last: Callable[[], Coroutine[Any, Any, None]] | None = None
         started = threading.Event()
@@ -59,12 +63,23 @@ class LoopThread:
         self._thread.start()
         started.wait()
 
+    @property
+    def inherited(self) -> bool:
+        """True in a forked child, which has this object, and not its thread."""
+        return self._pid != os.getpid()
+
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Run a coroutine on the loop; its future can be awaited from anywhere.
 
         Raises:
-            UsageError: the loop is closed.
+            UsageError: the loop is closed, or that of the parent process.
         """
+        if self.inherited:
+            work.close()
+            raise UsageError(
+                f"this book was opened by process {self._pid}, and a forked child cannot use it: call "
+                "`book = agentbook.open()` in the child, with the same arguments, and find a run by book.get(ID)"
+            )
         guarded = self._while_open(work)
         try:
             return asyncio.run_coroutine_threadsafe(guarded, self.loop)
@@ -99,6 +114,11 @@ class LoopThread:
             # An interrupt frees the caller; what it asked for must not go on behind its back.
             future.cancel()
             raise
+
+    def stack(self) -> list[FrameType]:
+        """Return the frames that the thread is in now, the outermost first."""
+        innermost = sys._current_frames().get(self._thread.ident or 0)  # pyright: ignore[reportPrivateUsage] - documented
+        return [] if innermost is None else [frame for frame, _ in traceback.walk_stack(innermost)][::-1]
 
     def close(self, last: Callable[[], Coroutine[Any, Any, None]] | None = None, *, timeout: float = 5.0) -> None:
         """Run `last`, cancel what is left on the loop, stop it, and wait for its thread.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import warnings
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import suppress
 from datetime import timedelta
@@ -17,19 +18,21 @@ from agentbook.book.event_stream import records as following
 from agentbook.book.export import LoadedRun, Readable, Whole, loaded, write
 from agentbook.book.live_facts import Selecting, chat_facts, facts_now
 from agentbook.book.loop_thread import awaited, closed, detached, refuse_on_our_loops
-from agentbook.book.outcome import RunInfo, RunResult, check_tree, info_of, result_of
+from agentbook.book.outcome import RunInfo, RunResult, check_tree, info_of, next_for_people, result_of
 from agentbook.book.waiting_reasons import outcome_with_reasons
 from agentbook.errors import RunNotFound, UsageError
-from agentbook.ids import new_run_id
+from agentbook.ids import new_run_id, root_of
 from agentbook.journal.check import CheckReport
 from agentbook.journal.payloads import fetch_value, reference, references
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Record, StepRuling
 from agentbook.journal.resolutions import StatedOutcome
+from agentbook.notices import AgentbookWarning
 from agentbook.runs import control, inputs, storage
 from agentbook.runs.answers import answer, resolve, rule
 from agentbook.runs.children import children_in
 from agentbook.runs.limits_and_retries import Budget
+from agentbook.runs.pending import Waiting
 from agentbook.runs.snapshots import RunSnapshot
 
 if TYPE_CHECKING:
@@ -132,7 +135,9 @@ class Run(Readable, Approving, Selecting):
         self.book.service.call(control.cancel, self.book.connection, self.id, why)
 
     def resume(self, *, force: bool = False, budget: Budget | None = None) -> str:
-        """Make sure that a worker takes the run up, unless a live holder has it; this book's has the newest code here.
+        """Make sure that a worker takes the run up, unless a live holder has it.
+
+        It goes on with the code as it is now: mended here, or that of the workers if its own process is gone.
 
         Args:
             force: take it over from a live holder, which is fenced.
@@ -142,7 +147,7 @@ class Run(Readable, Approving, Selecting):
         Returns:
             ``dispatched``, ``viewing`` (a live holder has it) or ``ended``.
         """
-        self.book.renew(self.info.type)
+        self.book.renew(self.id, resumed=True, force=force)
         return self.book.service.call(control.resume, self.book.connection, self.id, force=force, budget=budget)
 
     def retry(self, step: str | None = None) -> None:
@@ -154,7 +159,7 @@ class Run(Readable, Approving, Selecting):
         if step is not None:
             self._rule(StepRuling(name=step, ruling="retried", by=person()))
             return
-        self.book.renew(self.info.type)
+        self.book.renew(self.id, resumed=True)
         self.book.service.call(control.retry, self.book.connection, self.id)
 
     def renamed(self, recorded: str, now: str) -> None:
@@ -179,7 +184,7 @@ class Run(Readable, Approving, Selecting):
         self._rule(StepRuling(name=step, ruling="undone", was=step, by=person()))
 
     def _rule(self, ruling: StepRuling) -> None:
-        self.book.renew(self.info.type)
+        self.book.renew(self.id, resumed=True)
         self.book.service.call(self._ruled, ruling)
 
     def resolve(
@@ -222,7 +227,7 @@ class Run(Readable, Approving, Selecting):
             ...     run.resolve(halted.halt.subject, value="receipt 7", evidence="seen in the bank's ledger")
         """
         answer = answer_of(value, error, did_not_happen, by or person(), evidence)
-        self.book.renew(self.info.type)
+        self.book.renew(self.id)
         age = min_age.total_seconds() if isinstance(min_age, timedelta) else min_age
         self.book.service.call(self._resolve, subject, answer, age)
 
@@ -233,7 +238,8 @@ class Run(Readable, Approving, Selecting):
 
         Args:
             content: what to say; text, or any value that can be journaled.
-            request_id: the same id again gives the original, whatever its content; None for a new one.
+            request_id: None for a new one. The same id again gives the original; another content is not sent then,
+                and an `AgentbookWarning` says so.
             step: the step's name, where the run has several.
             by: who says it, if not you: such a text is marked, and not to be trusted.
 
@@ -255,6 +261,8 @@ class Run(Readable, Approving, Selecting):
     ) -> Input:  # fmt: skip
         """Answer a question that the run waits for; the first answer stands, and the same one again is fine.
 
+        It returns at once. `pending` gives the next question.
+
         Args:
             question_id: the question's id, as the timeline and `Book.pending` say it.
             value: what the question asks for; it is checked against the question's schema.
@@ -267,8 +275,23 @@ class Run(Readable, Approving, Selecting):
             AnswerTooLate: the run has given up waiting for it.
             RunEnded: the run has ended.
         """
-        self.book.renew(self.info.type)
+        self.book.renew(self.id)
         return self.book.service.call(self._answered, question_id, value, step, by, reason)
+
+    def pending(self, timeout: float = 3.0) -> list[Waiting]:
+        """What this run needs of a person, as `Book.pending`; after an answer, its next question.
+
+        Args:
+            timeout: seconds for which to wait while the run works, and needs nothing yet.
+
+        Returns:
+            Its open questions, approvals and halts. Empty if it has ended, sleeps, or still works.
+
+        Example:
+            >>> while asked := run.pending(60):  # doctest: +SKIP
+            ...     run.answer(asked[0].subject, input(asked[0].prompt))
+        """
+        return self.book.service.call(next_for_people, self.book.connection, root_of(self.id), timeout)
 
     def inputs(self, step: str | None = None) -> list[Input]:
         """Every input of the run, in the order of submission, with what became of each.
@@ -388,14 +411,20 @@ class Run(Readable, Approving, Selecting):
 
     def _submit(self, mode: str, content: object, request_id: str | None, step: str | None, by: str | None) -> Input:
         identity = request_id if request_id is not None else new_run_id()
-        return self.book.service.call(self._submitted, mode, content, identity, step, by)
+        given, dropped = self.book.service.call(self._submitted, mode, content, identity, step, by)
+        if dropped:
+            warnings.warn(dropped, AgentbookWarning, stacklevel=3)
+        return given
 
-    async def _submitted(self, mode: str, content: object, request_id: str, step: str | None, by: str | None) -> Input:
-        stored, _ = await inputs.submit(
-            self.book.connection, self.id, step, request_id=request_id, mode=mode, content=content, by=by,
-            redactor=self.book.redactor,
-        )  # fmt: skip
-        return await read(self.book, stored)
+    async def _submitted(
+        self, mode: str, content: object, request_id: str, step: str | None, by: str | None
+    ) -> tuple[Input, str]:
+        connection, redactor = self.book.connection, self.book.redactor
+        stored, created = await inputs.submit(
+            connection, self.id, step, request_id=request_id, mode=mode, content=content, by=by, redactor=redactor
+        )
+        dropped = "" if created else await inputs.why_dropped(connection, stored, mode, content, redactor)
+        return await read(self.book, stored), dropped
 
     async def _answered(
         self, question: str, value: object, step: str | None, by: str | None, reason: str | None
@@ -433,7 +462,7 @@ class Run(Readable, Approving, Selecting):
         for record in records:
             for digest, name in references(record).items():
                 blobs[digest] = await fetch_value(self.book.connection, self.id, reference(record, name))
-        return Whole(snapshot, records, blobs)
+        return Whole(await storage.with_input(self.book.connection, snapshot), records, blobs)
 
 
 def show_runs_with(show: Show | None) -> None:

@@ -8,9 +8,11 @@ not see more before a crash than after it.
 from __future__ import annotations
 
 import inspect
-from typing import Any, cast
+from typing import Any, cast, get_args
 
 from pydantic import JsonValue, ValidationError
+from pydantic_core import PydanticCustomError
+from pydantic_core.core_schema import ErrorType
 
 from agentbook.codec.encoding import decode, encode
 from agentbook.codec.scalars import Fields, Unstorable, class_name, find_class
@@ -24,7 +26,7 @@ def error_to_stored(error: BaseException, causes: int = _CAUSES) -> JsonValue:
     """The stored form of an exception. If its class cannot be found again, `error_from_stored` will say so."""
     kind, text = type(error), _text(error)
     try:
-        stored: Fields = {"class": class_name(kind), "text": text, **_parts(error, _attributes(error))}
+        stored: Fields = {"class": class_name(kind), "text": encode(text), **_parts(error, _attributes(error))}
         if _text(_from_parts(kind, stored)) != text:
             # Its text is made of something that has no stored form: that is kept as text, too.
             shown: dict[str, object] = {
@@ -32,7 +34,7 @@ def error_to_stored(error: BaseException, causes: int = _CAUSES) -> JsonValue:
             }
             stored |= _parts(error, shown)
     except Unstorable:
-        return {"class": f"{kind.__module__}:{kind.__qualname__}", "text": text}
+        return {"class": f"{kind.__module__}:{kind.__qualname__}", "text": encode(text)}
     if causes and error.__cause__ is not None:
         stored["cause"] = error_to_stored(error.__cause__, causes - 1)
     return stored
@@ -66,12 +68,12 @@ def _attributes(error: BaseException) -> dict[str, object]:
 
 def _parts(error: BaseException, state: dict[str, object]) -> Fields:
     if isinstance(error, ValidationError):
-        return {"title": error.title, "faults": _storable([*error.errors(include_url=False)])}
+        return {"title": error.title, "faults": [_fault_to_stored(each) for each in error.errors(include_url=False)]}
     args = error.args
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)  # pyright: ignore[reportUnnecessaryCast]
         errors = [error_to_stored(each) for each in group.exceptions]
-        return {"message": group.message, "errors": errors, "state": _storable(state)}
+        return {"message": encode(group.message), "errors": errors, "state": _storable(state)}
     if not hasattr(type(error).__init__, "__code__"):
         # Built-in code may keep what it was given elsewhere than in `args`, as OSError does with its file.
         _, args, *rest = cast("tuple[Any, ...]", error.__reduce__())
@@ -81,10 +83,11 @@ def _parts(error: BaseException, state: dict[str, object]) -> Fields:
 
 def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
     if issubclass(cls, ValidationError):
-        return cls.from_exception_data(str(stored["title"]), cast("list[Any]", decode(stored["faults"])))
+        faults = cast("list[Any]", decode(stored["faults"]))
+        return cls.from_exception_data(str(stored["title"]), [_fault_from_stored(each) for each in faults])
     if issubclass(cls, BaseExceptionGroup):
         errors = [error_from_stored(each) for each in cast("list[JsonValue]", stored["errors"])]
-        error = cast("BaseException", cast(Any, BaseExceptionGroup).__new__(cls, stored["message"], errors))
+        error = cast("BaseException", cast(Any, BaseExceptionGroup).__new__(cls, decode(stored["message"]), errors))
         vars(error).update(cast("dict[str, object]", decode(stored["state"])))
         return error
     args = cast("list[object]", decode(stored["args"]))
@@ -96,9 +99,23 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
             slot.__set__(error, value)
         else:
             vars(error)[name] = value
-    if _text(error) != stored["text"]:
-        error.args = (stored["text"],)  # its text was made of something that has no stored form
+    if _text(error) != (text := decode(stored["text"])):
+        error.args = (text,)  # its text was made of something that has no stored form
     return error
+
+
+def _fault_to_stored(fault: Any) -> JsonValue:
+    """The stored form of one fault that pydantic has found; what a validator raised is kept as its text."""
+    kept = {**fault, "input": fault["input"] if _is_storable(fault["input"]) else None}
+    if "ctx" in fault:
+        kept["ctx"] = {name: value if _is_storable(value) else str(value) for name, value in fault["ctx"].items()}
+    return encode(kept)
+
+
+def _fault_from_stored(fault: Any) -> Any:
+    if fault["type"] in get_args(ErrorType):
+        return fault
+    return {**fault, "type": PydanticCustomError(fault["type"], fault["msg"], fault.get("ctx"))}
 
 
 def _text(error: BaseException) -> str:

@@ -11,9 +11,13 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar, cast, overload
+
+from pydantic import JsonValue
 
 from agentbook import codec
+from agentbook.codec.scalars import spelled_out
+from agentbook.codec.schemas import takes_the_same
 from agentbook.durable import parallel, waits
 from agentbook.durable.code_timers import CodeTimer
 from agentbook.durable.functions import Reconcile, StepCall, Task, check_name, check_unique, step_call
@@ -37,6 +41,7 @@ from agentbook.errors import (
 )
 from agentbook.ids import step_key
 from agentbook.journal.error_outcomes import ErrorTypes
+from agentbook.journal.fold import NamedStep
 from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.named_records import Asked, NamedRecords
 from agentbook.journal.records import Answer, QuestionClosed, Replay, StepRuling, Timer, TimerFired, timestamp
@@ -159,7 +164,8 @@ class WorkflowContext:
 
     def new_try(self) -> Pass:
         """Begin to run the code of a cell, under the same claim as before: failed steps are asked for again."""
-        return self.new_pass(since=self._journal.writer.fold.upto)
+        # A run that has ended tries nothing again, so its code is given the errors that it went on from.
+        return self.new_pass(since=0 if self._checks.ended else self._journal.writer.fold.upto)
 
     def code(self) -> AbstractContextManager[None]:
         """What runs in this block is the run's own code, from its top: its tasks are told apart."""
@@ -250,9 +256,14 @@ class WorkflowContext:
 
     async def handle_event(
         self, fn: Callable[..., object], args: tuple[object, ...], *, replay: Replay, timeout: float | None
-    ) -> object:
-        """Run the one step of a run that is there for an event: the arguments of the delivery that runs it count."""
-        return await self._perform(self._call("event", fn, args, {}, replay=replay, timeout=timeout, is_event=True))
+    ) -> tuple[object, NamedStep]:
+        """Run the one step of a run that is there for an event: the arguments of the delivery that runs it count.
+
+        Returns:
+            Its value, and what is recorded of it.
+        """
+        call = self._call("event", fn, args, {}, replay=replay, timeout=timeout, is_event=True)
+        return await self._perform(call), self._named.facts.steps[call.name]
 
     def saga(self, name: str = "saga") -> Saga:
         """Steps that are undone together, the latest first, if the block is left by an exception.
@@ -284,12 +295,13 @@ class WorkflowContext:
         """True while something is to be undone should the run end otherwise than completed."""
         return self._sagas.open
 
-    async def parallel(self, *tasks: Task, limit: int | None = None) -> list[object]:
+    async def parallel(self, *tasks: Task, limit: int | None = None, return_exceptions: bool = False) -> list[object]:
         """Run several steps at once, all of them to their end.
 
         Args:
             tasks: the steps.
             limit: how many run at once; None or less than 1 for all.
+            return_exceptions: return the error of a failed task in place of its value, instead of raising.
 
         Returns:
             Their values, in the order of the tasks.
@@ -297,7 +309,7 @@ class WorkflowContext:
         Raises:
             ConfigError: two tasks share a name; nothing was written.
             ResumeHalt: in a cell: a person must say how one of them ended. The others have ended and are recorded.
-            ExceptionGroup: every failure. What succeeded is kept.
+            TasksFailed: an ExceptionGroup of every failure: `failed` says which, `values` what the others returned.
 
         Example:
             >>> checks = await run.parallel(  # doctest: +SKIP
@@ -309,8 +321,12 @@ class WorkflowContext:
         now, branch = self._asker()
         async with self.pausing.under_way():
             ends = await self._outcomes(now, branch, calls, lambda: parallel.run_all(self._steps, calls, limit))
-            self._raise(ends, "tasks failed")
-            return [parallel.step_value(self._steps, call) for call in calls]
+            if not return_exceptions or not all(isinstance(end.error, Exception | None) for end in ends):
+                parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
+            return [
+                parallel.step_value(self._steps, call) if end.error is None else end.error
+                for call, end in zip(calls, ends, strict=True)
+            ]
 
     async def first_completed(self, name: str, *tasks: Task) -> Completed:
         """Run several steps at once until one has its value. That one wins, now and on every resume.
@@ -323,7 +339,7 @@ class WorkflowContext:
         Raises:
             ConfigError: there is no task, or two share a name; nothing was written.
             ResumeHalt: in a cell: a person must say how one of them ended.
-            ExceptionGroup: every one failed.
+            TasksFailed: every one failed.
         """
         calls = await self._found(lambda: self._calls(tasks, name))
         now, branch = self._asker()
@@ -334,7 +350,7 @@ class WorkflowContext:
             )
             winner = parallel.winner_of(self._steps, race)
             if winner is None:
-                self._raise(ends, "every task failed")
+                parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
             call = next((call for call in calls if call.name == winner), None)
             known = self._named.facts.steps.get(str(winner))
             if known is None or known.final_record is None:
@@ -345,7 +361,7 @@ class WorkflowContext:
     def as_completed(self, name: str, *tasks: Task) -> AsyncIterator[Completed]:
         """Run several steps at once, and go through them in the order in which they end.
 
-        A resumed run sees the same order. What fails is raised at the end, as one ExceptionGroup.
+        A resumed run sees the same order. What fails is raised at the end, as one `TasksFailed`.
 
         Raises:
             ConfigError: there is no task, or two share a name; nothing was written.
@@ -442,7 +458,9 @@ class WorkflowContext:
         self._checks.not_inside("ask", name)
         wanted, now, branch = waits.question_schema(name, schema), self._now, self._now.branch
         asked = self._context.prefix + check_name("question", name)
-        id_ = self._find(self._questions, asked, waits.question_digest(prompt, wanted), now)
+        id_ = self._find(self._questions, asked, self._question_digest(asked, prompt, wanted), now)
+        if id_ not in self._named.facts.questions:
+            waits.refuse_secret(name, schema)
         told = {**told_of(id_, asked, branch), "after": now.known_errors(branch)}
         async with self.pausing.under_way():
             self._journal.check()
@@ -474,6 +492,17 @@ class WorkflowContext:
             finally:
                 self._askers[id_] -= 1
             return waits.answer_value(answer, schema)
+
+    def _question_digest(self, asked: str, prompt: str, schema: JsonValue) -> str:
+        """Return what a question is known by: what its record holds, though its type has gained an optional field."""
+        redactor = self._journal.writer.redactor
+        written, schema = redactor.value(spelled_out(prompt)), redactor.value(schema)
+        digest = waits.question_digest(cast("str", written), schema)
+        for each in self._named.facts.questions.values() if (asked, digest) not in self._questions else ():
+            alike = (each.asked or each.id) == asked and redactor.text(each.prompt) == written
+            if alike and takes_the_same(each.schema_, schema):
+                return waits.question_digest(each.prompt, each.schema_)
+        return digest
 
     async def _answer_to(self, id_: str, now: Pass) -> Answer:
         """Wait for the answer to a question that is asked."""
@@ -561,7 +590,10 @@ class WorkflowContext:
         time = now.branch.count(what)
         while time < len(names) and names[time] in closed and now.was_told(closed[names[time]].seq):
             time = now.branch.count(what)  # another branch has given this one up: it is asked once more
-        return names[time] if time < len(names) else times.add(asked, args)
+        if time < len(names):
+            return names[time]
+        self._journal.writer.redactor.refuse_in_name(asked.removeprefix(self._context.prefix))
+        return times.add(asked, args)
 
     async def resolve(self, subject: str, answer: StatedOutcome, *, min_age: float | None = None) -> None:
         """Say how one of this run's steps ended, under the claim that holds it.
@@ -736,7 +768,8 @@ class WorkflowContext:
         if call.name in running_steps(self._journal):
             raise ConfigError(f"step {name!r} is asked for within its own function, and would wait for itself")
         step = self._named.facts.steps.get(call.name)
-        if (step is None or step.final_record is None) and (saga is None or saga not in self._named.facts.failed):
+        recorded = step is not None and (step.final_record or self._named.facts.seen_error(call.name, call.since))
+        if not recorded and (saga is None or saga not in self._named.facts.failed):
             self._checks.not_ended()
         return call
 
@@ -764,7 +797,7 @@ class WorkflowContext:
                     continue
                 if done is None:
                     await self._give(now, branch, ends)
-                    self._raise(ends, "tasks failed")
+                    parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
                     return
                 if done.name in given:
                     continue
@@ -847,11 +880,6 @@ class WorkflowContext:
             return
         timer.fire()
         self.pausing.changed()
-
-    def _raise(self, ends: Sequence[StepOutcome], what: str) -> None:
-        """Raise every failure of several steps, if there is one."""
-        if errors := parallel.failures(ends):
-            raise BaseExceptionGroup(f"{len(errors)} of {len(ends)} {what}", errors)
 
     async def _halt(self, halted: tuple[Halted, ...], why: BaseException | None) -> None:
         """Wait until a person has said how some calls ended.

@@ -41,6 +41,8 @@ Reconcile = Callable[..., object]
 
 Function = Callable[..., object]
 
+_SCALARS = (str, int, float, bytes, types.NoneType)
+
 _AWAITED = (collections.abc.Awaitable, collections.abc.Coroutine)
 
 
@@ -82,6 +84,7 @@ class StepCall(NamedTuple):
         told: how its record says that the code has asked for it.
         loose: what tells it from equal calls within one pass only (`held_values.py`).
         is_event: True if its run is there for this one call, whatever a redelivery calls it with.
+        typed: the stored form that `digest` is of, if that is more than JSON: its classes may change.
         since: where the new try began that it is part of, if the journal does not tell: a cell's.
     """
 
@@ -101,6 +104,7 @@ class StepCall(NamedTuple):
     saga: str | None = None
     told: Asked = MappingProxyType({})
     loose: tuple[object, ...] = ()
+    typed: JsonValue = None
     since: int = 0
     is_event: bool = False
 
@@ -135,6 +139,7 @@ def step_call(
 
     Args:
         prefix: comes before the name: in a tool, its call's key, so that two calls never share a step.
+        in_cell: True if a cell asks, whose variables are globals.
 
     Raises:
         ConfigError: the name, the function or an option cannot be used. Nothing was written.
@@ -150,10 +155,11 @@ def step_call(
     if timeout is not None and not 0 < timeout < math.inf:
         raise ConfigError(f"step {name!r}: timeout is a positive number of seconds, not {timeout}")
     kwargs = kwargs or {}
-    digest, plain, loose = _told_apart_by(function, args, kwargs, in_cell)
+    firm, loose = held_by(function, in_cell=in_cell)
+    digest, plain, unstored, typed = _told_apart_by(firm, args, kwargs)
     return StepCall(
         prefix + name, prefix + name, function, args, kwargs, replay, digest, plain, returns(function), timeout,
-        reconcile, unknown_on, failed_on, saga, loose=loose, is_event=is_event,
+        reconcile, unknown_on, failed_on, saga, loose=(*loose, *unstored), typed=typed, is_event=is_event,
     )  # fmt: skip
 
 
@@ -193,44 +199,39 @@ def shown_input(call: StepCall) -> JsonValue:
         return {"args": [_text(value) for value in call.args], "kwargs": {k: _text(v) for k, v in call.kwargs.items()}}
 
 
+def arguments_digest(call: StepCall) -> str:
+    """Return a digest of those arguments that have a stored form, as they are now; `plain`, if all have one."""
+    return _told_apart_by({}, call.args, call.kwargs)[0]
+
+
+def has_filled(call: StepCall, before: str, returned: object) -> bool:
+    """True if the `arguments_digest` of a call is not what it was, and its function returns none of the arguments."""
+    mutable = [each for each in (*call.args, *call.kwargs.values()) if not isinstance(each, _SCALARS)]
+    parts = cast("tuple[object, ...]", returned) if isinstance(returned, tuple) else (returned,)
+    if not mutable or any(each is part for each in mutable for part in parts):
+        return False
+    return arguments_digest(call) != before
+
+
 def _told_apart_by(
-    function: Function, args: tuple[object, ...], kwargs: Mapping[str, object], in_cell: bool
-) -> tuple[str, str, tuple[object, ...]]:
-    """Return what tells a call from others of its name: see `digest`, `plain` and `loose` of `StepCall`."""
+    firm: dict[str, object], args: tuple[object, ...], kwargs: Mapping[str, object]
+) -> tuple[str, str, list[object], JsonValue]:
+    """Return what tells a call from others of its name: see `digest`, `plain`, `loose` and `typed` of `StepCall`."""
+    given: object = [list(args), dict(kwargs)]
     try:
-        plain = codec.digest(codec.encode([list(args), dict(kwargs)], "arguments"))
+        stored = codec.encode(given, "arguments")
+        digest = plain = codec.digest(stored)
     except ValueNotJournalable:
-        plain = ""
-    firm, loose = held_by(function, in_cell=in_cell)
-    if plain and not firm:
-        return plain, plain, tuple(loose)
-    named = {**{str(place): value for place, value in enumerate(args)}, **{f".{k}": v for k, v in kwargs.items()}}
-    stored = {name: value for name, value in named.items() if plain or has_stored_form(value)}
-    loose += [value for name, value in named.items() if name not in stored]
-    return codec.digest(codec.encode([stored, firm], "arguments")), plain, tuple(loose)
-
-
-_EMPTY = types.CellType()
-
-_FILLED = (list, dict, set, bytearray, types.ModuleType)
-"""Types of what a function may fill itself, which says nothing of what it is."""
-
-
-def closed_over(function: object) -> dict[str, JsonValue]:
-    """Return what the same source may differ in: the values of a function's closure that have a stored form, by name.
-
-    Of a class its name counts.
-    """
-    code = getattr(function, "__code__", None)
-    cells = zip(code.co_freevars, getattr(function, "__closure__", None) or (), strict=True) if code else ()
-    found: dict[str, JsonValue] = {}
-    for name, cell in cells:
-        value: object = None if cell == _EMPTY else cell.cell_contents
-        if inspect.isclass(value):
-            found[name] = f"{value.__module__}.{value.__qualname__}"
-        elif value is not None and type(value) not in _FILLED and has_stored_form(value):
-            found[name] = codec.encode(value)
-    return found
+        stored, digest, plain = None, "", ""
+    unstored: list[object] = []
+    if firm or not plain:
+        named = {**{str(place): value for place, value in enumerate(args)}, **{f".{k}": v for k, v in kwargs.items()}}
+        kept = {name: value for name, value in named.items() if plain or has_stored_form(value)}
+        unstored = [value for name, value in named.items() if name not in kept]
+        given = [kept, firm]
+        stored = codec.encode(given, "arguments")
+        digest = codec.digest(stored)
+    return digest, plain, unstored, None if stored is given else stored
 
 
 def _text(value: object) -> str:

@@ -14,16 +14,27 @@ import builtins
 import contextlib
 import logging
 import warnings
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple, Protocol
 
 from agentbook import codec, tracing
 from agentbook.clock import Clock, SystemClock
+from agentbook.codec.annotations import fault_of_result
+from agentbook.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.codec.exceptions import error_from_stored, error_to_stored
 from agentbook.durable.call_types import Answers, no_answers, verdict_of
-from agentbook.durable.functions import Function, StepCall, call, identity, shown_input
+from agentbook.durable.functions import (
+    Function,
+    StepCall,
+    arguments_digest,
+    call,
+    has_filled,
+    identity,
+    name_of,
+    shown_input,
+)
 from agentbook.durable.journal import Journal
 from agentbook.durable.passes import Branch, Pass, Times, told_of
 from agentbook.durable.reconciling import record_verdict
@@ -43,6 +54,8 @@ from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted
 from agentbook.journal.named_records import Asked, NamedRecords
 from agentbook.journal.records import ErrorInfo, Record, Resolution, StepError, StepValue
+from agentbook.journal.tool_results import errors_in, loop_advice
+from agentbook.notices import AgentbookWarning
 from agentbook.settings import Settings
 
 log = logging.getLogger(__name__)
@@ -71,6 +84,7 @@ class Steps:
         # In a cell, an interrupted caller leaves its step running.
         self._detach = context.waiting == "in_place"
         self._times = Times(())
+        self._classes: dict[str, list[Classes]] = {}
         self.learn_names()
 
     @property
@@ -84,6 +98,21 @@ class Steps:
         # Equal calls are numbered in their order: charge, charge·2. Records do not tell: one may be tried again.
         recorded = sorted(steps, key=lambda each: (len(each[0]), each[0]))
         self._times = Times((name, step.asked, step.args) for name, step in recorded)
+        for _, step in recorded:
+            self._learn_classes(step.asked, step.classes)
+
+    def _learn_classes(self, asked: str, classes: Classes) -> None:
+        if classes and classes not in self._classes.setdefault(asked, []):
+            self._classes[asked].append(classes)
+
+    def _as_recorded(self, call: StepCall) -> tuple[StepCall, Classes]:
+        """Return a call with the digest that it had before the classes of its arguments changed, and those classes."""
+        classes = classes_in(call.typed)
+        for earlier in self._classes.get(call.asked, ()) if call.what not in self._times else ():
+            if earlier != classes and (call.asked, digest := codec.digest(as_of(call.typed, earlier))) in self._times:
+                return call._replace(digest=digest), earlier
+        self._learn_classes(call.asked, classes)
+        return call, classes
 
     def find(self, call: StepCall, now: Pass) -> StepCall:
         """Return a call under the name that the journal has for it, or that it gets there.
@@ -91,44 +120,63 @@ class Steps:
         Equal calls are told apart by the order in which their branch asks for them.
 
         Raises:
+            ConfigError: it is new, and its annotation says that its value could not be stored, or its name
+                holds a secret.
             StepMismatch: it is new and unsafe, and may be a recorded one under another name.
         """
         if call.is_event:
-            return call._replace(told={"args": call.digest, "after": []}, since=now.since)
+            if call.name not in self.facts.steps:
+                _check_returns(call)
+            which = {"function": identity(call.function)} if call.replay == "unsafe" else {}
+            return call._replace(told={"args": call.digest, "after": [], **which}, since=now.since)
         branch = self.branch(now)
         now.changed()
-        what, function = call.what, identity(call.function)
-        work = function, now.loose.key(call.loose) if call.loose else ()
-        names = self._first_version(call) or self._times.known(*what)
-        time = branch.counts.get(what, 0)
-        if call.replay == "unsafe" and names and (before := now.work.get(names[0], work)[0]) != function:
-            raise ConfigError(
-                f"step {call.asked!r} was asked for with {before} before, and now with {function} and equal arguments: "
-                "give each of them a name of its own"
-            )
-        if time < len(names) and now.work.get(names[time], work) != work:
-            # Another branch has this one, and means other objects: only who asks tells the two apart in the journal.
-            own = codec.digest([call.digest, list(branch.path)])
-            return self.find(call._replace(digest=own, plain=own), now)
-        if call.replay == "unsafe" and time and (call.loose or time >= len(names)):
-            done = next((each for each in names[:time] if now.work.get(each) == work and self._is_repeated(each)), None)
-            if done is not None:
-                self._tell_repeated(call, done)
-                told = {"args": call.digest, "after": now.known_errors(branch)}
-                return call._replace(name=done, told=told, since=now.since)
-        if time >= len(names) and call.replay == "unsafe" and now.unasked:
-            self._refuse_renamed(call, now, branch)
-        name = names[time] if time < len(names) else self._times.add(*what)
-        branch.counts[what] = time + 1
-        now.work[name] = work
-        now.unasked.pop(name, None)
+        call, classes = (call, None) if call.typed is None else self._as_recorded(call)
+        function = identity(call.function)
+        call, name = self._name(call, now, branch, (function, now.loose.key(call.loose) if call.loose else ()))
         told = told_of(name, call.asked, branch)
         told["args"] = call.digest
+        if classes:
+            told["classes"] = classes
         if call.replay == "unsafe":
             told["after"] = now.known_errors(branch)
             if self._detach:
                 told["function"] = function
         return call._replace(name=name, told=told, since=now.since)
+
+    def _name(self, call: StepCall, now: Pass, branch: Branch, work: tuple[str, Hashable]) -> tuple[StepCall, str]:
+        """Return a call as the journal knows it, and its name there.
+
+        Args:
+            work: its function and its loose values, as in `Pass.work`.
+        """
+        what, unsafe = call.what, call.replay == "unsafe"
+        names = self._first_version(call) or self._times.known(*what)
+        time = branch.counts.get(what, 0)
+        is_new = time >= len(names)
+        if unsafe and names and (before := now.work.get(names[0], work)[0]) != work[0]:
+            raise ConfigError(
+                f"step {call.asked!r} was asked for with {before} before, and now with {work[0]} and equal arguments: "
+                "give each of them a name of its own"
+            )
+        if not is_new and now.work.get(names[time], work) != work:
+            # Another branch has this one, and means other objects: only who asks tells the two apart in the journal.
+            own = codec.digest([call.digest, list(branch.path)])
+            return self._name(call._replace(digest=own, plain=call.plain and own), now, branch, work)
+        for name in names[:time] if unsafe and (call.loose or is_new) else ():
+            if now.work.get(name) == work and self._is_repeated(name):
+                self._tell_repeated(call, name)
+                return call, name
+        if is_new:
+            if unsafe and now.unasked:
+                self._refuse_renamed(call, now, branch)
+            _check_returns(call)
+            self._named.writer.redactor.refuse_in_name(call.asked.removeprefix(self._context.prefix))
+        name = self._times.add(*what) if is_new else names[time]
+        branch.counts[what] = time + 1
+        now.work[name] = work
+        now.unasked.pop(name, None)
+        return call, name
 
     def take_back(self, branch: Branch, calls: Sequence[StepCall], group: tuple[str, Asked] | None = None) -> None:
         """Count calls as not asked for, because one of them halts, and code is told nothing of any.
@@ -182,7 +230,8 @@ class Steps:
         warnings.warn(
             f"step {asked!r} is recorded with equal arguments: it is not done again, and its value is given. To "
             f'do it once more, give it a name of its own, such as f"{asked} {{n}}"',
-            stacklevel=5,
+            AgentbookWarning,
+            stacklevel=8,
         )
 
     def _refuse_renamed(self, call: StepCall, now: Pass, branch: Branch) -> None:
@@ -289,6 +338,7 @@ class Steps:
         if stopped is not None:
             return StepOutcome(error=stopped)
         self._report(call.name, "started")
+        before = call.plain or arguments_digest(call)
         redact = self._named.writer.redactor.text
         with tracing.span(f"step {call.name}", {"agentbook.replay": call.replay}, redact) as opened:
             result = await running.call(call.function, call.args, call.kwargs, call.timeout)
@@ -297,7 +347,17 @@ class Steps:
         failpoint("inside_step", self._named.writer.place.iteration, call.name)
         if result.error is not None:
             return await self._store_error(call, running, result, result.error)
-        return await self._store_value(call, result.value)
+        filled = has_filled(call, before, result.value)
+        outcome = await self._store_value(call, result.value)
+        if filled:
+            warnings.warn(
+                f"step {call.asked.removeprefix(self._context.prefix)!r}: {name_of(call.function)} has changed one of "
+                "its arguments. Only what a step returns is recorded, so the change will be missing when the code runs "
+                "again, as after a crash. Let the function return the data, and use that: `data = await run.step(…)`",
+                AgentbookWarning,
+                stacklevel=1,
+            )
+        return outcome
 
     async def _store_value(self, call: StepCall, value: object) -> StepOutcome:
         try:
@@ -308,6 +368,7 @@ class Steps:
             if call.replay == "unsafe":
                 # It happened, so it must not run again: a person gives it a value that can be stored. The code sees no
                 # error, or it might have the same done elsewhere.
+                error.args = (f"{error}. The function did return, so resolve the step with value=…",)
                 await self._named.store_error(call.name, error, "unknown")
                 return StepOutcome(error=error, halted=self.halted(call, self.facts.steps[call.name]))
             return StepOutcome(error=error)
@@ -319,6 +380,8 @@ class Steps:
         self, call: StepCall, running: InFlightStep, result: FunctionResult, error: BaseException
     ) -> StepOutcome:
         """Record what a step raised, and whether its effect failed, did not start, or may have happened."""
+        if advice := loop_advice(error):
+            error.args = (f"{advice}{error}",)  # in a cell, the error itself is all that a person reads
         outcome = "failed" if call.replay == "safe" else "not_started"
         if call.replay == "safe" and running.is_cut:
             self._report(call.name, "failed")
@@ -380,6 +443,14 @@ class Steps:
         self._context.observe(StepProgress(name, how))
 
 
+def _check_returns(call: StepCall) -> None:
+    if call.returns is not None and (fault := fault_of_result(call.returns)):
+        raise ConfigError(
+            f"step {call.asked!r} was not started: what the return annotation of its function names cannot be stored: "
+            f"{fault}"
+        )
+
+
 class StepOutcome(NamedTuple):
     """How a step ended, for its callers.
 
@@ -389,6 +460,7 @@ class StepOutcome(NamedTuple):
         halted: set if it may or may not have happened, and a person must say which.
         seq: the sequence of the record that its callers are answered with; 0 if there is none.
         at: when that was written.
+        name: the step's name in the journal, where it is one of several.
     """
 
     record: StepValue | Resolution | None = None
@@ -396,6 +468,7 @@ class StepOutcome(NamedTuple):
     halted: Halted | None = None
     seq: int = 0
     at: str = ""
+    name: str = ""
 
 
 def recorded_outcome(record: StepValue | Resolution) -> StepOutcome:
@@ -430,6 +503,8 @@ def as_recorded(error: BaseException, record: StepError) -> BaseException:
         again = recorded_error(record)
     except JournalError:
         return error  # a replay will say what is wrong with its class
+    for copy, original in zip(errors_in(again), errors_in(error), strict=False):
+        copy.__traceback__ = original.__traceback__
     return again.with_traceback(error.__traceback__)
 
 

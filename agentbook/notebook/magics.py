@@ -25,8 +25,8 @@ from IPython.core.magic import Magics, cell_magic, line_magic, magics_class, no_
 
 import agentbook
 from agentbook.authoring import Agent
-from agentbook.book import Book, Run
-from agentbook.book.answers import answer_in_words, json_or_text
+from agentbook.book import Book, Input, Run
+from agentbook.book.answers import answer_in_words, json_or_text, what_next
 from agentbook.book.loop_thread import detached
 from agentbook.crashlab import failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install
@@ -39,6 +39,7 @@ from agentbook.notebook.widgets import settle, show, show_chat, show_graph, show
 from agentbook.recordings.recording import Models
 from agentbook.runs.limits_and_retries import budget_of
 from agentbook.runs.snapshots import TERMINAL
+from agentbook.runs.storage import with_input
 
 _RESUMED = {
     "dispatched": "dispatched: the next free worker that knows its agent goes on",
@@ -308,7 +309,7 @@ class RunMagics(AgentbookMagics):
         """
         run, given = self.run_of(_taking("%attach"), line)
         laboratory.struck(run, _DEATH_SECONDS)
-        run.book.renew(run.info.type, begin=True)
+        run.book.renew(run.id, resumed=True, begin=True, force=given.force)
         run = agentbook.current().attach(run.id, force=given.force)
         _say_who_is_missing(run)
         self.kept(run, given.name)
@@ -330,7 +331,7 @@ class RunMagics(AgentbookMagics):
         run, given = self.run_of(arguments, line)
         budget = budget_of(vars(given))
         laboratory.struck(run, _DEATH_SECONDS)
-        run.book.renew(run.info.type, begin=True)
+        run.book.renew(run.id, resumed=True, begin=True)
         resumed = run.resume(force=given.force, budget=budget)
         print(f"run {run.id}: {_RESUMED[resumed]}")  # noqa: T201 - it is what the magic is for
         _say_who_is_missing(run)
@@ -342,7 +343,7 @@ class RunMagics(AgentbookMagics):
     def retry(self, line: str) -> object:
         """Begin a halted turn again, as a new attempt: ``%retry RUN [--wait] [-o NAME]``, ``run.retry()``."""
         run, given = self.run_of(Arguments("%retry", keeps=True, waits=True), line)
-        run.book.renew(run.info.type, begin=True)
+        run.book.renew(run.id, resumed=True, begin=True)
         run.retry()
         print(f"run {run.id}: a new attempt is dispatched")  # noqa: T201
         self.kept(run, given.name)
@@ -415,7 +416,12 @@ class PeopleMagics(AgentbookMagics):
         question, line = _word(line)
         if not line.strip():
             raise UsageError(f"a RUN, a QUESTION and a VALUE are required. Write: {_ANSWER}")
-        return answer_in_words(self.handle(run), question, _unquoted(line.strip()), **options)
+        return self._answered(run, answer_in_words(self.handle(run), question, _unquoted(line.strip()), **options))
+
+    def _answered(self, run: str, answer: Input) -> Input:
+        for line in what_next(self.handle(run), "%"):
+            _say(line)
+        return answer
 
     @line_magic
     @no_var_expand
@@ -424,7 +430,7 @@ class PeopleMagics(AgentbookMagics):
         """Let a call run that waits for an approval: ``%approve RUN CALL [--by NAME]``, ``run.approve(CALL)``."""
         arguments = _about_a_call("%approve")
         given = arguments.read(line)
-        return self.handle(given.run).approve(given.call, by=given.by)
+        return self._answered(given.run, self.handle(given.run).approve(given.call, by=given.by))
 
     @line_magic
     @no_var_expand
@@ -437,7 +443,7 @@ class PeopleMagics(AgentbookMagics):
         arguments = _about_a_call("%deny")
         arguments.add_argument("--reason", metavar="TEXT")
         given = arguments.read(line)
-        return self.handle(given.run).deny(given.call, by=given.by, reason=given.reason)
+        return self._answered(given.run, self.handle(given.run).deny(given.call, by=given.by, reason=given.reason))
 
     @line_magic
     @no_var_expand
@@ -730,10 +736,10 @@ def say(agent: Agent, text: str, run_id: str | None, *, conversation: bool = Fal
     if run is None:
         return book.start(agent, text, run_id=run_id, conversation=conversation)
     snapshot = run._snapshot()  # pyright: ignore[reportPrivateUsage] - of one package
-    started_with = snapshot.input
+    started_with = book.redactor.value(book.service.call(with_input, book.connection, snapshot).input)
     if snapshot.type != agent.name or (started_with == book.redactor.value(text) and not again):
         return book.start(agent, text, run_id=run_id, conversation=snapshot.conversation)
-    book.register(agent)
+    book._adopt(run.id, agent)  # pyright: ignore[reportPrivateUsage] - of one package
     if snapshot.ended:
         raise RunEnded(f"run {run_id} is {snapshot.status}: it was started with another text, and takes no more.")
     said = hashlib.sha256(text.encode("utf-8", "backslashreplace")).hexdigest()[:32]

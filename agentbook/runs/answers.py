@@ -22,7 +22,6 @@ from agentbook.errors import (
     RunNotFound,
     UsageError,
     WrongAnswer,
-    how_to_answer,
 )
 from agentbook.ids import root_of, run_of, step_asking
 from agentbook.jetstream.connection import Connection
@@ -32,6 +31,7 @@ from agentbook.journal.records import Resolution, StepRuling, timestamp
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.replay_rules import key_of_approval
 from agentbook.journal.resolutions import StatedOutcome
+from agentbook.notices import how_to_answer
 from agentbook.runs import inputs, storage
 from agentbook.runs.control import resume
 from agentbook.runs.effects import halts_of
@@ -157,7 +157,7 @@ async def _asking(
 def _check_same(run: str, question: str, first: GivenAnswer, value: object, redactor: Redactor) -> None:
     """Refuse an answer that is not the first one: that one stands, since the run may have gone on with it."""
     wanted = redactor.value(codec.encode(value, "the answer"))
-    if codec.digest(first.value) != codec.digest(wanted):
+    if not codec.same(redactor.value(first.value), wanted):
         raise AlreadyAnswered(run, question, first.value, first.by)
 
 

@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
 
+from pydantic import JsonValue
 from pydantic_core import from_json
 
 from agentbook import codec
@@ -30,11 +31,13 @@ from agentbook.jetstream.refusals import (
     WrongLastSequence,
 )
 from agentbook.jetstream.streams import JOURNAL, RUNS
-from agentbook.journal.payloads import filled
+from agentbook.journal.payloads import filled, spilled, unspilled
 from agentbook.journal.records import Commit, decode
 from agentbook.runs.snapshots import VERSION, RunSnapshot
 
 log = logging.getLogger(__name__)
+
+Read = Callable[[JsonValue], object]
 
 _WRITE = "Agentbook-Write"
 """Names one write, so that its writer knows it again: two writers may save the same bytes."""
@@ -56,7 +59,23 @@ class Versioned:
 
 async def create(connection: Connection, snapshot: RunSnapshot) -> Versioned | None:
     """Store a run's first snapshot; None if the id is taken. This write is the claim on the id."""
-    return await save(connection, snapshot, 0)
+    given = await spilled(connection, snapshot.run, snapshot.input, "the input")
+    return await save(connection, snapshot.model_copy(update={"input": given}), 0)
+
+
+async def with_input(connection: Connection, run: RunSnapshot) -> RunSnapshot:
+    """Return a snapshot with its input in place, though that is large and lies in the object store: not to be saved.
+
+    Raises:
+        JournalTruncated: it is missing there.
+    """
+    given = await unspilled(connection, run.run, run.input)
+    return run if given is run.input else run.model_copy(update={"input": given})
+
+
+async def input_of(connection: Connection, run: RunSnapshot) -> object:
+    """Return what a run was started with, decoded. Raises as `with_input`."""
+    return codec.decode(await unspilled(connection, run.run, run.input))
 
 
 async def load(connection: Connection, run: str) -> Versioned | None:
@@ -67,6 +86,14 @@ async def load(connection: Connection, run: str) -> Versioned | None:
     """
     stored = await connection.last(RUNS, connection.names.run(run))
     return None if stored is None else Versioned(decode_snapshot(stored.data, run), stored.seq)
+
+
+async def change(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> None:
+    """Change what a snapshot notes, without any effect; nothing if the run has ended or is not there."""
+    while (current := await load(connection, run)) is not None and not current.snapshot.ended:
+        following = changed(current.snapshot)
+        if following == current.snapshot or await save(connection, following, current.seq):
+            return
 
 
 async def every(connection: Connection) -> AsyncIterator[RunSnapshot]:
@@ -200,22 +227,22 @@ async def store(
         ) from error
 
 
-async def output_of(connection: Connection, run: RunSnapshot, name: str) -> object:
-    """What a completed step completed with, decoded.
+async def output_of(connection: Connection, run: RunSnapshot, name: str, read: Read = codec.decode) -> object:
+    """What a completed step completed with, decoded by `read`.
 
     Raises:
         JournalTruncated: the commit that holds it is gone.
     """
     step = run.steps[name]
     if step.accepted_seq is None:
-        return codec.decode(step.output)
+        return read(step.output)
     stored = await connection.at(JOURNAL, step.accepted_seq)
     record = await filled(connection, decode(stored.data, stored.seq)) if stored else None
     if not isinstance(record, Commit):
         raise JournalTruncated(
             f"the commit that ended step {name} of run {run.run} (record {step.accepted_seq}) is gone"
         )
-    return codec.decode(record.output)
+    return read(record.output)
 
 
 async def results_before(connection: Connection, run: RunSnapshot, name: str) -> dict[str, object]:
@@ -223,9 +250,9 @@ async def results_before(connection: Connection, run: RunSnapshot, name: str) ->
     return {before: await output_of(connection, run, before) for before in run.steps[name].after}
 
 
-async def output_of_run(connection: Connection, run: RunSnapshot) -> object:
+async def output_of_run(connection: Connection, run: RunSnapshot, read: Read = codec.decode) -> object:
     """What a completed run gives: its last step's output, or a dict of them if several have none after them."""
-    return of_last_steps({name: await output_of(connection, run, name) for name in last_steps(run)})
+    return of_last_steps({name: await output_of(connection, run, name, read) for name in last_steps(run)})
 
 
 def last_steps(run: RunSnapshot) -> list[str]:

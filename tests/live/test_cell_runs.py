@@ -66,7 +66,7 @@ async def eventually(condition, seconds=20):
 
 async def enter(book, run):
     """Enter a run, and leave it at once."""
-    async with book.run(run):
+    async with book.run(run, wait=False):
         pass
 
 
@@ -209,7 +209,7 @@ async def test_of_five_books_that_enter_at_once_one_has_the_run(new_book, steps)
 
     async def enters(book):
         try:
-            async with book.run("r") as run:
+            async with book.run("r", wait=False) as run:
                 return await run.step("a", steps.does("a"))
         except HeldElsewhere:
             return "held"
@@ -227,7 +227,7 @@ async def test_of_five_books_that_enter_a_run_that_was_left_one_has_it(new_book,
 
     async def enters(book):
         try:
-            async with book.run("r") as run:
+            async with book.run("r", wait=False) as run:
                 return await run.step("b", steps.does("b"))
         except HeldElsewhere:
             return "held"
@@ -512,7 +512,7 @@ async def test_two_deliveries_at_once_are_one(new_book, steps):
     deliveries = [asyncio.create_task(first.once("e", steps.held("e", gate, entered))) for _ in range(3)]
     await eventually(entered.is_set)
     with pytest.raises(HeldElsewhere):
-        await second.once("e", steps.does("e"))
+        await second.once("e", steps.does("e"), wait=False)
     deliveries[0].cancel()
     gate.set()
     assert await asyncio.gather(*deliveries[1:]) == ["e", "e"]
@@ -556,3 +556,77 @@ async def test_an_events_key_is_a_text(book, key, steps):
     with pytest.raises(ConfigError, match="key"):
         await book.once(key, steps.does("e"))
     assert steps.starts == []
+
+
+async def test_other_work_under_the_key_of_an_event_is_not_done_and_its_sender_is_told(book):
+    with pytest.warns(UserWarning, match="'e' was handled before with other arguments"):
+        assert await asyncio.gather(book.once("e", str.upper, "ada"), book.once("e", str.upper, "ben")) == ["ADA"] * 2
+    with pytest.warns(UserWarning, match="by another function .*upper"):
+        assert await book.once("e", str.title, "ada") == "ADA"
+
+
+async def test_a_step_that_fills_its_argument_instead_of_returning_it_is_told(book):
+    def load(rows, database=None):
+        rows.append(1)
+
+    async with book.run("r") as run:
+        with pytest.warns(UserWarning, match="step 'a': load has changed one of its arguments.*return"):
+            await run.step("a", load, [])
+        with pytest.warns(UserWarning, match="step 'b'"):
+            await run.parallel(Task("b", load, rows=[], database=object()))
+        assert await run.step("c", lambda rows: load(rows) or rows, []) == [1]
+        assert await run.step("d", len, [1]) == 1
+
+
+async def test_code_that_uses_an_object_of_the_callers_loop_is_told_a_way_that_works(book):
+    loop = asyncio.get_running_loop()
+
+    async def query(*_):
+        answer = loop.create_future()
+        if asyncio.get_running_loop() is loop:
+            loop.call_soon(answer.set_result, 42)
+        return await answer
+
+    async def as_told():
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(query(), loop))
+
+    with pytest.raises(agentbook.RunHalted, match="run_coroutine_threadsafe"):
+        await book.start(Agent("clerk", model=query), "hi")
+    async with book.run("r") as run:
+        with pytest.raises(RuntimeError, match="run_coroutine_threadsafe"):
+            await run.step("read", query, replay="safe")
+        with pytest.raises(ResumeHalt, match="run_coroutine_threadsafe"):
+            await run.step("write", query)
+        assert await run.step("mended", as_told) == 42
+
+
+@pytest.mark.parametrize("how", ["run", "once"])
+async def test_who_comes_too_late_reads_who_has_the_run_and_waits_for_its_end(new_book, steps, caplog, how):
+    first, second = new_book(), new_book()
+    gate, entered = asyncio.Event(), asyncio.Event()
+
+    async def pays(book):
+        if how == "once":
+            return await book.once("r", steps.held("pay", gate, entered))
+        async with book.run("r") as run:
+            await run.complete(paid := await run.step("pay", steps.held("pay", gate, entered)))
+            return paid
+
+    early = asyncio.create_task(pays(first))
+    await eventually(entered.is_set)
+    late = asyncio.create_task(pays(second))
+    await eventually(lambda: caplog.messages or late.done())
+    gate.set()
+    assert await asyncio.gather(early, late, return_exceptions=True) == ["pay", "pay"]
+    assert steps.starts == ["pay"]
+    (line,) = caplog.messages
+    assert all(part in line for part in (f"held by {first.name}", f"book.{how}('r', ", "takeover=True"))
+
+
+async def test_a_completed_run_gives_the_errors_again_that_its_code_went_on_from(new_book, steps):
+    for book in new_book(), new_book():
+        async with book.run("r") as run:
+            tasks = Task("a", steps.does("a", KeyError("a"))), Task("b", steps.does("b"))
+            await run.complete(ended := repr(await run.parallel(*tasks, return_exceptions=True)))
+        assert ended == "[KeyError('a'), 'b']"
+    assert sorted(steps.starts) == ["a", "b"]

@@ -13,12 +13,12 @@ import pytest
 from processes import environment, wait_until
 
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, tool
+from agentbook.authoring import Handler
 from agentbook.cli.output import short_duration
 from agentbook.errors import CallLimit, Failure, RunNotFound
 from agentbook.jetstream import embedded
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.settings import Settings
-from agentbook.worker.registry import Registration
 
 pytestmark = pytest.mark.live
 
@@ -97,9 +97,7 @@ def halted(book):
             raise CallLimit("too many calls")
         await ctx.complete(DONE)
 
-    book._registered["hand"] = agent = Agent("hand", model=ScriptedModel([DONE]))
-    book.service.call(book.worker.register, Registration("hand", handle, "code"))
-    run = book.start(agent, "hi", run_id="r")
+    run = book.start(Handler("hand", handle), "hi", run_id="r")
     wait_until(lambda: run.status == "halted", 20)
     mended.set()
     return run
@@ -386,3 +384,11 @@ def test_the_version_and_what_there_is(cli):
     listed = cli("--help")
     for command in ("demo", "up", "down", "status", "doctor", "runs", "show", "attach", "resume", "cancel", "journal"):
         assert command in listed
+
+
+def test_another_text_under_a_used_id_is_told_in_one_line(book):
+    run = book.start(Agent("talker", model=ScriptedModel([DONE, DONE])), "hi", run_id="r", conversation=True)
+    run.steer("one", request_id="m")
+    command = [*COMMAND, "steer", "r", "two", "--id", "m"]
+    done = subprocess.run(command, env=environment(book.settings), capture_output=True, text=True, check=True)
+    assert re.fullmatch(r"warning: the steer 'two' was not sent: .*\n", done.stderr)

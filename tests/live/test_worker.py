@@ -8,32 +8,36 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from processes import wait_until
 
-from agentbook import Agent, RetryPolicy, ScriptedModel, SettableClock, ToolCall, handler, tool
+from agentbook import Agent, RetryPolicy, ScriptedModel, SettableClock, ToolCall, handler, tool, workflow
 from agentbook import open as open_book
+from agentbook.authoring import Handler
 from agentbook.book.starting import first_snapshot
 from agentbook.errors import RunCancelledError, RunHalted
 from agentbook.jetstream.streams import JOURNAL, TASKS
 from agentbook.runs.control import start
 from agentbook.runs.timers import now_of
 from agentbook.worker.execution import Execution
-from agentbook.worker.registry import Registration
 
 pytestmark = pytest.mark.live
 
 DONE = "done"
 
 
+def by_hand(function):
+    """A handler that passes for the same code, whichever function stands for it in a book."""
+    made = Handler("hand", function)
+    object.__setattr__(made, "code", "code")
+    return made
+
+
 def serve(book, handler):
     """Have a low-level handler work on the runs of type `hand`."""
-    book.service.call(book.worker.register, Registration("hand", handler, "code"))
+    book.register(by_hand(handler))
 
 
 def begin(book, handler):
     """Start a run of a low-level handler."""
-    # `start` takes agents only, and would register it in the handler's place.
-    book._registered["hand"] = agent = Agent("hand", model=ScriptedModel([DONE]))
-    serve(book, handler)
-    return book.start(agent, "hi", run_id="r")
+    return book.start(by_hand(handler), "hi", run_id="r")
 
 
 def kinds(run):
@@ -281,8 +285,6 @@ def test_a_handler_that_swallows_exceptions_swallows_no_fence(new_book, way):
         await ctx.complete("finished by another")
 
     second = new_book()
-    # Both serve the type; the first one's new deliveries are finished the same way.
-    serve(first, finish)
     serve(second, finish)
     run = second.attach("r", force=True)
     assert run.wait(20) == "finished by another"
@@ -372,3 +374,22 @@ def test_an_attempt_that_timed_out_before_anybody_took_it_up_is_not_begun(agentb
         clock.advance(timedelta(seconds=60))
         assert run.wait(20) == "done"
     assert begun == [2]
+
+
+@pytest.mark.parametrize(
+    ("kind", "named", "mend"),
+    [("tool", "tool 'rows'", "Write `def`"), ("step", "step 'rows'", "Write `def`"), ("model", "`async", "to_thread")],
+)
+def test_code_that_blocks_the_loop_is_named_with_the_mend(book, caplog, kind, named, mend):
+    async def count(given: object = None) -> str:
+        wait_until(lambda: caplog.messages, 10)
+        return DONE
+
+    async def flow(run, given):
+        return await run.step("rows", count)
+
+    model = count if kind == "model" else ScriptedModel([ToolCall("rows"), DONE])
+    agent = Agent("counter", model=model, tools=[tool(replay="safe", name="rows")(count)])
+    assert book.start(workflow()(flow) if kind == "step" else agent, "hi").wait(20) == DONE
+    assert [line[: len(named)] for line in caplog.messages] == [named]
+    assert all(part in caplog.messages[0] for part in ("async def count", "test_worker.py:", mend))

@@ -19,7 +19,7 @@ EXPORTED = {
         "Agent", "Budget", "Handler", "Image", "LoopBounds", "ModelReply", "ModelRequest", "ProviderModel",
         "RecordedModel", "RetryPolicy", "Saga", "ScriptedModel",
         "StepSpec", "Task", "TaskContext", "Tool", "ToolCall", "Workflow", "WorkflowContext", "did_not_happen",
-        "handler", "happened", "mcp_tools", "record", "sub_agent", "tool", "unknown", "workflow",
+        "TasksFailed", "handler", "happened", "mcp_tools", "record", "sub_agent", "tool", "unknown", "workflow",
     ],
     "errors": [
         "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "BudgetExceeded",
@@ -37,6 +37,7 @@ EXPORTED = {
         "Fenced", "Paused", "QuestionPending", "ResumeHalt",
         "CancelSignal", "Signal", "Sleeping",
     ],
+    "warnings": ["AgentbookWarning"],
     "about itself": ["__version__"],
 }  # fmt: skip
 NAMES = sorted(name for group in EXPORTED.values() for name in group)
