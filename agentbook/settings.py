@@ -102,7 +102,7 @@ class Settings:
 
     @classmethod
     def from_environment(cls, environ: Mapping[str, str] | None = None) -> Settings:
-        """Read ``AGENTBOOK_*`` variables over the defaults.
+        """Read ``AGENTBOOK_*`` variables over the defaults. One that is empty counts as not set.
 
         Raises:
             ConfigError: a variable's text is not of its field's type, or a value is out of range.
@@ -111,9 +111,14 @@ class Settings:
         given: dict[str, object] = {}
         for field in fields(cls):
             variable = _PREFIX + field.name.upper()
-            if variable in environ:
-                given[field.name] = _parse(variable, environ[variable], field.default)
+            if text := environ.get(variable, "").strip():
+                given[field.name] = _parse(variable, text, field.default)
         return replace(cls(), **given)  # pyright: ignore[reportArgumentType] - parsed by each field's own type
+
+
+def url_from_environment() -> str | None:
+    """Return the server that ``AGENTBOOK_URL`` names for the commands of the terminal; None if it names none."""
+    return os.environ.get(f"{_PREFIX}URL", "").strip() or None
 
 
 def _parse(variable: str, text: str, default: object) -> object:
@@ -134,6 +139,6 @@ def _parse(variable: str, text: str, default: object) -> object:
             case Path():
                 return Path(text)
             case _:
-                return text or None
+                return text
     except (ValueError, KeyError):
         raise ConfigError(f"{variable}={text!r} is not a {kind}") from None

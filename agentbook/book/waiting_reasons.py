@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import shlex
 from typing import TYPE_CHECKING
 
@@ -23,7 +22,7 @@ from agentbook.runs.liveness import Stalled, ask_holder, holding_of
 from agentbook.runs.pending import waiting_in
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
 from agentbook.runs.timers import now_of
-from agentbook.settings import Settings
+from agentbook.settings import Settings, url_from_environment
 from agentbook.views.untrusted_text import gist, sentence
 from agentbook.views.words import instant, still_waits, waiting
 
@@ -39,7 +38,6 @@ _LOOKS = 10
 
 _HELD = "held elsewhere"
 
-_URL = "AGENTBOOK_URL"
 
 _MEANWHILE = "No process is needed until then: end this one with Ctrl-C if you like, and start it again later."
 
@@ -171,7 +169,7 @@ def _here(book: Book, command: str) -> str:
     names = ("dir", "durability", "namespace") if book.embedded else ("namespace",)
     needed = {name: str(getattr(book.settings, name)) for name in names}
     needed = {name: value for name, value in needed.items() if value != str(getattr(there, name))}
-    if not book.embedded and _URL not in os.environ:
-        needed["url"] = book.target.url
+    if book.embedded != (url_from_environment() is None):
+        needed["url"] = "" if book.embedded else book.target.url
     given = "".join(f"AGENTBOOK_{name.upper()}={shlex.quote(value)} " for name, value in needed.items())
     return command.replace("agentbook ", f"{given}agentbook ")

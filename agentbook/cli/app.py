@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import sys
+import traceback
 import warnings
 
 import typer
 
 import agentbook
 from agentbook.cli import demo, runs, server, worker
-from agentbook.cli.output import fail
+from agentbook.cli.output import NOT_DONE, fail
 from agentbook.errors import AgentbookError
 from agentbook.notices import AgentbookWarning
 
@@ -18,6 +19,8 @@ _with_place = warnings.formatwarning
 app = typer.Typer(
     name="agentbook",
     help="Durable agents on a local NATS JetStream: look at their runs, resume them, audit their journals.",
+    epilog="Exit codes: 0 all is well; 1 what was found is bad (a damaged journal, a failed run); "
+    "2 the command could not be done (no such run, no server, a wrong argument).",
     no_args_is_help=True,
     add_completion=True,
     pretty_exceptions_enable=False,
@@ -62,6 +65,9 @@ def main() -> None:
         app()
     except AgentbookError as error:
         fail(str(error))
-        sys.exit(1)
+        sys.exit(NOT_DONE)
+    except Exception:  # noqa: BLE001 - Python's own exit code would say that something was found
+        traceback.print_exc()
+        sys.exit(NOT_DONE)
     except KeyboardInterrupt:
         sys.exit(130)

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from agentbook.cli.output import console, say
+from agentbook.cli.output import BAD_NEWS, console, say
 from agentbook.crashlab import failpoints, parse_fault
 from agentbook.demo import Effect, Outcome, play
 from agentbook.errors import ConfigError, UsageError
@@ -70,7 +70,7 @@ def demo(
     if keep is not None:
         say(f"\nLook around: agentbook show order-42 --dir {keep / 'store'}")
     if not outcome.held:
-        raise typer.Exit(1)
+        raise typer.Exit(BAD_NEWS)
 
 
 def _report(outcome: Outcome) -> str:

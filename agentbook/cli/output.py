@@ -1,36 +1,55 @@
-"""What the commands print, and how they open a book."""
+"""What the commands share: their options and exit codes, what they print, and how they open a book."""
 
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 from rich.console import Console
 from rich.text import Text
+from typer.core import TyperCommand
 
 from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.errors import UsageError
 from agentbook.jetstream.server import Folder as EmbeddedFolder
-from agentbook.settings import Settings
+from agentbook.settings import Settings, url_from_environment
+
+BAD_NEWS = 1
+"""Exit code: the command did its work, and what it found is bad, such as a damaged journal or a failed run."""
+
+NOT_DONE = 2
+"""Exit code: the command could not do its work. The parser of the command line uses the same."""
+
+_OPTION = re.compile(r"--?[A-Za-z][\w-]*(?==|$)")
 
 Folder = Annotated[Path | None, typer.Option("--dir", help="Folder of the embedded server.", show_default=".agentbook")]
 Url = Annotated[
     str | None,
     # A variable, since a command line, with the password in it, can be read by everybody on the machine.
-    typer.Option("--url", envvar="AGENTBOOK_URL", help="A NATS server of yours, instead of the embedded one."),
+    typer.Option("--url", help="A NATS server of yours, instead of the embedded one.", show_default="AGENTBOOK_URL"),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 RunId = Annotated[str, typer.Argument(metavar="RUN", help="The run's id.", show_default=False)]
 
 console = Console(highlight=False, soft_wrap=True)
 _errors = Console(stderr=True, highlight=False, soft_wrap=True)
+
+
+class TakesValues(TyperCommand):
+    """A command whose arguments may begin with a dash, as ``-5`` and ``"- milk"`` do. A mistyped option is refused."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        known = {name for parameter in self.get_params(ctx) for name in parameter.opts}
+        ctx.ignore_unknown_options = all(found[0] in known for found in map(_OPTION.match, args) if found)
+        return super().parse_args(ctx, args)
 
 
 def say(text: object = "", style: str = "") -> None:
@@ -41,6 +60,12 @@ def say(text: object = "", style: str = "") -> None:
 def fail(text: str) -> None:
     """Print what went wrong, to standard error."""
     _errors.print(Text.assemble(("error: ", "bold red"), text))
+
+
+def bad_news(text: object) -> typer.Exit:
+    """Print what a command has found to be wrong. Return what ends it."""
+    fail(str(text))
+    return typer.Exit(BAD_NEWS)
 
 
 def as_json(value: object) -> None:
@@ -67,6 +92,11 @@ def settings_for(folder: Path | None) -> Settings:
     return replace(settings, dir=within if EmbeddedFolder(within).config.exists() else folder)
 
 
+def url_for(folder: Path | None, url: str | None) -> str | None:
+    """The server of a command; None for the embedded one. What is typed wins over ``AGENTBOOK_URL``."""
+    return url or (url_from_environment() if folder is None else None)
+
+
 @contextmanager
 def opened(folder: Path | None, url: str | None, *, new: bool = False) -> Generator[Book]:
     """An open book for one command.
@@ -77,7 +107,7 @@ def opened(folder: Path | None, url: str | None, *, new: bool = False) -> Genera
     Raises:
         UsageError: the folder has none; the command was probably typed in another folder than it was meant for.
     """
-    settings = settings_for(folder)
+    settings, url = settings_for(folder), url_for(folder, url)
     if url is None and not new and not EmbeddedFolder(settings.dir).config.exists():
         raise UsageError(
             f"there is no book in {settings.dir.absolute()}: go to the folder of your notebook or script, or name the "

@@ -19,8 +19,31 @@ from rich.progress import track
 from agentbook import codec
 from agentbook.book import Input, Run, RunInfo
 from agentbook.book.answers import answer_in_words, json_or_text, what_next
-from agentbook.cli.output import AsJson, Folder, RunId, Url, as_json, console, opened, say, short_duration
-from agentbook.errors import ConfigError, JournalError, MissingExtra, UsageError
+from agentbook.cli.output import (
+    BAD_NEWS,
+    AsJson,
+    Folder,
+    RunId,
+    TakesValues,
+    Url,
+    as_json,
+    bad_news,
+    console,
+    opened,
+    say,
+    short_duration,
+)
+from agentbook.errors import (
+    ConfigError,
+    Failure,
+    FormatVersion,
+    JournalError,
+    JournalUnavailable,
+    MissingExtra,
+    RunCancelledError,
+    RunHalted,
+    UsageError,
+)
 from agentbook.journal.check import CheckReport
 from agentbook.journal.records import Commit, Pause, Record
 from agentbook.runs import storage
@@ -112,7 +135,7 @@ def _traceback(run: Run) -> str | None:
 
 
 def attach(run: RunId, folder: Folder = None, url: Url = None, force: Force = False) -> None:
-    """Watch a run until it ends; have it go on if nobody works on it."""
+    """Watch a run until it ends; have it go on if nobody works on it. Exit 1 if it fails, halts or is cancelled."""
     with opened(folder, url) as book:
         handle = book.attach(run, force=force)
         info = handle.info
@@ -125,6 +148,8 @@ def attach(run: RunId, folder: Folder = None, url: Url = None, force: Force = Fa
                 raise
             # A terminal does not have the class of a typed result.
             say(book.service.call(storage.output_of_run, book.connection, ended.snapshot, codec.shown))
+        except (Failure, RunHalted, RunCancelledError) as stopped:
+            raise bad_news(stopped) from stopped
 
 
 def resume(
@@ -281,7 +306,7 @@ def _cut(text: str, width: int) -> str:
 def add_inputs(app: typer.Typer) -> None:
     """Add the commands about inputs."""
     for command in (steer, followup, inputs, withdraw):
-        app.command()(command)
+        app.command(cls=TakesValues)(command)
 
 
 def steer(
@@ -329,12 +354,15 @@ def withdraw(
         handle: Run = book.get(run)
         if not handle.withdraw(id):
             state = next(each.told for each in handle.inputs() if each.request_id == id)
-            raise UsageError(f"input {id} cannot be withdrawn any more: {state}")
+            raise bad_news(f"input {id} cannot be withdrawn any more: {state}")
     say(f"input {id} is withdrawn: it is never read")
 
 
 def _told(given: Input, wait: float | None) -> None:
-    stands = given.wait(wait) if wait is not None else given
+    try:
+        stands = given.wait(wait) if wait is not None else given
+    except TimeoutError as late:
+        raise bad_news(late) from late
     say(f"{stands.request_id}: {stands.told}")
 
 
@@ -370,9 +398,14 @@ def show_journal(
 
 
 def check(run: RunId, folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
-    """Audit a run's journal: every rule that a correct history keeps. Exit 1 on a violation."""
+    """Audit a run's journal: every rule that a correct history keeps. Exit 1 if it is damaged."""
     with opened(folder, url) as book:
-        report = book.get(run).check()
+        try:
+            report = book.get(run).check()
+        except (JournalUnavailable, FormatVersion):
+            raise  # they say nothing about the journal's health
+        except JournalError as damage:
+            raise bad_news(damage) from damage
     if json:
         as_json(_report(report))
     else:
@@ -381,7 +414,7 @@ def check(run: RunId, folder: Folder = None, url: Url = None, json: AsJson = Fal
             for record in violation.records:
                 say(f"    {record.encode().decode()}")
     if not report:
-        raise typer.Exit(1)
+        raise typer.Exit(BAD_NEWS)
 
 
 def _report(report: CheckReport) -> dict[str, object]:
@@ -413,7 +446,7 @@ def _record_fields(record: Record) -> str:
 def add_people(app: typer.Typer) -> None:
     """Add the commands about what waits for a person."""
     for command in (pending, answer, approve, deny):
-        app.command()(command)
+        app.command(cls=TakesValues)(command)
     app.command(hidden=True)(halts)
 
 
@@ -542,7 +575,7 @@ def prune(
         elif dry_run:
             say("\n".join(old))
             say(f"{len(old)} runs would be removed", "dim")
-        elif yes or typer.confirm(f"Remove {len(old)} runs for good?"):
+        elif yes or typer.confirm(f"Remove {len(old)} runs for good?", abort=True):
             for run in track(old, "removing", console=console):
                 book.purge(run)
             say(f"{len(old)} runs removed")

@@ -14,10 +14,12 @@ from typing import Annotated
 import typer
 
 import agentbook
-from agentbook.cli.output import AsJson, Folder, Url, as_json, opened, say, settings_for
-from agentbook.errors import ConfigError, MissingExtra
+from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, opened, say, settings_for, url_for
+from agentbook.errors import ConfigError, MissingExtra, UsageError
 from agentbook.jetstream import doctor as jetstream_doctor
 from agentbook.jetstream import embedded
+from agentbook.jetstream.connection import connect, parse
+from agentbook.settings import Settings
 
 _SIGNS = {"ok": ("✓", "green"), "warn": ("!", "yellow"), "fail": ("✗", "bold red")}
 
@@ -30,9 +32,15 @@ def add_server(app: typer.Typer) -> None:
         app.command()(command)
 
 
-def up(folder: Folder = None) -> None:
-    """Start the folder's nats-server, and make its streams. It ends when nobody has used it for a while."""
-    with opened(folder, None, new=True) as book:
+def up(folder: Folder = None, url: Url = None) -> None:
+    """Start the folder's nats-server, and make its streams. It ends when nobody has used it for a while.
+
+    On a server of yours, only make the streams.
+    """
+    with opened(folder, url, new=True) as book:
+        if not book.embedded:
+            say(f"up: {book.target.url}, a server of yours, has agentbook's streams")
+            return
         grace = book.settings.server_grace
         say(f"up: {book.target.url}, durability {book.settings.durability}, in {book.settings.dir}")
     say(f"It stays while somebody uses it, and {grace:g} s longer (AGENTBOOK_SERVER_GRACE).")
@@ -44,12 +52,24 @@ def down(
 ) -> None:
     """Stop the folder's nats-server."""
     settings = settings_for(folder)
+    if url_for(folder, None) is not None:
+        raise UsageError(
+            "AGENTBOOK_URL names a server of yours, which agentbook does not stop. To stop the embedded server of a "
+            f"folder, name the folder: agentbook down --dir {settings.dir}"
+        )
     say("down" if embedded.down(settings, force=force) else f"no server runs in {settings.dir}")
 
 
-def status(folder: Folder = None, json: AsJson = False) -> None:
-    """Tell whether the folder's server runs, and who uses it."""
+def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
+    """Tell whether the folder's server runs, and who uses it; of a server of yours, whether it answers."""
     settings = settings_for(folder)
+    if (url := url_for(folder, url)) is not None:
+        address = asyncio.run(_reached(url, settings))
+        if json:
+            as_json({"url": address})
+        else:
+            say(f"{address}  a server of yours, and it answers; `agentbook doctor` examines it")
+        return
     found = embedded.status(settings)
     if json:
         as_json(None if found is None else asdict(found))
@@ -63,9 +83,16 @@ def status(folder: Folder = None, json: AsJson = False) -> None:
             say(found.trouble, "bold red")
 
 
+async def _reached(url: str, settings: Settings) -> str:
+    """Connect to a server, and change nothing on it. Return its address without the password."""
+    target = parse(url)
+    await (await connect(target, settings)).close()
+    return target.url
+
+
 def doctor(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
     """Examine the machine, the folder, the server and its streams. Exit 1 if something is broken."""
-    checks = asyncio.run(jetstream_doctor.doctor(settings_for(folder), url))
+    checks = asyncio.run(jetstream_doctor.doctor(settings_for(folder), url_for(folder, url)))
     if json:
         as_json([asdict(check) for check in checks])
     else:
@@ -73,7 +100,7 @@ def doctor(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
             sign, style = _SIGNS[check.verdict]
             say(f"{sign} {check.name}: {check.found}" + (f" — {check.advice}" if check.advice else ""), style)
     if any(check.verdict == "fail" for check in checks):
-        raise typer.Exit(1)
+        raise typer.Exit(BAD_NEWS)
 
 
 def add_lab(app: typer.Typer) -> None:

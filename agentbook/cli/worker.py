@@ -20,7 +20,7 @@ import typer
 from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.book.code_loading import load_source
-from agentbook.cli.output import Folder, Url, fail, say, settings_for
+from agentbook.cli.output import BAD_NEWS, Folder, Url, fail, say, settings_for, url_for
 from agentbook.errors import ConfigError
 from agentbook.worker.registry import startables_in
 
@@ -74,7 +74,7 @@ def worker(
         if not quiet:
             say(text)
 
-    with _stops() as asked, open_book(url, settings=settings, engine=engine) as book:
+    with _stops() as asked, open_book(url_for(folder, url), settings=settings, engine=engine) as book:
         book.register(*(found[each] for each in wanted))
         tell(
             f"worker {os.getpid()} serves {', '.join(book.worker.types)} on {book.target.url} · "
@@ -83,7 +83,7 @@ def worker(
         given_up = _watch(book, asked, broken, tell)
         if given_up is not None:
             fail(given_up)
-            raise typer.Exit(1)
+            raise typer.Exit(BAD_NEWS)
         _drain(book, asked, drain, tell)
     tell(f"worker {os.getpid()} stopped")
 

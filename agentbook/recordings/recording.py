@@ -43,7 +43,7 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False) -> Model
         >>> agentbook.record("answers.jsonl", recorded=True)  # doctest: +SKIP
         models: recorded · 3 answers from answers.jsonl, no key and no network
     """
-    forced = os.environ.get(FORCED, "")
+    forced = os.environ.get(FORCED, "").strip()
     if forced not in ("", "recorded"):
         raise ConfigError(f"{FORCED}={forced!r}: it may say 'recorded', or nothing")
     if path is None:

@@ -12,7 +12,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from processes import environment, wait_until
 
-from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, tool
+from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.authoring import Handler
 from agentbook.cli.output import short_duration
 from agentbook.errors import CallLimit, Failure, RunNotFound
@@ -27,13 +27,15 @@ COMMAND = [sys.executable, "-m", "agentbook"]
 
 
 class Cli:
-    def __init__(self, settings):
+    def __init__(self, settings, **variables):
         self.settings = settings
+        self.variables = variables
 
     def __call__(self, *arguments, code=0):
         """Run a command; what it printed, and what it complained about if it must fail."""
         done = subprocess.run(
-            [*COMMAND, *arguments], env=environment(self.settings), capture_output=True, text=True, timeout=50
+            [*COMMAND, *arguments], env=environment(self.settings) | self.variables,
+            capture_output=True, text=True, timeout=50
         )
         assert done.returncode == code, done.stdout + done.stderr
         assert "Traceback" not in done.stderr
@@ -118,7 +120,7 @@ def test_up_status_and_down_start_show_and_stop_the_folders_server(folder):
 
 def test_down_refuses_while_others_use_the_server_and_says_who_and_force_does_it(folder):
     lease = embedded.acquire(folder.settings)
-    assert str(os.getpid()) in folder("down", code=1)
+    assert str(os.getpid()) in folder("down", code=2)
     assert folder("down", "--force").strip() == "down"
     lease.release()
 
@@ -140,7 +142,7 @@ def test_doctor_passes_where_all_is_well_and_fails_where_something_is_broken(cli
 def test_only_up_makes_a_book_in_a_folder_that_has_none(tmp_path):
     cli = Cli(Settings(dir=tmp_path / "typo", durability="process", server_grace=0.2))
     for command in (["runs"], ["show", "r"], ["pending"], ["prune", "--older-than", "1d"]):
-        assert f"there is no book in {tmp_path}/typo" in cli(*command, code=1)
+        assert f"there is no book in {tmp_path}/typo" in cli(*command, code=2)
     assert not (tmp_path / "typo").exists()
     cli("up")
     assert f"No runs yet in {tmp_path}/typo" in cli("runs")
@@ -163,7 +165,7 @@ def test_runs_lists_and_filters(book, cli):
     assert [info["title"] for info in cli.json("runs", "--label", "team=red")] == ["The first"]
     assert cli.json("runs", "--status", "failed") == []
     assert "No run matches" in cli("runs", "--status", "failed")
-    assert "running, waiting, halted" in cli("runs", "--status", "bogus", code=1)
+    assert "running, waiting, halted" in cli("runs", "--status", "bogus", code=2)
     assert [info["id"] for info in cli.json("runs", "--limit", "1")] == ["two"]
     text = cli("runs")
     assert "looker" in text
@@ -280,7 +282,7 @@ def test_attach_prints_the_answer_of_a_finished_run(book, cli):
 
 def test_resolve_names_its_own_options_where_none_or_two_are_given(cli):
     for options in ([], ["--error", "no", "--did-not-happen"]):
-        assert "--value VALUE" in cli("resolve", "r", "r.agent.0.1", *options, code=1)
+        assert "--value VALUE" in cli("resolve", "r", "r.agent.0.1", *options, code=2)
 
 
 def test_a_failed_run_tells_why_and_where(book, cli):
@@ -346,7 +348,7 @@ def test_retry_begins_a_halted_turn_again_as_a_new_attempt(halted, cli):
 
 def test_retry_of_a_run_that_is_not_halted_says_so(book, cli):
     two_turns(book)
-    assert "completed" in cli("retry", "r", code=1)
+    assert "completed" in cli("retry", "r", code=2)
 
 
 def test_cancel_ends_a_run_and_keeps_the_reason(book, cli, held):
@@ -360,13 +362,13 @@ def test_cancel_ends_a_run_and_keeps_the_reason(book, cli, held):
     ["show", "attach", "resume", "retry", "cancel", "graph", "journal show", "journal check"],
 )
 def test_an_unknown_run_is_named_in_one_line(cli, command):
-    said = cli(*command.split(), "nobody", code=1)
+    said = cli(*command.split(), "nobody", code=2)
     assert "nobody" in said
     assert len(said.strip().splitlines()) == 1
 
 
 def test_no_server_at_a_url_is_one_line_that_says_what_to_do(cli):
-    said = cli("runs", "--url", "nats://127.0.0.1:1", code=1)
+    said = cli("runs", "--url", "nats://127.0.0.1:1", code=2)
     assert "start one there" in said
     assert len(said.strip().splitlines()) == 1
 
@@ -374,7 +376,7 @@ def test_no_server_at_a_url_is_one_line_that_says_what_to_do(cli):
 def test_a_store_that_cannot_be_used_is_one_line(tmp_path):
     file = tmp_path / "file"
     file.write_text("not a folder")
-    said = Cli(Settings(dir=file, durability="process"))("runs", code=1)
+    said = Cli(Settings(dir=file, durability="process"))("runs", code=2)
     assert str(file) in said
     assert len(said.strip().splitlines()) == 1
 
@@ -392,3 +394,31 @@ def test_another_text_under_a_used_id_is_told_in_one_line(book):
     command = [*COMMAND, "steer", "r", "two", "--id", "m"]
     done = subprocess.run(command, env=environment(book.settings), capture_output=True, text=True, check=True)
     assert re.fullmatch(r"warning: the steer 'two' was not sent: .*\n", done.stderr)
+
+
+def test_a_record_that_cannot_be_read_is_damage(new_book, agentbook_settings):
+    apart = new_book(namespace=f"{agentbook_settings.namespace}y")
+    two_turns(apart)
+    apart.service.call(apart.connection.publish, apart.connection.names.journal("r", "agent"), b"garbage")
+    Cli(apart.settings)("journal", "check", "r", code=1)
+
+
+def test_a_value_may_begin_with_a_dash_and_a_mistyped_option_is_no_value(book, cli):
+    @workflow()
+    async def freezer(run, _):
+        return [await run.ask("degrees", "How cold?", float), await run.ask("list", "What is in it?", str)]
+
+    run = book.start(freezer, run_id="r")
+    wait_until(book.pending, 20)
+    cli("answer", "r", "degrees", "-5.5", "--by", "ada")
+    wait_until(book.pending, 20)
+    cli("answer", "r", "list", "--jsno", code=2)
+    cli("answer", "r", "list", "- peas")
+    assert run.wait(20) == [-5.5, "- peas"]
+
+
+def test_the_commands_about_the_server_mean_the_one_in_the_environment_unless_a_folder_is_typed(book, tmp_path):
+    there = Cli(Settings(dir=tmp_path / "none"), AGENTBOOK_URL=f"{book.target.url}\n")
+    assert there.json("status") == {"url": book.target.url}
+    assert "agentbook down --dir" in there("down", code=2)
+    assert "there is no book" in there("runs", "--dir", str(tmp_path), code=2)

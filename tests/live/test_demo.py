@@ -113,7 +113,7 @@ def test_a_demo_whose_agent_repeats_the_refund_exits_1_and_names_the_guarantee(t
 @pytest.mark.parametrize("failpoint", ["after_spill", "after_claim@9", "inside_tool:nobody"])
 def test_a_place_that_the_run_never_comes_to_proves_nothing_and_says_so(tmp_path, failpoint):
     code, said, _ = demo(tmp_path, "--crash", failpoint)
-    assert code == 1
+    assert code == 2
     assert "never came to failpoint" in said
     nothing_left(tmp_path)
 
@@ -121,7 +121,7 @@ def test_a_place_that_the_run_never_comes_to_proves_nothing_and_says_so(tmp_path
 @pytest.mark.parametrize("wrong", ["nowhere", "after_claim@x"])
 def test_a_failpoint_that_there_is_not_is_refused_with_the_ones_there_are(tmp_path, wrong):
     code, said, _ = demo(tmp_path, "--crash", wrong)
-    assert code == 1
+    assert code == 2
     assert "inside_tool" in said
 
 
@@ -131,7 +131,7 @@ def test_a_kept_store_can_be_looked_at_and_is_not_overwritten(tmp_path):
     assert code == 0, said
     assert str(keep / "store") in said
     code, said, _ = demo(tmp_path, "--keep", str(keep))
-    assert code == 1
+    assert code == 2
     assert "name another folder" in said
 
 

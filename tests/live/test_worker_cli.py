@@ -183,7 +183,7 @@ def test_what_a_worker_cannot_run_is_refused_with_what_to_do(book, folder, cells
 
     with a_worker(book, folder, a_notebook(folder / "bad.ipynb", *cells)) as worker:
         text, _ = worker.communicate(timeout=30)
-    assert worker.returncode == 1
+    assert worker.returncode == 2
     assert re.search(said, text), text
     assert "Traceback" not in text
 
@@ -199,7 +199,7 @@ def test_what_a_worker_cannot_run_is_refused_with_what_to_do(book, folder, cells
 def test_a_source_or_type_that_is_not_there_is_named(book, folder, arguments, said):
     with a_worker(book, folder, *arguments) as worker:
         text, _ = worker.communicate(timeout=30)
-    assert worker.returncode == 1
+    assert worker.returncode == 2
     assert said in text
 
 
@@ -214,7 +214,7 @@ def test_a_file_that_would_start_its_runs_in_each_worker_is_refused_with_what_to
     (folder / "script.py").write_text(f"{SOURCE}\nimport agentbook\nagentbook.open().start(count, 1)\n")
     with a_worker(book, folder, "script.py") as worker:
         text, _ = worker.communicate(timeout=30)
-    assert worker.returncode == 1
+    assert worker.returncode == 2
     assert "script.py opens a book while a worker loads it" in text
     assert 'below `if __name__ == "__main__":`' in text
     assert "Traceback" not in text

@@ -55,6 +55,11 @@ def test_the_process_environment_is_the_default_source(monkeypatch: pytest.Monke
     assert Settings.from_environment().concurrency == 3
 
 
+@pytest.mark.parametrize("empty", ["", " \r"])
+def test_a_variable_that_is_empty_means_the_default(empty: str) -> None:
+    assert Settings.from_environment({f"AGENTBOOK_{name.upper()}": empty for name in Settings.__slots__}) == Settings()
+
+
 def test_other_variables_are_left_alone() -> None:
     assert Settings.from_environment({"AGENTBOOK_REQUIRE": "node", "ACK_WAIT": "1"}) == Settings()
 
@@ -63,7 +68,7 @@ def test_other_variables_are_left_alone() -> None:
     ("variable", "text"),
     [
         ("AGENTBOOK_ACK_WAIT", "soon"),
-        ("AGENTBOOK_HEARTBEAT", ""),
+        ("AGENTBOOK_HEARTBEAT", "often"),
         ("AGENTBOOK_RESTART_LIMIT", "2.5"),
         ("AGENTBOOK_LEGACY_STEP_EVENTS", "maybe"),
     ],
