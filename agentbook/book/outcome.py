@@ -30,7 +30,7 @@ from agentbook.errors import (
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.check import CheckReport
 from agentbook.journal.reader import FoldCache, audit, read_fold, read_journal
-from agentbook.journal.records import ModelResponse, Record
+from agentbook.journal.records import FailedRequest, ModelResponse, Record
 from agentbook.journal.rollback import RollbackSummary, summarize
 from agentbook.journal.tool_results import place_in_user_code
 from agentbook.runs import storage
@@ -227,7 +227,7 @@ def result_of(output: object, records: Sequence[Record], timeline: Timeline, tur
 def _usage(records: Sequence[Record]) -> dict[str, float]:
     total: dict[str, float] = {}
     for record in records:
-        if isinstance(record, ModelResponse):
+        if isinstance(record, ModelResponse | FailedRequest):
             for name, amount in amounts(record.usage).items():
                 total[name] = total.get(name, 0) + amount
     return total

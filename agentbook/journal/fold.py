@@ -160,6 +160,8 @@ class Fold:
                     self.preamble = codec.digest(record.preamble)
             case FailedRequest():
                 past.failed.append(record)
+                if record.response is not None:
+                    self.spent += spent_by(record.usage)
             case ToolIntent():
                 call = PastCall(record.position, record)
                 past.calls[record.position] = call

@@ -174,9 +174,11 @@ class FailedRequest(Envelope, frozen=True):
         retry_after: seconds that the provider asked to wait.
         again: when a model is asked next; None if none is.
         raised: the exception in stored form, if the code went another way because of it: it is given it again.
+        response: a reply that was cut off, as far as it came. It was paid for, so it counts as any other does.
+        usage: what that reply cost.
     """
 
-    of_2: ClassVar[frozenset[str]] = frozenset({"raised"})
+    of_2: ClassVar[frozenset[str]] = frozenset({"raised", "response", "usage"})
 
     kind: Literal["model.failed"] = "model.failed"
     position: int
@@ -186,6 +188,8 @@ class FailedRequest(Envelope, frozen=True):
     retry_after: float | None = None
     again: str | None = None
     raised: JsonValue = None
+    response: JsonValue = None
+    usage: dict[str, JsonValue] | None = None
     ms: float
 
 

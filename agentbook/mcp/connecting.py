@@ -28,9 +28,11 @@ from mcp_types import (
     TextContent,
     TextResourceContents,
 )
+from pydantic_core import from_json
 
 from agentbook.errors import ToolError
 from agentbook.models import Image
+from agentbook.models.readable import as_text
 
 T = TypeVar("T")
 
@@ -200,12 +202,33 @@ def value_of(result: CallToolResult) -> object:
         ToolError: the tool says that it failed; the model reads why.
     """
     parts = [_part(each) for each in result.content]
+    data = result.structured_content
     if result.is_error:
-        text = "\n".join(part for part in parts if isinstance(part, str))
-        raise ToolError("MCPError", text or "the tool failed, and does not say why")
-    if result.structured_content is not None and not any(isinstance(part, Image) for part in parts):
-        return result.structured_content
+        raise failure(parts, data)
+    if data is not None and not any(isinstance(part, Image) for part in parts):
+        return data
+    parts = _with_data(parts, data)
     return parts[0] if len(parts) == 1 and isinstance(parts[0], str) else parts or None
+
+
+def failure(parts: list[object], data: object) -> ToolError:
+    """The error of a tool: what its server says of it, and on a line of its own the data that came with that."""
+    lines = [
+        "[image, which is not shown]" if isinstance(part, Image) else as_text(part) for part in _with_data(parts, data)
+    ]
+    return ToolError("MCPError", "\n".join(lines) or "the tool failed, and does not say why")
+
+
+def _with_data(parts: list[object], data: object) -> list[object]:
+    """The parts and the data, unless one of them is its JSON already: servers are advised to send both."""
+    return parts if data is None or any(_says(part, data) for part in parts) else [*parts, data]
+
+
+def _says(part: object, data: object) -> bool:
+    try:
+        return isinstance(part, str) and from_json(part) == data
+    except ValueError:
+        return False
 
 
 def _part(content: object) -> object:
@@ -213,7 +236,7 @@ def _part(content: object) -> object:
         case TextContent():
             return content.text
         case ImageContent():
-            return Image(url=f"data:{content.mime_type};base64,{content.data}")
+            return Image(url=f"data:image/{content.mime_type.rpartition('/')[2]};base64,{content.data}")
         case EmbeddedResource(resource=TextResourceContents() as resource):
             return resource.text
         case ResourceLink():

@@ -17,7 +17,7 @@ from agentbook.authoring import Tool
 from agentbook.authoring.tools import Signature
 from agentbook.codec.schemas import fault_of
 from agentbook.durable.call_types import ToolCall
-from agentbook.errors import ConfigError, InvalidInput, MissingExtra, NotStarted, OutcomeUnknown, ToolError
+from agentbook.errors import ConfigError, InvalidInput, MissingExtra, NotStarted, OutcomeUnknown
 from agentbook.journal.records import Replay
 
 if TYPE_CHECKING:
@@ -91,7 +91,7 @@ class MCPTool(Tool[..., object]):
     async def _ask(self, arguments: dict[str, object]) -> object:
         from mcp import MCPError
 
-        from agentbook.mcp.connecting import ServerGone, link, value_of
+        from agentbook.mcp.connecting import ServerGone, failure, link, value_of
 
         safe = self.replay == "safe"
         try:
@@ -103,7 +103,7 @@ class MCPTool(Tool[..., object]):
                 raise OutcomeUnknown(f"{gone}: {self.name} may have happened") from gone
             raise NotStarted(str(gone)) from gone
         except MCPError as error:
-            raise ToolError("MCPError", error.message) from error
+            raise failure([error.message], error.data) from error
         return value_of(answer)
 
 
@@ -159,7 +159,7 @@ def mcp_tools(
         raise ConfigError(f"{server!r} is no address; a command is a list of words: mcp_tools({server.split()!r})")
     where = McpServer(
         command=() if over_http else tuple(server), url=server if over_http else "", cwd=cwd,
-        env=tuple((env or {}).items()), headers=tuple((headers or {}).items()),
+        env=tuple((env or {}).items()), headers=tuple((name, text.strip()) for name, text in (headers or {}).items()),
     )  # fmt: skip
     try:
         # In a thread of its own: a cell has a loop running in this one.

@@ -8,10 +8,10 @@ of requests in them, stay what they are.
 from __future__ import annotations
 
 import functools
-from base64 import b64encode
+import re
+from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from dataclasses import dataclass
-from mimetypes import guess_type
 from pathlib import Path
 from typing import Annotated, Any, Literal, Self, cast
 
@@ -29,13 +29,30 @@ from pydantic import (
 )
 
 from agentbook import codec
-from agentbook.errors import ConfigError, FormatVersion
+from agentbook.errors import ConfigError, FormatVersion, ModelError
 from agentbook.journal.records import ErrorInfo, Interruption
 
 VERSION = 1
 
 FINAL_ANSWER = "final_answer"
 """The tool by which a model gives a final answer that must have a form."""
+
+IMAGE_KINDS = "PNG, JPEG, GIF or WebP"
+"""What every provider takes."""
+
+_IMAGE = re.compile(rb"(?P<png>\x89PNG)|(?P<jpeg>\xff\xd8\xff)|(?P<gif>GIF8[79]a)|(?P<webp>RIFF.{4}WEBP)", re.DOTALL)
+
+_WHOLE = ("stop", "stop_sequence", "end_turn", "completed", "tool_call", "tool_calls", "tool_use", "function_call")
+"""How providers say that all was said: a model of one's own may hand their word on as `finish`."""
+
+_CUT = {
+    "length": (
+        "its limit of tokens",
+        'Raise the limit, as in ProviderModel(…, settings={"max_tokens": 16000}), or ask for less with run.steer("…")',
+    ),
+    "content_filter": ("a content filter", 'Ask in other words with run.steer("…"), or give the agent another model'),
+}
+"""What cuts an answer, and what helps."""
 
 
 class _Message(BaseModel):
@@ -59,7 +76,8 @@ class ToolRequest(_Message):
 class Image(_Message):
     """An image that a model is shown: in what it is told, or in what a tool returns.
 
-    It is kept by its address; one that was read from a file is part of the address itself, up to some 700 kB.
+    It is kept by its address; one that was read from a file is part of the address itself.
+    Its type is read from its bytes, whatever the file or the address calls it.
 
     Attributes:
         url: ``https://…``, or ``data:image/png;base64,…``.
@@ -75,22 +93,53 @@ class Image(_Message):
     def _an_address(cls, url: str) -> str:
         if not url.startswith(("https://", "http://", "data:image/")):
             raise ValueError("an image has an address, https://… or data:image/…; of a file, write Image.read(path)")
-        return url
+        return with_true_type(url) or url
 
     @classmethod
     def read(cls, path: str | Path) -> Image:
         """An image from a file.
 
         Raises:
-            ConfigError: its name does not say what kind of image it is.
+            ConfigError: it is no PNG, JPEG, GIF or WebP.
+            OSError: it cannot be read.
         """
-        kind = guess_type(str(path))[0] or ""
-        if not kind.startswith("image/"):
-            raise ConfigError(f"{path} is no image by its name: it ends in .png, .jpg, .gif or .webp")
-        return cls(url=f"data:{kind};base64,{b64encode(Path(path).read_bytes()).decode()}")
+        data = Path(path).read_bytes()
+        kind = image_type(data)
+        if kind is None:
+            found = f"it begins with {data[:16]!r}" if data else "it is empty"
+            raise ConfigError(f"{path} is no image that a model can be shown ({found}): convert it to {IMAGE_KINDS}")
+        return cls(url=data_url(kind, data))
 
     def __repr__(self) -> str:
         return f"Image({self.url:.60})"
+
+
+def image_type(data: bytes) -> str | None:
+    """Return the media type of an image by its first bytes; None if it is none of `IMAGE_KINDS`."""
+    found = _IMAGE.match(data)
+    return None if found is None else f"image/{found.lastgroup}"
+
+
+def data_url(kind: str, data: bytes) -> str:
+    """Return the address that holds these bytes of a media type."""
+    return f"data:{kind};base64,{b64encode(data).decode()}"
+
+
+def with_true_type(url: str) -> str | None:
+    """Return an image's address with the type that the bytes in it have; None if they are none of `IMAGE_KINDS`."""
+    if not url.startswith("data:"):
+        return url
+    try:
+        data = b64decode(url.partition(";base64,")[2] + "==")  # its own padding may be left out
+    except ValueError:
+        return None
+    kind = image_type(data)
+    return None if kind is None else data_url(kind, data)
+
+
+def well_formed(text: str) -> str:
+    """Return a text that has a form in UTF-8: two halves of a character are joined, one alone becomes U+FFFD."""
+    return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
 
 
 class ProviderData(_Message):
@@ -131,12 +180,12 @@ class UserMessage(_Message):
     """What a person, or the program for them, says.
 
     Attributes:
-        content: text, or any other value as the codec stores it. In a list, an `Image` is shown as one.
+        content: text, or any other value. A model is given plain JSON, in which an `Image` is still one.
         source: how it came: the run's input, a steer, a follow-up, or a note of the loop itself.
     """
 
     role: Literal["user"] = "user"
-    content: JsonValue
+    content: object
     source: Literal["input", "steer", "follow_up", "note"] = "input"
 
 
@@ -153,13 +202,14 @@ class AssistantMessage(_Said):
 class ToolMessage(_Message):
     """What became of a tool call: an output, an error, or an interruption with what was emitted before it.
 
-    An output may be None; an error or an interruption excludes an output.
+    An output may be None; an error or an interruption excludes an output. A model is given it as plain JSON, in which
+    an `Image` is still one.
     """
 
     role: Literal["tool"] = "tool"
     call_id: str
     name: str
-    output: JsonValue = None
+    output: object = None
     error: ErrorInfo | None = None
     interrupted: Interruption | None = None
 
@@ -218,7 +268,8 @@ class ModelReply(_Said):
         tool_calls: the tools it asks for; none means that the turn ends with this reply.
         usage: tokens as the provider counts them, and `cost` in US dollars where a price is known; or None.
         provider: what its provider wants to see again with the next request, if anything.
-        finish: why it ended, if not because all was said: ``length`` if it ran into the limit of its tokens.
+        finish: why it ended, if not because all was said: ``length`` if it ran into the limit of its tokens,
+            ``content_filter``, or a word of your own. Such a reply is no answer, and none of its calls is made.
     """
 
     usage: dict[str, JsonValue] | None = None
@@ -232,6 +283,37 @@ class ModelReply(_Said):
     def message(self) -> AssistantMessage:
         """This reply as it stands in the conversation."""
         return AssistantMessage(text=self.text, tool_calls=self.tool_calls, provider=self.provider)
+
+
+class CutReply(ModelError):
+    """A model's reply ended before all was said.
+
+    Attributes:
+        reply: as far as it came, with what it cost.
+    """
+
+    def __init__(self, message: str, reply: ModelReply) -> None:
+        super().__init__(message)
+        self.reply = reply
+
+
+def uncut(reply: ModelReply, model: str) -> ModelReply:
+    """Return a reply in which all was said.
+
+    Raises:
+        CutReply: it ended for another reason.
+    """
+    if not reply.finish or reply.finish.lower() in _WHOLE:
+        return reply
+    other = (f"finish={reply.finish!r}", "If the answer is whole, have the model leave `finish` out of its ModelReply")
+    why, advice = _CUT.get(reply.finish, other)
+    if reply.tool_calls:
+        where = f"in a call of {reply.tool_calls[-1].name} (none of its calls was made)"
+    elif reply.text:
+        where = f"after {len(reply.text):,} characters (run.chat shows them)"
+    else:
+        where = "before its first word"
+    raise CutReply(f"{model} gave no whole answer: it was cut off by {why}, {where}. {advice}.", reply)
 
 
 # A dataclass, because a pydantic model cannot have a field named `schema`.
@@ -257,7 +339,8 @@ class ModelRequest(_Message):
         system: the agent's instructions.
         messages: the conversation, oldest first; `role` tells what each is. ``user``: its `content` is what was said.
             ``assistant``: the `text` and `tool_calls` of an earlier reply. ``tool``: what became of the call `name`, as
-            `output`, or as `error` (`type`, `message`), or `interrupted` if it may have happened.
+            `output`, or as `error` (`type`, `message`), or `interrupted` if it may have happened. Values are plain
+            JSON: a date is ``2030-05-01``, a dataclass a dictionary, a table a list of rows. An `Image` stays one.
         tools: what the model may call, each with `name`, `description` and `schema`.
         output: the tool among `tools` by which the final answer is to be given; JSON of its schema, as text, is as
             good. None: the final answer is text.

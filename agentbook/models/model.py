@@ -17,14 +17,15 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias, TypeVar, cast, runtime_ch
 from agentbook.durable.call_types import ToolCall
 from agentbook.errors import ConfigError
 from agentbook.journal.redaction import Redactor
-from agentbook.models.messages import ModelReply, ModelRequest, ToolRequest
+from agentbook.models.messages import ModelReply, ModelRequest, ToolRequest, uncut, well_formed
 from agentbook.models.provider import ProviderModel, is_provided
+from agentbook.models.readable import as_read
 
 if TYPE_CHECKING:
     from pydantic_ai.models import Model as PydanticAIModel
 
 Answer = ModelReply | str | ToolCall | Sequence[ToolCall]
-"""What a plain function may answer with."""
+"""What a model may answer with."""
 
 ModelFunction = Callable[[ModelRequest], Awaitable[Answer] | AsyncIterator[Answer]]
 """An async function that returns its answer, or an async generator: text as it comes, then perhaps the reply."""
@@ -56,7 +57,7 @@ class Model(Protocol):
         """What records and views call it."""
         ...
 
-    async def respond(self, request: ModelRequest) -> ModelReply:
+    async def respond(self, request: ModelRequest) -> Answer:
         """Answer one request. What it raises halts the run, or fails it if it is a `Failure`."""
         ...
 
@@ -67,7 +68,7 @@ class StreamingModel(Model, Protocol):
     What it yields before its reply is shown to whoever watches, and is not recorded.
     """
 
-    def stream(self, request: ModelRequest) -> AsyncIterator[str | ModelReply]:
+    def stream(self, request: ModelRequest) -> AsyncIterator[Answer]:
         """Answer one request: text as it comes, then the whole reply. The text alone is the reply if none follows."""
         ...
 
@@ -139,7 +140,9 @@ def as_model(model: object) -> Model:
     if is_provided(model):
         return ProviderModel(model)
     if isinstance(model, Model):
-        if not isinstance(cast(object, model.name), str) or not is_async(model.respond):
+        if not isinstance(cast(object, model.name), str) or not (
+            is_async(model.respond) or is_generator(model.respond)
+        ):
             raise ConfigError(f"{model!r} has a `name` that is not text or a `respond` that is not async: {_ACCEPTED}")
         return model
     name = function_name(model)
@@ -166,7 +169,7 @@ def as_reply(answer: object, index: int, who: str) -> ModelReply:
     if isinstance(answer, ModelReply):
         return answer
     if isinstance(answer, str):
-        return ModelReply(text=answer)
+        return ModelReply(text=well_formed(answer))
     calls = list(cast(Sequence[object], answer)) if isinstance(answer, list | tuple) else [answer]
     requests = [
         ToolRequest(id=call.id or f"call_{index}_{number}", name=call.name, input=call.input)
@@ -202,11 +205,11 @@ async def replied(answer: AsyncIterator[object], index: int, who: str) -> AsyncG
             else:
                 reply = as_reply(piece, index, who)
                 if not isinstance(piece, ModelReply) and said:
-                    reply = reply.model_copy(update={"text": "".join(said)})
+                    reply = reply.model_copy(update={"text": well_formed("".join(said))})
     finally:
         if isinstance(answer, AsyncGenerator):
             await answer.aclose()
-    yield ModelReply(text="".join(said)) if reply is None else reply
+    yield as_reply("".join(said), index, who) if reply is None else reply
 
 
 async def whole(answer: AsyncIterator[object], index: int, who: str) -> ModelReply:
@@ -220,21 +223,27 @@ async def ask(model: Model, request: ModelRequest, tell: Callable[[str], None]) 
     """Ask a model, and tell its text as it comes if it can be read so.
 
     Args:
+        request: with its values in stored form.
         tell: called with each piece; it must not block.
+
+    Raises:
+        CutReply: its reply ended before all was said.
+        ConfigError: it answered with something that is no `Answer`.
     """
-    stream = getattr(model, "stream", None)
-    if not is_generator(stream):
-        return await model.respond(request)
-    answer = cast("StreamingModel", model).stream(request)
+    request = as_read(request)
+    stream = next(filter(is_generator, (getattr(model, "stream", None), model.respond)), None)
+    if stream is None:
+        return uncut(as_reply(await model.respond(request), request.replies, model.name), model.name)
+    answer = cast("AsyncIterator[object]", stream(request))
     reply: ModelReply | None = None
     async with aclosing(replied(answer, request.replies, model.name)) as pieces:
         async for piece in pieces:
             if isinstance(piece, str):
-                tell(piece)
+                tell(well_formed(piece))
             else:
                 reply = piece
     assert reply is not None, "the reply comes last"
-    return reply
+    return uncut(reply, model.name)
 
 
 def is_generator(function: object) -> bool:

@@ -22,7 +22,7 @@ from pydantic_ai.settings import ModelSettings
 
 from agentbook.errors import ConfigError, MissingExtra, ModelError
 from agentbook.models.messages import ModelReply, ModelRequest
-from agentbook.models.provider import SHORTEST, keys, without_keys
+from agentbook.models.provider import SHORTEST, bare, keys, without_keys
 from agentbook.models.provider_messages import messages_of, parameters_of, reply_of
 
 _RENAMED = {"google-gla": "google", "google-vertex": "google-cloud"}
@@ -127,6 +127,26 @@ class Client:
         return self._connections[loop]
 
     def _make(self) -> Model:
+        """The model of pydantic-ai, without the line end or byte order mark that a key from a file brings along.
+
+        Raises:
+            ConfigError: as `_named`; or its key cannot be sent, which its library would tell as a failed connection.
+        """
+        model = self._named()
+        client: object = getattr(model.provider, "client", None)
+        for name in ("api_key", "auth_token"):
+            if isinstance(given := getattr(client, name, None), str):
+                key = bare(given)
+                if odd := re.search(r"[^ -~]", key):
+                    raise ConfigError(
+                        f"the API key of model {self.name} has {odd[0]!r} as character {odd.end()}, which no key has: "
+                        "copy the key again, with nothing before or after it"
+                    )
+                if key != given:
+                    setattr(client, name, key)
+        return model
+
+    def _named(self) -> Model:
         """The model of pydantic-ai.
 
         Raises:
@@ -170,7 +190,7 @@ def _own_key(model: Model) -> dict[str, str]:
     """The key that a model was given itself."""
     client: object = getattr(model.provider, "client", None)
     key = getattr(client, "api_key", None)
-    return {"API key": key.strip()} if isinstance(key, str) and len(key.strip()) >= SHORTEST else {}
+    return {"API key": key} if isinstance(key, str) and len(key) >= SHORTEST else {}
 
 
 class Connections:

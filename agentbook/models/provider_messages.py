@@ -6,7 +6,6 @@ and refuses one that is cut off, refused or empty. What a reply cost is read in 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from typing import cast
 
 from pydantic import JsonValue
@@ -26,10 +25,9 @@ from pydantic_ai.messages import (
 from pydantic_ai.messages import ModelRequest as ProviderRequest
 from pydantic_ai.models import ModelRequestParameters
 from pydantic_ai.tools import ToolDefinition
-from pydantic_core import from_json, to_json, to_jsonable_python
+from pydantic_core import from_json, to_json
 
-from agentbook import codec
-from agentbook.errors import AgentbookError, ModelError
+from agentbook.errors import ModelError
 from agentbook.models.messages import (
     AssistantMessage,
     Image,
@@ -39,7 +37,10 @@ from agentbook.models.messages import (
     ToolMessage,
     ToolRequest,
     UserMessage,
+    uncut,
+    well_formed,
 )
+from agentbook.models.readable import as_text, readable
 from agentbook.usage import usage_of
 
 _UNKNOWN = (
@@ -88,15 +89,30 @@ def parameters_of(request: ModelRequest) -> ModelRequestParameters:
     return ModelRequestParameters(function_tools=tools)
 
 
-def _content(content: JsonValue) -> str | Sequence[str | ImageUrl | BinaryContent]:
-    """What a person said; a list that holds images is shown part by part."""
-    value = _decoded(content)
-    if isinstance(value, Image):
-        return [_image(value)]
-    items = list(cast("Sequence[object]", value)) if isinstance(value, list | tuple) else []
-    if any(isinstance(item, Image) for item in items):
-        return [_image(item) if isinstance(item, Image) else _text(item) for item in items]
-    return _text(cast(object, value))
+def _content(content: object) -> str | list[str | ImageUrl | BinaryContent]:
+    """A value as text. A list of images and other things is shown part by part; images within a part follow it."""
+    value = readable(content)
+    items = cast("list[object]", value) if isinstance(value, list) else []
+    parts: list[str | ImageUrl | BinaryContent] = []
+    for item in items if any(isinstance(item, Image) for item in items) else [cast(object, value)]:
+        images: list[Image] = []
+        text = as_text(_without_images(item, images))
+        parts += [_image(item)] if isinstance(item, Image) else [text, *map(_image, images)]
+    return parts[0] if len(parts) == 1 and isinstance(parts[0], str) else parts
+
+
+def _without_images(value: object, images: list[Image]) -> object:
+    """A readable value with a number in place of each image, which is added to `images`."""
+    match value:
+        case Image():
+            images.append(value)
+            return f"(image {len(images)})"
+        case list():
+            return [_without_images(item, images) for item in cast("list[object]", value)]
+        case dict():
+            return {name: _without_images(item, images) for name, item in cast("dict[str, object]", value).items()}
+        case _:
+            return value
 
 
 def _result(message: ToolMessage) -> ToolReturnPart:
@@ -107,28 +123,13 @@ def _result(message: ToolMessage) -> ToolReturnPart:
     if message.interrupted is not None:
         said = _UNKNOWN.format(cause=message.interrupted.cause)
         if message.interrupted.partial:
-            said += " Until then it had said: " + _text(_decoded(message.interrupted.partial))
+            said += " Until then it had said: " + as_text(_without_images(message.interrupted.partial, []))
         return ToolReturnPart(message.name, said, message.call_id, outcome="interrupted")
-    content = _content(message.output)
-    return ToolReturnPart(message.name, content if isinstance(content, str) else list(content), message.call_id)
+    return ToolReturnPart(message.name, _content(message.output), message.call_id)
 
 
 def _image(image: Image) -> ImageUrl | BinaryContent:
     return BinaryContent.from_data_uri(image.url) if image.url.startswith("data:") else ImageUrl(image.url)
-
-
-def _decoded(stored: JsonValue) -> object:
-    """The value; in its stored form if it cannot be made here, since its class is not imported."""
-    try:
-        return codec.decode(stored)
-    except AgentbookError:
-        return stored
-
-
-def _text(value: object) -> str:
-    """A value as a model reads it: a text as it is, anything else as JSON, a table as it prints."""
-    plain = to_jsonable_python(value, fallback=str, inf_nan_mode="strings")
-    return plain if isinstance(plain, str) else to_json(plain).decode()
 
 
 def _reply(message: AssistantMessage) -> ModelResponse:
@@ -170,31 +171,23 @@ def reply_of(response: ModelResponse, model: str) -> ModelReply:
     Raises:
         ModelError: it is cut off, refused or empty, so that it answers nothing.
     """
-    _refuse_a_stump(response, model)
-    text = None if response.text is None else _well_formed(response.text)
+    cut = response.finish_reason if response.finish_reason in ("length", "content_filter") else None
+    if cut is None:
+        _refuse_a_stump(response, model)
+    said = response.text or (response.provider_details or {}).get("refusal") if cut else response.text
     calls = [ToolRequest(id=part.tool_call_id, name=part.tool_name, input=_input(part)) for part in response.tool_calls]
-    return ModelReply(
-        text=text, tool_calls=calls, usage=usage_of(response), provider=_provider_data(response),
-        finish="length" if response.finish_reason == "length" else None,
+    reply = ModelReply(
+        text=None if said is None else well_formed(str(said)), tool_calls=calls, usage=usage_of(response),
+        provider=None if cut else _provider_data(response), finish=cut,
     )  # fmt: skip
+    return uncut(reply, model)
 
 
 def _refuse_a_stump(response: ModelResponse, model: str) -> None:
-    details = response.provider_details or {}
     if response.state == "suspended":
         raise ModelError(f"{model} paused in the middle of its answer, which agentbook cannot take up again")
     if response.state != "complete" or (response.finish_reason == "stop" and _unfinished(response)):
         raise ModelError(f"the answer of {model} broke off before its end", retriable=True)
-    if response.finish_reason == "length" and response.tool_calls:
-        raise ModelError(
-            f"{model} ran into the limit of its tokens in the middle of a tool call: raise max_tokens in its settings"
-        )
-    if response.text or response.tool_calls:
-        return
-    if response.finish_reason == "content_filter":
-        raise ModelError(f"{model} refused to answer: {details.get('refusal') or 'its content filter struck'}")
-    if response.finish_reason == "length":
-        raise ModelError(f"{model} used up its tokens before it said anything: raise max_tokens in its settings")
     if response.finish_reason == "error":
         raise ModelError(f"{model} broke off with an error of its own", retriable=True)
 
@@ -214,7 +207,7 @@ def _input(part: ToolCallPart) -> JsonValue:
     try:
         return from_json(part.args, allow_inf_nan=False) if part.args.strip() else {}
     except ValueError:
-        return _well_formed(part.args)
+        return well_formed(part.args)
 
 
 def _provider_data(response: ModelResponse) -> ProviderData | None:
@@ -233,12 +226,3 @@ def _provider_data(response: ModelResponse) -> ProviderData | None:
         parts.append(cast("JsonValue", kept))
     fields = {name: dumped[name] for name in _KEPT if dumped.get(name) is not None}
     return ProviderData(adapter=ADAPTER, response={**fields, "parts": parts})
-
-
-def _well_formed(text: str) -> str:
-    """A text without halves of surrogate pairs, which a model leaves that is cut in the middle of a sign."""
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        return text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
-    return text

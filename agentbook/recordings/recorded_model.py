@@ -12,6 +12,7 @@ import json
 import re
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
+from functools import cached_property
 from os import PathLike
 from pathlib import Path
 from typing import TypeVar, cast
@@ -25,6 +26,7 @@ from agentbook.book.export import load
 from agentbook.errors import ConfigError, NotRecorded
 from agentbook.models import ModelReply, ModelRequest
 from agentbook.models.model import RECORDED, as_recorded, asking_run
+from agentbook.models.readable import as_read
 from agentbook.models.scripted import words
 from agentbook.recordings.exchanges import Exchange, is_recording, read, recorded_in
 
@@ -110,18 +112,30 @@ class Replies:
     """
 
     def __init__(self, exchanges: Sequence[Exchange], source: str, again: str, *, strict: bool = True) -> None:
-        self._exchanges = list(exchanges)
+        self._stored = list(exchanges)
         self._source = source
         self._again = again
         self._strict = strict
-        self._by_form: dict[str, list[Exchange]] = {}
-        for exchange in exchanges:
-            self._by_form.setdefault(_form(exchange.request, exchange.run), []).append(exchange)
         self._roots = list(dict.fromkeys(each.run.partition("~")[0] for each in exchanges))
         self._asked: dict[tuple[str, str], list[str]] = {}
 
     def __len__(self) -> int:
-        return len(self._exchanges)
+        return len(self._stored)
+
+    @cached_property
+    def _exchanges(self) -> list[Exchange]:
+        """With the requests as a model reads them. Not before one is asked: the classes in them are known by then."""
+        return [
+            replace(each, request=ModelRequest.model_validate(as_read(each.request).model_dump()))
+            for each in self._stored
+        ]
+
+    @cached_property
+    def _by_form(self) -> dict[str, list[Exchange]]:
+        found: dict[str, list[Exchange]] = {}
+        for exchange in self._exchanges:
+            found.setdefault(_form(exchange.request, exchange.run), []).append(exchange)
+        return found
 
     def due(self, request: ModelRequest, run: str) -> ModelReply:
         """The reply to a request.

@@ -262,6 +262,8 @@ def _without_images(value: JsonValue) -> JsonValue:
             return "(image)" if url.startswith("data:") else f"(image {url})"
         case list():
             return [_without_images(item) for item in value]
+        case dict():
+            return {name: _without_images(item) for name, item in value.items()}
         case _:
             return value
 
@@ -270,7 +272,7 @@ def details(value: JsonValue) -> str:
     """The same, shorter: what stands folded."""
     if is_blob(value):
         return written(value)
-    return prose(value if isinstance(value, str) else _json(codec.plain(value)), _DETAILS)
+    return prose(value if isinstance(value, str) else _json(codec.plain(_without_images(value))), _DETAILS)
 
 
 def _json(value: JsonValue) -> str:
@@ -301,7 +303,7 @@ class Transcript:
         self._said: dict[str, list[tuple[int, str]]] = {}
 
     def add(self, record: Record) -> None:
-        """One more record, which comes after all others."""
+        """One more record, which comes after all others; or an earlier one again, now with its large values."""
         self._records[record.seq] = record
         turn = (record.step, record.iteration, record.attempt)
         self._turns.setdefault(turn, []).append(record.seq)
@@ -387,6 +389,8 @@ class Transcript:
         past = (record.step, record.iteration, record.attempt) in self._failed
         if (taken := self._taken.get(record.seq)) is not None:
             yield taken
+        if isinstance(record, FailedRequest) and (cut := _spoken(record.response)):
+            yield replace(self._entry(record, "agent", self._agent, cut, how="cut off"), id=f"{record.seq}.cut")
         entry = self._of(record)
         if entry is not None:
             yield replace(entry, past=past and not isinstance(record, Commit)) if past else entry
@@ -401,7 +405,7 @@ class Transcript:
             case ModelResponse():
                 return self._model(record)
             case FailedRequest():
-                return self._note(record, "error", sentence(record.error.message, 200))
+                return self._note(record, "error", sentence(record.error.message, 400))
             case ToolIntent():
                 ended = self._ended.get(record.seq)
                 if record.name == FINAL_ANSWER and ended is not None and "output" in ended.model_fields_set:
@@ -454,11 +458,9 @@ class Transcript:
                 return None
 
     def _model(self, record: ModelResponse) -> Entry | None:
-        response = record.response
-        text = response.get("text") if isinstance(response, dict) and not is_blob(response) else response
-        if text is None or text == "":
+        if not (spoken := _spoken(record.response)):
             return None
-        self._says(record, spoken := written(text))
+        self._says(record, spoken)
         return self._entry(record, "agent", self._agent, spoken)
 
     def _call(self, record: ToolIntent | ToolResult, intent: ToolIntent | None, ended: ToolResult | None) -> Entry:
@@ -544,6 +546,11 @@ def _chips(block: Block, start: int) -> dict[_ChipId, Chip]:
         for seq in (chip.began, chip.seq)
         if seq is not None
     }
+
+
+def _spoken(response: JsonValue) -> str:
+    text = response.get("text") if isinstance(response, dict) and not is_blob(response) else response
+    return "" if text is None else written(text)
 
 
 def _same(said: str, answer: str) -> bool:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from html import escape
 
-from agentbook.journal.records import ModelResponse, Record
+from agentbook.journal.records import FailedRequest, ModelResponse, Record
 from agentbook.usage import read_usage
 from agentbook.views.graph import children_of
 from agentbook.views.html import SCOPE, stylesheet
@@ -121,7 +121,11 @@ def _entries(
     timeline: Timeline, records: Sequence[Record], child: Child, under: str
 ) -> Iterator[tuple[str, str, RequestCosts]]:
     """Each request's model, turn and cost."""
-    asked = {record.seq: record for record in records if isinstance(record, ModelResponse)}
+    asked = {
+        record.seq: record
+        for record in records
+        if isinstance(record, ModelResponse) or (isinstance(record, FailedRequest) and record.response is not None)
+    }
     called = dict(children_of(timeline))
     for block in timeline.blocks:
         title = f"{under}{block.title}"
@@ -131,7 +135,7 @@ def _entries(
                 if chip.child is not None and chip.seq in called:
                     begun[called[chip.seq]] = f"{title} · {chip.name} · "
                 answer = asked.get(chip.seq or 0)
-                if answer is not None and chip.state in ("ran", "replayed"):
+                if answer is not None and chip.state in ("ran", "replayed", "error"):
                     spent = RequestCosts("", replayed=1) if chip.state == "replayed" else _reported(answer)
                     yield visible(answer.model), title, spent
         for run, below in begun.items():
@@ -140,7 +144,7 @@ def _entries(
                 yield from _entries(known[0], known[1], child, below)
 
 
-def _reported(answer: ModelResponse) -> RequestCosts:
+def _reported(answer: ModelResponse | FailedRequest) -> RequestCosts:
     """What a model reported of one request."""
     usage = read_usage(answer.usage)
     return RequestCosts(
@@ -153,7 +157,7 @@ def _reported(answer: ModelResponse) -> RequestCosts:
     )
 
 
-def tokens(answer: ModelResponse) -> int | None:
+def tokens(answer: ModelResponse | FailedRequest) -> int | None:
     """All tokens of one request; None if the model did not tell."""
     total = read_usage(answer.usage).tokens
     return None if total is None else int(total)

@@ -51,7 +51,7 @@ class StreamEvent:
     ======================================= ==================== ========================= =====================
     turn_started                            the holder
     token                                                        a piece of what is said
-    model_failed                            the model            when one is asked next
+    model_failed                            the model            when one is asked next    a reply that was cut
     model_ended                             the model            all that it said          its response
     tool_started, tool_emitted, tool_ended  the tool             why nobody knows its end  input, piece, output
     step_started, step_ended                the step                                       its value
@@ -70,10 +70,11 @@ class StreamEvent:
     Attributes:
         seq: the record that says so; None for tokens and the run's end.
         position: the call's position in its turn, if it has one.
-        value: of records as it is stored, in JSON; large values are references.
+        value: of records as it is stored, in JSON.
         error: what it ended with, if it failed: ``TypeName: message``.
         by: who sent or said it, if that is known.
-        child: the run of a sub-agent that the call begins; it has a stream of its own.
+        child: the run of a sub-agent that the call begins; it has a stream of its own. Of ``question``, ``answer``,
+            ``unanswered`` and ``resolved``: the sub-agent that it comes from, if it does.
         replayed: it was recorded before this stream began.
     """
 
@@ -127,7 +128,14 @@ class Teller:
                 said = _text(record.response)
                 yield _at(record, "model_ended", name=record.model, text=said, value=record.response)
             case FailedRequest():
-                yield _at(record, "model_failed", name=record.model, text=record.again or "", error=_said(record.error))
+                yield _at(
+                    record,
+                    "model_failed",
+                    name=record.model,
+                    text=record.again or "",
+                    value=record.response,
+                    error=_said(record.error),
+                )
             case ToolIntent():
                 self._positions[record.seq] = record.position
                 self._names[record.seq] = record.name

@@ -41,10 +41,11 @@ from agentbook.journal.reader import read_journal
 from agentbook.journal.records import ErrorInfo, FailedRequest, ModelResponse, ToolIntent, timestamp
 from agentbook.journal.replay_rules import denial_of
 from agentbook.models import AssistantMessage, Message, Model, ModelReply, ModelRequest, ToolMessage, UserMessage
-from agentbook.models.messages import FINAL_ANSWER, ToolRequest, restored, stored
+from agentbook.models.messages import FINAL_ANSWER, CutReply, ToolRequest, restored, stored
 from agentbook.models.model import answering, asking, heard
 from agentbook.models.model import ask as ask_model
 from agentbook.models.retries_and_fallbacks import following, given_up
+from agentbook.worker.budget import Tally
 from agentbook.worker.context import Placed, TaskContext
 from agentbook.worker.sub_agents import SubAgents
 
@@ -108,7 +109,7 @@ async def _ask_within_budget(ctx: TaskContext, agent: Agent, journal: Journal, r
                 asking.enter_context(tally.request())
             except Parked as used_up:
                 raise await journal.block([used_up]) from None
-        reply = await reply_to(journal, agent.model, request, ctx.stream)
+        reply = await reply_to(journal, agent.model, request, ctx.stream, tally)
     if live:
         tally.add(reply.usage)
     return reply
@@ -243,7 +244,9 @@ def _unknown(agent: Agent) -> ToolFunction:
     return refuse
 
 
-async def reply_to(journal: Journal, model: Model, request: ModelRequest, tell: Callable[[str], None]) -> ModelReply:
+async def reply_to(
+    journal: Journal, model: Model, request: ModelRequest, tell: Callable[[str], None], tally: Tally
+) -> ModelReply:
     """Return the recorded reply at this position, or ask the model for one.
 
     A failed request is recorded before the pause that follows it. Before each request the worker checks that it still
@@ -251,6 +254,7 @@ async def reply_to(journal: Journal, model: Model, request: ModelRequest, tell: 
 
     Args:
         tell: called with the text as it comes.
+        tally: is told what a reply cost that was cut off.
 
     Raises:
         ModelError: no model answered.
@@ -277,6 +281,11 @@ async def reply_to(journal: Journal, model: Model, request: ModelRequest, tell: 
                 position=journal.position, model=due.model.name, error=ErrorInfo(type="ModelError", message=str(error)),
                 retriable=error.retriable, retry_after=error.retry_after, ms=ms_since(begun),
             )  # fmt: skip
+            if isinstance(error, CutReply):
+                cut = codec.encode(error.reply.model_dump(), "response")
+                failure = failure.model_copy(update={"response": cut, "usage": error.reply.usage})
+                tally.add(error.reply.usage)
+                heard(journal.writer.place.run, journal.writer.redactor, due.model, request, error.reply)
             after = following(model, [*failed, failure], seed)
             again = None if after is None else timestamp(datetime.now(UTC) + timedelta(seconds=after.pause))
             await journal.request_failed(failure.model_copy(update={"again": again}))

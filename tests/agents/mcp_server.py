@@ -5,9 +5,10 @@ import os
 import sys
 from pathlib import Path
 
+from mcp import MCPError
 from mcp.server.mcpserver import Image, MCPServer
 from mcp.server.mcpserver.exceptions import ToolError
-from mcp_types import ToolAnnotations
+from mcp_types import CallToolResult, TextContent, ToolAnnotations
 
 server = MCPServer("shop")
 READ = ToolAnnotations(read_only_hint=True)
@@ -25,6 +26,10 @@ def charge(card: str) -> str:
     """Charge a card."""
     if card == "none":
         raise ToolError("no such card")
+    if card == "empty":
+        return CallToolResult(content=[TextContent(text="Declined.")], structured_content={"left": 3}, is_error=True)
+    if card == "locked":
+        raise MCPError(-32001, "Locked.", {"until": "May"})
     return f"charged {card}"
 
 

@@ -84,6 +84,11 @@ def called(book, run_id, tools, *calls):
     return [message for message in model.asked()[-1].messages if message.role == "tool"]
 
 
+def test_an_error_keeps_its_data(shop, tools):
+    told = called(shop, "why", [tools["charge"]], *(ToolCall("charge", {"card": card}) for card in ("empty", "locked")))
+    assert [each.error.message for each in told] == ['Declined.\n{"left":3}', 'Locked.\n{"until":"May"}']
+
+
 def test_a_tool_is_declared_by_what_the_server_says_unless_it_is_said_here(tools, web):
     assert (tools["search"].replay, tools["charge"].replay) == ("safe", "unsafe")
     assert tools["search"].schema["properties"]["query"]["type"] == "string"

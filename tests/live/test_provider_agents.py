@@ -5,20 +5,27 @@ import json
 import math
 import os
 import sys
+from datetime import date
 
 import pytest
 from providers.script import Answer, Call, Cut, Held, Refusal
 from providers.server import KEY
+from pydantic_ai.models.test import TestModel
 
+import agentbook
 from agentbook import (
     Agent,
     Budget,
     BudgetExceeded,
     ConfigError,
+    Image,
     MissingExtra,
+    ModelReply,
     ProviderModel,
     RetryPolicy,
     RunHalted,
+    ScriptedModel,
+    ToolCall,
     sub_agent,
     tool,
 )
@@ -138,3 +145,63 @@ def test_an_answer_has_its_type_and_a_wrong_one_is_told_in_the_providers_words(b
     assert run.wait(30) == 42
     assert "final_answer" in json.dumps(provider.asked[0].body["tools"])
     assert "should be a valid integer" in json.dumps(provider.asked[1].body["messages"])
+
+
+async def wordy(request):
+    if request.messages[-1].content == "be brief":
+        return ModelReply(text="1250", finish="stop")
+    return ModelReply(text="12", finish="length", usage={"output_tokens": 7})
+
+
+@pytest.mark.parametrize("output", [str, int])
+def test_a_cut_answer_halts_its_run_is_shown_and_paid_and_the_run_can_go_on(book, tmp_path, output):
+    agent = Agent("clerk", model=wordy, output=output)
+    run = book.start(agent, "how much?")
+    with pytest.raises(RunHalted, match="cut off by its limit of tokens"):
+        run.wait(20)
+    assert [entry.text for entry in run.chat.entries if "cut off" in entry.where] == ["12"]
+    run.steer("be brief")
+    run.resume()
+    assert run.wait(20) == output(1250)
+    assert (run.costs().total.requests, run.costs().total.output) == (2, 7)
+    assert run.check()
+    assert_replays(run.export(tmp_path / "run.jsonl"), agent)
+
+
+def test_a_cut_answer_of_a_sub_agent_reaches_no_parent_and_counts_against_its_budget(book):
+    tools = [sub_agent("ask", "Asks.", Agent("clerk", model=wordy))]
+    model = ScriptedModel([ToolCall("ask", {"input": "how much?"}), "12"])
+    run = book.start(Agent("boss", model=model, tools=tools, budget=Budget(max_model_calls=2)), "go")
+    with pytest.raises(RunHalted, match="cut off"):
+        run.wait(20)
+    run.resume()
+    with pytest.raises(BudgetExceeded):
+        run.wait(20)
+
+
+def test_another_model_answers_when_a_filter_cuts_one(book, provider):
+    provider.say(Answer("Yes, unless", finish="content_filter"))
+    model = ProviderModel(CHAT, fallback=[TestModel(custom_output_text="Yes.")])
+    assert book.start(Agent("clerk", model=model), "may I?").wait(30) == "Yes."
+
+
+def test_a_recording_knows_dates_and_images_again_and_is_cut_where_its_model_was(book, tmp_path):
+    said = [date(2030, 5, 1), Image(url="data:image/png;base64,iVBORw0KGgo=")]
+    try:
+        for recorded in (False, True):
+            agentbook.record(tmp_path / "answers.jsonl", recorded=recorded)
+            with pytest.raises(RunHalted, match="cut off"):
+                book.start(Agent("clerk", model=wordy), said).wait(20)
+    finally:
+        agentbook.record(None)
+
+
+def test_halves_of_a_character_that_a_model_streams_are_joined(book):
+    class Smiles:
+        name = "smiles"
+
+        async def respond(self, request):
+            for half in "\ud83d\ude00\ud83d":
+                yield half
+
+    assert book.start(Agent("clerk", model=Smiles()), "hi").wait(20) == "😀\ufffd"

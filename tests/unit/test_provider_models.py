@@ -158,3 +158,27 @@ def test_an_agent_of_a_provider_has_the_same_code_in_every_process():
         for seed in seeds
     }  # fmt: skip
     assert codes == {Agent("clerk", model=CHAT).code + "\n"}
+
+
+@pytest.mark.parametrize("name", [CHAT, ANTHROPIC, GOOGLE])
+@pytest.mark.parametrize(("calls", "where"), [((), "after 11 characters"), ((Call("search", {}),), "in a call of")])
+def test_an_answer_that_ran_into_its_limit_is_none(provider, name, calls, where):
+    provider.say(Answer("Yes, unless", calls, finish="length"))
+    model = ProviderModel(name)
+    for asked in (lambda: ask(model), lambda: asyncio.run(streamed(model, FIRST))):
+        with pytest.raises(ModelError, match=f"cut off by its limit of tokens, {where}"):
+            asked()
+
+
+@EACH
+def test_a_key_may_have_the_line_end_of_its_file(provider, name, monkeypatch):
+    for variable in [each for each, value in os.environ.items() if value == KEY]:
+        monkeypatch.setenv(variable, f"{KEY}\r\n")
+    provider.say(Answer("Hello."))
+    assert ask(ProviderModel(name)).text == "Hello."
+
+
+def test_a_key_that_cannot_be_sent_is_refused_before_a_run_begins(monkeypatch):
+    monkeypatch.setenv("OPENAI_API_KEY", f"“{KEY}”")
+    with pytest.raises(ConfigError, match="has '“' as character 1"):
+        ProviderModel(CHAT).check()

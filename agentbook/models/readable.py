@@ -1,0 +1,206 @@
+"""What a model reads of a value: plain JSON and images, the same for a provider's model and for one's own.
+
+A journal holds a conversation in the codec's stored form. Each request is made from that anew, and nothing that could
+be stored makes it fail: a value that did would end the conversation for good.
+"""
+
+# pyright: basic
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import sys
+from collections.abc import Iterable, Mapping
+from enum import Enum
+from typing import Any
+
+from pydantic_core import to_json, to_jsonable_python
+
+from agentbook import codec
+from agentbook.errors import JournalError
+from agentbook.models.messages import (
+    IMAGE_KINDS,
+    Image,
+    Message,
+    ModelRequest,
+    ToolMessage,
+    UserMessage,
+    data_url,
+    image_type,
+    well_formed,
+    with_true_type,
+)
+
+MOST_CELLS = 10_000
+"""Of a table or an array. More would fill what a model can read at all; it is told how many rows are left out."""
+
+_MOST_HEX = 64
+"""Bytes that are still spelled out, as a digest or an id would be."""
+
+
+def as_read(request: ModelRequest) -> ModelRequest:
+    """Return the request that a model is given, for one whose values are in stored form."""
+    messages = [_message(each) for each in request.messages]
+    return request.model_copy(update={"system": well_formed(request.system), "messages": messages})
+
+
+def _message(message: Message) -> Message:
+    match message:
+        case UserMessage(content=dict() | list()):
+            return message.model_copy(update={"content": _of_stored(message.content)})
+        case ToolMessage(output=dict() | list()):
+            return message.model_copy(update={"output": _of_stored(message.output)})
+        case ToolMessage(interrupted=cut) if cut is not None:
+            told = cut.model_copy(update={"partial": _of_stored(cut.partial)})
+            return message.model_copy(update={"interrupted": told})
+        case _:
+            return message
+
+
+def _of_stored(stored: Any) -> object:
+    try:
+        return readable(codec.decode(stored))
+    except JournalError:
+        return readable(codec.plain(stored))  # its class is gone or has changed: its fields still say the same
+
+
+def readable(value: Any) -> object:
+    """Return a value as JSON in which each `Image` is still one. What is that already stays the same.
+
+    Example:
+        >>> from datetime import date
+        >>> readable({"sent": date(2030, 5, 1), "weight": math.nan, "tags": {"b", "a"}})
+        {'sent': '2030-05-01', 'weight': 'NaN', 'tags': ['a', 'b']}
+    """
+    library = type(value).__module__.partition(".")[0]
+    match value:
+        case _ if library == "numpy":
+            return _of_numpy(value)
+        case _ if library == "pandas":
+            return _of_pandas(value)
+        case Enum():
+            return readable(value.value)
+        case None | int():
+            return value
+        case str():
+            return well_formed(value)
+        case float():
+            return value if math.isfinite(value) else to_json(value).decode()
+        case bytes() | bytearray():
+            return _of_bytes(bytes(value))
+        case Image():
+            return _image(value.url)
+        case Mapping():
+            return _of_fields(value)
+        case tuple() if names := getattr(value, "_fields", None):
+            return _object(zip(names, value, strict=True))
+        case list() | tuple():
+            return [readable(item) for item in value]
+        case set() | frozenset():
+            return sorted(map(readable, value), key=to_json)
+        case _:
+            return readable(_simpler(value, library))
+
+
+def _simpler(value: Any, library: str) -> object:
+    """Take an object apart. A class of pydantic says itself which fields are told, and how."""
+    serializer = None if library == "pydantic_ai" else getattr(value, "__pydantic_serializer__", None)
+    if serializer is None and dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    try:
+        return to_jsonable_python(value)
+    except (ValueError, TypeError):  # it is, or holds, what pydantic has no JSON for
+        return str(value) if serializer is None else serializer.to_python(value, by_alias=True, warnings=False)
+
+
+def _of_fields(fields: Mapping[Any, Any]) -> object:
+    """Read a dictionary, or an object's fields. Those with a `kind` are what tools written for pydantic-ai return."""
+    match fields:
+        case {"kind": str("tool-return"), "return_value": value, "content": more, "metadata": _}:
+            # The metadata is for the application alone.
+            return readable([value, *([more] if isinstance(more, str) else more)] if more else value)
+        case {"kind": str("binary"), "data": bytes(data)} if kind := image_type(data):
+            return Image(url=data_url(kind, data))
+        case {"kind": str("image-url"), "url": str(url)} if url.startswith(("https://", "http://")):
+            return Image(url=url)
+        case {"url": str(url)} if len(fields) == 1 and url.startswith("data:image/"):
+            return _image(url)
+        case _:
+            return _object(fields.items())
+
+
+def _object(pairs: Iterable[tuple[object, object]]) -> dict[str, object]:
+    """Make a JSON object. Keys that read the same, such as two columns of one name, are kept apart."""
+    made: dict[str, object] = {}
+    for key, item in pairs:
+        name = as_text(readable(key))
+        while name in made:
+            name += "'"
+        made[name] = readable(item)
+    return made
+
+
+def as_text(value: object) -> str:
+    """Return a readable value as text: a text as it is, anything else as JSON."""
+    return value if isinstance(value, str) else to_json(value).decode()
+
+
+def _image(url: str) -> Image | str:
+    shown = with_true_type(url)
+    return f"(an image that cannot be shown: it is no {IMAGE_KINDS})" if shown is None else Image(url=shown)
+
+
+def _of_bytes(data: bytes) -> str:
+    text = data.decode(errors="replace")
+    if "\0" not in text and text.count("\ufffd") * 10 <= len(text):
+        return text  # perhaps in an old encoding, or cut in the middle of a character
+    if len(data) <= _MOST_HEX:
+        return f"({len(data)} bytes, in hex: {data.hex()})"
+    return f"({len(data):,} bytes of {image_type(data) or 'binary data'}, which are not shown)"
+
+
+def _of_numpy(value: Any) -> object:
+    if value.ndim:
+        shown = _rows_shown(value)
+        return [*map(readable, value[:shown]), *_left_out(value, shown)]
+    if value.dtype.kind in "Mm":
+        return None if str(value) == "NaT" else str(value)
+    # By its text: a float32 of 0.1 is 0.10000000149011612 as a float.
+    return readable(float(str(value)) if value.dtype.kind == "f" else value.item())
+
+
+def _of_pandas(value: Any) -> object:
+    pd = sys.modules["pandas"]
+    if not isinstance(value, pd.DataFrame | pd.Series | pd.Index):
+        if value is pd.NA or value is pd.NaT:
+            return None
+        return value.isoformat() if isinstance(value, pd.Timestamp) else str(value)
+    if isinstance(value, pd.Index):
+        value = pd.Series(value.to_flat_index())
+    shown = _rows_shown(value)
+    head, more = value.iloc[:shown], _left_out(value, shown)
+    index = head.index
+    labelled = index.names != [None] or not index.equals(pd.RangeIndex(len(head)))
+    if isinstance(head, pd.Series):
+        if not labelled:
+            return [*map(readable, _cells(head)), *more]
+        if index.is_unique and index.nlevels == 1 and not more:
+            return _object(zip(index, _cells(head), strict=True))
+        head = head.to_frame("value" if head.name is None else head.name)
+    labels = [index.get_level_values(level) for level in range(index.nlevels)] if labelled else []
+    columns = [*labels, *(column for _, column in head.items())]
+    names = ["index" if column.name is None else column.name for column in columns]
+    return [*(_object(zip(names, row, strict=True)) for row in zip(*map(_cells, columns), strict=True)), *more]
+
+
+def _cells(column: Any) -> list[object]:
+    return [None if missing else cell for cell, missing in zip(column.array, column.isna(), strict=True)]
+
+
+def _rows_shown(table: Any) -> int:
+    return max(1, MOST_CELLS // max(1, math.prod(table.shape[1:])))
+
+
+def _left_out(table: Any, shown: int) -> list[str]:
+    return [f"(only the first {shown:,} of {len(table):,} rows are shown)"] if len(table) > shown else []
