@@ -8,30 +8,40 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import heapq
+import math
 from collections import deque
 from collections.abc import AsyncGenerator, Coroutine
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from agentbook import views
 from agentbook.book.outcome import info_of, until
 from agentbook.errors import RunNotFound
+from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.jetstream.transport import Subscription
-from agentbook.journal.records import Record, decode
+from agentbook.journal.payloads import filled_to_show
+from agentbook.journal.reader import read_journal
+from agentbook.journal.records import Answer, Commit, Record, Resolution, SagaFailed, decode
 from agentbook.runs import storage
+from agentbook.runs.children import children_in
 from agentbook.runs.previews import Listener, Preview
+from agentbook.runs.snapshots import AGENT_STEP
 from agentbook.runs.storage import output_of_run
 
 if TYPE_CHECKING:
     from agentbook.book.book import Book
-    from agentbook.views.events import StreamEvent
+    from agentbook.views.events import StreamEvent, Teller
 
 T = TypeVar("T")
 
 _KEPT_CHARACTERS = 100_000
 """Of the text that comes while nobody asks for it; what is older is left out."""
+
+_OF_PEOPLE = ("question", "answer", "unanswered", "resolved")
+"""What a run's stream tells of its sub-agents. Their halts it tells as its own: the run pauses for them."""
 
 
 async def records(book: Book, run: str, start: int) -> AsyncGenerator[Record, None]:
@@ -137,6 +147,7 @@ class _Stream:
         self._reader = Reader(book, run, 1)
         self._reading: asyncio.Task[Record | None] | None = None
         self._teller = views.events.Teller()
+        self._below = _SubAgentEvents(book.connection)
         self._listener = Listener()
         self._reached = 0
         self._events: deque[StreamEvent] = deque()
@@ -185,13 +196,16 @@ class _Stream:
         if not self._reading.done():
             return
         record, self._reading = self._reading.result(), None
+        recorded = self._teller.recorded
+        for event in await self._below.before(record, recorded):
+            self._events.append(replace(event, replayed=(event.seq or 0) <= recorded))
         if record is None:
             self._finished = True
             self._events.append(await self._end())
         else:
             self._reached = record.seq
             self._listener.recorded(record)
-            self._events.extend(self._teller.events(record))
+            self._events.extend(self._teller.events(await filled_to_show(self._book.connection, record)))
 
     async def _hear(self, message: Message) -> None:
         if (preview := Preview.decode(message.data)) is None:
@@ -225,3 +239,70 @@ class _Stream:
         if status == "completed":
             return replace(finished, value=await output_of_run(self._book.connection, versioned.snapshot))
         return replace(finished, error=info_of(versioned.snapshot).cause)
+
+
+@dataclass(slots=True)
+class _SubAgent:
+    """How far the journal of a sub-agent is read.
+
+    Attributes:
+        call: the record of the streamed run that began it, or the sub-agent above it.
+        reached: none of its records up to this sequence is left to read.
+    """
+
+    call: Record
+    teller: Teller
+    reached: int = 0
+
+
+class _SubAgentEvents:
+    """What the sub-agents of a run, at any depth, ask people and are told by them.
+
+    Their journals are read when the run itself writes a record. That is soon enough: a question can be answered only
+    once the run has paused for it.
+    """
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._known: dict[str, _SubAgent] = {}
+        self._completed: set[str] = set()
+        self._found: list[tuple[int, StreamEvent]] = []
+
+    async def before(self, record: Record | None, recorded: int) -> list[StreamEvent]:
+        """The events that come before the run's next record, in order; after its last one (None), all that are left.
+
+        Args:
+            recorded: a sequence that the stream of journals is known to have reached.
+        """
+        upto = math.inf if record is None else record.seq
+        if isinstance(record, SagaFailed):
+            self._completed.clear()  # they undo what they did
+        due = [run for run, each in self._known.items() if each.reached < upto and run not in self._completed]
+        for run in due:  # it grows as it is read
+            due += await self._read(run, max(recorded, 0 if record is None else record.seq))
+        if record is not None:
+            self._begun([record], record)
+        events: list[StreamEvent] = []
+        while self._found and self._found[0][0] < upto:
+            events.append(heapq.heappop(self._found)[1])
+        return events
+
+    async def _read(self, run: str, stored: int) -> list[str]:
+        """Read what is new of one sub-agent. Return those that it has begun."""
+        child = self._known[run]
+        found = await read_journal(self._connection, run, AGENT_STEP, start=child.reached + 1)
+        child.reached = max(stored, found[-1].seq if found else child.reached)
+        place = child.call.model_dump(include={"run", "step", "iteration", "attempt"})
+        for record in found:
+            if isinstance(record, Commit) and record.action == "complete":
+                self._completed.add(run)
+            said = await filled_to_show(self._connection, record) if isinstance(record, Answer | Resolution) else record
+            for event in child.teller.events(said):
+                if event.kind in _OF_PEOPLE:
+                    heapq.heappush(self._found, (record.seq, replace(event, child=run, **place)))
+        return self._begun(found, child.call)
+
+    def _begun(self, found: list[Record], call: Record) -> list[str]:
+        new = [run for run in children_in(found) if run not in self._known]
+        self._known |= {run: _SubAgent(call, views.events.Teller()) for run in new}
+        return new

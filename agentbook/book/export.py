@@ -114,7 +114,7 @@ class Readable(ABC):
     def chat(self) -> Chat:
         """What was said and called, what waits to be read, and what waits for a person."""
         inputs, asks = self._beside()
-        return views.chat.build(self._all(), self._facts(), inputs, asks)
+        return views.chat.build(self._to_show(), self._facts(), inputs, asks)
 
     def graph(self) -> RunGraph:
         """The graph of what really happened, with that of its sub-agents."""
@@ -177,6 +177,10 @@ class Readable(ABC):
     @abstractmethod
     def _all(self) -> list[Record]:
         """Every record, in order."""
+
+    @abstractmethod
+    def _to_show(self) -> list[Record]:
+        """The same with the large values that a chat shows."""
 
     @abstractmethod
     def _facts(self) -> RunFacts:
@@ -256,6 +260,9 @@ class LoadedRun(Readable):
 
     def _all(self) -> list[Record]:
         return self._records
+
+    def _to_show(self) -> list[Record]:
+        return self.filled()
 
     def _child(self, run: str) -> LoadedRun | None:
         return self.below.get(run)

@@ -20,6 +20,7 @@ from agentbook.codec import schemas
 from agentbook.errors import UsageError
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
+from agentbook.journal.payloads import is_blob
 from agentbook.runs import inputs
 from agentbook.runs.inputs import StoredInput
 from agentbook.runs.liveness import FencedNotice, Holder, Stalled, ask_holder
@@ -27,7 +28,7 @@ from agentbook.runs.pending import Waiting, waiting_in
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views.chat import SIGNS
 from agentbook.views.untrusted_text import prose, visible
-from agentbook.views.words import input_note, instant, still_waits
+from agentbook.views.words import LARGE_INPUT, input_note, instant, still_waits
 
 if TYPE_CHECKING:
     from agentbook.book.book import Book
@@ -102,7 +103,7 @@ async def inputs_of(connection: Connection, run: RunSnapshot) -> list[Said]:
     """The newest inputs of a run; answers are left out, they stand beside their questions."""
     found = [each for name in run.steps for each in await inputs.listed(connection, run.run, name)]
     said = sorted((each for each in found if each.mode != "answer"), key=lambda each: each.order)
-    return [_said(each) for each in said[-_KEPT:]]
+    return [_said(each, await _text_of(connection, each)) for each in said[-_KEPT:]]
 
 
 async def asks_of(connection: Connection, run: RunSnapshot) -> list[Ask]:
@@ -112,12 +113,19 @@ async def asks_of(connection: Connection, run: RunSnapshot) -> list[Ask]:
     return [_ask(each) async for each in waiting_in(connection, run)]
 
 
-def _said(given: StoredInput) -> Said:
+async def _text_of(connection: Connection, given: StoredInput) -> str:
+    """What an input says. A large one is read only until the transcript has it: a live chat asks once a second."""
+    if is_blob(given.content) and given.state in ("placed", "done"):
+        return LARGE_INPUT
+    return views.chat.written(await inputs.content_of(connection, given))
+
+
+def _said(given: StoredInput, text: str) -> Said:
     return views.chat.Said(
         id=given.request_id,
         step=given.step,
         mode=given.mode,
-        text=views.chat.written(given.content),
+        text=text,
         state=given.state,
         sign=SIGNS[given.state],
         fate=input_note(given.mode, given.state, given.iteration, given.position),

@@ -23,7 +23,7 @@ from agentbook.book.waiting_reasons import outcome_with_reasons
 from agentbook.errors import RunNotFound, UsageError
 from agentbook.ids import new_run_id, root_of
 from agentbook.journal.check import CheckReport
-from agentbook.journal.payloads import fetch_value, reference, references
+from agentbook.journal.payloads import fetch_value, filled_to_show, reference, references
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Record, StepRuling
 from agentbook.journal.resolutions import StatedOutcome
@@ -339,6 +339,7 @@ class Run(Readable, Approving, Selecting):
         """What happens in the run: first what is recorded (`replayed`), then live, with text as it comes.
 
         No record is missed or repeated, over a restart of the server too. It ends when the run has ended.
+        What its sub-agents ask a person is in it too, and is answered on this run.
 
         Example:
             >>> async for event in run.stream():  # doctest: +SKIP
@@ -372,6 +373,9 @@ class Run(Readable, Approving, Selecting):
 
     def _all(self) -> list[Record]:
         return self.journal()
+
+    def _to_show(self) -> list[Record]:
+        return self.book.service.call(self._filled)
 
     def _child(self, run: str) -> Run | None:
         with suppress(RunNotFound):
@@ -445,6 +449,9 @@ class Run(Readable, Approving, Selecting):
         for step in snapshot.steps:
             found += await read_journal(self.book.connection, self.id, step, start=start)
         return sorted(found, key=lambda record: record.seq)
+
+    async def _filled(self) -> list[Record]:
+        return [await filled_to_show(self.book.connection, record) for record in await self._records(1)]
 
     async def _tree(self) -> list[Whole]:
         """All there is of this run and of those below it."""

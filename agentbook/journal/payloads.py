@@ -7,6 +7,7 @@ verify them.
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, cast
 
@@ -20,6 +21,8 @@ from agentbook.journal.records import Interruption, Record, from_fields
 
 if TYPE_CHECKING:  # views need `is_blob`, and no server
     from agentbook.jetstream.connection import Connection
+
+log = logging.getLogger(__name__)
 
 INLINE_BYTES = 256 * 1024
 """A record larger than this, or than half of what the server accepts, is made smaller by spilling."""
@@ -149,6 +152,17 @@ async def filled(connection: Connection, record: Record) -> Record:
         for digest, name in references(record).items()
     }
     return filled_from(values, record)
+
+
+async def filled_to_show(connection: Connection, record: Record) -> Record:
+    """The same for a chat or a stream, which show no state. A value that is gone stays a reference, and is logged."""
+    if set(references(record).values()) <= {"state", "preamble"}:
+        return record
+    try:
+        return await filled(connection, record)
+    except JournalTruncated as gone:
+        log.warning("record %d is shown without its large value: %s", record.seq, gone)
+        return record
 
 
 def filled_from(values: Mapping[str, bytes], record: Record) -> Record:

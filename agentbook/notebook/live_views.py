@@ -10,6 +10,7 @@ import asyncio
 import logging
 import time
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
@@ -22,7 +23,8 @@ from agentbook.ids import root_of
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import Stored
 from agentbook.jetstream.streams import JOURNAL, RUNS
-from agentbook.journal.records import ModelResponse, Record, decode, timestamp
+from agentbook.journal.payloads import filled_to_show, references
+from agentbook.journal.records import FailedRequest, ModelResponse, Record, decode, timestamp
 from agentbook.runs import storage
 from agentbook.runs.previews import Preview
 from agentbook.runs.snapshots import RunSnapshot
@@ -403,6 +405,7 @@ class LiveChat(LiveView):
         super().__init__(live)
         self._chat = Chat(Head(live.run, None, "unknown", "unknown", "chat", False), (), box=Box(None, ""))
         self._transcript = Transcript()
+        self._large: deque[Record] = deque()
         self._drafts = Drafts()
         self._shown: tuple[Draft, ...] = ()
         self._flushed = 0.0
@@ -440,6 +443,8 @@ class LiveChat(LiveView):
     def recorded(self, record: Record) -> None:
         self._transcript.add(record)
         self._drafts.recorded(record)
+        if references(record):
+            self._large.append(record)
 
     def _flush_soon(self) -> None:
         if self._flushing is None:
@@ -468,6 +473,15 @@ class LiveChat(LiveView):
         return [*changed, *self._drafted(self._drafts.shown())]
 
     async def look(self, run: RunSnapshot) -> None:
+        await self._look_beside(run)
+        try:
+            while self._large:
+                self._transcript.add(await filled_to_show(self.live.book.connection, self._large[0]))
+                self._large.popleft()
+        except AgentbookError as error:
+            log.debug("run %s: a large value is read with the next look: %s", self.live.run, error)
+
+    async def _look_beside(self, run: RunSnapshot) -> None:
         now = time.monotonic()
         if not self._moved and run == self._seen and now < self._looked + _LOOK_SECONDS:
             return
@@ -613,7 +627,7 @@ class LiveRuns:
         async for each in connection.read(JOURNAL, connection.names.journal(run, "*"), start=last + 1):
             last = each.seq
             record = decode(each.data, each.seq)
-            if isinstance(record, ModelResponse) and (more := tokens(record)) is not None:
+            if isinstance(record, ModelResponse | FailedRequest) and (more := tokens(record)) is not None:
                 total = (total or 0) + more
         self._counted[run] = (stored, last, total)
 

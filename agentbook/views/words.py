@@ -492,6 +492,7 @@ BOX_RECORDED = "nothing can be said to a recorded run"
 ASKS = "asks"
 ASKS_APPROVAL = "asks for an approval"
 HALTED = "the run stops here: somebody must say how a call ended"
+LARGE_INPUT = "(a large message: it stands above)"
 LARGE_VALUE = "(a large value: run.journal() refers to it)"
 
 

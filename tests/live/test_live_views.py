@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from agentbook import handler
+from agentbook import Agent, Image, ScriptedModel, handler
 from agentbook.notebook.live_views import LiveChat, LiveRun, LiveTimeline
 
 pytestmark = pytest.mark.live
@@ -39,3 +39,19 @@ def test_a_view_that_is_opened_as_its_run_ends_shows_it(book):
         run = book.start(ends, run_id="r" * turns)
         shown = book.service.call(show_both, LiveRun(book, run.id))
         assert shown["chat"]["head"]["status"] == "completed"
+
+
+def test_every_chat_shows_what_large_messages_say(book):
+    photo = Image(url="data:image/png;base64,iVBORw0KGgoA" + "A" * 400_000)
+    model = ScriptedModel(["A cat. " * 50_000, "Three."])
+    run = book.start(Agent("vet", model=model), ["What is it?", photo], conversation=True)
+    run.wait(20)
+    run.follow_up({"photo": photo, "question": "How old?"})
+    run.wait(20)
+    live = LiveChat(LiveRun(book, run.id))
+    book.service.call(live.ready)
+    for chat in (run.chat, run.loaded().chat, live.chat):
+        said = [entry.text[:43] for entry in chat.entries]
+        assert said == [
+            '["What is it?","(image)"]', "A cat. " * 6 + "A", '{"photo":"(image)","question":"How old?"}', "Three.",
+        ]

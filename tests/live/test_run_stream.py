@@ -11,6 +11,7 @@ from agentbook import (
     Failure,
     ModelError,
     ModelReply,
+    OutcomeUnknown,
     RunHalted,
     RunNotFound,
     ScriptedModel,
@@ -271,3 +272,38 @@ async def test_an_input_is_told_where_it_is_placed(book):
     gate.opened.set()
     placed = [event for event in await collect(run) if event.kind == "input_placed"]
     assert [(event.name, event.value, event.iteration) for event in placed] == [("steer", "use staging", 1)]
+
+
+async def test_what_sub_agents_need_of_a_person_is_in_the_stream_of_their_root(book):
+    @tool(replay="safe")
+    async def choose(*, call: ToolCall) -> str:
+        return await call.ask("Which hotel?", str)
+
+    @tool(replay="unsafe", approve=True, on_unknown="halt")
+    async def pay() -> str:
+        raise OutcomeUnknown("the bank hung up")
+
+    agent = Agent("rooms", model=ScriptedModel([ToolCall("choose"), ToolCall("pay"), "ok"]), tools=[choose, pay])
+    for name in ("desk", "boss"):
+        model = ScriptedModel([ToolCall("hand", {"input": "Rome"}), "ok"])
+        agent = Agent(name, model=model, tools=[sub_agent("hand", "Hands on.", agent)])
+    run, live = book.start(agent, "Rome"), []
+    async for event in run.stream():
+        live.append(event)
+        if event.kind == "question":
+            book.get(event.run).answer(event.name, "Ritz" if event.text == "Which hotel?" else True)
+        elif (event.kind, event.name) == ("paused", "question"):
+            assert live[-2].kind == "question"
+        elif (event.kind, event.name) == ("paused", "halt"):
+            assert "pay" in event.text
+            wait_until(book.pending)
+            run.resolve(book.pending()[0].subject, value="paid")
+    below = [event.kind for event in live if event.child and event.child.count("~") > live[2].child.count("~")]
+    assert below == ["question", "answer", "question", "answer", "resolved"]
+    order = [event.seq for event in live if event.seq]
+    assert order == sorted(order) == [event.seq for event in await collect(run) if event.seq]
+
+
+async def test_a_large_answer_is_in_the_stream(book):
+    run = book.start(Agent("writer", model=ScriptedModel(["word " * 60_000])), "write")
+    assert [len(event.text) for event in await collect(run) if event.kind == "model_ended"] == [300_000]
