@@ -13,7 +13,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, Literal, Self, cast
+from typing import Annotated, Any, Literal, Self, TypeVar, cast
 
 from pydantic import (
     BaseModel,
@@ -31,6 +31,8 @@ from pydantic import (
 from agentbook import codec
 from agentbook.errors import ConfigError, FormatVersion, ModelError
 from agentbook.journal.records import ErrorInfo, Interruption
+
+T = TypeVar("T")
 
 VERSION = 1
 
@@ -137,9 +139,16 @@ def with_true_type(url: str) -> str | None:
     return None if kind is None else data_url(kind, data)
 
 
-def well_formed(text: str) -> str:
-    """Return a text that has a form in UTF-8: two halves of a character are joined, one alone becomes U+FFFD."""
-    return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+def well_formed(value: T) -> T:
+    """Return text or JSON that has a form in UTF-8: two halves of a character are joined, one alone becomes U+FFFD."""
+    made: object = value
+    if isinstance(made, str) and not made.isascii():
+        made = made.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
+    elif isinstance(made, list):
+        made = [well_formed(item) for item in cast("list[object]", made)]
+    elif isinstance(made, dict):
+        made = {well_formed(key): well_formed(item) for key, item in cast("dict[object, object]", made).items()}
+    return cast("T", made)
 
 
 class ProviderData(_Message):

@@ -167,12 +167,12 @@ def as_reply(answer: object, index: int, who: str) -> ModelReply:
         ConfigError: it is something else.
     """
     if isinstance(answer, ModelReply):
-        return answer
+        return answer.model_copy(update={"text": well_formed(answer.text)})
     if isinstance(answer, str):
         return ModelReply(text=well_formed(answer))
     calls = list(cast(Sequence[object], answer)) if isinstance(answer, list | tuple) else [answer]
     requests = [
-        ToolRequest(id=call.id or f"call_{index}_{number}", name=call.name, input=call.input)
+        ToolRequest(id=call.id or f"call_{index}_{number}", name=call.name, input=well_formed(call.input))
         for number, call in enumerate(calls)
         if isinstance(call, ToolCall)
     ]

@@ -6,7 +6,8 @@ and refuses one that is cut off, refused or empty. What a reply cost is read in 
 
 from __future__ import annotations
 
-from typing import cast
+from dataclasses import replace
+from typing import Any, cast
 
 from pydantic import JsonValue
 from pydantic_ai.messages import (
@@ -171,16 +172,21 @@ def reply_of(response: ModelResponse, model: str) -> ModelReply:
     Raises:
         ModelError: it is cut off, refused or empty, so that it answers nothing.
     """
+    response = replace(response, parts=[replace(part, **well_formed(_said_in(part))) for part in response.parts])
     cut = response.finish_reason if response.finish_reason in ("length", "content_filter") else None
     if cut is None:
         _refuse_a_stump(response, model)
     said = response.text or (response.provider_details or {}).get("refusal") if cut else response.text
     calls = [ToolRequest(id=part.tool_call_id, name=part.tool_name, input=_input(part)) for part in response.tool_calls]
     reply = ModelReply(
-        text=None if said is None else well_formed(str(said)), tool_calls=calls, usage=usage_of(response),
+        text=said, tool_calls=calls, usage=usage_of(response),
         provider=None if cut else _provider_data(response), finish=cut,
     )  # fmt: skip
     return uncut(reply, model)
+
+
+def _said_in(part: ModelResponsePart) -> dict[str, Any]:
+    return {name: getattr(part, name) for name in ("content", "args") if hasattr(part, name)}
 
 
 def _refuse_a_stump(response: ModelResponse, model: str) -> None:
@@ -207,7 +213,7 @@ def _input(part: ToolCallPart) -> JsonValue:
     try:
         return from_json(part.args, allow_inf_nan=False) if part.args.strip() else {}
     except ValueError:
-        return well_formed(part.args)
+        return part.args
 
 
 def _provider_data(response: ModelResponse) -> ProviderData | None:

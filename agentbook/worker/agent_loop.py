@@ -277,15 +277,18 @@ async def reply_to(
                     name=due.model.name, digest=digest, preamble=request.preamble, usage=_usage,
                 )  # fmt: skip
         except ModelError as error:
+            said, run = str(error), journal.writer.place.run
+            if isinstance(error, CutReply) and run != root_of(run):
+                said += f" It was asked by a sub-agent: run = book.get({run!r})."
             failure = FailedRequest(
-                position=journal.position, model=due.model.name, error=ErrorInfo(type="ModelError", message=str(error)),
+                position=journal.position, model=due.model.name, error=ErrorInfo(type="ModelError", message=said),
                 retriable=error.retriable, retry_after=error.retry_after, ms=ms_since(begun),
             )  # fmt: skip
             if isinstance(error, CutReply):
                 cut = codec.encode(error.reply.model_dump(), "response")
                 failure = failure.model_copy(update={"response": cut, "usage": error.reply.usage})
                 tally.add(error.reply.usage)
-                heard(journal.writer.place.run, journal.writer.redactor, due.model, request, error.reply)
+                heard(run, journal.writer.redactor, due.model, request, error.reply)
             after = following(model, [*failed, failure], seed)
             again = None if after is None else timestamp(datetime.now(UTC) + timedelta(seconds=after.pause))
             await journal.request_failed(failure.model_copy(update={"again": again}))

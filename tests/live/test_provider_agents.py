@@ -10,6 +10,8 @@ from datetime import date
 import pytest
 from providers.script import Answer, Call, Cut, Held, Refusal
 from providers.server import KEY
+from pydantic_ai import ModelResponse, TextPart, ThinkingPart
+from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 
 import agentbook
@@ -172,11 +174,29 @@ def test_a_cut_answer_of_a_sub_agent_reaches_no_parent_and_counts_against_its_bu
     tools = [sub_agent("ask", "Asks.", Agent("clerk", model=wordy))]
     model = ScriptedModel([ToolCall("ask", {"input": "how much?"}), "12"])
     run = book.start(Agent("boss", model=model, tools=tools, budget=Budget(max_model_calls=2)), "go")
-    with pytest.raises(RunHalted, match="cut off"):
+    with pytest.raises(RunHalted, match="cut off") as halted:
         run.wait(20)
+    book.get(str(halted.value).split("'")[1]).steer("be brief")
     run.resume()
     with pytest.raises(BudgetExceeded):
         run.wait(20)
+    run.resume(budget=Budget(max_model_calls=4))
+    run.wait(20)
+    assert model.asked()[-1].messages[-1].output == "1250"
+
+
+def test_a_run_whose_answer_was_cut_goes_on_with_a_higher_limit(book):
+    def limited(messages, info):
+        finish = "length" if info.model_settings["max_tokens"] < 100 else "stop"
+        return ModelResponse([ThinkingPart("\ud83d"), TextPart(finish)], finish_reason=finish)
+
+    def start(most):
+        model = ProviderModel(FunctionModel(limited), settings={"max_tokens": most})
+        return book.start(Agent("clerk", model=model), "hi", run_id="r")
+
+    with pytest.raises(RunHalted, match="max_tokens"):
+        start(10).wait(20)
+    assert start(100).wait(20) == "stop"
 
 
 def test_another_model_answers_when_a_filter_cuts_one(book, provider):
