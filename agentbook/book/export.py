@@ -114,7 +114,7 @@ class Readable(ABC):
     def chat(self) -> Chat:
         """What was said and called, what waits to be read, and what waits for a person."""
         inputs, asks = self._beside()
-        return views.chat.build(self._to_show(), self._facts(), inputs, asks)
+        return views.chat.build(*self._to_show(), inputs, asks)
 
     def graph(self) -> RunGraph:
         """The graph of what really happened, with that of its sub-agents."""
@@ -179,8 +179,8 @@ class Readable(ABC):
         """Every record, in order."""
 
     @abstractmethod
-    def _to_show(self) -> list[Record]:
-        """The same with the large values that a chat shows."""
+    def _to_show(self) -> tuple[list[Record], RunFacts]:
+        """The records and the facts, with the large values that a chat shows."""
 
     @abstractmethod
     def _facts(self) -> RunFacts:
@@ -261,8 +261,8 @@ class LoadedRun(Readable):
     def _all(self) -> list[Record]:
         return self._records
 
-    def _to_show(self) -> list[Record]:
-        return self.filled()
+    def _to_show(self) -> tuple[list[Record], RunFacts]:
+        return self.filled(), self._facts()
 
     def _child(self, run: str) -> LoadedRun | None:
         return self.below.get(run)

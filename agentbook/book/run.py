@@ -374,7 +374,7 @@ class Run(Readable, Approving, Selecting):
     def _all(self) -> list[Record]:
         return self.journal()
 
-    def _to_show(self) -> list[Record]:
+    def _to_show(self) -> tuple[list[Record], RunFacts]:
         return self.book.service.call(self._filled)
 
     def _child(self, run: str) -> Run | None:
@@ -450,8 +450,10 @@ class Run(Readable, Approving, Selecting):
             found += await read_journal(self.book.connection, self.id, step, start=start)
         return sorted(found, key=lambda record: record.seq)
 
-    async def _filled(self) -> list[Record]:
-        return [await filled_to_show(self.book.connection, record) for record in await self._records(1)]
+    async def _filled(self) -> tuple[list[Record], RunFacts]:
+        connection = self.book.connection
+        records = [await filled_to_show(connection, record) for record in await self._records(1)]
+        return records, await facts_now(self.book, await storage.with_input(connection, await self._load()))
 
     async def _tree(self) -> list[Whole]:
         """All there is of this run and of those below it."""

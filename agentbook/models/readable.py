@@ -11,8 +11,10 @@ from __future__ import annotations
 import dataclasses
 import math
 import sys
+from collections import deque
 from collections.abc import Iterable, Mapping
 from enum import Enum
+from types import SimpleNamespace
 from typing import Any
 
 from pydantic_core import to_json, to_jsonable_python
@@ -93,9 +95,11 @@ def readable(value: Any) -> object:
             return _image(value.url)
         case Mapping():
             return _of_fields(value)
+        case SimpleNamespace():
+            return _of_fields(vars(value))
         case tuple() if names := getattr(value, "_fields", None):
             return _object(zip(names, value, strict=True))
-        case list() | tuple():
+        case list() | tuple() | deque():
             return [readable(item) for item in value]
         case set() | frozenset():
             return sorted(map(readable, value), key=to_json)

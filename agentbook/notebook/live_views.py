@@ -16,6 +16,8 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
+from pydantic import JsonValue
+
 from agentbook.book import Book
 from agentbook.book.live_facts import AtWork, asks_of, at_work, facts, inputs_of
 from agentbook.errors import AgentbookError, FormatVersion, JournalError, RunNotFound
@@ -405,6 +407,7 @@ class LiveChat(LiveView):
         super().__init__(live)
         self._chat = Chat(Head(live.run, None, "unknown", "unknown", "chat", False), (), box=Box(None, ""))
         self._transcript = Transcript()
+        self._input: JsonValue = None
         self._large: deque[Record] = deque()
         self._drafts = Drafts()
         self._shown: tuple[Draft, ...] = ()
@@ -467,6 +470,7 @@ class LiveChat(LiveView):
         return changed
 
     def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[Told]:
+        facts = replace(facts, input=self._input or facts.input)
         chat = chat_of(self._transcript, timeline, facts, *self._beside)
         changed = chat_display.changes(self._chat, chat)
         self._chat = chat
@@ -475,6 +479,8 @@ class LiveChat(LiveView):
     async def look(self, run: RunSnapshot) -> None:
         await self._look_beside(run)
         try:
+            if self._input is None:
+                self._input = (await storage.with_input(self.live.book.connection, run)).input
             while self._large:
                 self._transcript.add(await filled_to_show(self.live.book.connection, self._large[0]))
                 self._large.popleft()

@@ -418,7 +418,8 @@ def test_a_value_may_begin_with_a_dash_and_a_mistyped_option_is_no_value(book, c
 
 
 def test_the_commands_about_the_server_mean_the_one_in_the_environment_unless_a_folder_is_typed(book, tmp_path):
-    there = Cli(Settings(dir=tmp_path / "none"), AGENTBOOK_URL=f"{book.target.url}\n")
+    login = book.target.token or f"{book.target.user}:{book.target.password}"
+    there = Cli(Settings(dir=tmp_path / "none"), AGENTBOOK_URL=book.target.url.replace("//", f"//{login}@") + "\n")
     assert there.json("status") == {"url": book.target.url}
     assert "agentbook down --dir" in there("down", code=2)
     assert "there is no book" in there("runs", "--dir", str(tmp_path), code=2)

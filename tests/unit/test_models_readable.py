@@ -3,10 +3,12 @@
 import asyncio
 import json
 import math
+from collections import deque
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -72,6 +74,7 @@ def read(stored):
         (np.arange(10_001), [*range(10_000), "(only the first 10,000 of 10,001 rows are shown)"]),
         ([ORDERS.columns, np.eye(1)], [["who", "cents", "at"], [[1.0]]]),
         ([Offer(what=np.int64(1)), Offer(what="\ud83d")], [{"what": 1}, {"what": "\ufffd"}]),
+        (SimpleNamespace(last=deque([np.int64(1)])), {"last": [1]}),
         (Box(Point(1)), {"what": {"x": 1}}),
         (ToolReturn(900, content="in cents", metadata={"paid": 250}), [900, "in cents"]),
     ],
