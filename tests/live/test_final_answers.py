@@ -93,7 +93,9 @@ def test_what_a_sub_agent_answers_reaches_its_parent_as_its_type(book):
     model = ScriptedModel([ToolCall("forecast", {"input": "Bonn"}), "warm"])
     asked = Agent("asked", model=model, tools=[sub_agent("forecast", "Knows the weather.", forecaster)])
     assert book.start(asked, "hi").wait(20) == "warm"
-    assert codec.decode(model.asked()[1].messages[-1].output) == BONN
+    assert model.asked()[1].messages[-1].output == {"city": "Bonn", "celsius": 21.0}
+    results = [record for record in book.get(book.runs()[0].id).journal() if record.kind == "tool.result"]
+    assert codec.decode(results[0].output) == BONN
 
 
 def test_the_answer_of_a_model_that_says_more_is_its_call(book):
