@@ -10,10 +10,13 @@ import asyncio
 import logging
 import time
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+
+from pydantic import JsonValue
 
 from agentbook.book import Book
 from agentbook.book.live_facts import AtWork, asks_of, at_work, facts, inputs_of
@@ -22,7 +25,8 @@ from agentbook.ids import root_of
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import Stored
 from agentbook.jetstream.streams import JOURNAL, RUNS
-from agentbook.journal.records import ModelResponse, Record, decode, timestamp
+from agentbook.journal.payloads import filled_to_show, references
+from agentbook.journal.records import FailedRequest, ModelResponse, Record, decode, timestamp
 from agentbook.runs import storage
 from agentbook.runs.previews import Preview
 from agentbook.runs.snapshots import RunSnapshot
@@ -403,6 +407,8 @@ class LiveChat(LiveView):
         super().__init__(live)
         self._chat = Chat(Head(live.run, None, "unknown", "unknown", "chat", False), (), box=Box(None, ""))
         self._transcript = Transcript()
+        self._input: JsonValue = None
+        self._large: deque[Record] = deque()
         self._drafts = Drafts()
         self._shown: tuple[Draft, ...] = ()
         self._flushed = 0.0
@@ -440,6 +446,8 @@ class LiveChat(LiveView):
     def recorded(self, record: Record) -> None:
         self._transcript.add(record)
         self._drafts.recorded(record)
+        if references(record):
+            self._large.append(record)
 
     def _flush_soon(self) -> None:
         if self._flushing is None:
@@ -462,12 +470,24 @@ class LiveChat(LiveView):
         return changed
 
     def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[Told]:
+        facts = replace(facts, input=self._input or facts.input)
         chat = chat_of(self._transcript, timeline, facts, *self._beside)
         changed = chat_display.changes(self._chat, chat)
         self._chat = chat
         return [*changed, *self._drafted(self._drafts.shown())]
 
     async def look(self, run: RunSnapshot) -> None:
+        await self._look_beside(run)
+        try:
+            if self._input is None:
+                self._input = (await storage.with_input(self.live.book.connection, run)).input
+            while self._large:
+                self._transcript.add(await filled_to_show(self.live.book.connection, self._large[0]))
+                self._large.popleft()
+        except AgentbookError as error:
+            log.debug("run %s: a large value is read with the next look: %s", self.live.run, error)
+
+    async def _look_beside(self, run: RunSnapshot) -> None:
         now = time.monotonic()
         if not self._moved and run == self._seen and now < self._looked + _LOOK_SECONDS:
             return
@@ -613,7 +633,7 @@ class LiveRuns:
         async for each in connection.read(JOURNAL, connection.names.journal(run, "*"), start=last + 1):
             last = each.seq
             record = decode(each.data, each.seq)
-            if isinstance(record, ModelResponse) and (more := tokens(record)) is not None:
+            if isinstance(record, ModelResponse | FailedRequest) and (more := tokens(record)) is not None:
                 total = (total or 0) + more
         self._counted[run] = (stored, last, total)
 
