@@ -23,7 +23,7 @@ from pydantic import BaseModel
 from agentbook import codec
 from agentbook.errors import ValueNotJournalable
 
-_FILLABLE = (MutableSequence, MutableMapping, MutableSet)
+_FILLABLE = (MutableSequence, MutableMapping, MutableSet, types.SimpleNamespace, types.MappingProxyType)
 
 _EMPTY = types.CellType()
 
@@ -113,11 +113,17 @@ def _variables(function: Callable[..., object], in_cell: bool) -> dict[str, obje
 
 
 def _firm(name: str, value: object, assigned: frozenset[str], depth: int = _DEPTH) -> Iterator[tuple[str, object]]:
-    """Give a value if it is firm; of a dataclass or a pydantic model, its firm fields."""
+    """Give a value if it is firm; of a dataclass or a pydantic model, its firm fields.
+
+    Not those that a factory may have made, such as a new id, nor those that have their default: so a field that may be
+    left out can be added to the class.
+    """
     if isinstance(value, BaseModel):
-        defaults = {field: info.default for field, info in type(value).model_fields.items()}
+        defaults = {field: info.default for field, info in type(value).model_fields.items() if not info.default_factory}
     elif dataclasses.is_dataclass(value) and not isinstance(value, type):
-        defaults = {field.name: field.default for field in dataclasses.fields(value)}
+        defaults = {
+            field.name: field.default for field in dataclasses.fields(value) if not callable(field.default_factory)
+        }
     else:
         if not issubclass(type(value), _FILLABLE) and not callable(value) and has_stored_form(value):
             yield name, value
@@ -125,7 +131,6 @@ def _firm(name: str, value: object, assigned: frozenset[str], depth: int = _DEPT
     assigned |= _assigned_by_methods(type(value))
     for field, default in defaults.items():
         held = getattr(value, field, default)
-        # Not what is as by default: a field that may be left out can be added to the class.
         is_default = type(held) is type(default) and (held == default) is True
         if depth and field not in assigned and not is_default:
             yield from _firm(f"{name}.{field}", held, assigned, depth - 1)

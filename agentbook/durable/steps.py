@@ -188,8 +188,8 @@ class Steps:
         """
         counts = branch.counts
         counts.subtract([call.what for call in calls])
-        for call in calls:
-            branch.of.work.pop(call.name, None)
+        for each in calls:
+            branch.of.work.pop(each.name, None)
         if group is not None:
             name, told = group
             counts[told.get("asked", name), told["args"]] -= 1
