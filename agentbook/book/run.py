@@ -20,7 +20,7 @@ from agentbook.book.live_facts import Selecting, chat_facts, facts_now
 from agentbook.book.loop_thread import awaited, closed, detached, refuse_on_our_loops
 from agentbook.book.outcome import RunInfo, RunResult, check_tree, info_of, next_for_people, result_of
 from agentbook.book.waiting_reasons import outcome_with_reasons
-from agentbook.errors import RunNotFound, UsageError
+from agentbook.errors import RunNotFound, RunWaiting, UsageError
 from agentbook.ids import new_run_id, root_of
 from agentbook.journal.check import CheckReport
 from agentbook.journal.payloads import fetch_value, filled_to_show, reference, references
@@ -62,6 +62,7 @@ class Run(Readable, Approving, Selecting):
         self.book = book
         self._clock = book.connection.clock
         self._reasons_said: set[str] = set()
+        self._shown: tuple[str, ...] = ()
 
     def _ipython_display_(self) -> None:
         show_live(self)
@@ -104,6 +105,9 @@ class Run(Readable, Approving, Selecting):
         future = self._outcome(until_pause=until == "pause")
         try:
             return future.result(timeout)
+        except RunWaiting as waiting:
+            self._shown = waiting.questions
+            raise
         except concurrent.futures.CancelledError:
             raise closed() from None
         except concurrent.futures.TimeoutError:
@@ -264,7 +268,8 @@ class Run(Readable, Approving, Selecting):
         It returns at once. `pending` gives the next question.
 
         Args:
-            question_id: the question's id, as the timeline and `Book.pending` say it.
+            question_id: the question's id, as the timeline and `Book.pending` say it. Of one that `wait` or `pending`
+                has just shown, the name that the code asks by will do: ``size`` for ``size·2``.
             value: what the question asks for; it is checked against the question's schema.
             reason: why; kept with the answer.
 
@@ -276,6 +281,8 @@ class Run(Readable, Approving, Selecting):
             RunEnded: the run has ended.
         """
         self.book.renew(self.id)
+        shown = [each for each in self._shown if question_id in (each, each.rpartition("·")[0])]
+        question_id = shown[0] if len(shown) == 1 else question_id
         return self.book.service.call(self._answered, question_id, value, step, by, reason)
 
     def pending(self, timeout: float = 3.0) -> list[Waiting]:
@@ -291,7 +298,9 @@ class Run(Readable, Approving, Selecting):
             >>> while asked := run.pending(60):  # doctest: +SKIP
             ...     run.answer(asked[0].subject, input(asked[0].prompt))
         """
-        return self.book.service.call(next_for_people, self.book.connection, root_of(self.id), timeout)
+        waiting = self.book.service.call(next_for_people, self.book.connection, root_of(self.id), timeout)
+        self._shown = tuple(each.subject for each in waiting)
+        return waiting
 
     def inputs(self, step: str | None = None) -> list[Input]:
         """Every input of the run, in the order of submission, with what became of each.

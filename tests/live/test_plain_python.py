@@ -416,6 +416,25 @@ def test_another_prompt_and_the_same_one_again_are_questions_of_their_own(replay
     assert [each.prompt for each in of(replayed.run, Question)][:3] == ["In cm?", "In inches?", "In inches?"]
 
 
+def test_who_was_shown_the_next_question_of_a_name_answers_it_by_that_name_and_nobody_else(book):
+    passes = []
+
+    @workflow()
+    async def sizes(run, _):
+        passes.append(run.id)
+        return [await run.ask("size", "Which size?", int) for _ in range(20)]
+
+    run = book.start(sizes)
+    for number in range(20):
+        with pytest.raises(RunWaiting):
+            run.wait(20, until="pause")
+        if number == 1:
+            with pytest.raises(AgentbookError, match="size·2"):
+                book.get(run.id).answer("size", 0)
+        run.answer("size", number)
+    assert (run.wait(20), len(passes)) == (list(range(20)), 1)
+
+
 def test_an_event_that_is_delivered_again_is_handled_once_and_the_caller_is_told(replayed):
     bank = Bank()
 
