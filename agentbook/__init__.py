@@ -48,10 +48,10 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Agent", "AgentbookError", "AgentbookWarning",
-    "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "Book", "Budget",
+    "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "Book", "BoundReached", "Budget",
     "BudgetExceeded", "CancelSignal", "Clock", "ConfigError", "Failure", "Fenced", "FormatVersion", "HaltInFlight",
     "HaltTooYoung", "Handler", "HeldElsewhere", "Image", "Input", "InputsFull", "InputsQueued", "InvalidInput",
-    "InvalidOutput", "JournalError", "JournalFull", "JournalTruncated", "JournalUnavailable", "LoopBound",
+    "InvalidOutput", "JournalError", "JournalFull", "JournalTruncated", "JournalUnavailable",
     "LoopBounds", "MemoryWaker", "MissingExtra", "ModelError", "ModelReply", "ModelRequest", "NotHalted",
     "NotRecorded", "NotStarted", "OutcomeUnknown", "Paused", "PayloadTooLarge", "ProviderModel", "QuestionPending",
     "RecordedModel", "ReplayMismatch", "ResumeHalt", "RetryPolicy", "Run", "RunCancelledError", "RunConflict",
@@ -112,7 +112,7 @@ _HOME = {
     "workflow": "agentbook.authoring",
 }
 
-_RENAMED = {"PlainRun": "WorkflowContext", "RunCancelled": "CancelSignal"}
+_RENAMED = {"LoopBound": "BoundReached", "PlainRun": "WorkflowContext", "RunCancelled": "CancelSignal"}
 """What names of 0.1 are called now. They work for one more version."""
 
 _WITHDRAWN = {

@@ -48,7 +48,7 @@ class Effect:
 
     Attributes:
         kind: ``model`` or ``tool``.
-        key: the call's idempotency key; for a model request, how many replies it had seen.
+        key: the call's key within the book; for a model request, how many replies it had seen.
         pid: the process that started it.
     """
 
@@ -77,21 +77,21 @@ def effects(path: Path) -> Iterator[Effect]:
 @tool(replay="safe")
 async def search_orders(customer: str, *, call: ToolCall) -> list[dict[str, object]]:
     """Find the orders of a customer."""
-    note("tool", "search_orders", call.key)
+    note("tool", "search_orders", call.subject)
     return [{"order": 42, "items": 2, "cents": 5900}]
 
 
 @tool(replay="unsafe")
 async def refund(order: int, cents: int, *, call: ToolCall) -> dict[str, object]:
     """Pay money back. Running it twice pays twice."""
-    note("tool", "refund", call.key)
+    note("tool", "refund", call.subject)
     return {"order": order, "refunded": cents}
 
 
 @tool(replay="safe")
 async def notify(customer: str, text: str, *, call: ToolCall) -> str:
     """Tell the customer something; the mailer sends one mail per key."""
-    note("tool", "notify", call.key)
+    note("tool", "notify", call.subject)
     return "sent"
 
 

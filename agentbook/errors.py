@@ -25,7 +25,8 @@ AgentbookError                      something a caller can handle
 │   ├── ConcurrentUse
 │   └── CallLimit
 ├── RunHalted                       how a run stands or ended
-│   └── BudgetExceeded              a budget is used up: raise it, and the run goes on
+│   └── BoundReached                raise the bound, and the run goes on
+│       └── BudgetExceeded          the bound is one of its budget
 ├── RunWaiting
 ├── RunCancelledError               what `wait` raises of a run that was cancelled
 ├── RunEnded
@@ -34,7 +35,6 @@ AgentbookError                      something a caller can handle
 ├── HeldElsewhere
 ├── InputsQueued
 ├── InputsFull
-├── LoopBound
 ├── NotHalted                       why a resolution was refused
 ├── HaltInFlight
 ├── HaltTooYoung
@@ -75,10 +75,11 @@ from collections.abc import Sequence
 from agentbook.notices import how_to_answer, how_to_resolve
 
 __all__ = [
-    "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "BudgetExceeded", "CancelSignal",
+    "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "BoundReached",
+    "BudgetExceeded", "CancelSignal",
     "ConfigError", "Failure", "Fenced", "FormatVersion", "HaltInFlight", "HaltTooYoung", "HeldElsewhere",
     "InputsFull", "InputsQueued", "InvalidInput", "InvalidOutput", "JournalError", "JournalFull", "JournalTruncated",
-    "JournalUnavailable", "LoopBound", "MissingExtra", "ModelError", "NotHalted", "NotRecorded", "NotStarted",
+    "JournalUnavailable", "MissingExtra", "ModelError", "NotHalted", "NotRecorded", "NotStarted",
     "OutcomeUnknown", "Paused", "PayloadTooLarge", "QuestionPending", "ReplayMismatch", "ResumeHalt",
     "RunCancelledError", "RunConflict", "RunEnded", "RunFailed", "RunHalted", "RunNotFound", "RunWaiting",
     "SagaAborted", "ServerError", "ServerNotFound", "ServerTooOld", "Signal", "Sleeping", "StepMismatch",
@@ -480,7 +481,7 @@ class RunFailed(Failure):
         run: the run's id.
         error_type: the type name of what was raised.
         error_message: its text.
-        reason: why the engine ended it, for example ``restart_limit``; else None.
+        reason: the bound at which it was given up, for example ``timeout``; else None.
         where: the innermost place in the user's code that raised it, for example
             ``billing.py:12, in answer: return rates[currency]``; else None.
     """
@@ -518,33 +519,41 @@ class RunHalted(AgentbookError):
         self.halt = halt
 
 
-class BudgetExceeded(RunHalted):
-    """A run stopped before a request that its budget does not cover; with a higher one it goes on where it is.
+class BoundReached(RunHalted):
+    """A run stopped at one of its bounds. With a higher one it goes on where it is; `Run.fail` gives it up.
 
     Attributes:
         run: the run's id.
-        bound: ``max_tokens``, ``max_cost`` or ``max_model_calls``.
+        bound: the argument of `Run.resume` that raises it, for example ``max_iterations`` or ``timeout``.
         limit: its value.
-        reached: the figure reached, sub-agents included; None if the models do not say what they took.
-        of: the run whose budget it is, the run itself or a sub-agent.
+        reached: the figure reached; None if the models do not say what they took.
+        of: the run whose bound it is, the run itself or a sub-agent.
     """
 
     def __init__(self, run: str, cause: str, bound: str, limit: float, reached: float | None, of: str) -> None:
-        option = f"--{bound.replace('_', '-')}"
+        root = run.partition("~")[0]
+        command = f"agentbook resume {root} --{bound.replace('_', '-')}"
         if reached is None:
             # Without figures, no higher budget could be kept either.
             how = (
-                f"Bound the calls instead: run.resume(budget=Budget({bound}=float('inf'), max_model_calls=…)), or "
-                f"`agentbook resume {run} {option} inf --max-model-calls N`"
+                f"Bound the calls instead: run.resume({bound}=float('inf'), max_model_calls=…), or "
+                f"`{command} inf --max-model-calls N`"
             )
         else:
-            how = f"Raise it: run.resume(budget=Budget({bound}=…)), or `agentbook resume {run} {option} N`"
-        super().__init__(run, f"{cause}. {how}")
+            how = f"Raise it, and the run goes on where it is: run.resume({bound}=…), or `{command} N`"
+        super().__init__(run, f"{cause}. {how}. To give the run up: run.fail(), or `agentbook fail {root}`")
         self.cause = cause
         self.bound = bound
         self.limit = limit
         self.reached = reached
         self.of = of
+
+
+class BudgetExceeded(BoundReached):
+    """A run stopped before a request that its ``max_tokens``, ``max_cost`` or ``max_model_calls`` does not cover.
+
+    The figure that it has reached includes its sub-agents.
+    """
 
 
 class RunWaiting(AgentbookError):
@@ -643,22 +652,6 @@ class HeldElsewhere(AgentbookError):
         self.holder = holder
 
 
-class LoopBound(AgentbookError):
-    """A loop reached one of its bounds.
-
-    Attributes:
-        bound: the bound's name.
-        limit: its value.
-        reached: the figure reached.
-    """
-
-    def __init__(self, bound: str, limit: float, reached: float) -> None:
-        super().__init__(f"{bound} reached: the limit is {limit:g}, this would be {reached:g}")
-        self.bound = bound
-        self.limit = limit
-        self.reached = reached
-
-
 class Signal(BaseException):
     """Not a failure: control flow of the worker. Pass it on."""
 
@@ -751,7 +744,8 @@ class ResumeHalt(Paused):
 
     Attributes:
         run: the run that holds the open call.
-        subject: its idempotency key: what `Run.resolve` is told.
+        subject: what `Run.resolve` is told: its key without the book's id.
+        key: its idempotency key, as other services were given it: look for this one there.
         name: the tool's or step's name.
         cause: why the outcome is unknown.
         input: what it was called with.
@@ -763,7 +757,7 @@ class ResumeHalt(Paused):
     def __init__(
         self, run: str, subject: str, name: str, cause: str = "", *,
         input: object = None,  # noqa: A002 - the journal's word for it
-        attempted_at: str = "", partial: Sequence[object] = (), seq: int = 0,
+        attempted_at: str = "", partial: Sequence[object] = (), seq: int = 0, key: str = "",
     ) -> None:  # fmt: skip
         super().__init__(
             f"{name} of run {run} may or may not have happened ({subject}){': ' + cause if cause else ''}. Say how it "
@@ -771,6 +765,7 @@ class ResumeHalt(Paused):
         )
         self.run = run
         self.subject = subject
+        self.key = key or subject
         self.name = name
         self.cause = cause
         self.input = input
@@ -826,7 +821,7 @@ class Parked(Paused):
     Attributes:
         run: the run that is parked.
         cause: what stopped it.
-        over: the budget that is used up (`Overrun`), if that is the cause.
+        over: the bound that is reached (`Overrun`), if that is the cause.
         seq: the sequence of the pause.
     """
 

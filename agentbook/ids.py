@@ -14,6 +14,9 @@ _ROOT = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _ANY_RUN = re.compile(r"[A-Za-z0-9_~-]{1,512}\Z")
 _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 
+BOOK_PREFIX = r"[0-9a-f]{16}\."
+"""The pattern of what `outside_key` puts before a key."""
+
 
 def check_run_id(run: object) -> str:
     """Accept the id of a root run, or say what is allowed.
@@ -102,10 +105,24 @@ def new_claim_id() -> str:
 
 
 def call_key(run: str, step: str, iteration: int, call: int) -> str:
-    """The idempotency key of a positional call (journal/README.md, Envelope)."""
+    """The key of a positional call within its book (journal/README.md, Envelope)."""
     return f"{run}.{step}.{iteration}.{call}"
 
 
 def step_key(run: str, step: str, name: str) -> str:
-    """The idempotency key of a named step (durable/README.md, step)."""
+    """The key of a named step within its book (durable/README.md, step)."""
     return f"{run}.{step}.@{name}"
+
+
+def outside_key(book: str, key: str) -> str:
+    """The idempotency key that other services are given: two books may each have a run ``order-1``.
+
+    Args:
+        book: the id in the journal's first record. One that 0.1 began has none, and keeps the keys that it gave out.
+    """
+    return f"{book}.{key}" if book else key
+
+
+def subject_of(typed: str, run: str) -> str:
+    """What a person names in a run's tree, as the journal knows it: a key may be typed with its book's id."""
+    return re.sub(rf"\A(approve:)?{BOOK_PREFIX}(?={re.escape(root_of(run))}[.~])", r"\1", typed)

@@ -31,7 +31,7 @@ class Settings:
         ack_wait: seconds without a heartbeat after which a task is delivered to another worker.
         heartbeat: seconds between heartbeats; None means a third of `ack_wait`.
         append_deadline: seconds for which an undecided append is tried again.
-        restart_limit: claims in a row without progress after which a step fails (1 to 1000).
+        restart_limit: claims in a row without progress after which a run halts (1 to 1000).
         max_calls: calls within one iteration.
         loop_state_max_bytes: state of a handler without a journal, in bytes.
         max_queued_inputs: queued inputs of one step.

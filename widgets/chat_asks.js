@@ -1,4 +1,4 @@
-// What waits for a person: an unknown outcome, an approval, a question, a budget, a parked run. Each is a card with its answers.
+// What waits for a person: an unknown outcome, an approval, a question, a bound, a parked run. Each is a card with its answers.
 
 import { make } from "./dom.js";
 
@@ -62,6 +62,7 @@ export class Asks {
     if (ask.kind === "halt") answers.replaceChildren(later(HAPPENED), later(RUN_IT), later(FAILED));
     else if (ask.kind === "approval") answers.replaceChildren(now("Approve", { type: "approve" }), later(DENY));
     else if (ask.kind === "budget") answers.replaceChildren(later(RAISE));
+    else if (ask.kind === "bound") answers.replaceChildren(later({ ...RAISE, ask: `the new ${ask.subject}` }));
     else if (ask.kind === "parked") {
       const resume = now("Resume, with the code as it is now", { type: "resume" });
       answers.replaceChildren(resume, now("Begin the turn again, as a new attempt", { type: "retry" }));

@@ -48,7 +48,7 @@ class Agent(Declared):
         loop: what bounds a run's turns.
         budget: what a run may spend on models, with its sub-agents; None for no bound.
         retry: how a failed attempt of a turn is tried again; None for not at all.
-        timeout: seconds that an attempt of a turn may take, waits included; None for ever.
+        timeout: seconds that a turn may work at a stretch, waits not counted; None for ever.
         max_concurrency: how many tools of one turn run at once; None for all.
 
     Raises:
@@ -93,7 +93,7 @@ class Agent(Declared):
         Args:
             output: the type of the final answer, which the run then gives: a pydantic model, a dataclass, a TypedDict,
                 or any other type that pydantic knows, such as ``list[str]``. None for text.
-            max_iterations: turns a run may take.
+            max_iterations: turns towards one answer; then the run halts until a person raises it (`Run.resume`).
             max_duration: seconds from a run's first dispatch to its end, waits included; None for ever.
         """
         check_name("agent", name)
@@ -126,7 +126,7 @@ class Agent(Declared):
 
     @property
     def max_iterations(self) -> int:
-        """How many turns a run may take."""
+        """How many turns it may take towards one answer."""
         assert self.loop.max_iterations is not None
         return self.loop.max_iterations
 

@@ -30,7 +30,7 @@ class StepSpec:
         task: what it runs.
         after: the steps that must have completed before it begins.
         retry: how a failed attempt of a turn is tried again; what the task says if None.
-        timeout: seconds that an attempt of a turn may take, waits included; what the task says if None.
+        timeout: seconds that an attempt of a turn may take, counted as its task does; what the task says if None.
         loop: what bounds its turns; what the task says if None.
 
     Raises:

@@ -103,7 +103,7 @@ class WorkflowFunction(Declared):
         name: one word, the same in every process that works on its runs.
         function: the function as it was written.
         retry: how a failed attempt is tried again; None for not at all.
-        timeout: seconds that an attempt may take, sleeps included; None for ever.
+        timeout: seconds that it may work at a stretch, waits not counted; None for ever.
         loop: always None: it has one turn.
     """
 
@@ -137,7 +137,7 @@ def workflow(
     Args:
         name: one word, the same in every process; the function's own name if left out.
         retry: how a failed attempt is tried again.
-        timeout: seconds that an attempt may take, sleeps included.
+        timeout: seconds that it may work at a stretch, waits not counted; then it is tried again, or halts.
 
     Raises:
         ConfigError: the name or the function cannot serve.

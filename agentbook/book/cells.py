@@ -308,8 +308,13 @@ class CellRun(_Here):
             return CellSaga(self._book, self._cell, self._block, self._cell.plain.saga(name))
 
     def key(self, name: str) -> str:
-        """The idempotency key of a named step: the same whenever it runs, in whichever process."""
+        """The idempotency key of a named step: `WorkflowContext.key`."""
         return self._cell.plain.key(name)
+
+    @property
+    def fence(self) -> int:
+        """The fencing token of this book's claim: `WorkflowContext.fence`."""
+        return self._cell.plain.fence
 
     async def complete(self, output: object = None) -> None:
         """End the run with its output. What is recorded still answers afterwards; a new step raises RunEnded.

@@ -142,7 +142,7 @@ def _ask(waiting: Waiting) -> Ask:
             because = f" ({prose(waiting.cause, 500)})" if waiting.cause else ""
             detail = (
                 f"It was started at {instant(waiting.since)}{took} and nobody saw it end{because}. "
-                f"Look for its key {visible(waiting.subject, 700)} where it would have happened, then say:"
+                f"Look for its key {visible(waiting.key, 700)} where it would have happened, then say:"
             )
             title = f"{name} may or may not have happened."
             return views.chat.Ask("halt", waiting.subject, title, detail, do=waiting.do)
@@ -159,6 +159,9 @@ def _ask(waiting: Waiting) -> Ask:
         case "budget":
             title = f"{name} has spent what it may."
             return views.chat.Ask("budget", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)
+        case "bound":
+            title = f"{name} has reached its {waiting.subject}."
+            return views.chat.Ask("bound", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)
         case "parked":
             title = f"{name} needs other code, or a new attempt."
             return views.chat.Ask("parked", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)

@@ -17,7 +17,6 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.errors import (
-    BudgetExceeded,
     RunCancelledError,
     RunEnded,
     RunFailed,
@@ -35,7 +34,7 @@ from agentbook.journal.rollback import RollbackSummary, summarize
 from agentbook.journal.tool_results import place_in_user_code
 from agentbook.runs import storage
 from agentbook.runs.children import children_in
-from agentbook.runs.effects import halts_of, overrun
+from agentbook.runs.effects import halts_of, raise_at_bound
 from agentbook.runs.inputs import queued
 from agentbook.runs.pending import Waiting, asked_by, questions_of, waiting_in
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
@@ -177,10 +176,8 @@ async def _settled(connection: Connection, run: str, until_pause: bool) -> RunSn
             return snapshot
         halts = await halts_of(connection, snapshot)
         if halts is not None:
-            over = None if halts else await overrun(connection, snapshot)
-            if over is not None:
-                spent, why = over
-                raise BudgetExceeded(run, why, spent.bound, spent.limit, spent.reached, spent.run)
+            if not halts:
+                await raise_at_bound(connection, snapshot)
             cause = info_of(snapshot).cause or "no cause was recorded"
             raise RunHalted(run, cause, halts[0] if halts else None)
         # Somebody has said how each call ended; the engine has not heard of it yet.

@@ -7,6 +7,7 @@ import concurrent.futures
 import warnings
 from collections.abc import AsyncGenerator, Callable, Generator
 from contextlib import suppress
+from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, overload
@@ -31,7 +32,7 @@ from agentbook.notices import AgentbookWarning
 from agentbook.runs import control, inputs, storage
 from agentbook.runs.answers import answer, resolve, rule
 from agentbook.runs.children import children_in
-from agentbook.runs.limits_and_retries import Budget
+from agentbook.runs.limits_and_retries import Budget, bounds_in
 from agentbook.runs.pending import Waiting
 from agentbook.runs.snapshots import RunSnapshot
 
@@ -91,7 +92,7 @@ class Run(Readable, Approving, Selecting):
         Raises:
             RunFailed: it failed.
             RunEnded: it was purged.
-            BudgetExceeded: it has spent what it may, and goes on once that is raised: `resume`.
+            BoundReached: it has used up its turns, time or budget, and goes on once that is raised: `resume`.
             RunHalted: it needs other code; or a person, who says how a call ended: its `halt` is that call then.
             RunCancelledError: it was cancelled; a saga, once it was rolled back.
             SagaAborted: it failed, and what it did was undone.
@@ -134,21 +135,56 @@ class Run(Readable, Approving, Selecting):
         why = self.book.redactor.text(reason) if reason else None
         self.book.service.call(control.cancel, self.book.connection, self.id, why)
 
-    def resume(self, *, force: bool = False, budget: Budget | None = None) -> str:
+    def fail(self, reason: str | None = None) -> None:
+        """Give a halted run up: it fails with what halts it, and a saga is undone. One that has ended stays as it is.
+
+        Args:
+            reason: why; it is kept with the error.
+
+        Raises:
+            NotHalted: it is running or waiting (`cancel` ends it then), or is being undone.
+            UsageError: it is a sub-agent's, which ends with its root.
+        """
+        why = self.book.redactor.text(reason) if reason else None
+        self.book.renew(self.id)
+        self.book.service.call(control.fail, self.book.connection, self.id, why)
+
+    def resume(
+        self, *, force: bool = False, max_iterations: float | None = None, timeout: float | None = None,
+        max_duration: float | None = None, max_tokens: float | None = None, max_cost: float | None = None,
+        max_model_calls: float | None = None, budget: Budget | None = None,
+    ) -> str:  # fmt: skip
         """Make sure that a worker takes the run up, unless a live holder has it.
 
         It goes on with the code as it is now: mended here, or that of the workers if its own process is gone.
 
+        A bound that is named holds for the run from now on, and `math.inf` lifts it; the others stay as they are. If
+        the run is halted because sub-agents have reached such a bound, theirs is meant.
+
         Args:
             force: take it over from a live holder, which is fenced.
-            budget: what it may spend from its next turn on; bounds that are not named stay as they are. If it is halted
-                because a sub-agent has used up its budget, that one is meant.
+            max_iterations: turns towards one answer, those taken included.
+            timeout: seconds that it may work at a stretch; not how long this call waits.
+            max_duration: seconds from its start to its end, waits included.
+            max_tokens: as in `Budget`, for the whole run.
+            max_cost: the same.
+            max_model_calls: the same.
+            budget: these three at once.
 
         Returns:
-            ``dispatched``, ``viewing`` (a live holder has it) or ``ended``.
+            ``dispatched``, ``viewing`` (a live holder has it), ``ended``, or ``halted`` (its `max_iterations` or
+            `max_duration` is still too low).
+
+        Raises:
+            ConfigError: a bound is no positive number.
         """
+        named = {
+            "max_iterations": max_iterations, "timeout": timeout, "max_duration": max_duration,
+            "max_tokens": max_tokens, "max_cost": max_cost, "max_model_calls": max_model_calls,
+        }  # fmt: skip
+        bounds = bounds_in(asdict(budget) if budget else {}) | bounds_in(named)
         self.book.renew(self.id, resumed=True, force=force)
-        return self.book.service.call(control.resume, self.book.connection, self.id, force=force, budget=budget)
+        return self.book.service.call(control.resume, self.book.connection, self.id, force=force, bounds=bounds)
 
     def retry(self, step: str | None = None) -> None:
         """Begin the halted turn again, as a new attempt: safe calls run again, unsafe ones do not. See `resume`.

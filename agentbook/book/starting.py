@@ -77,6 +77,8 @@ class Serving:
             what = self._defined(run, begin) if resumed else None
         if what is not None:
             self._adopt(run.run, what, force=force)
+            if started is None or what is not started.what:
+                book.service.call(control.allow_as, book.connection, first_snapshot(what, run.run, None, book=book.id))
         elif resumed:
             book.service.call(storage.change, book.connection, run.run, _for_any_code)
 
@@ -196,7 +198,8 @@ class Starting(Serving):
         """Start a run, or attach to the one that has this id.
 
         With a `run_id` this is idempotent: the same id and input attach to the run, also
-        after a crash of this process, and a run that has ended returns its recorded answer.
+        after a crash of this process, and a run that has ended returns its recorded answer. If `what` has higher
+        bounds than the run, they are the run's from now on.
 
         Args:
             what: the agent, handler or workflow. This very object works on the run, whatever else has its name.
@@ -316,8 +319,7 @@ class Starting(Serving):
             return
         if started is not None:
             await self._take_up(first.run, started)
-        if first.budget is not None:
-            await control.allow(book.connection, first.run, first.budget, only_more=True)
+        await control.allow_as(book.connection, first)
         await control.resume(book.connection, first.run, code=first.code_of)
 
     def _written(self, field: str, text: object) -> str:
@@ -397,7 +399,9 @@ def first_snapshot(
 
 
 def _step(task: Runnable) -> StepSnapshot:
-    return StepSnapshot(retry=task.retry, timeout=task.timeout, loop=task.loop)
+    return StepSnapshot(
+        retry=task.retry, timeout=task.timeout, loop=task.loop, self_timed=not isinstance(task, Handler)
+    )
 
 
 def _planned(spec: StepSpec) -> StepSnapshot:
@@ -405,6 +409,7 @@ def _planned(spec: StepSpec) -> StepSnapshot:
     return StepSnapshot(
         status="pending" if later else "running", dispatch=0 if later else 1, task=spec.task.name, code=spec.task.pin,
         after=list(spec.after), retry=spec.retry, timeout=spec.timeout, loop=spec.loop,
+        self_timed=not isinstance(spec.task, Handler),
     )  # fmt: skip
 
 

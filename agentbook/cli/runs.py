@@ -47,7 +47,7 @@ from agentbook.errors import (
 from agentbook.journal.check import CheckReport
 from agentbook.journal.records import Commit, Pause, Record
 from agentbook.runs import storage
-from agentbook.runs.limits_and_retries import budget_of
+from agentbook.runs.limits_and_retries import bounds_in
 from agentbook.views.text import legend, render
 from agentbook.views.untrusted_text import prose, visible, whole
 from agentbook.views.words import still_waits
@@ -76,7 +76,7 @@ _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
 def add_runs(app: typer.Typer) -> None:
     """Add the commands about runs."""
-    for command in (runs, show, attach, resume, retry, cancel, purge, resolve, graph):
+    for command in (runs, show, attach, resume, retry, fail, cancel, purge, resolve, graph):
         app.command()(command)
 
 
@@ -157,20 +157,33 @@ def resume(
     folder: Folder = None,
     url: Url = None,
     force: Force = False,
+    max_iterations: Annotated[float | None, typer.Option(help="It may take so many turns for one answer.")] = None,
+    timeout: Annotated[float | None, typer.Option(help="It may work so many seconds at a stretch.")] = None,
+    max_duration: Annotated[float | None, typer.Option(help="It may last so many seconds, waits included.")] = None,
     max_tokens: Annotated[float | None, typer.Option(help="It may spend so many tokens in all.")] = None,
     max_cost: Annotated[float | None, typer.Option(help="It may cost so much in all.")] = None,
     max_model_calls: Annotated[float | None, typer.Option(help="It may have so many answers of models.")] = None,
 ) -> None:
-    """Hand runs to free workers, unless live holders have them; one that has spent its budget needs a higher one."""
-    budget = budget_of({"max_tokens": max_tokens, "max_cost": max_cost, "max_model_calls": max_model_calls})
+    """Hand runs to free workers, unless live holders have them; one that has reached a bound needs a higher one."""
+    bounds = bounds_in(
+        {
+            "max_iterations": max_iterations,
+            "timeout": timeout,
+            "max_duration": max_duration,
+            "max_tokens": max_tokens,
+            "max_cost": max_cost,
+            "max_model_calls": max_model_calls,
+        }
+    )
     told = {
         "dispatched": "dispatched: the next process that knows its agent goes on (run its script or notebook)",
         "viewing": "left alone: a live holder has it, or it waits; --force takes it over",
+        "halted": "still halted: a bound is too low, and `agentbook pending` says which to raise",
         "ended": "it has ended: nothing is left to do",
     }
     with opened(folder, url) as book:
         for run in runs:
-            say(f"run {run}: {told[book.get(run).resume(force=force, budget=budget)]}")
+            say(f"run {run}: {told[book.get(run).resume(force=force, budget=None, **bounds)]}")
 
 
 def retry(run: RunId, folder: Folder = None, url: Url = None) -> None:
@@ -178,6 +191,19 @@ def retry(run: RunId, folder: Folder = None, url: Url = None) -> None:
     with opened(folder, url) as book:
         book.get(run).retry()
     say(f"run {run}: a new attempt is dispatched")
+
+
+def fail(
+    run: RunId,
+    folder: Folder = None,
+    url: Url = None,
+    reason: Annotated[str | None, typer.Option(help="Why; it is kept with the run.")] = None,
+) -> None:
+    """Give a halted run up: it fails, and a saga is undone."""
+    with opened(folder, url) as book:
+        handle = book.get(run)
+        handle.fail(reason)
+        say(f"run {run} is {handle.status}")
 
 
 def cancel(
@@ -463,6 +489,8 @@ def pending(folder: Folder = None, url: Url = None, json: AsJson = False) -> Non
         say(f"{each.kind}  run {each.run}  {each.name}  {age} ago", "bold")
         for line in (each.prompt or each.cause).splitlines():
             say(f"    {line}")
+        if each.key:
+            say(f"    other services know it by the key {each.key}")
         if each.until:
             say(f"    {still_waits(each.until)}")
         say(f"    {each.command}", "dim")

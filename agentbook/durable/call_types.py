@@ -29,6 +29,7 @@ from agentbook.errors import (
     ToolError,
     UsageError,
 )
+from agentbook.ids import outside_key
 from agentbook.journal.halts import cause_of_halts
 from agentbook.journal.records import ErrorInfo, Interruption, OnUnknown, Pause, Replay, ToolResult, Wait
 
@@ -79,8 +80,11 @@ class Binding:
     """Where in a run a tool call stands.
 
     Attributes:
+        key: its key within the book.
         intent: the sequence of the record that its start is known by.
         inside: what it may do durably; None where no worker runs the tool.
+        book: the id that comes before its key for other services.
+        fence: gives the sequence of the claim that it runs under, which is another one after a wait.
     """
 
     run: str
@@ -90,6 +94,8 @@ class Binding:
     intent: int
     emit: Callable[[object], Awaitable[None]]
     inside: ToolContextPort | None = None
+    book: str = ""
+    fence: Callable[[], int] = int
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,11 +119,26 @@ class ToolCall:
 
     @property
     def key(self) -> str:
-        """The idempotency key: the same on every delivery and attempt of this call.
+        """The idempotency key: the same on every delivery and attempt of this call, and no other call's in any book.
 
-        Pass it to any system that deduplicates on a key.
+        Pass it to any system that deduplicates on a key. It reads ``{book}.{run}.{step}.{turn}.{call}``.
         """
-        return self._bound("key").key
+        bound = self._bound("key")
+        return outside_key(bound.book, bound.key)
+
+    @property
+    def subject(self) -> str:
+        """The key without the book's id: what timelines, halts and approvals name the call by."""
+        return self._bound("subject").key
+
+    @property
+    def fence(self) -> int:
+        """The fencing token: a number that is higher for each process that takes the run over, and after each wait.
+
+        Pass it to a store that refuses a write with a lower number than it has seen from this run. Then a process that
+        stood still, and has lost the run meanwhile, cannot overwrite what its successor wrote.
+        """
+        return self._bound("fence").fence()
 
     @property
     def run(self) -> str:
@@ -150,7 +171,7 @@ class ToolCall:
         Args:
             prompt: what to ask.
             schema: what the answer must be: a type, a JSON Schema, or None for anything.
-            name: tells several questions of one call apart. The question's id is ``{key}/{name}``; that of a second
+            name: tells several questions of one call apart. The question's id is ``{subject}/{name}``; a second
                 one of this name ends in ``·2``.
 
         Raises:
@@ -191,7 +212,7 @@ class ToolCall:
 
         Takes what `WorkflowContext.step` does.
 
-        Its idempotency key is ``{run}.{step}.@{key}/{name}``. An unsafe step needs a safe tool.
+        Its idempotency key is ``{book}.{run}.{step}.@{subject}/{name}``. An unsafe step needs a safe tool.
         """
         return await self._inside("step").step(name, fn, args, {"replay": replay, **options})
 

@@ -39,7 +39,7 @@ from agentbook.errors import (
     StepMismatch,
     UsageError,
 )
-from agentbook.ids import step_key
+from agentbook.ids import step_key, subject_of
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fold import NamedStep
 from agentbook.journal.halts import Halted, unpaused_halt
@@ -194,8 +194,18 @@ class WorkflowContext:
         return now, self._steps.branch(now)
 
     def key(self, name: str) -> str:
-        """The idempotency key of a named step: the same whenever it runs, in whichever process."""
-        return step_key(self.id, self.step_id, self._context.prefix + name)
+        """The idempotency key of a named step: the same whenever it runs, and no other step's in any book.
+
+        Of several steps with one name it is the first one's; inside the function of one of them, that one's.
+        """
+        asked = self._context.prefix + name
+        running = (each for each in reversed(running_steps(self._journal)) if each.rpartition("·")[0] == asked)
+        return self._steps.key(next(running, asked))
+
+    @property
+    def fence(self) -> int:
+        """The fencing token, as `ToolCall.fence`. Read it inside a step's function: a replay has a higher one."""
+        return self._journal.writer.claimed_at
 
     @overload
     async def step(
@@ -604,6 +614,7 @@ class WorkflowContext:
         Raises:
             NotHalted, HaltInFlight, HaltTooYoung, AlreadyResolved: as `Run.resolve`.
         """
+        subject = subject_of(subject, self.id)
         name = next((name for name, step in self._named.facts.steps.items() if step.marker and step.key == subject), "")
         name = name or self._context.prefix + subject
         key = step_key(self.id, self.step_id, name)
@@ -894,4 +905,4 @@ class WorkflowContext:
         if self._waiting == "pauses":
             for each in halted:
                 self.pausing.add_nested_halt(each)
-        raise unpaused_halt(halted[0]) from why
+        raise unpaused_halt(halted[0], book=self._journal.writer.book) from why

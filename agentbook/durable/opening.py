@@ -4,7 +4,7 @@ The claim is stored only if the tail that was read is still the tail. So its suc
 meanwhile, and every earlier holder is fenced from then on.
 
 **The restart limit** is enforced here: a step that is claimed several times in a row with no other record between
-fails, since its workers die before they get anywhere (`_enforce_restart_limit`).
+fails its attempt, since its workers die before they get anywhere (`_enforce_restart_limit`).
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class Limits:
 
     Attributes:
         append_deadline: seconds for which an undecided append is tried again.
-        restart_limit: claims in a row, with no other record between, after which the step fails; None for no limit.
+        restart_limit: claims in a row, with no other record between, after which the attempt fails; None for none.
         max_calls: calls within one iteration.
     """
 
@@ -119,9 +119,12 @@ async def open_journal(
             # After the child's tail, before the claim that expects it: the other way round, a holder that was fenced
             # above could fence its successor's child.
             await parent.confirm_tail()
+        claim = _claim(request, fold)
+        if fold.head is None:
+            claim = claim.model_copy(update={"book": await connection.book_id()})
         failpoint("before_claim", place.iteration)
         try:
-            await writer.append_claim(_claim(request, fold))
+            await writer.append_claim(claim)
         except TailMoved:
             if held is not None and await held():
                 raise await writer.fenced_signal() from None
@@ -208,18 +211,19 @@ def _claim(request: JournalRequest, fold: Fold) -> Claim:
 
 
 async def _enforce_restart_limit(writer: Writer, limit: int | None) -> None:
-    """Fail a step whose last records are all claims, as many as the limit allows.
+    """Fail the attempt of a step whose last records are all claims, as many as the limit allows.
 
     Each of these holders died before it recorded anything. Without a limit, such a step would kill one worker after the
-    other, for ever.
+    other, for ever. If no retry is left, the run halts.
     """
     row = writer.fold.claims_in_row
     # The first claim is a start, not a restart, whatever the limit.
     if limit is None or row < max(limit, 2):
         return
     message = (
-        f"claimed {row} times in a row with nothing recorded between: its worker dies before it gets anywhere. "
-        "Look at what the last claims' workers printed, then retry the run."
+        f"claimed {row} times in a row with nothing recorded between (restart_limit is {limit}): its worker dies "
+        "before it gets anywhere.\nLook at what those processes printed, and mend that. Then go on with run.resume(), "
+        "or give the run up with run.fail()"
     )
     commit = await writer.append(
         Commit(
@@ -273,6 +277,6 @@ async def _close_earlier_attempts(writer: Writer, request: JournalRequest) -> No
             )
         )
         assert isinstance(pause, Pause)
-        raised = halt_signal(pause, halted[0].call)
+        raised = halt_signal(pause, halted[0].call, writer.fold.book)
         raised.together = tuple(unpaused_halt(each) for each in halted)
         raise raised

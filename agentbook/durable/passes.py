@@ -144,6 +144,10 @@ class Times:
     def __contains__(self, what: tuple[str, str]) -> bool:
         return bool(self._names.get(what))
 
+    def is_taken(self, name: str) -> bool:
+        """Return whether a call has this name in the journal."""
+        return name in self._taken
+
     def known(self, asked: str, args: str | None) -> list[str]:
         """The journal's names for equal calls, in the order in which they were asked for first."""
         names = self._names.setdefault((asked, args), [])

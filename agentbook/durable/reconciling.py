@@ -13,6 +13,7 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.durable.call_types import Reconcile, Verdict, verdict_of
 from agentbook.errors import PayloadTooLarge, Signal, ValueNotJournalable
+from agentbook.ids import outside_key
 from agentbook.journal.fold import PastCall
 from agentbook.journal.named_records import NamedRecords
 from agentbook.journal.records import Resolution
@@ -65,7 +66,7 @@ async def reconciled(
         return ""
     assert call.intent is not None, "a call that was started has an intent"
     await writer.confirm_tail()
-    verdict = await _verdict(reconcile, value, call.intent.key)
+    verdict = await _verdict(reconcile, value, outside_key(writer.book, call.intent.key))
     return await record_verdict(NamedRecords(writer), call.intent.seq, call.intent.name, verdict, live=live)
 
 

@@ -299,6 +299,7 @@ class Sagas:
         if within.checks.ended and not back:
             return
         if error is None and not back:
+            await within.named.writer.held_back()  # a saga whose last step outlasts the time-out can still be undone
             await within.named.store_value_once(saga, None, saga)
             await self._over(saga)
             return
@@ -400,7 +401,8 @@ class Sagas:
 
     def _aborted(self, saga: str, undone: RollbackResult) -> SagaAborted:
         failed = self.within.named.facts.failed[saga].cause
-        stopped = unpaused_halt(undone.halted[0]) if undone.halted else undone.error
+        book = self.within.named.writer.book
+        stopped = unpaused_halt(undone.halted[0], book=book) if undone.halted else undone.error
         return SagaAborted(
             self.within.id, saga, f"{failed.type}: {failed.message}",
             compensated=_in_order(self.within, undone), uncompensated=undone.subjects("uncompensated"),

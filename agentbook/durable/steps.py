@@ -49,6 +49,7 @@ from agentbook.errors import (
     ValueNotJournalable,
 )
 from agentbook.failpoints import failpoint
+from agentbook.ids import outside_key, step_key
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted
@@ -172,11 +173,28 @@ class Steps:
                 self._refuse_renamed(call, now, branch)
             _check_returns(call)
             self._named.writer.redactor.refuse_in_name(call.asked.removeprefix(self._context.prefix))
+            if self._times.is_taken(call.asked) and not any(now.work.get(name) == work for name in names):
+                self._refuse_used_key(call)
         name = self._times.add(*what) if is_new else names[time]
         branch.counts[what] = time + 1
         now.work[name] = work
         now.unasked.pop(name, None)
         return call, name
+
+    def key(self, name: str) -> str:
+        """Return the idempotency key of the step that has this name in the journal."""
+        writer = self._journal.writer
+        return outside_key(writer.book, step_key(writer.place.run, writer.place.step, name))
+
+    def _refuse_used_key(self, call: StepCall) -> None:
+        """Refuse to give a step the key of the first one of its name: a service would drop it as a repetition."""
+        key = self.key(call.asked)
+        if any(isinstance(each, str) and each == key for each in (*call.args, *call.kwargs.values())):
+            raise ConfigError(
+                f"step {call.asked!r} comes again with other arguments and the same run.key({call.asked!r}), so a "
+                "service that knows the key would drop it. Give each further step a name of its own, in run.step and "
+                f'in run.key: f"{call.asked} {{n}}". Or call run.key inside the step\'s function: there it is its own'
+            )
 
     def take_back(self, branch: Branch, calls: Sequence[StepCall], group: tuple[str, Asked] | None = None) -> None:
         """Count calls as not asked for, because one of them halts, and code is told nothing of any.
@@ -414,7 +432,7 @@ class Steps:
         """
         if call.reconcile is None:
             return StepOutcome(halted=self.halted(call, step))
-        result = await running.call(call.reconcile, (call.input, step.key), {})
+        result = await running.call(call.reconcile, (call.input, self.key(call.name)), {})
         if running.is_cut:
             return StepOutcome(error=asyncio.CancelledError(f"step {call.name} was cancelled"))
         assert step.marker is not None, "an unknown outcome is that of a marker"

@@ -215,7 +215,17 @@ class ToolRunner:
         make, declared = self._inside(), execution.replay or "unsafe"
         may_not_repeat = declared == "unsafe" or execution.transactional
         inside = make(key, name, declared) if make is not None else None
-        binding = Binding(place.run, place.iteration, position, key, intent, emit, inside)
+        binding = Binding(
+            place.run,
+            place.iteration,
+            position,
+            key,
+            intent,
+            emit,
+            inside,
+            self._writer.book,
+            lambda: self._writer.claimed_at,
+        )
         self._tell(CallProgress(position, "tool", name, "started"))
         begun = time.perf_counter()
         ending: dict[str, object]

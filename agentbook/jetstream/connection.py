@@ -25,6 +25,7 @@ from urllib.parse import SplitResult, unquote, urlsplit
 
 from agentbook.clock import Clock, SystemClock
 from agentbook.errors import ConfigError, JetStreamDisabled, ServerError, ServerNotFound, ServerTooOld
+from agentbook.ids import text_token
 from agentbook.jetstream import reading
 from agentbook.jetstream.messages import Message, Target
 from agentbook.jetstream.reading import Delivery, Puller, follow
@@ -43,7 +44,7 @@ from agentbook.jetstream.refusals import (
 )
 from agentbook.jetstream.requests import Api, Requests
 from agentbook.jetstream.server import Folder
-from agentbook.jetstream.streams import Blobs, Names
+from agentbook.jetstream.streams import JOURNAL, Blobs, Names
 from agentbook.jetstream.streams import provision as provision_streams
 from agentbook.jetstream.transport import ConnectFailed, Subscription, Transport
 from agentbook.settings import Settings
@@ -88,6 +89,20 @@ class Connection:
         self.settings = settings
         self.url = target.url
         self.clock: Clock = SystemClock()
+        self._folder = os.path.realpath(settings.dir) if target.embedded else ""
+        self._book_id = ""
+
+    async def book_id(self) -> str:
+        """Return what tells this book from every other one, from a copy of its folder too: 16 hexadecimal digits.
+
+        Raises:
+            JournalUnavailable: no answer before the append deadline.
+        """
+        if not self._book_id:
+            stream = self.names.stream(JOURNAL)
+            created = (await self.api.call(f"STREAM.INFO.{stream}"))["created"]  # in nanoseconds
+            self._book_id = text_token(f"{stream} {created} {self._folder}")[:16]
+        return self._book_id
 
     @property
     def max_payload(self) -> int:

@@ -65,6 +65,7 @@ class Fold:
         upto: the sequence of the last record folded; 0 for none.
         head: the sequence of the journal's first record.
         began: when that was written.
+        book: the id with which the keys of its calls begin for other services; empty if 0.1 began it.
         holder: the newest claim.
         fence: the claim id under which records are valid now: that of the newest fencing record.
         closed_by: the pause or commit that ended the newest claim, if one did.
@@ -89,6 +90,7 @@ class Fold:
     upto: int = 0
     head: int | None = None
     began: str = ""
+    book: str = ""
     holder: Claim | None = None
     fence: str = ""
     closed_by: Pause | Commit | None = None
@@ -122,6 +124,14 @@ class Fold:
             if number < attempt:
                 yield from self.attempts[number].tool_calls()
 
+    def unsafe_under_way(self) -> bool:
+        """Return whether the newest claim has started an unsafe call whose end is not recorded."""
+        starts = [
+            *(call.intent for call in self.intents.values() if call.open),
+            *(step.marker for step in self.facts.steps.values() if step.outcome_unknown and step.error is None),
+        ]
+        return any(start and start.replay == "unsafe" and start.claim == self.fence for start in starts)
+
     def add(self, record: Record, size: int = 0) -> None:
         """Fold one more record, which comes after every record folded before.
 
@@ -152,7 +162,7 @@ class Fold:
                     self.facts.tried, resumed = record.seq, True
                 if resumed:
                     self.facts.tried_at = record.at
-                self.holder = record
+                self.holder, self.book = record, self.book or record.book
             case ModelResponse():
                 past.calls[record.position] = record
                 self.spent += spent_by(record.usage)
@@ -198,7 +208,9 @@ class Fold:
             return 0
         # A person's takeover begins a new row. Only with its first claim: if its own holders die, that counts.
         taken_over = record.forced and (self.holder is None or self.holder.dispatch != record.dispatch)
-        return 1 if taken_over else self.claims_in_row + 1
+        # So does a new attempt: the one before has timed out, and its holder need not have died.
+        tried_again = self.holder is not None and record.attempt > self.holder.attempt
+        return 1 if taken_over or tried_again else self.claims_in_row + 1
 
     def _commit(self, record: Commit, past: PastAttempt) -> None:
         # The fold holds the state itself; to keep it in the commit too would double it.
@@ -359,7 +371,7 @@ class NamedStep:
 
     @property
     def key(self) -> str:
-        """Its idempotency key, by which it is resolved."""
+        """Its key within the book, by which it is resolved."""
         start = self.start_record
         return step_key(start.run, start.step, start.name)
 
@@ -484,7 +496,7 @@ class Facts:
         return facts
 
     def by_key(self, key: str) -> NamedStep | None:
-        """Return the step of an idempotency key, if it has a marker."""
+        """Return the step of a key, if it has a marker."""
         return next((step for step in self.steps.values() if step.marker is not None and step.key == key), None)
 
     def seen_error(self, name: str, tried: int = 0) -> StepError | None:

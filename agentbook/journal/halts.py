@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from agentbook.errors import ResumeHalt
+from agentbook.ids import outside_key
 from agentbook.journal.fold import DIED as DIED
 from agentbook.journal.fold import Fold, NamedStep, PastCall
 from agentbook.journal.records import Pause, StepAttempt, ToolIntent
@@ -52,7 +53,7 @@ def started_calls(fold: Fold) -> list[PastCall]:
 
 
 def key_of(call: Call) -> str:
-    """Return a call's idempotency key."""
+    """Return a call's key within its book."""
     if isinstance(call, NamedStep):
         return call.key
     assert call.intent is not None, "a call that was started has an intent"
@@ -78,31 +79,28 @@ def halt_pause(fold: Fold) -> Pause | None:
 def open_halts(fold: Fold) -> list[ResumeHalt]:
     """Return the halts that stop the step now, in order; none once each one is resolved."""
     pause = halt_pause(fold)
-    return [] if pause is None else [halt_signal(pause, call) for call in _open(fold, pause)]
+    return [] if pause is None else [halt_signal(pause, call, fold.book) for call in _open(fold, pause)]
 
 
-def halt_signal(pause: Pause, call: Call, input: object = None) -> ResumeHalt:  # noqa: A002 - the journal's word for it
-    """Return the signal of a halted call whose pause is stored.
-
-    Args:
-        input: what it was called with, where the journal does not hold it.
-    """
+def halt_signal(pause: Pause, call: Call, book: str) -> ResumeHalt:
+    """Return the signal of a halted call whose pause is stored; `book` is its fold's."""
     beginning = _sentence(start_of(call).name, key_of(call))
     lines = (pause.cause or "").splitlines()
     why = next((line.removeprefix(beginning) for line in lines if line.startswith(beginning)), "")
-    return _signal(pause.run, Halted(call, why, input), pause.seq)
+    return _signal(pause.run, Halted(call, why), pause.seq, book)
 
 
-def unpaused_halt(halted: Halted, *, brief: bool = False) -> ResumeHalt:
+def unpaused_halt(halted: Halted, *, brief: bool = False, book: str = "") -> ResumeHalt:
     """Return the signal of a halted call that no pause stands for: in a cell, whose claim goes on, or not yet.
 
     Args:
         brief: say why in one line, as a pause does.
+        book: its fold's, where a person gets the signal.
     """
-    return _signal(start_of(halted.call).run, replace(halted, why=_line(halted.why)) if brief else halted, 0)
+    return _signal(start_of(halted.call).run, replace(halted, why=_line(halted.why)) if brief else halted, 0, book)
 
 
-def _signal(run: str, halted: Halted, seq: int) -> ResumeHalt:
+def _signal(run: str, halted: Halted, seq: int, book: str) -> ResumeHalt:
     call, start = halted.call, start_of(halted.call)
     tool = isinstance(call, PastCall)
     return ResumeHalt(
@@ -114,6 +112,7 @@ def _signal(run: str, halted: Halted, seq: int) -> ResumeHalt:
         attempted_at=start.at,
         partial=tuple(call.partial) if tool else (),
         seq=seq,
+        key=outside_key(book, halted.subject),
     )
 
 

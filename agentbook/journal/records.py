@@ -139,6 +139,10 @@ class Envelope(Part, frozen=True):
 
 
 class Claim(Envelope, frozen=True):
+    """A worker takes the step. The journal's first claim has `book`, the id with which its calls' keys begin."""
+
+    of_2: ClassVar[frozenset[str]] = frozenset({"book"})
+
     kind: Literal["claim"] = "claim"
     worker: str
     dispatch: int
@@ -147,6 +151,7 @@ class Claim(Envelope, frozen=True):
     prev: int | None
     head: int | None
     forced: bool = False
+    book: str = ""
 
 
 class ModelResponse(Envelope, frozen=True):
@@ -405,11 +410,11 @@ class SagaCompensated(Envelope, frozen=True):
 
 
 class Overrun(Part, frozen=True):
-    """A budget that is used up.
+    """A bound that is reached.
 
     Attributes:
-        run: whose budget it is: the run's own, or that of a run above it.
-        bound: ``max_tokens``, ``max_cost`` or ``max_model_calls``.
+        run: whose bound it is: the run's own, or that of another run of its tree.
+        bound: its name, for example ``max_cost`` or ``timeout``.
         limit: its value.
         reached: the figure reached; None if the models do not say what they took.
     """
@@ -421,7 +426,7 @@ class Overrun(Part, frozen=True):
 
 
 class Pause(Envelope, frozen=True):
-    """A holder stopped inside an iteration; `over` says which budget is used up, `error` what user code raised."""
+    """A holder stopped inside an iteration; `over` says which bound is reached, `error` what user code raised."""
 
     kind: Literal["pause"] = "pause"
     reason: Literal["sleep", "question", "halt", "parked", "requested", "left"]

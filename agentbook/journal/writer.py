@@ -10,10 +10,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Generator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from agentbook.errors import (
+    Committed,
     ConfigError,
     Fenced,
     JournalFull,
@@ -45,6 +47,9 @@ log = logging.getLogger(__name__)
 
 KEEPER = "Agentbook-Keeper"
 """The header of a pause that names the book whose process keeps the run's code: it is asked first to go on."""
+
+_OUTCOMES = frozenset({"model", "tool.partial", "tool.result", "step.value", "step.error", "saga.compensated"})
+"""The kinds of records that tell of work which is done."""
 
 _SMALLEST_MEMO = 32 * 1024
 """Bytes that an open reads in less time than a memo takes to be read and believed."""
@@ -95,6 +100,8 @@ class Writer:
     """Writes one claim's records, in order, and folds each one that is stored.
 
     Attributes:
+        claimed_at: the sequence of its claim; 0 until it is stored.
+        book: as `Fold.book`; known while the code waits without its fold, too.
         fold: the fold of everything up to the writer's tail.
         parent: the writer of the run whose sub-agent this one is; None for a root.
         redactor: knows what must not be written.
@@ -117,6 +124,8 @@ class Writer:
         self.parent = parent
         self.redactor = redactor
         self.claim = claim
+        self.claimed_at = 0
+        self.book = fold.book
         self.fold = fold
         self.ended_by: Signal | None = None
         self.keeper = ""
@@ -129,6 +138,7 @@ class Writer:
         self._ended = ""
         self._pending: _Pending | None = None
         self._lock = asyncio.Lock()
+        self._closing: asyncio.Event | None = None
 
     @property
     def tail(self) -> int:
@@ -162,12 +172,59 @@ class Writer:
             JournalFull: the stream has no room.
             PayloadTooLarge: the server does not accept a message of that size.
         """
+        if (self._closing or self.parent) and record.kind not in _OUTCOMES:
+            await self.held_back()
         async with self._lock:
             try:
                 await self._begin()
                 return await self._append(record, what)
             except TailMoved:
                 raise self.end(await self.fenced_signal()) from None
+
+    @contextmanager
+    def closing(self) -> Generator[None]:
+        """Within this block, store only how calls end. Other records wait, so that no call begins and no turn ends.
+
+        The same holds for the writers of its sub-agents.
+        """
+        closing = self._closing = asyncio.Event()
+        try:
+            yield
+        finally:
+            self._closing = None
+            closing.set()
+
+    async def held_back(self) -> None:
+        """Wait while this writer, or one above it, is `closing`. Raises the signal that has ended it meanwhile."""
+        if self.parent is not None:
+            await self.parent.held_back()
+        if self._closing is not None:
+            await self._closing.wait()
+            if self.ended_by is not None:
+                raise self.ended_by
+
+    async def settled(self) -> None:
+        """Wait for the records that are on their way."""
+        async with self._lock:
+            pass
+
+    async def append_last(self, record: Commit | Pause) -> Commit | Pause | None:
+        """End the turn over the head of its code, whose later records raise `Committed`. Raises as `append`.
+
+        Returns:
+            The record as it is stored; None if the turn has its last record already.
+        """
+        async with self._lock:
+            try:
+                if not self._ended:
+                    await self._ready()
+                if self._ended:
+                    return None
+                stored = await self._append(record, "a time-out")
+            except TailMoved:
+                raise self.end(await self.fenced_signal()) from None
+            self.end(Committed(stored.seq))
+            return self.fold.closed_by
 
     async def append_claim(
         self, claim: Claim | Resolution | StepRuling | Purged, *, what: str = "the claim", ttl: str | None = None
@@ -197,6 +254,7 @@ class Writer:
         Raises:
             Fenced, JournalTruncated: as `confirm_tail`.
         """
+        await self.held_back()
         if self.parent is not None:
             await self.parent.confirm_held()
         just_heard = asyncio.get_running_loop().time() - self._stored_at <= _JUST_NOW
@@ -291,6 +349,8 @@ class Writer:
         self._next = pending.n + 1
         stored = pending.record.read_back(pending.whole, seq)
         self.fold.add(stored, len(pending.data))
+        if pending.n == 0:
+            self.claimed_at, self.book = seq, self.fold.book
         self._ended = stored.kind if isinstance(stored, Commit | Pause) else ""
         failpoint("after_append", stored.iteration, stored.kind)
         return stored

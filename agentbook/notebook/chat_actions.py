@@ -14,7 +14,7 @@ from agentbook.journal.replay_rules import approval_id
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.runs import control, inputs, storage
 from agentbook.runs.answers import answer, resolve
-from agentbook.runs.limits_and_retries import budget_of
+from agentbook.runs.limits_and_retries import bounds_in
 from agentbook.runs.pending import waiting_in
 
 
@@ -43,7 +43,7 @@ async def act(run: Run, asked: Mapping[str, object]) -> bool:
         case "resolve":
             await resolve(connection, run.id, subject, _outcome(asked), redactor=redactor)
         case "raise":
-            await control.resume(connection, run.id, budget=budget_of({subject: _said(asked)}))
+            await control.resume(connection, run.id, bounds=bounds_in({subject: _said(asked)}))
         case "resume":
             await asyncio.to_thread(run.book.renew, run.id, resumed=True)
             await control.resume(connection, run.id)

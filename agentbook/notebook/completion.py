@@ -36,7 +36,7 @@ _RUNS = 200
 _ASKING = {"answer": ("question",), "approve": ("approval",), "deny": ("approval",), "resolve": ("halt",)}
 _OF_A_RUN = {
     "timeline", "graph", "gantt", "costs", "journal", "check", "attach", "resume", "retry", "cancel", "steer",
-    "followup", "inputs", "withdraw", "chat", *_ASKING,
+    "followup", "inputs", "withdraw", "chat", "fail", *_ASKING,
 }  # fmt: skip
 _VALUES: dict[str, tuple[str, ...]] = {
     "--format": ("auto", "mermaid", "svg"), "--durability": ("disk", "process"), "--status": STATUSES,

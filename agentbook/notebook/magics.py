@@ -37,13 +37,14 @@ from agentbook.notebook.laboratory import laboratory, place, show_laboratory
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.widgets import settle, show, show_chat, show_graph, show_timeline
 from agentbook.recordings.recording import Models
-from agentbook.runs.limits_and_retries import budget_of
+from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, STEP_BOUNDS, bounds_in
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.runs.storage import with_input
 
 _RESUMED = {
     "dispatched": "dispatched: the next free worker that knows its agent goes on",
     "viewing": "left alone: a live holder has it, or it waits; --force takes it over",
+    "halted": "still halted: a bound is too low, and %pending says which to raise",
     "ended": "it has ended: nothing is left to do",
 }
 
@@ -282,7 +283,7 @@ class TurnMagics(AgentbookMagics):
 
 @magics_class
 class RunMagics(AgentbookMagics):
-    """``%runs``, ``%attach``, ``%resume``, ``%retry``, ``%cancel``."""
+    """``%runs``, ``%attach``, ``%resume``, ``%retry``, ``%fail``, ``%cancel``."""
 
     @line_magic
     @errors_in_one_line
@@ -320,19 +321,20 @@ class RunMagics(AgentbookMagics):
     def resume(self, line: str) -> object:
         """Have a run go on: ``%resume RUN [--force] [--wait] [-o NAME]``, ``run.resume()``.
 
-        One that has spent its budget goes on with a higher one: --max-tokens, --max-cost or --max-model-calls N.
+        One that has reached a bound goes on with a higher one: --max-iterations, --max-tokens, --max-cost or
+        --max-model-calls N; --timeout or --max-duration SECONDS.
 
         Says whether it was dispatched, or left to a live holder, which --force fences; then shows the run.
         --wait and -o are those of %attach.
         """
         arguments = _taking("%resume")
-        for bound in ("--max-tokens", "--max-cost", "--max-model-calls"):
-            arguments.add_argument(bound)
+        for bound in (*STEP_BOUNDS, *BUDGET_BOUNDS):
+            arguments.add_argument(f"--{bound.replace('_', '-')}")
         run, given = self.run_of(arguments, line)
-        budget = budget_of(vars(given))
+        bounds = bounds_in(vars(given))
         laboratory.struck(run, _DEATH_SECONDS)
         run.book.renew(run.id, resumed=True, begin=True)
-        resumed = run.resume(force=given.force, budget=budget)
+        resumed = run.resume(force=given.force, budget=None, **bounds)
         print(f"run {run.id}: {_RESUMED[resumed]}")  # noqa: T201 - it is what the magic is for
         _say_who_is_missing(run)
         self.kept(run, given.name)
@@ -348,6 +350,18 @@ class RunMagics(AgentbookMagics):
         print(f"run {run.id}: a new attempt is dispatched")  # noqa: T201
         self.kept(run, given.name)
         return shown_until_it_ends(run) if given.wait else run
+
+    @line_magic
+    @no_var_expand
+    @errors_in_one_line
+    def fail(self, line: str) -> None:
+        """Give a halted run up: ``%fail RUN [--reason TEXT]``, ``run.fail(TEXT)``. A saga is undone."""
+        arguments = Arguments("%fail")
+        arguments.add_argument("--reason", metavar="TEXT")
+        run, given = self.run_of(arguments, line)
+        run.book.renew(run.id, resumed=True, begin=True)
+        run.fail(given.reason)
+        print(f"run {run.id} is {run.status}")  # noqa: T201
 
     @line_magic
     @no_var_expand

@@ -24,6 +24,7 @@ from agentbook import codec
 from agentbook.book import LoadedRun, Run
 from agentbook.book.export import load
 from agentbook.errors import ConfigError, NotRecorded
+from agentbook.ids import BOOK_PREFIX, root_of
 from agentbook.models import ModelReply, ModelRequest
 from agentbook.models.model import RECORDED, as_recorded, asking_run
 from agentbook.models.readable import as_read
@@ -153,7 +154,7 @@ class Replies:
             exchange = self._next(request, run)
         if exchange is None:
             raise self._refusal(request, run)
-        return _renamed(exchange.reply, exchange.run, run)
+        return _renamed(exchange.reply, exchange.run, run, _book_in(request, run))
 
     def _form_of(self, request: ModelRequest, run: str) -> str:
         """How a request is looked up."""
@@ -175,19 +176,24 @@ class Replies:
 
     def _next(self, request: ModelRequest, run: str) -> Exchange | None:
         """The recorded request that is the most like this one, and has as many replies before it."""
-        due = [each for each in self._as_in(run) if each.request.replies == request.replies]
+        due = [each for each in self._as_in(run, request) if each.request.replies == request.replies]
         return max(due, key=lambda each: (_below(each.run) == _below(run), _likeness(each, request)), default=None)
 
-    def _as_in(self, run: str) -> list[Exchange]:
-        """The exchanges, as they would read in another run."""
+    def _as_in(self, run: str, request: ModelRequest) -> list[Exchange]:
+        """The exchanges, as they would read in the run that makes a request."""
+        book = _book_in(request, run)
         return [
-            replace(each, request=_renamed(each.request, each.run, run), reply=_renamed(each.reply, each.run, run))
+            replace(
+                each,
+                request=_renamed(each.request, each.run, run, book),
+                reply=_renamed(each.reply, each.run, run, book),
+            )
             for each in self._exchanges
         ]
 
     def _refusal(self, request: ModelRequest, run: str) -> NotRecorded:
         nearest = self._next(request, run)
-        ended = max((_begins(each, request) for each in self._as_in(run)), default=0)
+        ended = max((_begins(each, request) for each in self._as_in(run, request)), default=0)
         if nearest is None or ended > _likeness(nearest, request)[0]:
             return NotRecorded(
                 f"{self._source} ends before this: the conversation asks for reply {request.replies + 1}, which was "
@@ -207,21 +213,27 @@ def _below(run: str) -> str:
 
 
 def _form(request: ModelRequest, run: str) -> str:
-    """A request as it is compared. The keys of calls begin with the run's id, which says nothing of the request."""
+    """A request as it is compared. The keys of calls begin with the ids of book and run, which say nothing of it."""
     text = codec.canonical(codec.encode(request.model_dump(), "request")).decode("utf-8", "surrogatepass")
-    return _with_keys_of(text, run, "")
+    return _keys_of(run).sub("<run>", text) if run else text
 
 
-def _renamed(told: Told, old: str, new: str) -> Told:
-    """A request or a reply, with the keys of calls that it names as they are in another run."""
-    if not new or old.partition("~")[0] == new.partition("~")[0]:
+def _renamed(told: Told, old: str, new: str, book: str) -> Told:
+    """A request or a reply, with the keys of calls that it names as they are in another run and book."""
+    if not old or not new:
         return told
-    return type(told).model_validate(from_json(_with_keys_of(to_json(told).decode(), old, new)))
+    text = to_json(told).decode()
+    renamed = _keys_of(old).sub(lambda key: (book if key[1] else "") + root_of(new), text)
+    return told if renamed == text else type(told).model_validate(from_json(renamed))
 
 
-def _with_keys_of(text: str, old: str, new: str) -> str:
-    root = re.escape(old.partition("~")[0])
-    return re.sub(rf"(?<![\w~-]){root}(?=[.~])", new.partition("~")[0] or "<run>", text) if root else text
+def _book_in(request: ModelRequest, run: str) -> str:
+    """What comes before the run's id in the keys that a request names; empty if nothing does."""
+    return max(_keys_of(run).findall(to_json(request).decode()), default="")
+
+
+def _keys_of(run: str) -> re.Pattern[str]:
+    return re.compile(rf"(?:({BOOK_PREFIX})|(?<![\w~-])){re.escape(root_of(run))}(?=[.~])")
 
 
 def _likeness(exchange: Exchange, request: ModelRequest) -> tuple[int, bool, bool]:

@@ -23,7 +23,7 @@ from agentbook.errors import (
     UsageError,
     WrongAnswer,
 )
-from agentbook.ids import root_of, run_of, step_asking
+from agentbook.ids import root_of, run_of, step_asking, subject_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.journal import resolutions
@@ -68,7 +68,7 @@ async def answer(
     if current is None:
         raise RunNotFound(f"there is no run {run!r}")
     snapshot = current.snapshot
-    question = await _meant(connection, snapshot, question)
+    question = await _meant(connection, snapshot, subject_of(question, run))
     identity = f"{inputs.ANSWER}{question}"
     step = step or step_asking(question, run)
     names = [name for name in snapshot.steps if step in (None, name)]
@@ -182,6 +182,7 @@ async def resolve(
         RunEnded: the run has ended or was purged.
         NotHalted, HaltInFlight, HaltTooYoung, AlreadyResolved: as `agentbook.journal.resolutions.resolve`.
     """
+    subject = subject_of(subject, run)
     if root_of(run_of(subject)) == root_of(run):
         run = run_of(subject)
     current = await storage.load(connection, run)

@@ -1,4 +1,4 @@
-"""What a caller does to a run: start, cancel, resume or retry it, and hold it from a notebook's cell.
+"""What a caller does to a run: start, cancel, resume, retry or fail it, raise its bounds, and hold it from a cell.
 
 Each is a compare-and-swap of the run's snapshot, then `ensure`, which sees to the effects. If another process has
 changed the run meanwhile, it is read and decided anew.
@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from typing import Literal
 
 from pydantic import JsonValue
@@ -27,18 +28,30 @@ from agentbook.ids import check_any_run_id, check_name, check_run_id, root_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.reader import FoldCache, read_fold
-from agentbook.journal.records import Commit, Pause, Record, decode
+from agentbook.journal.records import Commit, ErrorInfo, Overrun, Pause, Record, decode
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.tool_results import shortened
 from agentbook.runs import storage
-from agentbook.runs.effects import ensure, overrun
+from agentbook.runs.children import open_children
+from agentbook.runs.effects import ensure, overrun, raise_at_bound
 from agentbook.runs.events import event_of
-from agentbook.runs.limits_and_retries import Budget
+from agentbook.runs.inputs import arrivals
+from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, Budget
 from agentbook.runs.liveness import holding_of, living_holder
 from agentbook.runs.snapshots import TERMINAL, Final, RunSnapshot, StepSnapshot
 from agentbook.runs.storage import Versioned, store
-from agentbook.runs.timers import now_of
-from agentbook.runs.transitions import Moment, begun, dispatched, finish, waiting, wanted
+from agentbook.runs.timers import arm_timers, now_of
+from agentbook.runs.transitions import (
+    Accepted,
+    Moment,
+    advance,
+    begun,
+    dispatched,
+    finish,
+    waiting,
+    wanted,
+    with_bounds,
+)
 
 _NOT_READ_YET = 0.02
 
@@ -46,7 +59,7 @@ _LOOK_SECONDS = 0.25
 _MISSED_LOOKS = 8
 """Looks in a row without a holder after which it counts as dead: after a restart of the server it comes back sooner."""
 
-Resumed = Literal["ended", "viewing", "dispatched"]
+Resumed = Literal["ended", "viewing", "dispatched", "halted"]
 
 
 async def start(
@@ -194,25 +207,26 @@ async def end(connection: Connection, run: str, reason: str | None = None) -> Ve
 
 
 async def resume(
-    connection: Connection, run: str, *, force: bool = False, budget: Budget | None = None,
+    connection: Connection, run: str, *, force: bool = False, bounds: Mapping[str, float] | None = None,
     code: Callable[[str], str | None] | None = None,
 ) -> Resumed:  # fmt: skip
     """Have a worker take the run up, unless a live holder has it.
 
     Args:
         force: fence a live holder too.
-        budget: what it may spend from now on; see `allow`.
+        bounds: what bounds it from now on; see `allow`.
         code: the digest of the code that each step is to go on with. One that waits with other code goes on at once:
             that code may ask something else.
 
     Returns:
-        ``ended``, ``viewing`` (a live holder or a wait has it) or ``dispatched`` (it is on its way).
+        ``ended``, ``viewing`` (a live holder or a wait has it), ``dispatched`` (it is on its way) or ``halted`` (a
+        bound is still too low).
 
     Raises:
         RunNotFound: there is no such run.
     """
-    if budget is not None:
-        await allow(connection, run, budget)
+    if bounds:
+        await allow(connection, run, bounds)
     while True:
         current = await _load(connection, run)
         snapshot = current.snapshot
@@ -235,6 +249,8 @@ async def resume(
         coming = [name for name, holding in found.items() if holding == "on its way"]
         for name in coming:
             await _publish_last_event(connection, current.snapshot, name)
+        if any(current.snapshot.steps[name].over for name in wanted):
+            return "halted"
         return "dispatched" if wanted or coming else "viewing"
 
 
@@ -284,23 +300,102 @@ async def _last_record(connection: Connection, run: str, name: str) -> Record | 
     return None if stored is None else decode(stored.data, stored.seq)
 
 
-async def allow(connection: Connection, run: str, budget: Budget, *, only_more: bool = False) -> None:
-    """Set what a run may spend from its next dispatch on; bounds that are not named stay as they are.
+async def allow(connection: Connection, run: str, bounds: Mapping[str, float]) -> None:
+    """Set bounds of a run (`bounds_in`); those that are not named stay as they are.
 
-    If a run is halted by the budget of a sub-agent, that budget is set.
+    Where sub-agents or some of its steps have reached such a bound, theirs is meant.
 
-    Args:
-        only_more: leave a bound that is higher.
+    Raises:
+        RunNotFound: there is no such run.
+        UsageError: it is a cell's.
     """
-    over = await overrun(connection, (await _load(connection, run)).snapshot)
-    whose = run if over is None else over[0].run
+    snapshot = (await _load(connection, run)).snapshot
+    if snapshot.driver == "cell":
+        raise UsageError(f"run {run} is a cell's, and has no {' or '.join(bounds)}: run its cell again to go on")
+    reached = await _overruns(connection, snapshot)
+    if budget := {name: limit for name, limit in bounds.items() if name in BUDGET_BOUNDS}:
+        for whose in {over.run for over in reached if over.bound in BUDGET_BOUNDS} or {run}:
+            await change(connection, whose, lambda now: _with_budget(now, Budget(**budget).over(now.budget)))
+    for name in bounds.keys() - budget.keys():
+        for whose in {over.run for over in reached if over.bound == name} or {run}:
+            await change(connection, whose, partial(_with_bound, name, bounds[name]))
+
+
+async def allow_as(connection: Connection, first: RunSnapshot) -> None:
+    """Raise the bounds of a run to those that it would be started with now; higher ones stay."""
+
+    def raised(run: RunSnapshot) -> RunSnapshot:
+        for name in run.steps.keys() & first.steps.keys():
+            run = with_bounds(run, name, first.steps[name].bounds, only_more=True)
+        return run if first.budget is None else _with_budget(run, first.budget.raised(run.budget))
+
+    await change(connection, first.run, raised)
+
+
+def _with_budget(run: RunSnapshot, budget: Budget) -> RunSnapshot:
+    return run.model_copy(update={"budget": budget})
+
+
+def _with_bound(bound: str, limit: float, run: RunSnapshot) -> RunSnapshot:
+    for name in [name for name, step in run.steps.items() if step.status == "halted"] or run.steps:
+        run = with_bounds(run, name, {bound: limit})
+    return run
+
+
+async def _overruns(connection: Connection, run: RunSnapshot) -> list[Overrun]:
+    """Return the bounds that halt a run and its sub-agents."""
+    if (own := await overrun(connection, run)) is None:
+        return []
+    found = [own[0]]
+    for child in await open_children(connection, run):
+        if (below := await storage.load(connection, child)) is not None:
+            found += await _overruns(connection, below.snapshot)
+    return found
+
+
+async def change(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> None:
+    """Change a run as `storage.change` does, and see to the effects."""
+    if (saved := await storage.change(connection, run, changed)) is not None:
+        await _arm_bounds(connection, saved.snapshot)
+        await ensure(connection, saved)
+
+
+async def _arm_bounds(connection: Connection, run: RunSnapshot) -> None:
+    """Arm the timers that `ensure` arms only once: a bound may be another one by now."""
+    if run.driver == "worker":
+        for name, step in run.steps.items():
+            await arm_timers(connection, run, name, step, earlier=True)
+
+
+async def fail(connection: Connection, run: str, reason: str | None = None) -> None:
+    """Let a halted run fail with what halts it. A saga is rolled back first.
+
+    Raises:
+        RunNotFound: there is no such run.
+        NotHalted: it is not halted, or its rollback is.
+        UsageError: it is a sub-agent's, which ends with its root.
+    """
+    if (root := root_of(run)) != run:
+        raise UsageError(f"run {run} is a sub-agent of run {root}, and ends with it: let {root} fail")
     while True:
-        current = await _load(connection, whose)
-        before = current.snapshot.budget
-        now = budget.raised(before) if only_more else budget.over(before)
-        if current.snapshot.ended or now == before:
+        current = await _load(connection, run)
+        snapshot = current.snapshot
+        name = next((name for name, step in snapshot.steps.items() if step.status == "halted"), None)
+        if snapshot.ended:
             return
-        if await storage.save(connection, current.snapshot.model_copy(update={"budget": now}), current.seq):
+        if snapshot.rolling_back:
+            raise NotHalted(f"run {run} is being undone already: `agentbook pending` says if that waits for you")
+        if name is None:
+            raise NotHalted(f"run {run} is {snapshot.status}, not halted: to end it now, use run.cancel()")
+        over = await overrun(connection, snapshot)
+        why = (snapshot.steps[name].halt or "").partition("\n")[0] + (f" ({shortened(reason)})" if reason else "")
+        final = Final(
+            status="failed", step=name, error=ErrorInfo(type="BoundReached" if over else "RunHalted", message=why),
+            reason=over[0].bound if over else None, at=now_of(connection),
+        )  # fmt: skip
+        if (saved := await storage.save(connection, finish(snapshot, final), current.seq)) is not None:
+            failpoint("after_save")
+            await ensure(connection, saved)
             return
 
 
@@ -311,6 +406,7 @@ async def retry(connection: Connection, run: str) -> Versioned:
         RunNotFound: there is no such run.
         RunEnded: it has ended.
         NotHalted: it is running or waiting.
+        BoundReached: a bound allows no new attempt.
     """
     while True:
         current = await _load(connection, run)
@@ -324,6 +420,7 @@ async def retry(connection: Connection, run: str) -> Versioned:
         saved = await _dispatch_again(connection, current, halted, new_attempt=True)
         if saved is not None:
             await ensure(connection, saved)
+            await raise_at_bound(connection, saved.snapshot)
             return saved
 
 
@@ -347,6 +444,12 @@ async def _dispatch_again(
     saved = await storage.save(connection, following, current.seq)
     if saved is not None:
         failpoint("after_save")
+        await _arm_bounds(connection, following)
+        # What was said to a step while a bound halted its wait has woken nothing.
+        for arrival in await arrivals(connection, following):
+            woken = advance(saved.snapshot, arrival, at=now_of(connection))
+            if isinstance(woken, Accepted):
+                saved = await storage.save(connection, woken.snapshot, saved.seq) or saved
     return saved
 
 

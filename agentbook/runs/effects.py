@@ -14,7 +14,7 @@ from functools import partial
 from typing import Literal
 
 from agentbook import tracing
-from agentbook.errors import JournalError, ResumeHalt
+from agentbook.errors import BoundReached, BudgetExceeded, JournalError, ResumeHalt
 from agentbook.ids import run_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import SubjectFull
@@ -26,6 +26,7 @@ from agentbook.journal.records import Overrun, Pause
 from agentbook.runs.children import cancel_children
 from agentbook.runs.events import Dispatch, RunEvent
 from agentbook.runs.inputs import settle_committed, settle_ended
+from agentbook.runs.limits_and_retries import BUDGET_BOUNDS
 from agentbook.runs.liveness import Superseded
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
 from agentbook.runs.storage import Versioned, store
@@ -152,16 +153,18 @@ async def halts_of(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]
             # The journal itself is what halts it.
             resolved = False
             continue
-        resolved = resolved and not halts and halt_pause(fold) is not None
+        resolved = resolved and not halts and step.over is None and halt_pause(fold) is not None
         found += halts
     return None if resolved else found
 
 
 async def overrun(connection: Connection, run: RunSnapshot) -> tuple[Overrun, str] | None:
-    """The budget that halts a run, its own or one within its tree, and what to tell a person; None if none does."""
+    """The bound that halts a run, its own or one within its tree, and what to tell a person; None if none does."""
     for name, step in run.steps.items():
         if step.status != "halted" or step.lacks_code:
             continue
+        if step.over is not None:
+            return step.over, step.halt or ""
         try:
             closed = (await read_fold(connection, run.run, name, step.head, FoldCache())).closed_by
         except JournalError:
@@ -169,6 +172,14 @@ async def overrun(connection: Connection, run: RunSnapshot) -> tuple[Overrun, st
         if isinstance(closed, Pause) and closed.over is not None:
             return closed.over, closed.cause or ""
     return None
+
+
+async def raise_at_bound(connection: Connection, run: RunSnapshot) -> None:
+    """Raise `BoundReached` if a bound halts a run."""
+    if (found := await overrun(connection, run)) is not None:
+        over, why = found
+        error = BudgetExceeded if over.bound in BUDGET_BOUNDS else BoundReached
+        raise error(run.run, why, over.bound, over.limit, over.reached, over.run)
 
 
 async def _below(connection: Connection, run: str, fold: Fold) -> list[ResumeHalt]:

@@ -25,13 +25,13 @@ from agentbook.runs.consumer import SERVERS_FAULT, Consumer, Source, nap
 from agentbook.runs.effects import ensure
 from agentbook.runs.events import StepEvent, event_of
 from agentbook.runs.events import decode as decode_event
-from agentbook.runs.inputs import StoredInput, is_over, queued, settle_late
+from agentbook.runs.inputs import StoredInput, arrivals, is_over, settle_late
 from agentbook.runs.reconciler import Reconciler, server_time
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.runs.storage import Versioned, store
 from agentbook.runs.timers import arm_all, cancel_wait, now_of, waker_of
 from agentbook.runs.transitions import Accepted, Again, Dropped, advance
-from agentbook.runs.waking import Arrival, Wake, message_wakes
+from agentbook.runs.waking import Arrival, Wake
 from agentbook.settings import Settings
 
 log = logging.getLogger(__name__)
@@ -300,16 +300,8 @@ class Engine:
 
     async def _look_once_more(self, entered: Versioned) -> None:
         """Wake a step that begins to wait by an input that came while its turn was still running, and woke nothing."""
-        run = entered.snapshot
-        for name, step in run.steps.items():
-            if step.status != "waiting" or step.wait is None or not (step.wait.modes or step.wait.questions):
-                continue
-            modes = {*(step.wait.modes or ()), *(["answer"] if step.wait.questions else ())}
-            for mode, request_id in await queued(self._connection, run.run, name, modes):
-                arrival = Arrival(run.run, name, mode, request_id)
-                if message_wakes(step, arrival):
-                    await self._advance(arrival)
-                    break
+        for arrival in await arrivals(self._connection, entered.snapshot):
+            await self._advance(arrival)
 
     async def _refuse(self, run: str, delivery: Delivery, error: Exception) -> None:
         """Have a message delivered again that failed for a reason of its own, or set it aside."""

@@ -49,7 +49,7 @@ from agentbook.journal.writer import Writer
 from agentbook.runs import storage
 from agentbook.runs.snapshots import AGENT_STEP, TERMINAL, RunSnapshot
 from agentbook.runs.storage import compare_and_swap
-from agentbook.runs.waking import MODES
+from agentbook.runs.waking import MODES, Arrival, message_wakes
 
 VERSION = 2
 """Version 1 did not know the state ``closed``, and the only messages of version 2 are those."""
@@ -575,6 +575,18 @@ async def queued(connection: Connection, run: str, step: str, modes: Collection[
     """
     found = await listed(connection, run, step)
     return [(each.mode, each.request_id) for each in found if each.unread and each.mode in modes]
+
+
+async def arrivals(connection: Connection, run: RunSnapshot) -> list[Arrival]:
+    """Return, for each step that waits, a queued input that ends its wait, if there is one."""
+    found: list[Arrival] = []
+    for name, step in run.steps.items():
+        if step.status != "waiting" or step.wait is None or not (step.wait.modes or step.wait.questions):
+            continue
+        modes = {*(step.wait.modes or ()), *(["answer"] if step.wait.questions else ())}
+        there = [Arrival(run.run, name, *each) for each in await queued(connection, run.run, name, modes)]
+        found += [arrival for arrival in there if message_wakes(step, arrival)][:1]
+    return found
 
 
 async def is_over(connection: Connection, run: str, step: str, request_id: str) -> bool:

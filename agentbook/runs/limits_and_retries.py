@@ -1,6 +1,6 @@
 """What bounds a step: how a failed attempt is tried again, how long its loop may go on, what it may spend.
 
-They are part of the run's snapshot: they hold for a run as they were when it was started.
+They are part of the run's snapshot: they hold for a run as they were when it was started, until a person raises them.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Literal, get_args
 
 from agentbook.clock import LONGEST_WAIT
-from agentbook.errors import ConfigError, LoopBound
+from agentbook.errors import ConfigError
 from agentbook.journal.records import Overrun
 from agentbook.usage import Spent
 
@@ -28,7 +28,7 @@ class RetryPolicy:
     A new attempt means "do it again": models and safe tools run afresh, an unsafe call that an earlier
     attempt has started is never started again. A permanent failure is not tried again; one that names its
     own pause (``retry_after``) is given it. The last attempt fails the run; without a policy an error that nobody has
-    declared to be a `Failure` halts it.
+    declared to be a `Failure` halts it. So does a last attempt that ends by its time-out or the restart limit.
 
     Attributes:
         max_attempts: attempts of one turn, the first included.
@@ -90,11 +90,12 @@ class RetryPolicy:
 class LoopBounds:
     """How long a step may go from turn to turn. None is no bound.
 
-    A conversation that turns too often, or lasts too long, is stopped and its run fails: a model that never comes to an
-    end would else spend money for ever. `exceeded` decides it when a turn is committed, before the next one begins.
+    A run that turns too often, or lasts too long, halts until a person raises the bound (`Run.resume`) or gives it up:
+    a model that never comes to an end would else spend money for ever.
 
     Attributes:
-        max_iterations: turns it may take; the run fails where one more would begin.
+        max_iterations: turns towards one answer; the run halts where one more would begin. They are counted anew after
+            an agent's final answer, and when a message ends a wait.
         max_duration: seconds from its first dispatch to its end, waits included.
         loop_delay: seconds between two turns; not where a turn asks for a wait of its own.
 
@@ -113,29 +114,6 @@ class LoopBounds:
             value = getattr(self, name)
             if value is not None and not 0 < value <= LONGEST_SECONDS:
                 raise ConfigError(f"{name} is a positive number of seconds, at most ten years, not {value}")
-
-    def exceeded(self, turns: int, seconds: float, *, listens: bool = False) -> LoopBound | None:
-        """Return the bound that one more turn would exceed, if there is one.
-
-        Args:
-            turns: how many it has taken.
-            seconds: since its first dispatch.
-            listens: whether it waits for a message first. A conversation may wait for its next message for ever, so
-                its turns count only once that message would begin another one.
-        """
-        if (bound := self.exceeded_by_turns(turns)) is not None:
-            return None if listens else bound
-        return self.exceeded_by_time(seconds)
-
-    def exceeded_by_turns(self, turns: int) -> LoopBound | None:
-        """Return `max_iterations` if a step that has taken so many turns may not take another one."""
-        limit = self.max_iterations
-        return LoopBound("max_iterations", limit, turns + 1) if limit is not None and turns >= limit else None
-
-    def exceeded_by_time(self, seconds: float) -> LoopBound | None:
-        """Return `max_duration` if a step that has lasted for so many seconds may not go on."""
-        limit = self.max_duration
-        return LoopBound("max_duration", limit, round(seconds, 3)) if limit is not None and seconds >= limit else None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -164,9 +142,9 @@ class Budget:
     max_model_calls: float | None = None
 
     def __post_init__(self) -> None:
-        bounds = {name: getattr(self, name) for name in _BOUNDS}
+        bounds = {name: getattr(self, name) for name in BUDGET_BOUNDS}
         if all(value is None for value in bounds.values()):
-            raise ConfigError(f"a Budget has at least one of {', '.join(_BOUNDS)}")
+            raise ConfigError(f"a Budget has at least one of {', '.join(BUDGET_BOUNDS)}")
         for name, value in bounds.items():
             if value is not None and not value > 0:
                 raise ConfigError(f"{name} is a positive number, not {value}; math.inf is no bound")
@@ -208,27 +186,34 @@ class Budget:
         return None
 
     def _with(self, other: Budget, choose: Callable[[float | None, float | None], float | None]) -> Budget:
-        return Budget(**{name: choose(getattr(self, name), getattr(other, name)) for name in _BOUNDS})
+        return Budget(**{name: choose(getattr(self, name), getattr(other, name)) for name in BUDGET_BOUNDS})
 
 
-_BOUNDS = ("max_tokens", "max_cost", "max_model_calls")
+BUDGET_BOUNDS = ("max_tokens", "max_cost", "max_model_calls")
+STEP_BOUNDS = ("max_iterations", "timeout", "max_duration")
 
 
-def budget_of(given: Mapping[str, object]) -> Budget | None:
-    """The budget that somebody typed, among other options; None if there is none.
+def bounds_in(given: Mapping[str, object]) -> dict[str, float]:
+    """Return the bounds that a person has named, among other options; `math.inf` stands for none.
 
     Raises:
-        ConfigError: a bound is no positive number.
+        ConfigError: one is no positive number, or not one that its bound can have.
     """
     bounds: dict[str, float] = {}
-    for name in _BOUNDS:
+    for name in (*STEP_BOUNDS, *BUDGET_BOUNDS):
         if (value := given.get(name)) is None:
             continue
         try:
-            bounds[name] = float(str(value))
+            limit = bounds[name] = float(str(value))
         except ValueError:
             raise ConfigError(f"{name} is a positive number, not {value!r:.40}") from None
-    return Budget(**bounds) if bounds else None
+        if not limit > 0:
+            raise ConfigError(f"{name} is a positive number, not {value}; math.inf is no bound")
+        if name == "max_iterations" and limit % 1 > 0:
+            raise ConfigError(f"max_iterations is a whole number, not {value}")
+        if name in ("timeout", "max_duration") and LONGEST_SECONDS < limit < math.inf:
+            raise ConfigError(f"{name} is a number of seconds, at most ten years, not {value}; math.inf is no bound")
+    return bounds
 
 
 def _figure(amount: float) -> str:

@@ -1,4 +1,4 @@
-"""What waits for a person: questions, approvals, halts, budgets and parked runs.
+"""What waits for a person: questions, approvals, halts, bounds and parked runs.
 
 `waiting_for_people` lists it over all runs. How it is answered stands in `answers.py`.
 """
@@ -25,6 +25,7 @@ from agentbook.journal.records import Pause, Question
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, key_of_approval
 from agentbook.runs import inputs, storage
 from agentbook.runs.effects import halts_of
+from agentbook.runs.limits_and_retries import BUDGET_BOUNDS
 from agentbook.runs.liveness import living_holder
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
 
@@ -35,22 +36,24 @@ class Waiting:
 
     Attributes:
         kind: ``halt``: it is unknown how a call ended. ``approval``: may a call run? ``question``: any other one.
-            ``budget``: the run has spent what it may. ``parked``: it needs other code, or a new attempt.
+            ``budget``: the run has spent what it may. ``bound``: it has used up its turns or its time.
+            ``parked``: it needs other code, or a new attempt.
         run: the run to answer; of a sub-agent, its root.
-        subject: what is answered: the call's key, the question's id, the bound of the budget, the step's name of what
+        subject: what is answered: the call's key, the question's id, the bound's name, the step's name of what
             is parked.
         name: the tool or step that halts or is parked; the question's own name.
         since: when the call was started, the question asked, or the run parked (RFC 3339).
         prompt: what is asked, of a question or approval.
         schema: JSON Schema of the answer.
         input: what the halted call was called with.
+        key: the halted call's idempotency key, as other services were given it.
         cause: why it halts or is parked.
         until: of a question or approval, until when the run waits (RFC 3339); empty if it does for ever.
         do: the call that settles it, to be completed.
         command: the same in a shell.
     """
 
-    kind: Literal["halt", "question", "approval", "budget", "parked"]
+    kind: Literal["halt", "question", "approval", "budget", "bound", "parked"]
     run: str
     subject: str
     name: str
@@ -62,6 +65,7 @@ class Waiting:
     input: object = None
     cause: str = ""
     until: str = ""
+    key: str = ""
 
 
 async def waiting_for_people(connection: Connection) -> list[Waiting]:
@@ -95,8 +99,8 @@ async def waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[
     for halt in await halts_of(connection, run) or ():
         yield _halt(run.run, halt)
     if run.driver == "cell":
-        for step in await _in_doubt(connection, run):
-            yield _halt(run.run, unpaused_halt(Halted(step, step.why_unknown)))
+        for halt in await _in_doubt(connection, run):
+            yield _halt(run.run, halt)
     for name, step in run.steps.items():
         if step.status == "halted" and (parked := await _parked(connection, run, name, step)) is not None:
             yield parked
@@ -113,7 +117,7 @@ async def _wanted(connection: Connection, run: RunSnapshot, name: str, step: Ste
     return (step.wait.questions if step.status == "waiting" and step.wait is not None else None) or []
 
 
-async def _in_doubt(connection: Connection, run: RunSnapshot) -> list[NamedStep]:
+async def _in_doubt(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]:
     """Return the steps of a cell's run with an unknown outcome: such a run does not pause for them."""
     ((name, step),) = run.steps.items()
     fold = await read_fold(connection, run.run, name, step.head, FoldCache())
@@ -123,7 +127,8 @@ async def _in_doubt(connection: Connection, run: RunSnapshot) -> list[NamedStep]
         ours = fold.holder is not None and named.marker is not None and fold.holder.claim == named.marker.claim
         return lives and named.error is None and ours
 
-    return [named for named in fold.facts.steps.values() if named.outcome_unknown and not under_way(named)]
+    unknown = [named for named in fold.facts.steps.values() if named.outcome_unknown and not under_way(named)]
+    return [unpaused_halt(Halted(named, named.why_unknown), book=fold.book) for named in unknown]
 
 
 def _halt(run: str, halt: ResumeHalt) -> Waiting:
@@ -131,28 +136,32 @@ def _halt(run: str, halt: ResumeHalt) -> Waiting:
         "halt", run, halt.subject, halt.name, halt.attempted_at,
         f"book.get({run!r}).resolve({halt.subject!r}, value=… or error=… or did_not_happen=True)",
         _shell("resolve", run, halt.subject) + " --value VALUE (or --error TEXT, or --did-not-happen)",
-        input=halt.input, cause=halt.cause,
+        input=halt.input, cause=halt.cause, key=halt.key,
     )  # fmt: skip
 
 
 async def _parked(connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot) -> Waiting | None:
-    """Return what halts a step if it is not a call: a spent budget, or code that must change."""
+    """Return what halts a step if it is not a call: a bound, or code that must change."""
     since = run.created
     try:
         closed = (await read_fold(connection, run.run, name, step.head, FoldCache())).closed_by
     except JournalError:
         closed = None  # its journal cannot be read, and that halts it
-    if isinstance(closed, Pause) and not step.lacks_code:
+    over = step.over
+    if closed is not None:
+        since = closed.at
+    if isinstance(closed, Pause) and over is None and not step.lacks_code:
         if closed.reason == "halt":
             return None
-        since = closed.at
-        if closed.over is not None:
-            bound = closed.over.bound
-            return Waiting(
-                "budget", run.run, bound, run.type_of(name), since,
-                f"book.get({run.run!r}).resume(budget=Budget({bound}=…))",
-                f"{_shell('resume', run.run)} --{bound.replace('_', '-')} N", cause=closed.cause or "",
-            )  # fmt: skip
+        over = closed.over
+    if over is not None:
+        bound = over.bound
+        return Waiting(
+            "budget" if bound in BUDGET_BOUNDS else "bound", run.run, bound, run.type_of(name), since,
+            f"book.get({run.run!r}).resume({bound}=…), or .fail() to give it up",
+            f"{_shell('resume', run.run)} --{bound.replace('_', '-')} N (or {_shell('fail', run.run)})",
+            cause=step.halt or "",
+        )  # fmt: skip
     return Waiting(
         "parked", run.run, name, run.type_of(name), since,
         f"book.get({run.run!r}).resume() once its code is right, or .retry() for a new attempt",

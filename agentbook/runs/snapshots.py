@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, JsonValue
 
-from agentbook.journal.records import ErrorInfo, Wait
+from agentbook.journal.records import ErrorInfo, Overrun, Wait
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
 
 VERSION = 1
@@ -73,7 +75,11 @@ class StepSnapshot(_SnapshotPart):
         after: the steps it comes after.
         retry: how a failed attempt is tried again; None for not at all.
         timeout: seconds that an attempt may take; None for ever.
+        self_timed: True if its holder keeps the time while it works, from claim to pause: an agent's, a workflow's.
+            Else the engine does, from dispatch to commit.
         loop: what bounds its turns.
+        answered: the turns that `max_iterations` does not count any more: they led to earlier answers.
+        over: the bound at which the engine has halted it; what it waited for is kept meanwhile.
         code: ``digest@origin`` of the code that goes on with it, a digest alone if any code may; None for
             the run's own.
         dispatch: the number `d` of its newest dispatch; 0 before the first.
@@ -103,7 +109,10 @@ class StepSnapshot(_SnapshotPart):
     after: list[str] = []
     retry: RetryPolicy | None = None
     timeout: float | None = None
+    self_timed: bool = False
     loop: LoopBounds | None = None
+    answered: int = 0
+    over: Overrun | None = None
     code: str | None = None
     iteration: int = 0
     attempt: int = 1
@@ -132,6 +141,25 @@ class StepSnapshot(_SnapshotPart):
     def lacks_code(self) -> bool:
         """True if it is halted because no process has its code. Its journal does not tell: nobody has claimed it."""
         return (self.halt or "").startswith(OTHER_CODE)
+
+    @property
+    def bounds(self) -> dict[str, float]:
+        """Its `max_iterations`, `timeout` and `max_duration`; `math.inf` where it has none."""
+        loop = self.loop or LoopBounds()
+        limits = {"max_iterations": loop.max_iterations, "timeout": self.timeout, "max_duration": loop.max_duration}
+        return {name: limit or math.inf for name, limit in limits.items()}
+
+    def bounded(self, bounds: Mapping[str, float]) -> StepSnapshot:
+        """Return the step with other bounds; those that are not named stay."""
+        limits = {name: limit for name, limit in {**self.bounds, **bounds}.items() if limit < math.inf}
+        turns = int(limits.get("max_iterations", 0)) or None
+        loop = replace(self.loop or LoopBounds(), max_iterations=turns, max_duration=limits.get("max_duration"))
+        return self.model_copy(update={"timeout": limits.get("timeout"), "loop": loop})
+
+    @property
+    def has_retry(self) -> bool:
+        """True if its policy allows another attempt after this one."""
+        return self.retry is not None and self.attempt < self.retry.max_attempts
 
 
 class RunSnapshot(_SnapshotPart):

@@ -88,12 +88,15 @@ async def load(connection: Connection, run: str) -> Versioned | None:
     return None if stored is None else Versioned(decode_snapshot(stored.data, run), stored.seq)
 
 
-async def change(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> None:
-    """Change what a snapshot notes, without any effect; nothing if the run has ended or is not there."""
+async def change(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> Versioned | None:
+    """Change what a snapshot notes, without any effect. Returns None if it is as it was, has ended or is not there."""
     while (current := await load(connection, run)) is not None and not current.snapshot.ended:
         following = changed(current.snapshot)
-        if following == current.snapshot or await save(connection, following, current.seq):
-            return
+        if following == current.snapshot:
+            break
+        if (saved := await save(connection, following, current.seq)) is not None:
+            return saved
+    return None
 
 
 async def every(connection: Connection) -> AsyncIterator[RunSnapshot]:

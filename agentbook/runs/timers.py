@@ -174,9 +174,11 @@ def _cancel(task: asyncio.Task[None]) -> None:
         loop.call_soon_threadsafe(task.cancel)
 
 
-async def arm_timers(connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot) -> None:
+async def arm_timers(
+    connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot, *, earlier: bool = False
+) -> None:
     """Arm what a step waits for, and what bounds it. Harmless to repeat: the same timer replaces itself."""
-    timers = list(timers_of(run, name, step))
+    timers = list(timers_of(run, name, step, earlier=earlier))
     for wake in timers:
         await waker_of(connection).arm(connection, wake)
     if timers:

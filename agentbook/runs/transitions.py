@@ -7,13 +7,12 @@ event that counts does to its step. How the run stands follows from its steps.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Literal
 
-from agentbook.errors import LoopBound
-from agentbook.journal.records import ErrorInfo, Wait
+from agentbook.journal.records import ErrorInfo, Overrun, Wait
 from agentbook.runs.events import StepEvent, StepEventType
 from agentbook.runs.limits_and_retries import RetryPolicy
 from agentbook.runs.snapshots import TERMINAL, Final, Purpose, RunSnapshot, Status, StepSnapshot, Timeout
@@ -89,6 +88,7 @@ def _event(run: RunSnapshot, step: StepSnapshot, event: StepEvent, at: str, lega
             "turns": step.turns + event.advancing,
             "placed": event.inputs or [],
             "halt": None,
+            "over": None,
         }
     )
     return Accepted(_NEXT[event.type](Moment(run, event.step, accepted, at), event))
@@ -134,22 +134,12 @@ def _wake(run: RunSnapshot, step: StepSnapshot, wake: Wake, at: str) -> Decision
     now = Moment(run, wake.step, step, at)
     match wake.purpose:
         case "timeout":
-            seconds = f"{step.timeout:g} s" if step.timeout is not None else "its time"
-            error = ErrorInfo(
-                type="TimeoutError", message=f"turn {step.iteration}, attempt {step.attempt} took over {seconds}"
-            )
-            return Accepted(failed(now, error, retriable=True, reason="timeout", cut=True))
+            return Accepted(out_of_time(now, "timeout"))
         case "duration":
-            assert step.loop is not None
-            assert step.loop.max_duration is not None
-            # The timer was due by the server's clock, which may be ahead of ours by a little.
-            lasted = max(_seconds_gone(now), step.loop.max_duration)
-            bound = step.loop.exceeded_by_time(lasted)
-            assert bound is not None
-            return Accepted(_out_of_bounds(now, bound))
+            return Accepted(out_of_time(now, "max_duration"))
         case _:
             if wake.purpose == "wait":
-                return Accepted(_woken(now, "timer"))
+                return Accepted(wanted(now, woken="timer"))
             return Accepted(wanted(now, supersedes=wake.purpose == "retry"))
 
 
@@ -159,24 +149,9 @@ def _arrival(run: RunSnapshot, step: StepSnapshot, arrival: Arrival, at: str) ->
     if not message_wakes(step, arrival):
         # As with a timer: it may have woken the step, and the effects may be missing.
         return Again() if step.woken == "input" and step.status == "running" else Dropped("not_waited_for")
-    return Accepted(_woken(Moment(run, arrival.step, step, at), "input"))
-
-
-def _woken(now: Moment, by: Literal["timer", "input"]) -> RunSnapshot:
-    """The run after a wait: in its next turn, unless that exceeds the bound that the wait was spared."""
-    loop = None if now.run.rolling_back else now.step.loop
-    bound = None if loop is None else loop.exceeded_by_turns(now.step.iteration)
-    return wanted(now, woken=by) if bound is None else _out_of_bounds(now, bound)
-
-
-def _continued(now: Moment, event: StepEvent) -> RunSnapshot:
-    loop = None if now.run.rolling_back else now.step.loop
-    listens = event.wait is not None and bool(event.wait.modes)
-    bound = None if loop is None else loop.exceeded(now.step.turns, _seconds_gone(now), listens=listens)
-    if bound is not None:
-        # This turn is committed: whoever rolls back needs the next one.
-        return _out_of_bounds(turned(now, event) if now.run.undoes else now, bound, event)
-    return continued(now, event)
+    if arrival.mode != "answer":
+        step = step.model_copy(update={"answered": step.iteration})
+    return Accepted(wanted(Moment(run, arrival.step, step, at), woken="input"))
 
 
 def _paused(now: Moment, event: StepEvent) -> RunSnapshot:
@@ -213,13 +188,78 @@ def _seconds_gone(now: Moment) -> float:
     return (datetime.fromisoformat(now.at) - datetime.fromisoformat(first or now.at)).total_seconds()
 
 
-def _out_of_bounds(now: Moment, bound: LoopBound, event: StepEvent | None = None) -> RunSnapshot:
-    """The run, failed by a bound of its step (`LoopBounds.exceeded`)."""
-    final = Final(
-        status="failed", journal_seq=event.journal_seq if event else None, step=now.name,
-        error=ErrorInfo(type="LoopBound", message=str(bound)), reason=bound.bound, at=now.at,
-    )  # fmt: skip
-    return finish(with_step(now.run, now.name, now.step), final)
+def overrun_of(now: Moment, bound: str) -> tuple[Overrun, str]:
+    """Return the figures of a bound that a step has reached, and what to tell a person of it."""
+    run, step, limit = now.run, now.step, now.step.bounds[bound]
+    if bound == "max_iterations":
+        reached = step.iteration - step.answered
+        told = f"{limit:.0f}, and it has taken {reached} turn{'s'[: reached != 1]} without a final answer"
+    elif bound == "max_duration":
+        # A timer is due by the server's clock, which may be ahead of ours by a little.
+        reached = max(limit, round(_seconds_gone(now), 3))
+        told = f"{limit:.10g} s, and {reached:.1f} s have passed since it began, waits included"
+    else:
+        reached = limit
+        told = f"{limit:.10g} s, and {'it has worked longer' if step.self_timed else 'its turn took longer'}"
+    part = f" (step {now.name})" if len(run.steps) > 1 else f" (agent {run.type})" if run.parent else ""
+    return Overrun(run=run.run, bound=bound, limit=limit, reached=reached), f"{bound} of run {run.run}{part} is {told}"
+
+
+def _bound_reached(now: Moment, *, listens: bool = False) -> str | None:
+    """Return the bound that keeps a step from going on, if there is one. None stops a rollback.
+
+    Args:
+        listens: whether it waits for a message first, with which its turns are counted anew.
+    """
+    step, loop = now.step, now.step.loop
+    if loop is None or now.run.rolling_back:
+        return None
+    if loop.max_iterations is not None and not listens and step.iteration - step.answered >= loop.max_iterations:
+        return "max_iterations"
+    return "max_duration" if loop.max_duration is not None and _seconds_gone(now) >= loop.max_duration else None
+
+
+def _halted_at(now: Moment, bound: str) -> RunSnapshot:
+    """The run, halted until a person raises a bound. The step keeps its wait, which goes on then."""
+    over, cause = overrun_of(now, bound)
+    step = {"status": "halted", "over": over, "halt": cause, "times_out": None}
+    return with_step(now.run, now.name, now.step.model_copy(update=step))
+
+
+def out_of_time(now: Moment, bound: str) -> RunSnapshot:
+    """The run once the time of a step is over, and no holder has said so: tried again, or halted."""
+    if bound == "timeout" and now.step.has_retry:
+        return failed(now, timeout_error(now.step), retriable=True, cut=True)
+    return _halted_at(_attempt_over(now) if now.step.status == "running" else now, bound)
+
+
+def timeout_error(step: StepSnapshot) -> ErrorInfo:
+    """Return what an attempt fails with that has timed out."""
+    told = f"turn {step.iteration}, attempt {step.attempt} took over {step.timeout:g} s"
+    return ErrorInfo(type="TimeoutError", message=told)
+
+
+def _attempt_over(now: Moment) -> Moment:
+    """The step at its next attempt, which stops a holder of this one."""
+    return replace(now, step=now.step.model_copy(update={"attempt": now.step.attempt + 1, "supersedes": True}))
+
+
+def with_bounds(run: RunSnapshot, name: str, bounds: Mapping[str, float], *, only_more: bool = False) -> RunSnapshot:
+    """The run with other bounds for a step.
+
+    Args:
+        only_more: leave a bound that is higher.
+    """
+    before = run.steps[name]
+    old = before.bounds
+    new = {each: max(bounds[each], old[each]) if only_more else bounds[each] for each in old if each in bounds}
+    if old | new == old:
+        return run
+    step, clock = before.bounded(new), None
+    if before.times_out is not None and step.timeout is not None:
+        until = later(before.times_out.until, step.timeout - old["timeout"])
+        clock = Timeout(until=until, dispatch=before.times_out.dispatch)
+    return run.model_copy(update={"steps": {**run.steps, name: step.model_copy(update={"times_out": clock})}})
 
 
 def finish(run: RunSnapshot, final: Final, *, undone: bool = False) -> RunSnapshot:
@@ -259,7 +299,9 @@ def _undoing(step: StepSnapshot) -> StepSnapshot:
 
 def closed(step: StepSnapshot, status: Status) -> StepSnapshot:
     """The step in this status; whatever it waited for is forgotten."""
-    return step.model_copy(update={"status": status, "wait": None, "waits_for": None, "halt": None, "times_out": None})
+    return step.model_copy(
+        update={"status": status, "wait": None, "waits_for": None, "halt": None, "over": None, "times_out": None}
+    )
 
 
 def with_step(run: RunSnapshot, name: str, step: StepSnapshot) -> RunSnapshot:
@@ -282,6 +324,7 @@ def turned(now: Moment, event: StepEvent) -> Moment:
         update={
             "iteration": now.step.iteration + 1, "attempt": 1, "woken": None, "failure": None, "times_out": None,
             "state": event.state if event.journal_seq is None else None,
+            "answered": now.step.iteration + 1 if event.reason == "answered" else now.step.answered,
         }
     )  # fmt: skip
     return Moment(now.run, now.name, step, now.at)
@@ -317,7 +360,7 @@ def wanted(
     supersedes: bool = False,
     forced: bool = False,
 ) -> RunSnapshot:
-    """The run with a next dispatch of the step, of the same iteration.
+    """The run with a next dispatch of the step, of the same iteration; or halted, if a bound allows none.
 
     Args:
         woken: what ended its wait.
@@ -330,9 +373,11 @@ def wanted(
         update={
             "status": "running", "dispatch": step.dispatch + 1, "attempt": step.attempt + new_attempt,
             "supersedes": supersedes, "forced": forced,
-            "wait": None, "waits_for": None, "woken": woken or step.woken, "halt": None,
+            "wait": None, "waits_for": None, "woken": woken or step.woken, "halt": None, "over": None,
         }
     )  # fmt: skip
+    if (bound := _bound_reached(now)) is not None:
+        return _halted_at(replace(now, step=following.model_copy(update={"dispatch": step.dispatch})), bound)
     clock = None if new_attempt else following.times_out
     clock = clock or _clock(now.run, following, now.at)
     return with_step(now.run, now.name, following.model_copy(update={"times_out": clock}))
@@ -344,19 +389,21 @@ def _clock(run: RunSnapshot, step: StepSnapshot, at: str) -> Timeout | None:
 
 
 def _times_out(step: StepSnapshot, at: str) -> Timeout | None:
-    if step.timeout is None:
+    if step.timeout is None or step.self_timed:
         return None
     return Timeout(until=later(at, step.timeout), dispatch=step.dispatch)
 
 
 def waiting(now: Moment, wait: Wait | None, purpose: Purpose = "wait") -> RunSnapshot:
-    """The run, waiting; no holder is kept. A wait does not stop an attempt's clock."""
+    """The run, waiting, or halted at a bound; no holder is kept. A wait does not stop the engine's clocks."""
     step = now.step.model_copy(
         update={
             "status": "waiting", "wait": wait, "waits_for": purpose, "woken": None, "supersedes": False,
-            "waited": now.step.waited or (wait is not None and wait.until is not None),
+            "waited": now.step.waited or (wait is not None and wait.until is not None), "halt": None, "over": None,
         }
     )  # fmt: skip
+    if (bound := _bound_reached(now, listens=wait is not None and bool(wait.modes))) is not None:
+        return _halted_at(replace(now, step=step), bound)
     if step.times_out is None and purpose == "wait" and wait is not None:
         # The attempt that follows the wait begins with it: its first dispatch is the next one.
         clock = _clock(now.run, step, now.at)
@@ -402,14 +449,16 @@ def failed(
     journal_seq: int | None = None,
     cut: bool = False,
 ) -> RunSnapshot:
-    """The run after a failed attempt: tried again as the step's policy says, or failed.
+    """The run after a failed attempt: tried again as the step's policy says; else failed, or halted at a limit.
 
     Args:
         cut: whether a holder may still be at it.
     """
     run, step = now.run, now.step
     policy = _UNDOING if run.rolling_back else step.retry
-    again = run.rolling_back or (retriable and policy is not None and step.attempt < policy.max_attempts)
+    again = run.rolling_back or (retriable and step.has_retry)
+    if not again and reason == "restart_limit":
+        return halted(_attempt_over(now), error.message)
     if policy is None or not again:
         final = Final(status="failed", journal_seq=journal_seq, step=now.name, error=error, reason=reason, at=now.at)
         return finish(with_step(run, now.name, step), final)
@@ -429,7 +478,7 @@ def halted(now: Moment, why: str) -> RunSnapshot:
 
 
 _NEXT: dict[StepEventType, Callable[[Moment, StepEvent], RunSnapshot]] = {
-    "step.continue": _continued,
+    "step.continue": continued,
     "step.completed": completed,
     "step.aborted": _aborted,
     "step.failed": _failed,
@@ -443,10 +492,15 @@ def dispatched(
 ) -> RunSnapshot:
     """The run with a next dispatch of these steps, which supersedes the one before.
 
+    One that a bound has halted in a wait goes back to that wait.
+
     Args:
         forced: those of which a person takes the step from a holder that is not known to be dead.
     """
     for name in names:
         moment = Moment(run, name, run.steps[name], at)
-        run = wanted(moment, new_attempt=new_attempt, supersedes=True, forced=name in forced)
+        if moment.step.over is not None and moment.step.waits_for is not None:
+            run = waiting(moment, moment.step.wait, moment.step.waits_for)
+        else:
+            run = wanted(moment, new_attempt=new_attempt, supersedes=True, forced=name in forced)
     return run

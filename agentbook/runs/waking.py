@@ -101,7 +101,8 @@ def timer_is_due(run: RunSnapshot, step: StepSnapshot, timer: Wake) -> bool:
             clock = step.times_out
             return clock is not None and (clock.until, clock.dispatch) == (timer.until, timer.dispatch)
         case "duration":
-            return not run.rolling_back and timer.until == lasts_until(step)
+            left_to_holder = step.self_timed and step.status == "running"
+            return not run.rolling_back and not left_to_holder and timer.until == lasts_until(step)
         case _:
             wait = step.wait if step.status == "waiting" and step.waits_for == timer.purpose else None
             return wait is not None and step.dispatch == timer.dispatch and wait.until == timer.until
@@ -130,6 +131,19 @@ def lasts_until(step: StepSnapshot) -> str | None:
     if step.loop is None or step.loop.max_duration is None or step.first_dispatch is None:
         return None
     return later(step.first_dispatch, step.loop.max_duration)
+
+
+def time_limit(run: RunSnapshot, name: str, claimed: str) -> tuple[datetime, str] | None:
+    """Return when a holder that keeps its own time must stop, and by which bound; None if it need not.
+
+    Args:
+        claimed: when it began to work (RFC 3339 UTC).
+    """
+    step = run.steps[name]
+    if not step.self_timed or run.rolling_back:
+        return None
+    ends = {"timeout": later(claimed, step.timeout) if step.timeout else None, "max_duration": lasts_until(step)}
+    return min(((datetime.fromisoformat(end), bound) for bound, end in ends.items() if end), default=None)
 
 
 def later(at: str, seconds: float) -> str:

@@ -55,7 +55,7 @@ from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.words import State, plural
 
 EntryKind = Literal["person", "agent", "call", "question", "note"]
-AskKind = Literal["halt", "question", "approval", "budget", "parked"]
+AskKind = Literal["halt", "question", "approval", "budget", "bound", "parked"]
 Mode = Literal["steer", "follow_up", "answer"]
 
 YOU = "you"
@@ -138,7 +138,8 @@ class Ask:
 
     Attributes:
         kind: ``halt``: nobody knows how a call ended. ``approval``: may a call run? ``put_question``: any other one.
-            ``budget``: the run has spent what it may. ``parked``: it needs other code, or a new attempt.
+            ``budget``: the run has spent what it may. ``bound``: it has used up its turns or its time.
+            ``parked``: it needs other code, or a new attempt.
         subject: what to tell the run of.
         title: what is the matter, in one line.
         detail: what a person needs to know to decide.

@@ -148,6 +148,8 @@ def facts_of(
 
 def _cause(run: RunSnapshot) -> str:
     final = run.final
+    if run.status == "halted":
+        return next((step.halt.partition("\n")[0] for step in run.steps.values() if step.halt), "")
     if final is None or final.status in ("completed", "purged"):
         return ""
     return _told(final.error) or final.reason or ""

@@ -254,7 +254,8 @@ def _headline(status: str, blocks: Sequence[Block], facts: RunFacts) -> str:
     if status == "waiting" and waits:
         told = [until if len(facts.steps) == 1 else f"{name} {until}" for name, until in waits.items()]
         return f"{known} · {'; '.join(told)}"
-    if facts.cause and status in ("failed", "cancelled", "aborted"):
+    halted_by_engine = status == "halted" and (not blocks or blocks[-1].outcome not in ("halted", "settled"))
+    if facts.cause and (halted_by_engine or status in ("failed", "cancelled", "aborted")):
         return f"{known} · {sentence(facts.cause, 200)}"
     if not blocks:
         return known

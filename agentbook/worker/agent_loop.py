@@ -92,7 +92,8 @@ async def agent_turn(ctx: TaskContext, agent: Agent, sub_agents: SubAgents) -> N
         messages.append(refused(outcomes[0]))
     else:
         messages += [_tool_message(wanted.id, outcome) for wanted, outcome in zip(calls, outcomes, strict=True)]
-    check_refusals(agent, messages)
+    if (refusals := _too_many_refusals(agent, messages)) is not None:
+        raise await journal.block([Parked(ctx.run, refusals)])
     # A failed attempt may have come to a final answer, and placed what followed it.
     messages += _as_messages(await ctx.left_inputs())
     ctx.checkpoint(_state(messages))
@@ -158,6 +159,7 @@ async def _end_with_answer(ctx: TaskContext, messages: list[Message], answer: ob
     """
     said = _as_messages([*await ctx.place_inputs("steer"), *await ctx.place_inputs("follow_up")])
     ctx.checkpoint(_state([*messages, *said]))
+    ctx.answered = bool(said) or ctx.conversation
     if said:
         await ctx.continue_()
     elif not ctx.conversation:
@@ -356,12 +358,8 @@ def refused(outcome: ToolOutcome) -> UserMessage:
     return UserMessage(content=told, source="note")
 
 
-def check_refusals(agent: Agent, messages: Sequence[Message]) -> None:
-    """Give up on a model that does not come to an answer of the right form.
-
-    Raises:
-        InvalidOutput: it had as many tries as it may have since somebody last said something.
-    """
+def _too_many_refusals(agent: Agent, messages: Sequence[Message]) -> str | None:
+    """Return why the run halts, if the model has had all its tries at an answer since the last message of a person."""
     reasons: list[str] = []
     for message in reversed(messages):
         if isinstance(message, UserMessage) and message.source != "note":
@@ -370,10 +368,13 @@ def check_refusals(agent: Agent, messages: Sequence[Message]) -> None:
             reasons.append(str(message.content))
         elif isinstance(message, ToolMessage) and message.name == FINAL_ANSWER and message.error is not None:
             reasons += [message.error.message] if message.error.type == InvalidOutput.__name__ else []
-    if len(reasons) > agent.output_retries:
-        raise InvalidOutput(
-            f"model {agent.model.name} gave no valid final answer in {len(reasons)} tries: {reasons[0]}"
-        )
+    if len(reasons) <= agent.output_retries:
+        return None
+    return (
+        f"model {agent.model.name} gave no valid final answer in {len(reasons)} tries: {reasons[0]}\n"
+        f"Give agent {agent.name} a higher output_retries (it is {agent.output_retries}) and start the run again with "
+        "the same id and input, or give it up with run.fail()"
+    )
 
 
 def is_answer(agent: Agent, message: Message) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import cast
 
 from agentbook.errors import (
@@ -26,6 +27,7 @@ from agentbook.errors import (
 from agentbook.ids import root_of
 from agentbook.journal.tool_results import error_info, place_in_user_code
 from agentbook.worker.context import TaskContext
+from agentbook.worker.time_limits import in_time
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +40,10 @@ async def attempt(context: TaskContext, handler: Callable[[TaskContext], Awaitab
         JournalError: the journal cannot be written; it is tried again later.
         asyncio.CancelledError: this task was cancelled.
     """
+    await in_time(context, partial(_attempt, context, handler))
+
+
+async def _attempt(context: TaskContext, handler: Callable[[TaskContext], Awaitable[None]]) -> None:
     try:
         await _call(context, handler)
     except (JournalUnavailable, JournalFull):

@@ -52,11 +52,12 @@ class TaskContext(Turn):
         input: the run's input.
         results: what the steps before this one completed with, by name.
         woken: ``timer`` or ``input`` if the turn begins, or goes on, after a wait; else None.
+        answered: set it if this turn has come to an answer: `max_iterations` counts anew after it.
         parked: why `park` has halted the run; else None.
     """
 
     __slots__ = (
-        "_placement", "_tally", "_workflow", "input", "parked", "results", "woken",
+        "_placement", "_tally", "_workflow", "answered", "input", "parked", "results", "woken",
     )  # fmt: skip
 
     def __init__(
@@ -74,6 +75,7 @@ class TaskContext(Turn):
             connection, task, cache=cache, redactor=redactor, held_elsewhere=held_elsewhere, observe=observe
         )
         self.parked: Parked | None = None
+        self.answered = False
         self.input = task.input
         self.results = task.results
         self.woken = task.woken
@@ -198,7 +200,8 @@ class TaskContext(Turn):
         if self.journaled:
             await self._end(await self._commit("continue", output=codec.encode(answer, "answer"), wait=wait))
         else:
-            await self._end_without_journal("step.continue", state=self._state, wait=wait)
+            reason = "answered" if self.answered else None
+            await self._end_without_journal("step.continue", state=self._state, wait=wait, reason=reason)
 
     @library
     async def pause(
@@ -388,7 +391,10 @@ class TaskContext(Turn):
         placed = Placement(self._connection, journal.writer).placed
         below = self._tally.below if self._tally is not None else None
         changed = below if below != journal.writer.fold.below else None
-        return await journal.commit(action, state=self._state, output=output, wait=wait, inputs=placed, below=changed)
+        reason = "answered" if self.answered else None
+        return await journal.commit(
+            action, state=self._state, output=output, wait=wait, inputs=placed, below=changed, reason=reason
+        )
 
     async def _wait(
         self, delay: float | timedelta | None, until: datetime | None, until_input: bool | str | Collection[str]

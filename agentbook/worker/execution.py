@@ -45,11 +45,13 @@ from agentbook.runs.events import Dispatch
 from agentbook.runs.liveness import FencedNotice, Holder, ask_holder
 from agentbook.runs.snapshots import OTHER_CODE, RunSnapshot
 from agentbook.runs.storage import Versioned, input_of, results_before
+from agentbook.runs.timers import now_of
 from agentbook.settings import Settings
 from agentbook.worker.attempt import attempt, end_raised, is_cancelled
 from agentbook.worker.context import TaskContext
 from agentbook.worker.ownership import KnownCode, ask_owner, find_heir
 from agentbook.worker.registry import Registration, registrations_of
+from agentbook.worker.time_limits import end_if_overdue
 from agentbook.worker.turn import Loops, TurnTask, superseded
 
 log = logging.getLogger(__name__)
@@ -106,6 +108,7 @@ class Execution:
         self._known = known
         self._delivery = delivery
         self._since = timestamp_now()
+        self._began = now_of(loops.service)
         self._position = 0
         self._context: TaskContext | None = None
         self._work: asyncio.Task[None] | None = None
@@ -299,7 +302,7 @@ class Execution:
                 held_elsewhere=lambda: self._held_elsewhere(self._loops.user),
                 observe=self._observe,
             )
-        self._context = context
+        self._context, self._began = context, now_of(self._loops.user)
         self._work = asyncio.current_task()
         if self._work is not None:
             self._work.add_done_callback(_take_exception)
@@ -403,6 +406,8 @@ class Execution:
             return
         if self._context is None:
             return  # the user loop is blocked and has not begun: let the ack wait give the task to another
+        if versioned is not None:
+            await end_if_overdue(self._loops.service, versioned.snapshot, self.dispatch, self._began)
         tail = await self._tail()
         if tail is None or tail.claim == self._claim():
             await self._delivery.in_progress()

@@ -22,6 +22,7 @@ from agentbook.journal.payloads import filled
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Record, Resolution, ToolIntent
 from agentbook.journal.rollback import CallToUndo
+from agentbook.journal.writer import Writer
 from agentbook.worker.context import TaskContext
 from agentbook.worker.sub_agents import SubAgents
 
@@ -79,7 +80,7 @@ async def agent_undone(ctx: TaskContext, agent: Agent, sub_agents: SubAgents) ->
             assert ctx.undoing is not None, "it is rolled back"
             await sub_agents.undo(intent, ctx.undoing)
             return
-        call = ToolCall(intent.name, intent.input, intent.call_id, binding=_binding(intent))
+        call = ToolCall(intent.name, intent.input, intent.call_id, binding=_binding(intent, journal.writer))
         await agent.toolbox[intent.name].undo(intent.input, await _value(ctx, made), call)
 
     async def reconcile(made: CallToUndo) -> Record | None:
@@ -127,9 +128,19 @@ async def _value(ctx: TaskContext, made: CallToUndo) -> JsonValue:
     return replace(made, call=replace(call, result=result)).value
 
 
-def _binding(intent: ToolIntent) -> Binding:
+def _binding(intent: ToolIntent, writer: Writer) -> Binding:
     async def emit(chunk: object) -> None:
         raise UsageError(f"the undo of {intent.name} has no partial output: nobody would read {chunk!r:.80}")
 
     key = f"{intent.key}.undo"
-    return Binding(intent.run, intent.iteration, intent.position, key, intent.seq, emit)
+    return Binding(
+        intent.run,
+        intent.iteration,
+        intent.position,
+        key,
+        intent.seq,
+        emit,
+        None,
+        writer.book,
+        lambda: writer.claimed_at,
+    )

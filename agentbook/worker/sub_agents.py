@@ -7,7 +7,6 @@ events: the worker that executes the root's turn executes the turns of the whole
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -19,6 +18,7 @@ from agentbook.durable.journal import Journal
 from agentbook.errors import (
     Committed,
     ConfigError,
+    Parked,
     Paused,
     RestartLimit,
     RunConflict,
@@ -33,9 +33,9 @@ from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Commit, ErrorInfo, Pause, ToolIntent, decode
-from agentbook.journal.writer import Place
+from agentbook.journal.writer import Place, Writer
 from agentbook.runs import storage
-from agentbook.runs.control import end
+from agentbook.runs.control import allow_as, end
 from agentbook.runs.effects import ensure
 from agentbook.runs.events import StepEvent, event_of
 from agentbook.runs.inputs import settle_committed
@@ -120,7 +120,7 @@ class SubAgents:
             if (intent := call.intent) is None or intent.child is None or _is_settled(call):
                 continue
             child = await self._runs.find(intent.child)
-            if child is None or child.ended:
+            if child is None or child.ended or child.steps[AGENT_STEP].over is not None:
                 continue
             wanted = self._toolbox.get(intent.name)
             context = await self._context(journal, child, wanted.agent if isinstance(wanted, SubAgent) else None)
@@ -129,6 +129,8 @@ class SubAgents:
             except Paused as signal:
                 self._paused[intent.child] = signal
             except (Committed, RestartLimit):
+                if (parked := _at_limit(context)) is not None:
+                    self._paused[intent.child] = parked
                 continue  # its snapshot has moved; what calls it again sees that
             self._open[intent.child] = context
 
@@ -144,6 +146,10 @@ class SubAgents:
         """Make every later call of the sub-agents raise a signal."""
         for context in self._open.values():
             context.stop(signal)
+
+    def writers(self) -> list[Writer]:
+        """Return the writers of the sub-agents that have claimed, and of theirs."""
+        return [writer for context in self._open.values() for writer in context.writers()]
 
     async def close_cut_calls(self) -> None:
         """Record the outcomes of the sub-agents' calls that a cancellation cut, the deepest first."""
@@ -199,10 +205,13 @@ class SubAgents:
             Paused: it cannot go on now; the whole tree pauses.
             ConfigError: the tree is too deep or too wide.
         """
-        run, journal = child_id(call.key), await self._parent.journal()
+        run, journal = child_id(call.subject), await self._parent.journal()
         self._check_bounds(run, journal)
         text = wanted.validate(call.input)["input"]
-        child = await self._runs.begin(self._first(run, wanted.agent, text))
+        first = self._first(run, wanted.agent, text)
+        child = await self._runs.begin(first)
+        if child.status == "halted":
+            await allow_as(self._parent.connection, first)
         if _failed_before(child, call):
             child = await self._runs.go_on(run)
         with tracing.span(f"invoke_agent {wanted.agent.name}", {"agentbook.run": run}, self._parent.redactor.text):
@@ -223,6 +232,8 @@ class SubAgents:
         child = await self._runs.go_on(child.run)
         if child.ended:
             return child
+        if child.status == "halted":
+            raise _parked(child)
         context = self._open.get(child.run)
         if context is None or context.ended:
             context = self._open[child.run] = await self._context(journal, child, agent)
@@ -235,21 +246,14 @@ class SubAgents:
             pass  # an end that was written before; its event moved the child
         if context.parked is not None:
             raise context.parked
+        if (parked := _at_limit(context)) is not None:
+            raise parked
         return context.moved or await self._runs.begin(child)
 
     async def _attempt(self, context: SubAgentContext, agent: Agent, turn: AgentTurn) -> None:
         async def handler(_: TaskContext) -> None:
-            # A rollback is given all the time it takes.
-            limit = asyncio.timeout(None if turn is self._turns.back else agent.timeout)
             assert context.sub_agents is not None, "they are made with the context"
-            try:
-                async with limit:
-                    await turn(context, agent, context.sub_agents)
-            except TimeoutError as error:
-                if not limit.expired():
-                    raise
-                await context.fail(TimeoutError(f"the turn took over {agent.timeout:g} s"), retriable=True)
-                tracing.failed(context.traced.span, error, self._parent.redactor.text)
+            await turn(context, agent, context.sub_agents)
 
         await attempt(context, handler)
 
@@ -272,7 +276,7 @@ class SubAgents:
         return context
 
     def _first(self, run: str, agent: Agent, given: object) -> RunSnapshot:
-        step = StepSnapshot(retry=agent.retry, timeout=agent.timeout, loop=agent.loop)
+        step = StepSnapshot(retry=agent.retry, timeout=agent.timeout, loop=agent.loop, self_timed=True)
         return RunSnapshot(
             run=run, parent=self._parent.run, driver="parent", what="agent", type=agent.name, code=agent.code,
             input=codec.encode(given, "input"), created=now_of(self._parent.connection), steps={AGENT_STEP: step},
@@ -304,6 +308,17 @@ def _failed_before(child: RunSnapshot, call: ToolCall) -> bool:
     if call.binding is None:
         raise UsageError("a sub-agent is run by a call of an agent's turn")
     return (child.final.journal_seq or 0) < call.binding.intent
+
+
+def _at_limit(context: SubAgentContext) -> Parked | None:
+    """Return what halts the tree, if a child's attempt has failed at a limit and no retry is left."""
+    child = context.moved
+    return _parked(child) if child and child.status == "halted" and context.outcome == "step.failed" else None
+
+
+def _parked(child: RunSnapshot) -> Parked:
+    step = child.steps[AGENT_STEP]
+    return Parked(child.run, step.halt or "", over=step.over)
 
 
 def _failure(child: RunSnapshot) -> RunFailed:

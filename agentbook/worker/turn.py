@@ -309,6 +309,11 @@ class Turn:
         if self.sub_agents is not None:
             self.sub_agents.stop(signal)
 
+    def writers(self) -> list[Writer]:
+        """Return the writers of this turn and of all sub-agents below it."""
+        below = [] if self.sub_agents is None else self.sub_agents.writers()
+        return below if self._journal is None else [self._journal.writer, *below]
+
     async def close_cut_calls(self) -> None:
         """Record the outcomes of calls that a cancellation cut, if this holder has claimed."""
         if self.sub_agents is not None:
@@ -350,6 +355,18 @@ class Turn:
                 await self._end(pause)
             if rest:
                 self.rest()
+
+    async def end_with(self, last: Commit | Pause) -> Committed | None:
+        """End the turn while its code is at work. Returns what stops that code; None if the turn has ended before."""
+        assert self._journal is not None, "it has claimed"
+        record = await self._journal.writer.append_last(last)
+        if record is None:
+            return None
+        self.stop(ended := Committed(record.seq))
+        for writer in self.writers():
+            writer.end(ended)
+        await self._end(record)
+        return ended
 
     async def _end(self, record: Commit | Pause) -> None:
         """End the turn: its last record is stored, and the engine is told of it."""

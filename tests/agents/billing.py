@@ -16,21 +16,21 @@ TOOLS = ("search", "refund", "notify")
 @tool(replay="safe")
 async def search(customer: str, *, call: ToolCall) -> str:
     """Find the orders of a customer."""
-    note("tool", "search", call.key)
+    note("tool", "search", call.subject)
     return f"42{_bulk()}"
 
 
 @tool(replay="unsafe")
 async def refund(order: int, *, call: ToolCall) -> str:
     """Pay money back."""
-    note("tool", "refund", call.key)
+    note("tool", "refund", call.subject)
     return "refunded" + _bulk()
 
 
 @tool(replay="safe")
 async def notify(text: str, *, call: ToolCall) -> str:
     """Tell the customer."""
-    note("tool", "notify", call.key)
+    note("tool", "notify", call.subject)
     return "sent" + _bulk()
 
 

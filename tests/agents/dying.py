@@ -13,14 +13,14 @@ CODE = 7
 @tool(replay="safe")
 async def crash(*, call: ToolCall) -> str:
     """End the process."""
-    note("tool", "crash", call.key)
+    note("tool", "crash", call.subject)
     os._exit(CODE)
 
 
 @tool(replay="unsafe")
 async def pay(*, call: ToolCall) -> str:
     """Have the effect, then end the process."""
-    note("tool", "pay", call.key)
+    note("tool", "pay", call.subject)
     os._exit(CODE)
 
 

@@ -20,7 +20,7 @@ async def hold(*, call: ToolCall) -> str:
     """Wait for the gate, which another process opens."""
     ledger = Path(os.environ["LEDGER"])
     first = Ledger(ledger).count("hold") == 0
-    note("tool", "hold", call.key)
+    note("tool", "hold", call.subject)
     while (first and not ledger.with_name(GATE).exists()) or ledger.with_name(STAY).exists():  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     return "held"
@@ -29,7 +29,7 @@ async def hold(*, call: ToolCall) -> str:
 @tool(replay="safe")
 async def after(*, call: ToolCall) -> str:
     """Come after."""
-    note("tool", "after", call.key)
+    note("tool", "after", call.subject)
     return "after"
 
 

@@ -16,7 +16,7 @@ refunding = asyncio.Event()
 @tool(replay="safe")
 async def search(q: str, *, call: ToolCall) -> str:
     """Find orders. Where `WAITS` is set it ends only once the refund has begun."""
-    note("tool", "search", call.key)
+    note("tool", "search", call.subject)
     if "WAITS" in os.environ:
         await refunding.wait()
     return f"order of {q}" + "." * int(os.environ.get("BULK", "0"))
@@ -25,7 +25,7 @@ async def search(q: str, *, call: ToolCall) -> str:
 @tool(replay="unsafe")
 async def refund(order: int, *, call: ToolCall) -> str:
     """Pay an order back. Where `WAITS` is set it takes for ever."""
-    note("tool", "refund", call.key)
+    note("tool", "refund", call.subject)
     refunding.set()
     if "WAITS" in os.environ:
         await asyncio.sleep(3600)

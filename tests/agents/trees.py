@@ -10,14 +10,14 @@ from agents.ledger import write_log
 @tool(replay="unsafe")
 async def charge(cents: int, *, call: ToolCall) -> str:
     """Charge."""
-    note("charge", call.key)
+    note("charge", call.subject)
     return f"receipt for {cents}"
 
 
 @tool(replay="safe")
 async def look(what: str, *, call: ToolCall) -> str:
     """Look something up."""
-    note("look", call.key)
+    note("look", call.subject)
     return f"saw {what}"
 
 

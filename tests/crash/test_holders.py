@@ -17,7 +17,7 @@ from processes import wait_until
 
 from agentbook import crashlab
 from agentbook.crashlab import Fault
-from agentbook.errors import RunFailed
+from agentbook.errors import RunHalted
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
 
@@ -152,27 +152,26 @@ def test_of_five_processes_that_attach_at_once_one_takes_the_run_and_the_others_
 
 
 @pytest.mark.parametrize("limit", [2, 3])
-def test_an_agent_whose_tool_takes_its_process_down_each_time_fails_at_the_restart_limit(new_book, ledger, limit):
+def test_an_agent_whose_tool_takes_its_process_down_each_time_halts_at_the_restart_limit(new_book, ledger, limit):
     book = new_book(restart_limit=limit)
     deaths = 0
     start = "r"
     while True:
         with crashlab.holder("agents.dying:agent", settings=book.settings, start=start, input="hi") as child:
             start = None
-            wait_until(lambda child=child: child.process.poll() is not None or _failed(book), 30)
+            wait_until(lambda child=child: child.process.poll() is not None or _halted(book), 30)
             if child.process.poll() is None:
                 break
             assert child.process.returncode == dying.CODE
             deaths += 1
-    with pytest.raises(RunFailed, match="its worker dies") as caught:
+    with pytest.raises(RunHalted, match=rf"restart_limit is {limit}\): its worker dies"):
         book.get("r").wait(20)
-    assert caught.value.reason == "restart_limit"
     assert deaths == ledger.count("crash") == limit
     assert [record.kind for record in book.get("r").journal()][-limit:] == ["claim"] * (limit - 1) + ["commit"]
 
 
-def _failed(book):
-    return bool(book.runs(status="failed"))
+def _halted(book):
+    return bool(book.runs(status="halted"))
 
 
 def test_a_process_that_dies_inside_an_unsafe_tool_after_its_effect_is_not_started_again(book, ledger):

@@ -40,11 +40,11 @@ def test_a_run_halts_before_the_request_that_its_budget_does_not_cover_and_goes_
     run = book.start(agent, "hi", run_id="r")
     error = halted(run)
     assert (error.bound, error.limit, error.reached, error.of) == ("max_model_calls", 1, 1, "r")
-    assert "run.resume(budget=Budget(max_model_calls=…))" in str(error)
+    assert "run.resume(max_model_calls=…)" in str(error)
     assert (model.requests, run.status) == (1, "halted")
     (waiting,) = book.pending()
     assert (waiting.kind, waiting.subject, waiting.command) == (
-        "budget", "max_model_calls", "agentbook resume r --max-model-calls N",
+        "budget", "max_model_calls", "agentbook resume r --max-model-calls N (or agentbook fail r)",
     )  # fmt: skip
     assert "max_model_calls of run r is 1, and it has made 1 model call" in str(run.timeline)
     run.resume()

@@ -488,8 +488,8 @@ async def test_a_cell_may_be_edited_and_run_again_with_a_renamed_function(runs):
 
 async def test_the_key_of_a_step_is_the_same_in_every_holder(runs):
     run = await runs.holder()
-    assert run.key("charge") == runs.key("charge")
-    assert (await runs.holder()).key("charge") == runs.key("charge")
+    assert run.key("charge") == f"{await runs.step.connection.book_id()}.{runs.key('charge')}"
+    assert (await runs.holder()).key("charge") == run.key("charge")
 
 
 @pytest.mark.parametrize("verdict", [happened("receipt 7"), did_not_happen, unknown, ValueError("bank closed"), "yes"])
@@ -512,7 +512,8 @@ async def test_a_reconciler_is_asked_before_a_person(runs, verdict, plain):
     run = await runs.holder()
     reconcile = look_up if plain else look_up_async
     result = await outcome(run.step("charge", runs.does("charge", "again"), 100, card="a", reconcile=reconcile))
-    assert asked == [({"args": [100], "kwargs": {"card": "a"}}, runs.key("charge"))]
+    key = f"{await runs.step.connection.book_id()}.{runs.key('charge')}"
+    assert asked == [({"args": [100], "kwargs": {"card": "a"}}, key)]
     match verdict:
         case _ if verdict == happened("receipt 7"):
             assert (result, runs.starts) == ("receipt 7", ["charge"])

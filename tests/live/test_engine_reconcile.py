@@ -184,7 +184,7 @@ async def test_a_lost_time_out_does_not_cut_a_turn_that_ended_in_time(connection
     assert (step.status, step.iteration, step.turns) == ("running", 1, 1)
 
 
-async def test_a_bound_that_was_reached_during_a_halt_ends_the_run_once_it_goes_on(connection):
+async def test_a_bound_that_was_reached_during_a_halt_keeps_the_run_from_going_on(connection):
     steps = {"agent": StepSnapshot(loop=LoopBounds(max_duration=5))}
     await start(connection, a_run().model_copy(update={"created": text(soon(-60)), "steps": steps}))
     engine = Engine(connection, connection.settings)
@@ -196,8 +196,8 @@ async def test_a_bound_that_was_reached_during_a_halt_ends_the_run_once_it_goes_
     assert (await storage.load(connection, "r")).snapshot.status == "halted"
     await control.resume(connection, "r")
     await engine.reconciler.look(soon(0))
-    final = (await storage.load(connection, "r")).snapshot.final
-    assert (final.status, final.reason) == ("failed", "max_duration")
+    step = (await storage.load(connection, "r")).snapshot.steps["agent"]
+    assert (step.status, step.over.bound) == ("halted", "max_duration")
 
 
 async def test_a_parked_run_waits_for_other_code(connection):

@@ -10,7 +10,7 @@ from agentbook import LoopBounds, RetryPolicy
 from agentbook.jetstream.streams import DEAD, TIMERS
 from agentbook.journal.records import ErrorInfo, Wait
 from agentbook.runs import storage
-from agentbook.runs.control import cancel, start
+from agentbook.runs.control import cancel, fail, start
 from agentbook.runs.effects import ensure
 from agentbook.runs.snapshots import StepSnapshot
 from agentbook.runs.waking import Arrival
@@ -142,7 +142,7 @@ async def test_a_timer_of_an_ended_run_is_ignored_and_is_no_dead_letter(connecti
 
 @pytest.mark.parametrize("end", ["complete", "fail", "abort", "cancel", "bound"])
 async def test_an_ended_run_leaves_no_timer_behind(connection, end):
-    loop = LoopBounds(max_iterations=2, max_duration=3600)
+    loop = LoopBounds(max_iterations=1, max_duration=3600)
     await begin(connection, timeout=3600, loop=loop)
     holder = Holder(connection, "r")
     async with serving(connection) as engine:
@@ -153,6 +153,9 @@ async def test_an_ended_run_leaves_no_timer_behind(connection, end):
         else:
             await engine._advance(Arrival("r", "agent", "steer", "m"))
             await holder.turn("continue" if end == "bound" else end)
+        if end == "bound":
+            await reached(connection, "r", lambda run: run.status == "halted")
+            await fail(connection, "r")
         await reached(connection, "r", lambda run: run.ended)
         await eventually(lambda: none_left(connection))
 
@@ -179,8 +182,8 @@ async def test_a_time_out_is_not_lost_to_what_an_earlier_attempt_says_late(conne
         await reached(connection, "r", lambda run: run.steps["agent"].attempt == 2)
         # Nobody has claimed the second attempt, so the first holder is not fenced yet.
         await Holder(connection, "r").commit("fail", error=ErrorInfo(type="E", message="cut"), retriable=True)
-        run = await reached(connection, "r", lambda run: run.ended)
-    assert (run.status, run.final.reason) == ("failed", "timeout")
+        run = await reached(connection, "r", lambda run: run.status == "halted")
+    assert run.steps["agent"].over.bound == "timeout"
 
 
 async def test_a_wait_does_not_stop_the_clock_and_what_it_ends_is_over(connection):
@@ -188,8 +191,9 @@ async def test_a_wait_does_not_stop_the_clock_and_what_it_ends_is_over(connectio
     async with serving(connection):
         holder = Holder(connection, "r")
         await holder.publish(await holder.pause("sleep", wait=Wait(until=soon(3600))))
-        run = await reached(connection, "r", lambda run: run.ended)
-        assert (run.status, run.final.reason) == ("failed", "timeout")
+        run = await reached(connection, "r", lambda run: run.status == "halted")
+        assert run.steps["agent"].over.bound == "timeout"
+        await fail(connection, "r")
         await eventually(lambda: none_left(connection))
 
 

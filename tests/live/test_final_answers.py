@@ -6,7 +6,7 @@ import pytest
 from pydantic import BaseModel
 
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, codec, sub_agent, tool
-from agentbook.errors import RunFailed
+from agentbook.errors import RunHalted
 from agentbook.models import ToolMessage, ToolRequest, UserMessage
 
 pytestmark = pytest.mark.live
@@ -63,12 +63,13 @@ def test_a_wrong_answer_is_told_to_the_model_by_field_and_it_may_correct_it(book
     assert "final_answer" in told.content
 
 
-def test_a_model_that_does_not_come_to_an_answer_fails_the_run_with_the_last_reason(book):
+def test_a_model_that_does_not_come_to_an_answer_halts_the_run_with_the_last_reason(book):
     run, model = ask(book, *["warm"] * 5, output_retries=1)
-    with pytest.raises(RunFailed, match=r"gave no valid final answer in 2 tries: .*an object") as caught:
+    with pytest.raises(RunHalted, match=r"gave no valid final answer in 2 tries: .*an object"):
         run.wait(20)
-    assert caught.value.error_type == "InvalidOutput"
     assert model.requests == 2
+    run, model = ask(book, "warm", "warm", GIVEN, output_retries=2)
+    assert (run.wait(20), model.requests) == (BONN, 1)
 
 
 def test_an_answer_beside_other_calls_waits_until_their_results_are_read(book):

@@ -159,7 +159,7 @@ async def test_another_charge_of_a_second_attempt_at_the_same_position_has_anoth
     step, charged = Step(connection), []
 
     async def charge(call):
-        charged.append((call.key, call.input["cents"]))
+        charged.append((call.subject, call.input["cents"]))
         return "charged"
 
     first = await step.open()

@@ -35,7 +35,7 @@ class Effects:
 
     async def run(self, call):
         self.starts.append(call.name)
-        return {"did": call.name, "key": call.key}
+        return {"did": call.name, "key": call.subject}
 
     async def die(self, call):
         """The effect happens, then the holder is gone."""

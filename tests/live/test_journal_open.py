@@ -185,8 +185,9 @@ async def test_any_other_record_breaks_the_row_of_claims(step, between):
     assert isinstance(await claims(step, 1, **place), RestartLimit)
 
 
-async def test_claims_of_several_attempts_are_one_row(step):
+async def test_an_attempt_that_timed_out_ends_a_row_of_claims(step):
     await claims(step, 4)
+    assert not isinstance(await claims(step, 4, attempt=2, dispatch=2), RestartLimit)
     assert isinstance(await claims(step, 1, attempt=2, dispatch=2), RestartLimit)
 
 
@@ -281,7 +282,7 @@ async def interrupted_attempt(step, *names):
     starts = []
 
     async def run(call):
-        starts.append(call.key)
+        starts.append(call.subject)
         if call.name == names[-1]:
             await call.emit("half")
             raise asyncio.CancelledError
@@ -322,7 +323,7 @@ async def test_a_new_attempt_honours_each_unsafe_call_once(step):
     again = []
 
     async def run(call):
-        again.append(call.key)
+        again.append(call.subject)
         return "again"
 
     charged = await journal.tool(ToolCall("charge", {"n": 1.0}), "unsafe", run)

@@ -164,7 +164,7 @@ async def test_a_holder_fenced_before_it_runs_a_safe_call_again_does_not_start_i
     starts = []
 
     async def run(call):
-        starts.append(call.key)
+        starts.append(call.subject)
 
     await outcome((await step.open()).tool(ToolCall("search"), "safe", die))
     old = await step.open(delivery=2)

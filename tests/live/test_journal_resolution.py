@@ -49,7 +49,7 @@ class Charges:
         self.started = []
 
     async def run(self, call):
-        self.started.append(call.key)
+        self.started.append(call.subject)
         end = self.ends.pop(0) if self.ends else "charged"
         if isinstance(end, BaseException):
             raise end

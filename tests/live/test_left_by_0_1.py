@@ -9,7 +9,7 @@ import tarfile
 import pytest
 from fixtures import left_by_0_1 as left
 
-from agentbook import Budget, RetryPolicy
+from agentbook import Agent, Budget, RetryPolicy, ScriptedModel, tool, unknown
 from agentbook.book import open as open_book
 from agentbook.settings import Settings
 
@@ -55,3 +55,13 @@ def test_a_run_that_waits_takes_its_answer_and_has_the_values_of_its_step(book):
     assert (number, budget, retry, ships) == (42, Budget(max_model_calls=3), RetryPolicy(max_attempts=2), True)
     assert info == book.get("completed").info
     assert left.done == []
+
+
+def test_a_run_that_began_before_keeps_the_keys_that_it_gave_out(book):
+    asked = []
+    refund = tool(replay="unsafe", reconcile=lambda _, key: asked.append(key) or unknown)(left.refund.function)
+    tools = [refund if each.name == "refund" else each for each in left.billing.tools]
+    model = ScriptedModel(["done"] * 5)
+    run = book.start(Agent(left.billing.name, model=model, tools=tools), left.WANTED, run_id="killed")
+    run.wait(20)
+    assert asked == [record.key for record in run.journal() if record.kind == "tool.intent"][-1:]

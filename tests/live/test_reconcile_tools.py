@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 from live.journal_steps import Step, outcome
+from processes import wait_until
 
-from agentbook import Agent, ScriptedModel, ToolCall, tool
+from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.durable.call_types import did_not_happen, happened, unknown
 from agentbook.errors import ConfigError, Fenced, NotStarted, OutcomeUnknown, ResumeHalt, RunHalted
 from agentbook.journal.records import Resolution, ToolIntent, ToolResult
@@ -77,7 +78,7 @@ async def test_what_happened_is_the_calls_result_and_nobody_is_asked(step, asks,
     await outcome(bank.call(await step.open()))
     journal = await step.open(attempt=attempt, dispatch=2, **bank.holding())
     assert (await bank.call(journal)).value() == "receipt 7"
-    key = f"{step.run}.agent.0.0"
+    key = f"{journal.writer.book}.{step.run}.agent.0.0"
     assert (bank.made, bank.asked) == ([key], [(INPUT, key)])
     assert await resolutions(step) == [("happened", "reconcile", "receipt 7")]
 
@@ -89,9 +90,9 @@ async def test_what_did_not_happen_runs_again_under_a_new_intent_and_the_same_ke
     await outcome(bank.call(await step.open()))
     journal = await step.open(attempt=attempt, dispatch=2, **bank.holding())
     assert (await bank.call(journal)).value() == "charged"
-    assert bank.made == [f"{step.run}.agent.0.0"] * 2
+    assert bank.made == [f"{journal.writer.book}.{step.run}.agent.0.0"] * 2
     intents = [record for record in await step.records() if isinstance(record, ToolIntent)]
-    assert [intent.key for intent in intents] == bank.made
+    assert [intent.key for intent in intents] == [f"{step.run}.agent.0.0"] * 2
     assert await resolutions(step) == [("did_not_happen", "reconcile", None)]
 
 
@@ -227,7 +228,7 @@ def test_an_agents_tool_that_does_not_know_is_looked_up(book):
     model = ScriptedModel([ToolCall("charge", INPUT), "done"])
     run = book.start(Agent("payer", model=model, tools=[bank]), run_id="r")
     assert run.wait(20) == "done"
-    assert (starts, asked) == ([5], [(INPUT, "r.agent.0.1")])
+    assert (starts, asked) == ([5], [(INPUT, f"{run.journal()[0].book}.r.agent.0.1")])
     assert [record.output for record in run.journal() if isinstance(record, ToolResult)] == ["receipt 7"]
     assert run.check()
 
@@ -273,3 +274,60 @@ def test_an_unsafe_tool_without_an_answer_halts_where_it_is_told_to(book):
     run = book.start(Agent("payer", model=model, tools=[tool(replay="unsafe", on_unknown="halt")(charge)]))
     with pytest.raises(RunHalted, match="no answer"):
         run.wait(20)
+
+
+def test_a_key_is_the_same_wherever_a_call_is_named_and_another_in_another_book(new_book):
+    keys = []
+
+    def look(given, key):
+        keys.append(key)
+        return unknown
+
+    @tool(replay="unsafe", on_unknown="halt", reconcile=look)
+    def pay(*, call: ToolCall):
+        keys.append(call.key)
+        raise TimeoutError
+
+    for shop in ("baker", "florist"):
+        book = new_book(namespace=f"{shop}{id(keys)}")
+        run = book.start(Agent("till", model=ScriptedModel([ToolCall("pay"), "paid"]), tools=[pay]), run_id="r")
+        with pytest.raises(RunHalted) as caught:
+            run.wait(20)
+        assert caught.value.halt.subject == "r.agent.0.1"
+        keys += [caught.value.halt.key, book.pending()[0].key]
+        assert keys[-4:] == [f"{run.journal()[0].book}.r.agent.0.1"] * 4
+        run.resolve(keys[-1], value="receipt")
+        assert run.wait(20) == "paid"
+    assert len(set(keys)) == 2
+
+
+def test_the_fence_of_a_call_is_the_claim_that_it_runs_under(book):
+    seen = []
+
+    @tool(replay="safe")
+    async def write(*, call: ToolCall):
+        seen.append((call.key, call.fence))
+        await call.ask("Sure?", bool)
+        seen.append((call.key, call.fence))
+
+    run = book.start(Agent("writer", model=ScriptedModel([ToolCall("write"), "done"]), tools=[write]))
+    wait_until(lambda: run.status == "waiting")
+    key = seen[0][0]
+    run.answer(f"{key}/question", True)
+    run.wait(20)
+    assert [seen[0], seen[-1]] == [(key, record.seq) for record in run.journal() if record.kind == "claim"][:2]
+
+
+def test_steps_of_one_name_never_share_a_key(book):
+    keys = []
+
+    @workflow()
+    async def charges(run, _):
+        for customer in ("ada", "ben"):
+            await run.step("inside", lambda _: keys.append(run.key("inside")), customer)
+        for customer in ("ada", "ben"):
+            await run.step("given", lambda _, key: keys.append(key), customer, run.key("given"))
+
+    with pytest.raises(RunHalted, match="a service that knows the key would drop it"):
+        book.start(charges).wait(20)
+    assert [key.partition("@")[2] for key in keys] == ["inside", "inside·2", "given"]

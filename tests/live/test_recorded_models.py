@@ -50,7 +50,7 @@ def recording(agentbook_server, tmp_path_factory):
     )
     with agentbook.open(dir=agentbook_server.dir, durability="process", namespace="recording") as book:
         run = book.start(desk(model, clerk), "refund ada", run_id="first")
-        assert run.wait(20) == "Refunded: first.agent.2.1"
+        assert run.wait(20) == f"Refunded: {run.journal()[0].book}.first.agent.2.1"
         return run.export(tmp_path_factory.mktemp("recording") / "first.jsonl")
 
 
@@ -65,9 +65,13 @@ def replayed(book, recording, run_id="second", **changed):
     return book.start(desk(model, clerk, **changed), "refund ada", run_id=run_id)
 
 
+def key_in(recording):
+    return f"{agentbook.load(recording).journal()[0].book}.first.agent.2.1"
+
+
 def test_a_recorded_run_goes_the_same_way_under_another_id(book, recording):
     run = replayed(book, recording)
-    assert run.wait(20) == "Refunded: second.agent.2.1", "the keys it names are this run's"
+    assert run.wait(20) == f"Refunded: {run.journal()[0].book}.second.agent.2.1", "the keys it names are this run's"
     of_root = [record for record in run.journal() if record.kind in ("model", "tool.result")]
     filed = [record.output for record in of_root if record.kind == "tool.result" and record.position in (1, 2)]
     assert {"Filed as 1.", "Filed as 2."} <= {each for each in filed if isinstance(each, str)}
@@ -115,9 +119,9 @@ def test_a_tool_that_answers_otherwise_is_named_with_both_results(book, recordin
 async def test_the_same_request_gets_the_same_reply_in_any_order(recording, asked):
     model = RecordedModel(recording)
     first, last = asked[0].request, asked[-1].request
-    assert (await model.respond(last)).text == "Refunded: first.agent.2.1"
+    assert (await model.respond(last)).text == f"Refunded: {key_in(recording)}"
     assert [call.name for call in (await model.respond(first)).tool_calls] == ["search", "search"]
-    assert (await model.respond(last)).text == "Refunded: first.agent.2.1"
+    assert (await model.respond(last)).text == f"Refunded: {key_in(recording)}"
 
 
 async def test_asking_past_the_end_says_how_to_record_again(recording, asked):
@@ -136,7 +140,7 @@ async def test_without_strict_the_next_reply_is_given_whatever_was_said(recordin
 async def test_a_recorded_text_streams_word_by_word(recording, asked):
     model = RecordedModel(recording, stream=0.0)
     said = [piece async for piece in model.stream(asked[-1].request)]
-    assert said[:-1] == ["Refunded: ", "first.agent.2.1"]
+    assert said[:-1] == ["Refunded: ", key_in(recording)]
 
 
 def test_a_run_without_a_model_is_no_recording(book):

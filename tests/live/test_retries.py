@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import math
 import threading
 import time
 
@@ -9,8 +10,8 @@ import pytest
 from handler_runs import counting, timers
 from processes import wait_until
 
-from agentbook import Agent, LoopBounds, RetryPolicy, ScriptedModel, ToolCall, handler, tool
-from agentbook.errors import RunCancelledError, RunFailed, RunHalted
+from agentbook import Agent, LoopBounds, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
+from agentbook.errors import BoundReached, ConfigError, NotHalted, RunCancelledError, RunFailed, RunHalted
 
 pytestmark = pytest.mark.live
 
@@ -76,21 +77,21 @@ def test_an_attempt_that_takes_too_long_is_cut_at_once_and_tried_again(new_book)
     assert attempts == [1, 2]
 
 
-def test_a_time_out_without_a_retry_fails_the_run_and_says_how_long_it_took(book):
+def test_a_time_out_without_a_retry_halts_the_run_and_says_how_long_it_took(book):
     @handler("slow", timeout=0.4)
     async def slow(ctx):
         await ctx.journal()
         await asyncio.sleep(60)
 
-    with pytest.raises(RunFailed, match=r"TimeoutError: .*took over 0\.4 s") as caught:
+    with pytest.raises(BoundReached, match=r"timeout of run .* is 0\.4 s") as caught:
         book.start(slow).wait(20)
-    assert caught.value.reason == "timeout"
+    assert caught.value.bound == "timeout"
 
 
-def test_max_iterations_and_max_duration_end_a_loop_and_name_themselves(book):
+def test_max_iterations_and_max_duration_halt_a_loop_and_name_themselves(book):
     endless = counting(True, until=1000, loop=LoopBounds(max_iterations=10))
     run = book.start(endless, run_id="ten")
-    with pytest.raises(RunFailed, match="max_iterations reached: the limit is 10, this would be 11"):
+    with pytest.raises(BoundReached, match=r"max_iterations of run .* is 10, and it has taken 10 turns"):
         run.wait(30)
     assert sum(record.kind == "commit" for record in run.journal()) == 10
 
@@ -99,9 +100,10 @@ def test_max_iterations_and_max_duration_end_a_loop_and_name_themselves(book):
         await ctx.journal()
         await ctx.continue_(delay=3600)
 
-    with pytest.raises(RunFailed, match=r"max_duration reached: the limit is 0\.6") as caught:
+    with pytest.raises(BoundReached, match=r"max_duration of run .* is 0\.6 s") as caught:
         book.start(waits).wait(20)
-    assert caught.value.reason == "max_duration"
+    assert caught.value.bound == "max_duration"
+    book.get(caught.value.run).fail()
     wait_until(lambda: timers(book) == 0)
 
 
@@ -265,9 +267,9 @@ def test_ten_turns_are_exactly_ten(book, journaled):
         await ctx.continue_()
 
     run = book.start(endless)
-    with pytest.raises(RunFailed, match="max_iterations reached: the limit is 10, this would be 11") as caught:
+    with pytest.raises(BoundReached, match=r"max_iterations of run .* is 10, and it has taken 10 turns") as caught:
         run.wait(30)
-    assert caught.value.reason == "max_iterations"
+    assert caught.value.bound == "max_iterations"
     assert begun == list(range(10))
     assert run.info.turns == 10
 
@@ -279,7 +281,7 @@ def test_an_agent_asks_its_model_exactly_max_iterations_times(book):
 
     model = ScriptedModel([lambda request: [ToolCall("look")]] * 20)
     run = book.start(Agent("looper", model=model, tools=[look], max_iterations=10))
-    with pytest.raises(RunFailed, match="max_iterations reached: the limit is 10, this would be 11"):
+    with pytest.raises(BoundReached, match=r"max_iterations of run .* is 10, and it has taken 10 turns"):
         run.wait(30)
     assert model.requests == 10
 
@@ -289,7 +291,7 @@ def test_a_run_that_completes_in_its_last_turn_has_exceeded_nothing(book):
     wait_until(lambda: timers(book) == 0)
 
 
-def test_max_duration_ends_a_run_that_works_and_says_how_long_it_took(book):
+def test_max_duration_halts_a_run_that_works_and_says_how_long_it_took(book):
     @handler("busy", loop=LoopBounds(max_duration=0.5))
     async def busy(ctx):
         await ctx.journal()
@@ -297,6 +299,182 @@ def test_max_duration_ends_a_run_that_works_and_says_how_long_it_took(book):
         await ctx.continue_()
 
     run = book.start(busy)
-    with pytest.raises(RunFailed, match=r"max_duration reached: the limit is 0\.5, this would be \d") as caught:
+    with pytest.raises(BoundReached, match=r"max_duration of run .* is 0\.5 s, and \d") as caught:
         run.wait(20)
-    assert float(caught.value.error_message.split()[-1]) >= 0.5
+    assert caught.value.reached >= 0.5
+
+
+def clerk(paid, invoices=3, seconds=0, **bounds):
+    """An agent that pays one invoice in each turn; the first payment takes so many seconds."""
+
+    @tool(replay="unsafe")
+    async def pay(invoice: int):
+        paid.append(invoice)
+        await asyncio.sleep(0 if invoice else seconds)
+
+    model = ScriptedModel([*(ToolCall("pay", {"invoice": n}) for n in range(invoices)), "paid"])
+    return Agent("clerk", model=model, tools=[pay], **bounds)
+
+
+def chief(below, times=1, **bounds):
+    model = ScriptedModel([[ToolCall("clerk", {"input": f"pile {n}"}) for n in range(times)], "paid"])
+    return Agent("chief", model=model, tools=[sub_agent("clerk", "Pays.", below)], **bounds)
+
+
+def reached(run):
+    with pytest.raises(BoundReached) as caught:
+        run.wait(20)
+    return caught.value
+
+
+def test_a_run_at_its_bound_says_what_to_type_and_goes_on_only_with_a_higher_one(book):
+    paid = []
+    run = book.start(clerk(paid, max_iterations=2), run_id="r")
+    assert "run.resume(max_iterations=…), or `agentbook resume r --max-iterations N`" in str(reached(run))
+    (waits,) = book.pending()
+    assert (waits.kind, waits.command) == ("bound", "agentbook resume r --max-iterations N (or agentbook fail r)")
+    assert "halted · max_iterations of run r is 2" in str(run.timeline)
+    assert run.resume() == "halted"
+    for wrong in (0, 2.5, math.nan):
+        with pytest.raises(ConfigError, match="max_iterations is a"):
+            run.resume(max_iterations=wrong)
+    run.resume(max_iterations=3)
+    assert reached(run).limit == 3
+    with pytest.raises(BoundReached):
+        run.retry()
+    run.resume(max_iterations=math.inf)
+    assert (run.wait(20), paid) == ("paid", [0, 1, 2])
+    assert run.check()
+
+
+@pytest.mark.parametrize("top", [lambda agent: agent, chief], ids=["agent", "sub-agent"])
+def test_a_run_that_is_started_again_takes_the_higher_bounds_of_its_mended_agent(book, top):
+    paid = []
+    reached(book.start(top(clerk(paid, max_iterations=2)), run_id="r"))
+    assert book.start(top(clerk(paid, max_iterations=4)), run_id="r").wait(20) == "paid"
+    assert paid == [0, 1, 2]
+
+
+def test_the_bound_of_sub_agents_halts_their_root_and_is_raised_there(book):
+    paid = []
+    run = book.start(chief(clerk(paid, max_iterations=2), times=2), run_id="r")
+    assert reached(run).of.startswith("r~")
+    run.resume(max_iterations=4)
+    assert (run.wait(20), sorted(paid)) == ("paid", [0, 0, 1, 1, 2, 2])
+    assert run.check()
+
+
+def test_turns_are_counted_anew_after_each_answer_though_the_next_message_is_there_already(book):
+    async def model(request):
+        if request.replies < 3:
+            await asyncio.to_thread(lambda: book.get("r").follow_up("and?"))
+        return f"answer {request.replies}"
+
+    run = book.start(Agent("talker", model=model, max_iterations=1), "hi", run_id="r", conversation=True)
+    assert run.wait(20) == "answer 3"
+    run.follow_up("and?")
+    assert run.wait(20) == "answer 4"
+
+
+@pytest.mark.parametrize(
+    ("bound", "make"),
+    [
+        ("timeout", lambda paid: clerk(paid, 2, 1.2, timeout=0.8)),
+        ("max_duration", lambda paid: clerk(paid, 2, 1.2, max_duration=0.8)),
+        ("timeout", lambda paid: chief(clerk(paid, 2, 1.2, timeout=0.8))),
+        ("timeout", lambda paid: chief(clerk(paid, 2, 1.2), timeout=0.8)),
+    ],
+)
+def test_a_payment_ends_before_its_run_halts_for_time_and_no_other_begins(new_book, bound, make):
+    paid = []
+    run = new_book(ack_wait=30.0).start(make(paid))
+    assert reached(run).bound == bound
+    assert 1 not in paid
+    run.resume(**{bound: 60})
+    assert (run.wait(20), paid) == ("paid", [0, 1])
+    records = run.journal()
+    for child in [record.child for record in records if getattr(record, "child", None)]:
+        records += run.book.get(child).journal()
+    assert not any(record.attempt > 1 or getattr(record, "interrupted", None) for record in records)
+    assert run.check()
+
+
+def test_a_workflow_that_times_out_goes_on_after_its_last_step(new_book):
+    paid = []
+
+    async def pay(n):
+        paid.append(n)
+        await asyncio.sleep(0 if n else 0.8)
+
+    @workflow(timeout=0.4)
+    async def pays(run, _):
+        await run.sleep("first", 0.01)
+        for n in range(3):
+            await run.step("pay", pay, n)
+
+    run = new_book(ack_wait=30.0).start(pays)
+    assert reached(run).bound == "timeout"
+    assert 1 not in paid
+    run.resume(timeout=60)
+    run.wait(20)
+    assert paid == [0, 1, 2]
+
+
+def test_neither_a_wait_nor_the_queue_counts_towards_a_time_out(new_book):
+    @handler("busy")
+    async def busy(ctx):
+        await asyncio.sleep(1)
+        await ctx.complete()
+
+    @workflow(timeout=0.8)
+    async def naps(run, _):
+        await run.sleep("nap", 1)
+        return "rested"
+
+    book = new_book(concurrency=1)
+    book.start(busy)
+    wait_until(lambda: book.status()["holding"])
+    assert book.start(naps).wait(20) == "rested"
+
+
+def test_time_outs_are_recorded_and_are_no_restarts(new_book):
+    @workflow(timeout=0.1, retry=RetryPolicy(max_attempts=3, delay=0))
+    async def hangs(run, _):
+        await asyncio.Event().wait()
+
+    run = new_book(restart_limit=2).start(hangs)
+    assert reached(run).bound == "timeout"
+    assert [record.kind for record in run.journal()] == ["claim", "commit", "claim", "commit", "claim", "pause"]
+    run.fail("too slow")
+    with pytest.raises(RunFailed, match=r"timeout of run .* \(too slow\)") as caught:
+        run.wait(20)
+    assert caught.value.reason == "timeout"
+
+
+def test_code_that_blocks_its_loop_times_out_too(book):
+    gate = threading.Event()
+
+    @workflow(timeout=0.3)
+    async def blocks(run, _):
+        return gate.wait(20)
+
+    run = book.start(blocks)
+    assert reached(run).bound == "timeout"
+    gate.set()
+    run.resume(timeout=60)
+    assert run.wait(20) is True
+
+
+def test_a_wait_that_max_duration_has_halted_goes_on_and_hears_what_was_said_meanwhile(book):
+    model = ScriptedModel(["one", "two"])
+    run = book.start(Agent("talker", model=model), "hi", conversation=True)
+    assert run.wait(20) == "one"
+    for said, answer in ((None, "one"), ("and?", "two")):
+        run.resume(max_duration=0.001)
+        wait_until(lambda: run.status == "halted")
+        if said:
+            run.follow_up(said)
+        run.resume(max_duration=60)
+        assert run.wait(20) == answer
+    with pytest.raises(NotHalted, match=r"use run\.cancel"):
+        run.fail()

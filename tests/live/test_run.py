@@ -8,7 +8,16 @@ from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.cli.runs import table
-from agentbook.errors import Failure, ModelError, RunCancelledError, RunEnded, RunFailed, RunHalted, RunNotFound
+from agentbook.errors import (
+    BoundReached,
+    Failure,
+    ModelError,
+    RunCancelledError,
+    RunEnded,
+    RunFailed,
+    RunHalted,
+    RunNotFound,
+)
 from agentbook.models import ModelReply, ToolRequest
 
 pytestmark = pytest.mark.live
@@ -205,9 +214,9 @@ def test_a_model_that_raises_cancelled_by_itself_halts_the_run(book):
 def test_max_iterations_allows_exactly_so_many_turns_and_names_itself(book):
     calls = [ToolCall("double", {"number": n}) for n in range(5)]
     model = ScriptedModel([*calls, DONE])
-    with pytest.raises(RunFailed, match="max_iterations") as caught:
+    with pytest.raises(BoundReached, match="max_iterations") as caught:
         book.start(Agent("asked", model=model, tools=[double], max_iterations=3), "hi", run_id="r").wait(20)
-    assert "limit is 3" in str(caught.value)
+    assert caught.value.limit == 3
     assert model.requests == 3
     assert book.get("r").info.turns == 3
 

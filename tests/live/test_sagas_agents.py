@@ -9,7 +9,15 @@ from processes import wait_until
 import agentbook
 from agentbook import Agent, NotStarted, RetryPolicy, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.durable.call_types import did_not_happen, happened, unknown
-from agentbook.errors import ConfigError, RunCancelledError, RunConflict, RunHalted, SagaAborted, ToolError
+from agentbook.errors import (
+    BoundReached,
+    ConfigError,
+    RunCancelledError,
+    RunConflict,
+    RunHalted,
+    SagaAborted,
+    ToolError,
+)
 from agentbook.journal.records import Claim, Commit, SagaCompensated, SagaFailed, ToolIntent
 
 pytestmark = pytest.mark.live
@@ -97,8 +105,8 @@ def test_a_failing_call_has_all_calls_of_all_turns_undone_with_what_they_accepte
     run = start(book, trip(world, FLIGHT, LOOK, [FLIGHT, HOTEL], "booked", retry=RetryPolicy(max_attempts=3)))
     told = aborted(run)
     assert world.undone == [
-        ("flight", "Oslo", 3, "flight Oslo", f"{key(1, turn=2)}.undo"),
-        ("flight", "Oslo", 3, "flight Oslo", f"{key(1)}.undo"),
+        ("flight", "Oslo", 3, "flight Oslo", f"{run.journal()[0].book}.{key(1, turn=2)}.undo"),
+        ("flight", "Oslo", 3, "flight Oslo", f"{run.journal()[0].book}.{key(1)}.undo"),
     ]
     assert (told.compensated, told.uncompensated, told.unknown) == ((key(1, turn=2), key(1)), (), ())
     assert isinstance(told.__cause__, ToolError)
@@ -261,9 +269,13 @@ def test_a_time_out_and_a_model_that_fails_have_the_run_undone(book, world):
     assert world.undone_names == ["flight"]
 
 
-def test_a_bound_has_the_run_undone(book, world):
+def test_a_run_at_its_bound_is_undone_once_a_person_lets_it_fail(book, world):
     run = start(book, trip(world, FLIGHT, FLIGHT, FLIGHT, "x", max_iterations=2))
-    assert aborted(run).__cause__.type == "LoopBound"
+    with pytest.raises(BoundReached):
+        run.wait(20)
+    assert world.undone == []
+    run.fail()
+    assert aborted(run).__cause__.type == "BoundReached"
     assert world.undone_names == ["flight", "flight"]
 
 

@@ -21,7 +21,7 @@ class Trip:
         async def cancel(what, result, call):
             if what in self.unwilling:
                 raise RuntimeError(f"cannot cancel {what} now")
-            self.undid.append((what, result, call.key))
+            self.undid.append((what, result, call.subject))
 
         @tool(replay="unsafe", compensate=cancel)
         async def book(what: str) -> str:

@@ -151,13 +151,16 @@ def test_a_run_that_fails_outside_of_its_saga_block_while_it_is_open_is_undone(b
     async def late(run: WorkflowContext, given):
         async with run.saga() as saga:
             await saga.do("flight", world.does("flight"), undo=world.undo)
-            await run.sleep("for ever", 3600)
+            await run.step("slow", asyncio.sleep, 1.2)
 
     run = book.start(late, run_id="r")
+    wait_until(lambda: run.status == "halted")
+    assert world.undone == []
+    run.fail()
     with pytest.raises(SagaAborted) as aborted:
         run.wait(20)
     assert (aborted.value.compensated, world.undone) == (("flight",), ["flight"])
-    assert aborted.value.__cause__.type == "TimeoutError"
+    assert aborted.value.__cause__.type == "BoundReached"
 
 
 def test_a_failed_attempt_keeps_the_saga_going_in_the_next_one(book, world):

@@ -9,6 +9,7 @@ from processes import wait_until
 from agentbook import Agent, ModelReply, RetryPolicy, ScriptedModel, ToolCall, failpoints, sub_agent, tool
 from agentbook.durable.opening import JournalRequest, Limits, open_journal
 from agentbook.errors import (
+    BoundReached,
     ConfigError,
     Failure,
     NotHalted,
@@ -46,7 +47,7 @@ def test_a_sub_agent_is_a_run_of_its_own_and_its_answer_is_the_result_of_its_cal
 
     @tool(replay="unsafe")
     def charge(cents: int, *, call: ToolCall) -> str:
-        charged.append((call.run, call.key, cents))
+        charged.append((call.run, call.subject, cents))
         return "charged"
 
     clerk = Agent("clerk", model=ScriptedModel([[ToolCall("charge", {"cents": 5})], "clerk done"]), tools=[charge])
@@ -141,16 +142,19 @@ def test_a_sub_agents_retries_and_bounds_are_its_own(book):
         return ModelReply(text="at last")
 
     clerk = Agent("clerk", model=flaky, retry=RetryPolicy(max_attempts=3, delay=0.01))
-    endless = Agent("endless", model=ScriptedModel([[ToolCall("nothing")]] * 9), max_iterations=3)
+    endless = Agent("endless", model=ScriptedModel([[ToolCall("nothing")]] * 3 + ["spun"]), max_iterations=3)
     model = ScriptedModel([[*calls("file", "a"), *calls("spin", "b")], "done"])
     run = book.start(
         boss(model, sub_agent("file", "Files it.", clerk), sub_agent("spin", "Spins.", endless)), "go", run_id="r"
     )
+    with pytest.raises(BoundReached, match=r"r~agent~0~2 \(agent endless\) is 3"):
+        run.wait(20)
+    assert book.get("r~agent~0~2").info.turns == 3
+    run.resume(max_iterations=4)
     assert run.wait(20) == "done"
     first, second = told(model)
     assert (first.output, len(tries)) == ("at last", 3)
-    assert "LoopBound" in second.error.message
-    assert book.get("r~agent~0~2").info.turns == 3
+    assert second.output == "spun"
     assert run.check()
 
 

@@ -9,7 +9,7 @@ from handler_runs import counting, snapshot, timers
 from processes import wait_until
 
 from agentbook import LoopBounds, ToolCall, handler, workflow
-from agentbook.errors import RunFailed, RunHalted
+from agentbook.errors import BoundReached, RunHalted
 
 pytestmark = pytest.mark.live
 
@@ -257,6 +257,7 @@ def test_a_time_out_goes_on_counting_while_the_step_waits(book, way):
         await getattr(ctx, way)(3600)
 
     run = book.start(waits)
-    with pytest.raises(RunFailed, match=r"took over 0\.6 s"):
+    with pytest.raises(BoundReached, match=r"timeout of run .* is 0\.6 s"):
         run.wait(20)
+    run.fail()
     wait_until(lambda: timers(book) == 0)

@@ -9,7 +9,7 @@ from processes import wait_until
 
 import agentbook
 from agentbook import Agent, LoopBounds, RetryPolicy, ScriptedModel, StepSpec, Workflow, handler
-from agentbook.errors import Failure, RunFailed
+from agentbook.errors import BoundReached, Failure, RunFailed
 from agentbook.notebook.live_views import LiveRun, LiveTimeline
 
 pytestmark = pytest.mark.live
@@ -162,13 +162,14 @@ def test_a_cancelled_workflow_begins_no_further_step(book):
     wait_until(lambda: timers(book) == 0)
 
 
-def test_a_bound_of_one_step_ends_the_run_and_names_the_step(book):
+def test_a_bound_of_one_step_halts_the_run_and_names_the_step(book):
     flow = Workflow(
         steps=[StepSpec("count", counting(True, until=99), loop=LoopBounds(max_iterations=2)), StepSpec("b", double)]
     )
     run = book.start(flow, 1)
-    with pytest.raises(RunFailed, match="max_iterations reached: the limit is 2, this would be 3"):
+    with pytest.raises(BoundReached, match=r"max_iterations of run .* \(step count\) is 2"):
         run.wait(20)
+    run.fail()
     assert snapshot(run).final.step == "count"
 
 

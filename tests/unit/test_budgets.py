@@ -7,7 +7,7 @@ import pytest
 from agentbook import Budget
 from agentbook.errors import BudgetExceeded, ConfigError
 from agentbook.journal.records import Overrun
-from agentbook.runs.limits_and_retries import budget_of
+from agentbook.runs.limits_and_retries import bounds_in
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.usage import Spent, spent_by
 
@@ -54,7 +54,7 @@ def test_a_bound_of_which_nobody_knows_what_is_spent_is_not_taken_for_kept():
     assert over == Overrun(run="r", bound="max_cost", limit=1)
     assert "its models did not say for 2 of 3 answers" in told
     halted = str(BudgetExceeded("r", told, over.bound, over.limit, over.reached, over.run))
-    assert "Bound the calls instead: run.resume(budget=Budget(max_cost=float('inf'), max_model_calls=…))" in halted
+    assert "Bound the calls instead: run.resume(max_cost=float('inf'), max_model_calls=…)" in halted
     assert "Raise it" not in halted
     assert Budget(max_tokens=10).exceeded("r", Spent(model_calls=3, cost_untold=2)) is None
     assert Budget(max_cost=math.inf).exceeded("r", Spent(model_calls=3, cost_untold=2)) is None
@@ -73,11 +73,11 @@ def test_a_budget_without_a_positive_bound_is_refused(wrong):
 
 
 def test_what_is_typed_is_read_as_numbers():
-    assert budget_of({"max_tokens": "1e6", "max_cost": None, "force": True}) == Budget(max_tokens=1_000_000)
-    assert budget_of({"max_cost": "inf"}) == Budget(max_cost=math.inf)
-    assert budget_of({"force": True}) is None
+    assert bounds_in({"max_tokens": "1e6", "max_cost": None, "force": True}) == {"max_tokens": 1_000_000}
+    assert bounds_in({"max_cost": "inf"}) == {"max_cost": math.inf}
+    assert bounds_in({"force": True}) == {}
     with pytest.raises(ConfigError, match="max_cost is a positive number, not 'much'"):
-        budget_of({"max_cost": "much"})
+        bounds_in({"max_cost": "much"})
 
 
 def test_a_bound_that_was_taken_away_stays_away_in_the_snapshot():

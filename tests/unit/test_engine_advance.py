@@ -59,8 +59,8 @@ def test_the_last_step_to_complete_completes_the_run():
 
 def test_a_failed_step_fails_the_run_and_stops_its_other_steps():
     error = ErrorInfo(type="ValueError", message="no such order")
-    run = accept(fresh("a", "b"), event("step.failed", 7, step="a", error=error, reason="restart_limit"))
-    assert run.final == Final(status="failed", journal_seq=7, step="a", error=error, reason="restart_limit", at=AT)
+    run = accept(fresh("a", "b"), event("step.failed", 7, step="a", error=error, reason="declined"))
+    assert run.final == Final(status="failed", journal_seq=7, step="a", error=error, reason="declined", at=AT)
     assert (run.steps["a"].status, run.steps["b"].status) == ("failed", "cancelled")
     assert run.steps["a"].turns == 0
 

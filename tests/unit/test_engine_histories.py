@@ -17,7 +17,7 @@ from agentbook import LoopBounds, RetryPolicy
 from agentbook.journal.records import ErrorInfo, Wait
 from agentbook.runs.events import StepEvent
 from agentbook.runs.snapshots import TERMINAL, Final
-from agentbook.runs.transitions import Accepted, Again, advance, dispatched, finish
+from agentbook.runs.transitions import Accepted, Again, advance, dispatched, finish, with_bounds
 from agentbook.runs.waking import Arrival, timers_of
 
 ADVANCING = ("step.continue", "step.completed", "step.aborted")
@@ -176,6 +176,8 @@ class History:
         self.now += rng.choice([0, 0.5, 2])
         for name, step in self.run.steps.items():
             if step.status == "halted" and (self.steady or rng.random() < 0.2):
+                if step.over is not None and rng.random() < 0.7:
+                    self.save(with_bounds(self.run, name, {step.over.bound: 2 * step.over.reached}))
                 self.save(dispatched(self.run, [name], after(self.now), new_attempt=rng.random() < 0.3))
                 self.ensure()
         chance = rng.random()

@@ -71,7 +71,7 @@ def test_an_attempt_times_out_from_its_first_dispatch_and_a_takeover_does_not_ex
     assert clock.until == after(10)
     run = dispatched(run, ["agent"], after(8))
     run = accept(run, clock, 10)
-    assert (run.status, run.final.reason, run.final.error.type) == ("failed", "timeout", "TimeoutError")
+    assert (run.status, run.steps["agent"].over.bound) == ("halted", "timeout")
 
 
 def test_a_time_out_is_retried_with_a_clock_of_its_own_and_the_old_holder_is_superseded():
@@ -88,7 +88,7 @@ def test_a_time_out_is_retried_with_a_clock_of_its_own_and_the_old_holder_is_sup
 def test_a_wait_does_not_extend_an_attempts_time():
     run = accept(a_run(agent={"timeout": 10}), event("step.continue", 5, wait=Wait(until=after(3600))), 1)
     assert fired(run, "timeout").until == after(11)
-    assert accept(run, fired(run, "timeout"), 11).status == "failed"
+    assert accept(run, fired(run, "timeout"), 11).status == "halted"
 
 
 def test_a_pause_keeps_the_clock_that_runs():
@@ -116,24 +116,24 @@ def test_the_clock_stops_at_a_halt_and_starts_anew_at_the_dispatch_after_it():
 def test_max_iterations_allows_exactly_so_many_turns_and_says_what_was_exceeded(limit):
     run = a_run(agent={"loop": LoopBounds(max_iterations=limit)})
     turns = 0
-    while not run.ended:
+    while run.status == "running":
         run = accept(run, event("step.continue", turns * 2 + 2, iteration=turns))
         turns += 1
     assert turns == limit
-    assert (run.status, run.final.reason) == ("failed", "max_iterations")
-    assert f"max_iterations reached: the limit is {limit}, this would be {limit + 1}" in run.final.error.message
+    assert (run.status, run.steps["agent"].over.bound) == ("halted", "max_iterations")
+    assert f"max_iterations of run r is {limit}, and it has taken {limit} turn" in run.steps["agent"].halt
 
 
-def test_a_step_that_listens_keeps_its_last_answer_and_fails_where_one_more_turn_would_begin():
+def test_a_step_that_listens_keeps_its_last_answer_and_has_all_its_turns_for_the_next():
     run = a_run(agent={"loop": LoopBounds(max_iterations=1)})
     run = accept(run, event("step.continue", 5, wait=Wait(modes=["follow_up"])))
     assert (run.status, run.steps["agent"].turns) == ("waiting", 1)
     run = accept(run, Arrival("r", "agent", "follow_up", "m"))
-    assert (run.status, run.final.reason) == ("failed", "max_iterations")
-    assert "max_iterations reached: the limit is 1, this would be 2" in run.final.error.message
+    assert run.status == "running"
+    assert accept(run, event("step.continue", 7, iteration=1)).status == "halted"
 
 
-def test_max_duration_ends_a_run_that_works_and_one_that_waits():
+def test_max_duration_halts_a_run_that_works_and_one_that_waits():
     for waits in (False, True):
         run = a_run(agent={"loop": LoopBounds(max_duration=60)})
         timer = fired(run, "duration")
@@ -141,13 +141,13 @@ def test_max_duration_ends_a_run_that_works_and_one_that_waits():
         if waits:
             run = accept(run, event("step.continue", 5, wait=Wait(until=after(3600))), 1)
         run = accept(run, timer, 60)
-        assert (run.status, run.final.reason) == ("failed", "max_duration")
-        assert "max_duration reached: the limit is 60, this would be 60" in run.final.error.message
+        assert (run.status, run.steps["agent"].over.bound) == ("halted", "max_duration")
+        assert "max_duration of run r is 60 s, and 60.0 s" in run.steps["agent"].halt
 
 
 def test_max_duration_is_looked_at_where_a_turn_ends_too():
     run = accept(a_run(agent={"loop": LoopBounds(max_duration=60)}), event("step.continue", 5), 61.5)
-    assert "max_duration reached: the limit is 60, this would be 61.5" in run.final.error.message
+    assert "max_duration of run r is 60 s, and 61.5 s" in run.steps["agent"].halt
 
 
 def test_a_run_that_a_person_must_see_to_does_not_end_by_its_duration():
@@ -266,13 +266,16 @@ CANCELLED = Final(status="cancelled", reason="no more", at=AT)
 
 def test_a_saga_never_goes_from_running_to_terminal_whatever_ends_it():
     timed = a_run(saga=True, agent={"timeout": 5, "loop": LoopBounds(max_iterations=1, max_duration=60)})
-    ends = [
-        finish(timed, CANCELLED), accept(timed, failing(5)), accept(timed, fired(timed, "timeout"), 5),
+    halted = [
+        accept(timed, fired(timed, "timeout"), 5),
         accept(timed, fired(timed, "duration"), 60), accept(timed, event("step.continue", 5)),
     ]  # fmt: skip
-    for run in ends:
+    assert [run.status for run in halted] == ["halted"] * 3
+    given_up = [finish(run, Final(status="failed", at=AT)) for run in halted]
+    ends = [finish(timed, CANCELLED), accept(timed, failing(5)), *given_up]
+    for run, attempt in zip(ends, (2, 2, 3, 3, 2), strict=True):
         step = run.steps["agent"]
-        assert (run.status, step.status, step.attempt, step.dispatch) == ("rolling_back", "running", 2, 2)
+        assert (run.status, step.status, step.attempt, step.dispatch) == ("rolling_back", "running", attempt, 2)
         assert step.supersedes
         assert not list(timers_of(run, "agent", step)) or run.steps["agent"].times_out is None
 

@@ -132,9 +132,9 @@ def test_a_failed_run_carries_what_was_raised() -> None:
 
 
 def test_a_loop_bound_names_itself_its_limit_and_the_figure() -> None:
-    error = errors.LoopBound("max_iterations", 50, 51)
+    error = errors.BoundReached("r", "too many turns", "max_iterations", 50, 51, "r")
     assert (error.bound, error.limit, error.reached) == ("max_iterations", 50, 51)
-    assert str(error) == "max_iterations reached: the limit is 50, this would be 51"
+    assert str(error).startswith("run r is halted: too many turns. Raise it")
 
 
 def test_a_halt_carries_the_key_to_resolve() -> None:

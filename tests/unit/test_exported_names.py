@@ -22,11 +22,11 @@ EXPORTED = {
         "TasksFailed", "handler", "happened", "mcp_tools", "record", "sub_agent", "tool", "unknown", "workflow",
     ],
     "errors": [
-        "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "BudgetExceeded",
+        "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "BoundReached", "BudgetExceeded",
         "ConfigError", "Failure", "FormatVersion", "HaltInFlight", "HaltTooYoung", "HeldElsewhere", "InputsFull",
         "InputsQueued",
         "InvalidInput", "InvalidOutput",
-        "JournalError", "JournalFull", "JournalTruncated", "JournalUnavailable", "LoopBound", "MissingExtra",
+        "JournalError", "JournalFull", "JournalTruncated", "JournalUnavailable", "MissingExtra",
         "ModelError", "NotHalted", "NotRecorded", "NotStarted", "OutcomeUnknown", "PayloadTooLarge", "ReplayMismatch",
         "RunCancelledError",
         "RunConflict", "RunEnded", "RunFailed", "RunHalted", "RunNotFound", "RunWaiting", "SagaAborted",

@@ -1,0 +1,119 @@
+"""How the holder of an agent or a workflow keeps its `timeout` and `max_duration`.
+
+The holder keeps the time, not the engine: only it knows when the work began, and only it can let a payment end first
+and record the time-out. A run that waits, or that no worker has taken yet, uses up nothing of its `timeout`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from datetime import timedelta
+
+from agentbook.errors import Parked
+from agentbook.jetstream.connection import Connection
+from agentbook.journal.records import Commit, Pause
+from agentbook.runs import control, storage
+from agentbook.runs.events import Dispatch
+from agentbook.runs.snapshots import RunSnapshot
+from agentbook.runs.timers import now_of
+from agentbook.runs.transitions import Moment, out_of_time, overrun_of, timeout_error
+from agentbook.runs.waking import time_limit
+from agentbook.worker.context import TaskContext
+
+_GRACE = 10.0
+"""Seconds that unsafe calls are given to end once the time is over: cut, their outcome would be unknown."""
+
+_LOOK = 0.02
+
+
+async def in_time(context: TaskContext, work: Callable[[], Coroutine[object, object, None]]) -> None:
+    """Do the work of a turn, and end the turn if its time is over first.
+
+    Raises:
+        Committed: its time was over: the attempt has failed and is tried again, or the run halts.
+        BaseException: whatever the work raises.
+    """
+    claimed = now_of(context.connection)
+    limit = time_limit(context.task.snapshot, context.step, claimed)
+    if limit is None:
+        await work()
+        return
+    if context.code is None and limit[0] <= context.connection.clock.now():
+        await context.journal()  # no worker came in time: nothing begins
+        await _end_turn(context, _now(context, context.task.snapshot), limit[1])
+    working, clock = asyncio.create_task(work()), asyncio.create_task(_time_over(context, claimed))
+    try:
+        await asyncio.wait({working, clock}, return_when=asyncio.FIRST_COMPLETED)
+        if not working.done() and (over := clock.result()) is not None:
+            await _end_turn(context, *over)
+        await working
+    finally:
+        clock.cancel()
+        working.cancel()
+        await asyncio.gather(working, clock, return_exceptions=True)  # what ends the turn is on its way
+
+
+async def _time_over(context: TaskContext, claimed: str) -> tuple[Moment, str] | None:
+    """Wait until the time is over. Returns the step then, and the bound; None if a person has lifted it meanwhile."""
+    connection, run, passed = context.connection, context.task.snapshot, None
+    while (limit := time_limit(run, context.step, claimed)) is not None:
+        if limit == passed:
+            while context.claim is None:  # noqa: ASYNC110 - the work claims first of all
+                await asyncio.sleep(_LOOK)
+            return _now(context, run), limit[1]
+        await connection.clock.wait_until(limit[0])
+        current, passed = await storage.load(connection, context.run), limit
+        if current is None or current.snapshot.ended:
+            break
+        run = current.snapshot
+    return None
+
+
+def _now(context: TaskContext, run: RunSnapshot) -> Moment:
+    return Moment(run, context.step, run.steps[context.step], now_of(context.connection))
+
+
+async def _end_turn(context: TaskContext, now: Moment, bound: str) -> None:
+    """Let nothing more begin, wait for the unsafe calls under way, and record that the time is over."""
+    writers, loop = context.writers(), asyncio.get_running_loop()
+    (over, cause), head = overrun_of(now, bound), writers[0].fold.head or 0
+    if bound == "timeout" and now.step.has_retry:
+        last = Commit(action="fail", error=timeout_error(now.step), retriable=True, reason=bound, head=head)
+    else:
+        # A pause uses up no attempt: once the bound is raised, what is recorded is not paid for again.
+        last = Pause(reason="parked", cause=cause, over=over, head=head)
+    end = loop.time() + _grace(context.connection)
+    with writers[0].closing():
+        for writer in writers:
+            await writer.settled()
+        while loop.time() < end and any(each.fold.unsafe_under_way() for each in writers):  # noqa: ASYNC110
+            await asyncio.sleep(_LOOK)
+        ended = await context.end_with(last)
+    if ended is not None:
+        if isinstance(last, Pause):
+            context.parked = Parked(context.run, cause, over=over)
+        raise ended
+
+
+async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dispatch, claimed: str) -> None:
+    """Time a step out from the service loop, if its holder has failed to: the user's code may block its loop."""
+    limit = time_limit(run, dispatch.step, claimed)
+    if limit is None or connection.clock.now() < limit[0] + timedelta(seconds=2 * _grace(connection)):
+        return
+
+    def timed_out(run: RunSnapshot) -> RunSnapshot:
+        step = run.steps[dispatch.step]
+        if (step.status, step.dispatch, time_limit(run, dispatch.step, claimed)) != (
+            "running",
+            dispatch.dispatch,
+            limit,
+        ):
+            return run
+        return out_of_time(Moment(run, dispatch.step, step, now_of(connection)), limit[1])
+
+    await control.change(connection, run.run, timed_out)
+
+
+def _grace(connection: Connection) -> float:
+    return min(_GRACE, connection.settings.ack_wait)
