@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from agentbook import Agent, ScriptedModel, ToolCall, tool
+from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool
 from agents.ledger import note
 
 CODE = 7
@@ -26,3 +26,6 @@ async def pay(*, call: ToolCall) -> str:
 
 agent = Agent("dying", model=ScriptedModel([ToolCall("crash"), "never"]), tools=[crash])
 payer = Agent("payer", model=ScriptedModel([ToolCall("pay"), "told"]), tools=[pay])
+chief = Agent(
+    "chief", model=ScriptedModel([ToolCall("ask", {"input": "hi"})]), tools=[sub_agent("ask", "Asks.", agent)]
+)

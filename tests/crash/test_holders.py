@@ -151,13 +151,13 @@ def test_of_five_processes_that_attach_at_once_one_takes_the_run_and_the_others_
     assert {name: ledger.count(name) for name in billing.TOOLS} == {"search": 1, "refund": 1, "notify": 1}
 
 
-@pytest.mark.parametrize("limit", [2, 3])
-def test_an_agent_whose_tool_takes_its_process_down_each_time_halts_at_the_restart_limit(new_book, ledger, limit):
+@pytest.mark.parametrize(("top", "dies", "limit"), [("agent", "r", 3), ("chief", "r~agent~0~1", 2)])
+def test_a_tool_that_takes_its_process_down_each_time_halts_at_the_restart_limit(new_book, ledger, top, dies, limit):
     book = new_book(restart_limit=limit)
     deaths = 0
     start = "r"
     while True:
-        with crashlab.holder("agents.dying:agent", settings=book.settings, start=start, input="hi") as child:
+        with crashlab.holder(f"agents.dying:{top}", settings=book.settings, start=start, input="hi") as child:
             start = None
             wait_until(lambda child=child: child.process.poll() is not None or _halted(book), 30)
             if child.process.poll() is None:
@@ -167,11 +167,11 @@ def test_an_agent_whose_tool_takes_its_process_down_each_time_halts_at_the_resta
     with pytest.raises(RunHalted, match=rf"restart_limit is {limit}\): its worker dies"):
         book.get("r").wait(20)
     assert deaths == ledger.count("crash") == limit
-    assert [record.kind for record in book.get("r").journal()][-limit:] == ["claim"] * (limit - 1) + ["commit"]
+    assert [record.kind for record in book.get(dies).journal()][-limit:] == ["claim"] * (limit - 1) + ["commit"]
 
 
 def _halted(book):
-    return bool(book.runs(status="halted"))
+    return any(run.id == "r" for run in book.runs(status="halted"))
 
 
 def test_a_process_that_dies_inside_an_unsafe_tool_after_its_effect_is_not_started_again(book, ledger):

@@ -122,6 +122,7 @@ def test_a_death_in_a_reconciler_asks_it_again_and_charges_nothing_twice(work, f
     monkeypatch.delenv("DIES_LOOKING")
     begin()
     assert run.wait(30) == "done"
-    assert fleet_ledger.read_text().split("\n")[:-1] == ["charge r", "find r.agent.0.1", "find r.agent.0.1"]
+    find = f"find {run.journal()[0].book}.r.agent.0.1"
+    assert fleet_ledger.read_text().split("\n")[:-1] == ["charge r", find, find]
     assert [record.output for record in of(run, ToolResult)] == ["receipt 7"]
     assert run.check()

@@ -451,7 +451,7 @@ async def test_the_key_is_the_same_on_every_delivery_and_attempt(step, effects):
 
     search = ToolCall("search", {"q": 1})
     first = await key_of(await step.open(), search, effects.die)
-    assert first == f"{step.run}.agent.0.0"
+    assert first == f"{await step.connection.book_id()}.{step.run}.agent.0.0"
     assert await key_of(await step.open(delivery=2), search, effects.die) == first
     retry = await step.open(attempt=2, dispatch=2)
     other = await key_of(retry, ToolCall("search", {"q": 2}))

@@ -127,6 +127,9 @@ class World:
             self.effects.append(name)
         return f"{name} done{f' for the {self.asked[name]}th time' if safe and self.numbered else ''}"
 
+    async def book_id(self):
+        return "0" * 16
+
     async def tells(self, given, key):
         """Say truthfully how a step ended. One that had failed fails again, since nobody has heard of its failure."""
         name = given["args"][0]
