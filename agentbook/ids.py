@@ -73,6 +73,12 @@ def child_id(key: str) -> str:
     return key.replace(".", "~")
 
 
+def named_child_id(run: str, step: str, name: str) -> str:
+    """The id of the run that `run.agent` starts, from the call's name in the journal: ``{run}~{step}~agent~{name}``."""
+    plain = name if _ROOT.match(name) else f"{re.sub(r'[^A-Za-z0-9_-]', '-', name)[:40]}-{text_token(name)[:12]}"
+    return f"{run}~{step}~agent~{plain}"
+
+
 def step_asking(question: str, root: str) -> str | None:
     """The step of a root that waits for a question of a tool, or for the approval of a call; None for others.
 

@@ -130,6 +130,11 @@ class Agent(Declared):
         assert self.loop.max_iterations is not None
         return self.loop.max_iterations
 
+    @property
+    def returns(self) -> object:
+        """The type of its final answer; None for text."""
+        return None if self.output is None else self.output.wanted
+
     @cached_property
     def toolbox(self) -> dict[str, Tool[..., object]]:
         """The tools by name."""

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
-from agentbook.authoring.agents import Agent
+from agentbook.authoring.agents import Agent, SubAgent
 from agentbook.authoring.fingerprints import Declared
 from agentbook.authoring.workflows import Handler, WorkflowFunction, check_timeout
 from agentbook.errors import ConfigError
 from agentbook.ids import check_name
+from agentbook.journal.redaction import Redactor
+from agentbook.models.model import RemoteModel, answering
 from agentbook.runs.limits_and_retries import LoopBounds, RetryPolicy
 
 Runnable = Agent | Handler[Any] | WorkflowFunction
@@ -137,3 +139,29 @@ def _check_types(name: str, steps: Sequence[StepSpec]) -> None:
             raise ConfigError(
                 f"workflow {name}: two different tasks are named {spec.task.name}; give one of them another name"
             )
+
+
+def prepare(what: Runnable | Workflow, redactor: Redactor) -> None:
+    """Make sure that its models can be asked, and that their keys are written nowhere.
+
+    Raises:
+        MissingExtra, ConfigError: what one of them raises that cannot be; the text says what to install or set.
+    """
+    for agent in _agents(what):
+        if isinstance(asked := answering(agent.model), RemoteModel):
+            asked.check()
+        if isinstance(agent.model, RemoteModel):
+            for name, secret in agent.model.secrets().items():
+                redactor.add(secret, name)
+
+
+def _agents(what: Runnable | Workflow) -> Iterator[Agent]:
+    """The agents that take part, those below others too."""
+    if isinstance(what, Workflow):
+        for task in {spec.task.name: spec.task for spec in what.steps}.values():
+            yield from _agents(task)
+    elif isinstance(what, Agent):
+        yield what
+        for tool in what.tools:
+            if isinstance(tool, SubAgent):
+                yield from _agents(tool.agent)

@@ -23,6 +23,7 @@ from agentbook.book.loop_thread import awaited, detached
 from agentbook.book.outcome import outcome_of
 from agentbook.book.run import Run
 from agentbook.book.waiting_reasons import watch
+from agentbook.durable.agent_calls import GIVEN_UP
 from agentbook.durable.context import WorkflowContext
 from agentbook.durable.functions import StepCall, Task, identity, step_call
 from agentbook.durable.parallel import Completed
@@ -204,7 +205,9 @@ class _Here:
         def cancel() -> None:
             with suppress(RuntimeError):  # the book is closed, and the call with it
                 # A turn later: by then its task has begun.
-                user.loop.call_soon_threadsafe(user.loop.call_soon, lambda: [task and task.cancel() for task in there])
+                user.loop.call_soon_threadsafe(
+                    user.loop.call_soon, lambda: [task and task.cancel(GIVEN_UP) for task in there]
+                )
 
         cancelled = mine.cancelling() if mine else 0
         value = await awaited(user.submit(call()), _detached(self._cell.run), cancel=cancel)
@@ -273,6 +276,7 @@ class CellRun(_Here):
     ) -> Any:
         return await self._called(self._cell.plain.step, name, fn, *args, replay=replay, **more)
 
+    agent = _waiting_of_run(WorkflowContext.agent)
     parallel = _of_run(WorkflowContext.parallel)
     first_completed = _of_run(WorkflowContext.first_completed)
     sleep = _waiting_of_run(WorkflowContext.sleep)

@@ -35,6 +35,7 @@ from agentbook.runs.children import children_in
 from agentbook.runs.limits_and_retries import Budget, bounds_in
 from agentbook.runs.pending import Waiting
 from agentbook.runs.snapshots import RunSnapshot
+from agentbook.worker.turn import within_run
 
 if TYPE_CHECKING:
     from agentbook.book.book import Book
@@ -368,6 +369,7 @@ class Run(Readable, Approving, Selecting):
             ...     print(record.seq, record.kind)
         """
         if follow:
+            self._make_room()
             return following(self.book, self.id, from_seq or 1)
         return self.book.service.call(self._records, from_seq or 1)
 
@@ -381,6 +383,7 @@ class Run(Readable, Approving, Selecting):
             >>> async for event in run.stream():  # doctest: +SKIP
             ...     print(event.text if event.kind == "token" else f"[{event.kind} {event.name}]", end="")
         """
+        self._make_room()
         return events(self.book, self.id)
 
     def check(self) -> CheckReport:
@@ -424,7 +427,13 @@ class Run(Readable, Approving, Selecting):
     def _beside(self) -> tuple[list[Said], list[Ask]]:
         return self.book.service.call(chat_facts, self.book.connection, self._snapshot())
 
+    def _make_room(self) -> None:
+        """Free the caller's slot if it is the code of another run: it may look again and again, until this one ends."""
+        if (within := within_run(self.book.id)) is not None and within.run != self.id:
+            self.book.service.loop.call_soon_threadsafe(self.book.worker.make_room, within)
+
     def _snapshot(self) -> RunSnapshot:
+        self._make_room()
         return self.book.service.call(self._load)
 
     async def _known(self) -> RunFacts:
@@ -437,7 +446,7 @@ class Run(Readable, Approving, Selecting):
         return versioned.snapshot
 
     async def _resolve(self, subject: str, answer: StatedOutcome, min_age: float | None) -> None:
-        if (await self._load()).driver == "cell":
+        if (await self._load()).driver == "cell" and not subject.startswith(f"{self.id}~"):
             resolving = self.book.user.submit(self.book.cells.resolve(self.id, subject, answer, min_age))
             await asyncio.wrap_future(resolving)
             return

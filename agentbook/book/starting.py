@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, cast
 from weakref import WeakKeyDictionary
@@ -12,21 +12,22 @@ from weakref import WeakKeyDictionary
 from pydantic import JsonValue
 
 from agentbook import codec, tracing
-from agentbook.authoring import Agent, Handler, Runnable, StepSpec, SubAgent, Workflow, WorkflowFunction
+from agentbook.authoring import Agent, Handler, Runnable, StepSpec, Workflow, WorkflowFunction
+from agentbook.authoring.steps import prepare
 from agentbook.book.loop_thread import refuse_on_our_loops
 from agentbook.book.run import Run
 from agentbook.errors import ConfigError, MissingExtra, ValueNotJournalable
 from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.records import timestamp_now
-from agentbook.journal.redaction import Redactor
-from agentbook.models.model import RemoteModel, answering
 from agentbook.runs import control, storage
+from agentbook.runs.children import note_start
 from agentbook.runs.control import start
 from agentbook.runs.limits_and_retries import Budget
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
 from agentbook.runs.timers import now_of
 from agentbook.worker.ownership import Started, ask_owner, tasks_of
+from agentbook.worker.turn import within_run
 
 if TYPE_CHECKING:
     from agentbook.book.book import Book
@@ -194,6 +195,7 @@ class Starting(Serving):
         budget: Budget | None = None,
         labels: dict[str, str] | None = None,
         title: str | None = None,
+        detached: bool = False,
     ) -> Run:
         """Start a run, or attach to the one that has this id.
 
@@ -214,6 +216,7 @@ class Starting(Serving):
                 higher one raises it.
             labels: free text, to find it by.
             title: free text, for people.
+            detached: started from a step or a tool, it goes on although the run of that is cancelled.
 
         Raises:
             RunConflict: the id is taken by a run of another agent or input.
@@ -223,7 +226,7 @@ class Starting(Serving):
         """
         book = self._open_book()
         with self._first(what, input, run_id, conversation, saga, budget, labels, title) as first:
-            book.service.call(self._start, first, self._as_started(what))
+            book.service.call(self._start, first, self._as_started(what), detached)
         return Run(book, first.run)
 
     async def astart(
@@ -237,6 +240,7 @@ class Starting(Serving):
         budget: Budget | None = None,
         labels: dict[str, str] | None = None,
         title: str | None = None,
+        detached: bool = False,
     ) -> Run:
         """Start a run as `start` does, without blocking the loop: for async code, and for many runs at once.
 
@@ -255,7 +259,9 @@ class Starting(Serving):
                 await asyncio.to_thread(prepare, what, book.redactor)
         with self._first(what, input, run_id, conversation, saga, budget, labels, title) as first:
             # Shielded: cut between its two writes, the run would be there, and nobody would work on it.
-            await asyncio.shield(asyncio.wrap_future(book.service.submit(self._start(first, self._as_started(what)))))
+            await asyncio.shield(
+                asyncio.wrap_future(book.service.submit(self._start(first, self._as_started(what), detached)))
+            )
         return Run(book, first.run)
 
     @contextmanager
@@ -300,10 +306,12 @@ class Starting(Serving):
                 budget=budget,
             )
 
-    async def _start(self, first: RunSnapshot, started: Started | None = None) -> None:
+    async def _start(self, first: RunSnapshot, started: Started | None = None, detached: bool = False) -> None:
         """Create a run or attach to it; without `started`, it is left to whoever has its code."""
         book = self._open_book()
-        known = book.worker.known
+        known, within = book.worker.known, None if detached else within_run(book.id)
+        if within is not None and await note_start(book.connection, within.run):
+            first = first.model_copy(update={"started_by": within.run})
         if started is not None:
             await known.sweep(book.connection)
             await self._work_on(started.what)
@@ -316,6 +324,9 @@ class Starting(Serving):
             raise
         if created:
             book.engine.keep(run)
+            above = await storage.load(book.connection, first.started_by) if first.started_by else None
+            if above is not None and above.snapshot.cancelled:  # meanwhile, and without knowing of this one
+                await control.cancel(book.connection, first.run, f"together with run {first.started_by}")
             return
         if started is not None:
             await self._take_up(first.run, started)
@@ -413,33 +424,7 @@ def _planned(spec: StepSpec) -> StepSnapshot:
     )  # fmt: skip
 
 
-def prepare(what: Runnable | Workflow, redactor: Redactor) -> None:
-    """Make sure that its models can be asked, and that their keys are written nowhere.
-
-    Raises:
-        MissingExtra, ConfigError: what one of them raises that cannot be; the text says what to install or set.
-    """
-    for agent in _agents(what):
-        if isinstance(asked := answering(agent.model), RemoteModel):
-            asked.check()
-        if isinstance(agent.model, RemoteModel):
-            for name, secret in agent.model.secrets().items():
-                redactor.add(secret, name)
-
-
 async def has_ended(connection: Connection, run: str) -> bool:
     """True if there is such a run, and it gives its answer without asking anybody."""
     existing = await storage.load(connection, run)
     return existing is not None and existing.snapshot.ended
-
-
-def _agents(what: Runnable | Workflow) -> Iterator[Agent]:
-    """The agents that take part, those below others too."""
-    if isinstance(what, Workflow):
-        for task in {spec.task.name: spec.task for spec in what.steps}.values():
-            yield from _agents(task)
-    elif isinstance(what, Agent):
-        yield what
-        for tool in what.tools:
-            if isinstance(tool, SubAgent):
-                yield from _agents(tool.agent)

@@ -15,7 +15,7 @@ from agentbook.book.loop_thread import process_kind
 from agentbook.book.outcome import outcome_of
 from agentbook.errors import AgentbookError
 from agentbook.jetstream.streams import JOURNAL, TASKS
-from agentbook.journal.records import FailedRequest, Record, Timer, ToolIntent, decode
+from agentbook.journal.records import FailedRequest, Record, StepAttempt, Timer, ToolIntent, decode
 from agentbook.notices import tell
 from agentbook.runs import storage
 from agentbook.runs.liveness import Stalled, ask_holder, holding_of
@@ -25,6 +25,7 @@ from agentbook.runs.timers import now_of
 from agentbook.settings import Settings, url_from_environment
 from agentbook.views.untrusted_text import gist, sentence
 from agentbook.views.words import instant, still_waits, waiting
+from agentbook.worker.turn import within_run
 
 if TYPE_CHECKING:
     from agentbook.book.book import Book
@@ -48,7 +49,8 @@ async def outcome_with_reasons(book: Book, run: str, known: set[str], *, until_p
     """What a run comes to, as `outcome_of`; meanwhile it is said what holds it up, as `watch` does."""
     watching = asyncio.create_task(watch(book, run, known))
     try:
-        return await outcome_of(book.connection, run, until_pause=until_pause)
+        async with book.worker.room_for_others(within_run(book.id)):
+            return await outcome_of(book.connection, run, until_pause=until_pause)
     finally:
         watching.cancel()
 
@@ -158,7 +160,7 @@ async def _newest(book: Book, run: str, step: str) -> Record | None:
     """The newest record of a step, or of the sub-agent that it waits for."""
     stored = await book.connection.last(JOURNAL, book.connection.names.journal(run, step))
     record = None if stored is None else decode(stored.data, stored.seq)
-    if isinstance(record, ToolIntent) and record.child is not None:
+    if isinstance(record, ToolIntent | StepAttempt) and record.child is not None:
         return await _newest(book, record.child, AGENT_STEP) or record
     return record
 

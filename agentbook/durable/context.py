@@ -18,9 +18,9 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.codec.scalars import spelled_out
 from agentbook.codec.schemas import takes_the_same
-from agentbook.durable import parallel, waits
+from agentbook.durable import agent_calls, parallel, waits
 from agentbook.durable.code_timers import CodeTimer
-from agentbook.durable.functions import Reconcile, StepCall, Task, check_name, check_unique, step_call
+from agentbook.durable.functions import AgentLike, Reconcile, StepCall, Task, check_name, check_unique, step_call
 from agentbook.durable.journal import Journal
 from agentbook.durable.parallel import Completed
 from agentbook.durable.passes import Branch, GivenUp, Mark, Pass, Times, asking, code_of, told_of
@@ -153,7 +153,8 @@ class WorkflowContext:
             if record is not None and record.iteration == place.iteration
         ]
         marks += [Mark(waits.wake_instant(each), False) for each in timers if marks and not each.limit]
-        if marks and any(each.id not in facts.answers and each.id not in facts.closed for each in questions):
+        asks = any(each.id not in facts.answers and each.id not in facts.closed for each in questions)
+        if marks and (asks or any(step.open_child for step in mine.values())):
             marks.append(Mark(datetime.max.replace(tzinfo=UTC), False))
         clock = self._context.clock
         return Pass(recorded, unasked, since=since, fired=fired, clock=clock, began=began, tried=tried, marks=marks)
@@ -262,6 +263,32 @@ class WorkflowContext:
                 failed_on=failed_on,
             )
         )  # fmt: skip
+        return await self._perform(call)
+
+    async def agent(self, name: str, agent: AgentLike, input: object = None) -> Any:  # noqa: A002 - as in `Book.start`
+        """Have an agent answer, as a child of this run: it is cancelled with it, and part of its costs and views.
+
+        After a crash it goes on where it was; once it has answered, it is not asked again. Its questions, approvals and
+        halts are settled on this run's handle. A time-out around the call cancels it, and cuts no unsafe tool.
+
+        Args:
+            name: 1 to 200 characters. It may come again: each call is a run of its own.
+            agent: an `Agent`; its own bounds and budget hold.
+            input: its first message; any value that can be journaled.
+
+        Returns:
+            Its final answer: text, or a value of its `output` type.
+
+        Raises:
+            ConfigError: the call cannot be made; nothing was written.
+            RunFailed: its run has failed.
+            ResumeHalt, RunHalted: in a cell: it needs a person. Elsewhere the run waits for that person.
+
+        Example:
+            >>> verdict = await run.agent("review", reviewer, text)  # doctest: +SKIP
+        """
+        self._checks.not_inside("agent", name)
+        call = await self._found(lambda: self._in_journal(agent_calls.agent_call(name, agent, input)))
         return await self._perform(call)
 
     async def handle_event(
@@ -674,6 +701,8 @@ class WorkflowContext:
         now, branch = self._asker()
 
         async def run() -> list[StepOutcome]:
+            if call.agent is not None:
+                return [await agent_calls.outcome(self._steps, self.pausing, call, now, self._waiting)]
             return [await self._steps.run(call)]
 
         told = False
@@ -707,7 +736,8 @@ class WorkflowContext:
         replays = [call.replay for call in calls]
         if now.given_up and "unsafe" in replays:
             await self._stand(now, branch)
-        whole, task = group is None and "safe" not in replays, asyncio.current_task()
+        whole = group is None and "safe" not in replays and not (calls and calls[0].agent)
+        task = asyncio.current_task()
         assert task is not None, "it is awaited in a task"
         cancelled = task.cancelling()
         try:
@@ -770,7 +800,10 @@ class WorkflowContext:
         )  # fmt: skip
         if replay == "unsafe":
             self._checks.not_inside("unsafe step", name)
-        now = self._now
+        return self._in_journal(call)
+
+    def _in_journal(self, call: StepCall) -> StepCall:
+        now, saga, name = self._now, call.saga, call.asked.removeprefix(self._context.prefix)
         try:
             call = self._steps.find(call, now)
         except StepMismatch:

@@ -18,7 +18,7 @@ import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
-from typing import NamedTuple, cast, get_args
+from typing import NamedTuple, Protocol, cast, get_args, runtime_checkable
 
 from pydantic import JsonValue
 
@@ -71,6 +71,17 @@ class Task:
         return f"Task({self.name!r}, replay={self.replay!r})"
 
 
+@runtime_checkable
+class AgentLike(Protocol):
+    """An `Agent`, as far as a step knows it."""
+
+    @property
+    def name(self) -> str: ...
+
+    @property
+    def returns(self) -> object: ...
+
+
 class StepCall(NamedTuple):
     """A named step that is to run, or to be answered from the journal. Made by `step_call`, which checks it.
 
@@ -85,6 +96,7 @@ class StepCall(NamedTuple):
         loose: what tells it from equal calls within one pass only (`held_values.py`).
         is_event: True if its run is there for this one call, whatever a redelivery calls it with.
         typed: the stored form that `digest` is of, if that is more than JSON: its classes may change.
+        agent: the agent that runs in place of a function; `args` are its name and its input.
         since: where the new try began that it is part of, if the journal does not tell: a cell's.
     """
 
@@ -107,6 +119,7 @@ class StepCall(NamedTuple):
     typed: JsonValue = None
     since: int = 0
     is_event: bool = False
+    agent: AgentLike | None = None
 
     @property
     def what(self) -> tuple[str, str]:

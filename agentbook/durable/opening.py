@@ -130,7 +130,8 @@ async def open_journal(
                 raise await writer.fenced_signal() from None
             continue
         failpoint("after_claim", place.iteration)
-        if not any(call.open and call.intent and call.intent.child for call in writer.fold.intents.values()):
+        called = any(call.open and call.intent and call.intent.child for call in writer.fold.intents.values())
+        if not called and not writer.fold.facts.open_children():
             # With an open sub-agent, progress is recorded in the sub-agent's journal, and this one says nothing of it.
             await _enforce_restart_limit(writer, limits.restart_limit)
         await _close_earlier_attempts(writer, request)

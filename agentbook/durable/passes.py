@@ -323,6 +323,11 @@ class Pass:
             self._cell = CellTasks(task)
         return self._cell.branch_of(task, self.root)
 
+    @property
+    def agents(self) -> Branch:
+        """What counts the calls of agents, whichever branch makes them."""
+        return self.within("")
+
     def within(self, step: str) -> Branch:
         """What stands for the function of a step that asks for steps of its own: it may not run in the next pass."""
         return self._within.setdefault(step, Branch(self))

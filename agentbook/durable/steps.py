@@ -26,6 +26,7 @@ from agentbook.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.codec.exceptions import error_from_stored, error_to_stored
 from agentbook.durable.call_types import Answers, no_answers, verdict_of
 from agentbook.durable.functions import (
+    AgentLike,
     Function,
     StepCall,
     arguments_digest,
@@ -43,13 +44,14 @@ from agentbook.errors import (
     JournalError,
     PayloadTooLarge,
     RollingBack,
+    RunFailed,
     Signal,
     StepMismatch,
     ToolError,
     ValueNotJournalable,
 )
 from agentbook.failpoints import failpoint
-from agentbook.ids import outside_key, step_key
+from agentbook.ids import named_child_id, outside_key, step_key
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted
@@ -153,7 +155,9 @@ class Steps:
         """
         what, unsafe = call.what, call.replay == "unsafe"
         names = self._first_version(call) or self._times.known(*what)
-        time = branch.counts.get(what, 0)
+        # Two agents of one name may be asked the same at once: they count over all branches, and are never one call.
+        counts = (branch if call.agent is None else now.agents).counts
+        time = counts.get(what, 0)
         is_new = time >= len(names)
         if unsafe and names and (before := now.work.get(names[0], work)[0]) != work[0]:
             raise ConfigError(
@@ -164,7 +168,7 @@ class Steps:
             # Another branch has this one, and means other objects: only who asks tells the two apart in the journal.
             own = codec.digest([call.digest, list(branch.path)])
             return self._name(call._replace(digest=own, plain=call.plain and own), now, branch, work)
-        for name in names[:time] if unsafe and (call.loose or is_new) else ():
+        for name in names[:time] if unsafe and call.agent is None and (call.loose or is_new) else ():
             if now.work.get(name) == work and self._is_repeated(name):
                 self._tell_repeated(call, name)
                 return call, name
@@ -176,7 +180,7 @@ class Steps:
             if self._times.is_taken(call.asked) and not any(now.work.get(name) == work for name in names):
                 self._refuse_used_key(call)
         name = self._times.add(*what) if is_new else names[time]
-        branch.counts[what] = time + 1
+        counts[what] = time + 1
         now.work[name] = work
         now.unasked.pop(name, None)
         return call, name
@@ -275,10 +279,11 @@ class Steps:
         errors.
         """
         self._journal.check()
+        detach = self._detach or call.agent is not None  # an agent is ended by `give_up`
         running = self.in_flight.get(call.name)
         if running is not None:
             self._report(call.name, "joined")
-            return await running.join(detach=self._detach, unsafe=lambda: self.is_whole(call))
+            return await running.join(detach=detach, unsafe=lambda: self.is_whole(call))
         recorded = self._recorded(call)
         if recorded is not None:
             self._journal.replayed += 1
@@ -288,12 +293,12 @@ class Steps:
         if self._context.undoing is not None or (call.saga is not None and call.saga in self.facts.failed):
             raise RollingBack(f"step {call.name!r} is not recorded, and nothing new begins in a rollback")
         running = self.in_flight[call.name] = InFlightStep(self._journal, call.name)
-        running.start(self._run(call, running), self._ended)
-        return await running.join(detach=self._detach, unsafe=lambda: self.is_whole(call))
+        running.start((self._run if call.agent is None else self._run_agent)(call, running), self._ended)
+        return await running.join(detach=detach, unsafe=lambda: self.is_whole(call))
 
     def is_whole(self, call: StepCall) -> bool:
         """True if a step must not be cut by its caller."""
-        return call.replay == "unsafe" and not self._journal.stopped
+        return call.replay == "unsafe" and call.agent is None and not self._journal.stopped
 
     def _recorded(self, call: StepCall) -> StepOutcome | None:
         """Return what the code was given for this call before: a value or an error. None if the step is to run."""
@@ -376,6 +381,41 @@ class Steps:
                 stacklevel=1,
             )
         return outcome
+
+    async def _run_agent(self, call: StepCall, running: InFlightStep) -> StepOutcome:
+        """Begin the run of an agent or go on with it, until it ends or waits."""
+        await self._named.writer.confirm_held()
+        assert call.agent is not None
+        assert self._context.agents is not None, "whoever holds a run gives it them"
+        agents, place, step = self._context.agents(), self._named.writer.place, self.facts.steps.get(call.name)
+        child = named_child_id(place.run, place.step, call.name)
+        agents.prepare(call.agent)
+        if step is None or step.open_child is None:
+            if step is not None:
+                await agents.try_again(child)
+            await self._named.mark_started(call.name, {**call.told, "replay": "safe", "child": child})
+        self._report(call.name, "started")
+        result = await running.call(agents.run, (child, call.agent, call.args[1]), {})
+        if result.error is None:
+            return await self._store_value(call, result.value)
+        if isinstance(result.error, RunFailed):
+            return await self._store_error(call._replace(failed_on=RunFailed), running, result, result.error)
+        return StepOutcome(error=result.error)  # it waits, or was cut: its own journal says where it stands
+
+    async def give_up(self, call: StepCall) -> None:
+        """Cancel the agent of a call that the code waits for no longer, once its unsafe calls have ended."""
+        if self._context.agents is None:
+            return
+        agents, place = self._context.agents(), self._named.writer.place
+        child = named_child_id(place.run, place.step, call.name)
+        if (running := self.in_flight.get(call.name)) is not None:
+            await agents.land(child)
+            running.cut()
+            await running.wait_ended()
+        if (step := self.facts.steps.get(call.name)) is not None and step.open_child is not None:
+            why = f"run {place.run} has given up waiting for it"
+            await agents.cancel(child, why)
+            await self._named.store_error(call.name, asyncio.CancelledError(why), "failed")
 
     async def _store_value(self, call: StepCall, value: object) -> StepOutcome:
         try:
@@ -717,6 +757,30 @@ class SagaPort(Protocol):
         ...
 
 
+class AgentsPort(Protocol):
+    """Runs the agents that a run's code begins, each as a child run."""
+
+    def prepare(self, agent: AgentLike) -> None:
+        """Make sure that its models can be asked."""
+        ...
+
+    async def run(self, run: str, agent: AgentLike, given: object) -> object:
+        """Return a child's answer. Raises `RunFailed`, or `Paused` for what it waits for."""
+        ...
+
+    async def try_again(self, run: str) -> None:
+        """Have a child that has failed or was cancelled begin its last turn again."""
+        ...
+
+    async def land(self, run: str) -> None:
+        """Let a child begin no further call, and wait for the unsafe ones that are under way."""
+        ...
+
+    async def cancel(self, run: str, reason: str) -> None:
+        """End a child."""
+        ...
+
+
 class _NoSagaPort:
     """For a run that only its holder can end."""
 
@@ -747,6 +811,7 @@ class ExecutionContext:
         answer_so_far: gives the answer to a question if there is one, without waiting for it.
         observe: called with the progress of each step; it must not block.
         sagas: told when a saga is entered, and when none is left.
+        agents: gives what runs its agents; None where nothing new begins.
         undoing: why the run is rolled back: nothing new begins, and what sagas did is undone. None if it goes on.
         prefix: comes before the name of each step, sleep and question: in a tool, its call's key and a slash.
         unsafe_tool: the unsafe tool this is used in: nothing in it may wait, and no unsafe step start.
@@ -761,6 +826,7 @@ class ExecutionContext:
     answer_so_far: Answers = no_answers
     observe: Callable[[StepProgress], None] = _ignore
     sagas: SagaPort = field(default_factory=_NoSagaPort)
+    agents: Callable[[], AgentsPort] | None = None
     undoing: ErrorInfo | None = None
     prefix: str = ""
     unsafe_tool: str = ""

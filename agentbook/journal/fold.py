@@ -353,7 +353,12 @@ class NamedStep:
         """True if the step was started and may or may not have happened: it is not started again."""
         if self.marker is None or self.value is not None or self.resolution is not None:
             return False
-        return self.error is None or self.error.outcome == "unknown"
+        return self.marker.child is None and (self.error is None or self.error.outcome == "unknown")
+
+    @property
+    def open_child(self) -> str | None:
+        """The run of the agent that the step has begun, until the step has ended."""
+        return self.marker.child if self.marker and self.value is None and self.error is None else None
 
     @property
     def may_have_begun(self) -> bool:
@@ -494,6 +499,10 @@ class Facts:
         for record in records:
             facts.add(record)
         return facts
+
+    def open_children(self) -> list[str]:
+        """Return the runs of the agents that named steps have begun, and wait for."""
+        return [child for step in self.steps.values() if (child := step.open_child) is not None]
 
     def by_key(self, key: str) -> NamedStep | None:
         """Return the step of a key, if it has a marker."""

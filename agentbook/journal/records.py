@@ -279,6 +279,7 @@ class StepAttempt(_Named, frozen=True):
         args: a digest of what it was asked for with.
         after: the records of the errors that its branch could know of: it stands on them.
         function: what it calls, in a cell, where steps come in any order: a renamed one is known by that.
+        child: the run of the agent that this step is. Its journal says what has happened, so it is `safe` to go on.
     """
 
     kind: Literal["step.attempt"] = "step.attempt"
@@ -287,6 +288,7 @@ class StepAttempt(_Named, frozen=True):
     args: str
     after: list[int] = Field(default_factory=list[int])
     function: str | None = None
+    child: str | None = None
     saga: str | None = None
 
 

@@ -1,14 +1,14 @@
-"""The sub-agents of a run: which there are, and how a cancellation reaches them."""
+"""The sub-agents of a run, and the runs that its code has started: how a cancellation reaches them."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Iterable
 
-from agentbook.errors import JournalError, RunEnded
+from agentbook.errors import JournalError, RunCancelledError, RunEnded
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.reader import FoldCache, read_fold, read_journal
-from agentbook.journal.records import Record, ToolIntent
+from agentbook.journal.records import Record, StepAttempt, ToolIntent
 from agentbook.runs import storage
 from agentbook.runs.snapshots import Final, RunSnapshot
 from agentbook.runs.storage import Versioned
@@ -35,6 +35,41 @@ async def cancel_children(connection: Connection, run: RunSnapshot) -> AsyncIter
             yield current
 
 
+async def note_start(connection: Connection, run: str) -> bool:
+    """Note that the code of a run starts another one. Return False if that is no child: it is started by an undo.
+
+    Raises:
+        RunCancelledError: the run is cancelled, and begins nothing more.
+    """
+    while (current := await storage.load(connection, run)) is not None:
+        now = current.snapshot
+        if now.status == "cancelled":
+            raise RunCancelledError(run, "it starts no further run; for one that outlives it, add detached=True")
+        if now.final is not None:
+            break
+        noted = now.model_copy(update={"starts_from": current.seq})
+        if now.starts_from is not None or await storage.save(connection, noted, current.seq):
+            return True
+    return False
+
+
+async def cancel_started(connection: Connection, run: RunSnapshot) -> AsyncIterator[Versioned]:
+    """Cancel the runs that a cancelled run has started, and yield each, as `cancel_children` does."""
+    if run.starts_from is None:
+        return
+    for child in [each async for each in storage.every(connection, run.starts_from) if each.started_by == run.run]:
+        final = Final(status="cancelled", reason=f"together with run {run.run}", at=now_of(connection))
+        current = await storage.load(connection, child.run)
+        while current is not None and current.snapshot.final is None:
+            saved = await storage.save(connection, finish(current.snapshot, final), current.seq)
+            current = saved or await storage.load(connection, child.run)
+        if current is not None and current.snapshot.cancelled:
+            yield current
+        elif current is not None:
+            async for below in cancel_started(connection, current.snapshot):  # it has ended, and left some behind
+                yield below
+
+
 async def open_children(connection: Connection, run: RunSnapshot) -> list[str]:
     """Return the ids of the sub-agents of the turn under way."""
     found: dict[str, None] = {}
@@ -45,6 +80,7 @@ async def open_children(connection: Connection, run: RunSnapshot) -> list[str]:
             log.warning("the sub-agents of run %s are not known: %s", run.run, error)
             continue
         found |= {call.intent.child: None for call in fold.intents.values() if call.intent and call.intent.child}
+        found |= dict.fromkeys(fold.facts.open_children())
     return list(found)
 
 
@@ -55,5 +91,5 @@ async def children(connection: Connection, run: str, steps: list[str]) -> list[s
 
 def children_in(records: Iterable[Record]) -> list[str]:
     """Return the ids of every sub-agent that a journal names, in order."""
-    named = (record.child for record in records if isinstance(record, ToolIntent) and record.child is not None)
+    named = (record.child for record in records if isinstance(record, ToolIntent | StepAttempt) and record.child)
     return list(dict.fromkeys(named))

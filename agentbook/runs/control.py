@@ -307,12 +307,12 @@ async def allow(connection: Connection, run: str, bounds: Mapping[str, float]) -
 
     Raises:
         RunNotFound: there is no such run.
-        UsageError: it is a cell's.
+        UsageError: it is a cell's, and no agent of it has reached that bound.
     """
     snapshot = (await _load(connection, run)).snapshot
-    if snapshot.driver == "cell":
-        raise UsageError(f"run {run} is a cell's, and has no {' or '.join(bounds)}: run its cell again to go on")
     reached = await _overruns(connection, snapshot)
+    if snapshot.driver == "cell" and bounds.keys() - {over.bound for over in reached}:
+        raise UsageError(f"run {run} is a cell's, and has no {' or '.join(bounds)}: run its cell again to go on")
     if budget := {name: limit for name, limit in bounds.items() if name in BUDGET_BOUNDS}:
         for whose in {over.run for over in reached if over.bound in BUDGET_BOUNDS} or {run}:
             await change(connection, whose, lambda now: _with_budget(now, Budget(**budget).over(now.budget)))
@@ -344,9 +344,9 @@ def _with_bound(bound: str, limit: float, run: RunSnapshot) -> RunSnapshot:
 
 async def _overruns(connection: Connection, run: RunSnapshot) -> list[Overrun]:
     """Return the bounds that halt a run and its sub-agents."""
-    if (own := await overrun(connection, run)) is None:
+    if (own := await overrun(connection, run)) is None and run.driver != "cell":
         return []
-    found = [own[0]]
+    found = [] if own is None else [own[0]]
     for child in await open_children(connection, run):
         if (below := await storage.load(connection, child)) is not None:
             found += await _overruns(connection, below.snapshot)

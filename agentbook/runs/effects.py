@@ -23,7 +23,7 @@ from agentbook.journal.fold import Fold
 from agentbook.journal.halts import halt_pause, open_halts
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import Overrun, Pause
-from agentbook.runs.children import cancel_children
+from agentbook.runs.children import cancel_children, cancel_started
 from agentbook.runs.events import Dispatch, RunEvent
 from agentbook.runs.inputs import settle_committed, settle_ended
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS
@@ -53,6 +53,9 @@ async def ensure(connection: Connection, versioned: Versioned, *, new: bool = Fa
         JournalFull: a stream has no room.
     """
     run = versioned.snapshot
+    if run.cancelled:
+        async for started in cancel_started(connection, run):
+            await ensure(connection, started)
     if run.ended:
         await cancel_timers(connection, run)
         await settle_ended(connection, run)

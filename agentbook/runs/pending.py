@@ -24,6 +24,7 @@ from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import Pause, Question
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, key_of_approval
 from agentbook.runs import inputs, storage
+from agentbook.runs.children import open_children
 from agentbook.runs.effects import halts_of
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS
 from agentbook.runs.liveness import living_holder
@@ -101,6 +102,9 @@ async def waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[
     if run.driver == "cell":
         for halt in await _in_doubt(connection, run):
             yield _halt(run.run, halt)
+        for child in await _agents_of_cell(connection, run):
+            for halt in await halts_of(connection, child) or ():
+                yield _halt(run.run, halt)
     for name, step in run.steps.items():
         if step.status == "halted" and (parked := await _parked(connection, run, name, step)) is not None:
             yield parked
@@ -113,8 +117,15 @@ async def _wanted(connection: Connection, run: RunSnapshot, name: str, step: Ste
     """Return the ids of the questions that a step waits for."""
     if run.driver == "cell" and not run.ended:
         # It waits in place, and its snapshot does not say for what.
-        return list((await read_fold(connection, run.run, name, step.head, FoldCache())).facts.questions)
+        own = (await read_fold(connection, run.run, name, step.head, FoldCache())).facts.questions
+        return [*own, *(id_ for child in await _agents_of_cell(connection, run) for id_ in asked_by(child))]
     return (step.wait.questions if step.status == "waiting" and step.wait is not None else None) or []
+
+
+async def _agents_of_cell(connection: Connection, run: RunSnapshot) -> list[RunSnapshot]:
+    """Return the agents that a cell's run has under way: it does not pause for what they wait for."""
+    found = [await storage.load(connection, child) for child in await open_children(connection, run)]
+    return [each.snapshot for each in found if each is not None]
 
 
 async def _in_doubt(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]:

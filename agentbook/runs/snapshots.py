@@ -170,6 +170,8 @@ class RunSnapshot(_SnapshotPart):
         driver: ``worker``; the ``cell`` that holds a plain run; or the ``parent`` whose holder runs a sub-agent.
         parent: the run whose sub-agent it is.
         book: the book that it belongs to, which has started it; of a cell's run, the one that holds it.
+        started_by: the run from whose code it was started, and with which it is cancelled.
+        starts_from: if its code has started runs, the sequence in the stream of snapshots after which these lie.
         trace: the W3C traceparent of whoever started it.
         budget: what it may spend, where that was said of this run; its agent may have bounds of its own.
         final: how it ended; of a saga that is rolled back, how it will end.
@@ -184,6 +186,8 @@ class RunSnapshot(_SnapshotPart):
     driver: Driver = "worker"
     parent: str | None = None
     book: str | None = None
+    started_by: str | None = None
+    starts_from: int | None = None
     trace: str | None = None
     code: str | None = None
     input: JsonValue = None
@@ -199,6 +203,11 @@ class RunSnapshot(_SnapshotPart):
     def ended(self) -> bool:
         """True in every terminal status."""
         return self.status in TERMINAL
+
+    @property
+    def cancelled(self) -> bool:
+        """True once it was cancelled, though it may still be rolled back."""
+        return self.final is not None and self.final.status == "cancelled"
 
     @property
     def undoes(self) -> bool:

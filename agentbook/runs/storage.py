@@ -99,15 +99,15 @@ async def change(connection: Connection, run: str, changed: Callable[[RunSnapsho
     return None
 
 
-async def every(connection: Connection) -> AsyncIterator[RunSnapshot]:
-    """Each run once, as its newest snapshot has it, and those of sub-agents too.
+async def every(connection: Connection, after: int = 0) -> AsyncIterator[RunSnapshot]:
+    """Each run that was saved `after` a sequence, once, as its newest snapshot has it; those of sub-agents too.
 
     One that another version wrote is left out, and the log says so.
     """
     subject = connection.names.run("*")
     newest = await connection.last(RUNS, subject)
     found: dict[str, Stored] = {}
-    reached = 0
+    reached = after
     for pause in _BEHIND:
         async for stored in connection.read(RUNS, subject, start=reached + 1):
             # One that is saved while we read comes again.

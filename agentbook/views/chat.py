@@ -484,6 +484,7 @@ class Transcript:
             state=chip.state if chip is not None else "recorded",
             note=chip.note if chip is not None else "",
             declared=chip.declared if chip is not None else None,
+            child=chip.child if chip is not None else None,
             gave=details(ended.value) if isinstance(ended, StepValue) else _raised(ended.error) if ended else None,
         )
 

@@ -153,7 +153,7 @@ class Teller:
                 )  # fmt: skip
             case StepAttempt():
                 self._names[record.seq] = record.name
-                yield {"kind": "step_started", "name": record.name}
+                yield {"kind": "step_started", "name": record.name, "child": record.child}
             case StepValue():
                 yield {"kind": "step_ended", "name": record.name, "value": record.value}
             case StepError():

@@ -427,11 +427,16 @@ def step_chip(visit: Visit) -> Chip | None:
         case None:
             return _foreign_step(visit)
         case StepAttempt():
+            if own.child is not None and not visit.live:
+                return _step(visit, "waiting" if visit.asleep else "recorded", words.AGENT_BEGUN, own)
             if not visit.live:
                 return _step(visit, "unknown", words.without_result(halted=visit.halted), own)
             return _step(visit, "running", words.RUNNING_AGAIN if visit.before else words.RUNNING, own)
         case StepValue():
-            tried = any(isinstance(record, StepAttempt | StepError) for record in visit.before)
+            tried = any(
+                isinstance(each, StepError) or (isinstance(each, StepAttempt) and not each.child)
+                for each in visit.before
+            )
             if tried:
                 return _step(visit, "reran", words.VALUE_KEPT_AGAIN, own)
             return _step(visit, "ran", words.VALUE_KEPT, own)
@@ -451,6 +456,8 @@ def _foreign_step(visit: Visit) -> Chip | None:
             return visit.handed_out(_step(visit, "replayed", words.REPLAYED, newest))
         case Resolution() if newest.outcome != "did_not_happen":
             return visit.handed_out(_step(visit, "replayed", words.replayed_resolution(newest), newest))
+        case StepAttempt(child=str()):
+            return _step(visit, "running", words.GOES_ON, newest) if visit.live else None
         case StepAttempt() | StepError() if visit.halted:
             return _step(visit, "unknown", words.without_result(halted=visit.halted), newest)
         case _:
@@ -461,10 +468,12 @@ def _step(visit: Visit, state: State, note: str, record: Record) -> Chip:
     everything = [*visit.before, *visit.own]
     marker = last(everything, StepAttempt)
     name = next((r.name for r in everything if isinstance(r, StepAttempt | StepValue | StepError)), "step")
+    child = visible(marker.child, 700) if marker is not None and marker.child else None
+    # Only unsafe steps and agents have a marker: a step without one is declared safe.
+    declared = None if child else "safe" if marker is None else marker.replay
     return Chip(
-        # Only unsafe steps have a marker: a step without one is declared safe.
-        visit.column, "step", visible(name), "safe" if marker is None else marker.replay, state, note, record.seq,
-        began=None if marker is None or marker.seq == record.seq else marker.seq,
+        visit.column, "agent" if child else "step", visible(name), declared, state, note, record.seq,
+        began=None if marker is None or marker.seq == record.seq else marker.seq, child=child,
     )  # fmt: skip
 
 

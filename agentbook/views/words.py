@@ -112,6 +112,7 @@ def vocabulary() -> dict[str, JsonValue]:
 RUNNING = "running now"
 RUNNING_FIRST = "running now, first live call"
 RUNNING_AGAIN = "running again"
+AGENT_BEGUN = "begun · its own run says how far it came"
 GOES_ON = "goes on"
 WAITS = "waits"
 NOT_RUN_AGAIN = "may have happened: not run again"

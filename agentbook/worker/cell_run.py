@@ -16,7 +16,7 @@ from agentbook.durable.context import WorkflowContext
 from agentbook.durable.journal import Journal
 from agentbook.durable.opening import JournalRequest, Limits
 from agentbook.durable.steps import ExecutionContext
-from agentbook.errors import JournalUnavailable, RunEnded, Signal
+from agentbook.errors import CancelSignal, JournalUnavailable, RunEnded, Signal
 from agentbook.ids import new_claim_id
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
@@ -31,7 +31,7 @@ from agentbook.runs.liveness import Holder
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.settings import Settings
 from agentbook.worker.context import TaskContext
-from agentbook.worker.turn import Loops, TurnTask, superseded
+from agentbook.worker.turn import Loops, TurnTask, enter_run, superseded
 
 T = TypeVar("T")
 
@@ -92,7 +92,8 @@ class HeldCell:
         signal: what ended this claim from outside: a newer one, or the end of the run.
     """
 
-    def __init__(self, turn: TaskContext, journal: Journal, plain: WorkflowContext) -> None:
+    def __init__(self, turn: TaskContext, journal: Journal, plain: WorkflowContext, book: str) -> None:
+        self._book = book
         self.run = turn.run
         self.turn = turn
         self.plain = plain
@@ -122,6 +123,7 @@ class HeldCell:
         """Await something in the run. If the claim is lost meanwhile, that is raised in place of a cancellation."""
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
+        enter_run(self._book, self.run, STEP)
         self._calls.add(task)
         try:
             return await work
@@ -207,6 +209,8 @@ class HeldCell:
         await self.plain.cut()
         for task in list(self._calls):
             task.cancel()
+        if isinstance(signal, CancelSignal) and self.turn.sub_agents is not None:
+            await self.turn.sub_agents.close_cut_calls()
 
     async def _answer(self, question: Message) -> None:
         answer = Holder(
@@ -247,7 +251,7 @@ async def claim_cell(loops: Loops, settings: Settings, worker: str, snapshot: Ru
         observe=lambda _: None,
     )
     journal = await turn.journal()
-    return HeldCell(turn, journal, await turn.durable_run())
+    return HeldCell(turn, journal, await turn.durable_run(), loops.book)
 
 
 async def ended_cell(loops: Loops, snapshot: RunSnapshot) -> EndedCell:

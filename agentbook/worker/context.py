@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Literal, cast
 
@@ -16,6 +16,7 @@ from agentbook.durable.call_types import CallProgress
 from agentbook.durable.context import WorkflowContext
 from agentbook.durable.journal import Journal
 from agentbook.durable.passes import library
+from agentbook.durable.steps import AgentsPort, ExecutionContext
 from agentbook.errors import (
     AgentbookError,
     ConfigError,
@@ -91,6 +92,14 @@ class TaskContext(Turn):
                 self._journal.keeper = self.code
         # The steps of a workflow are cut where they are; its own code is left, as if its process had died.
         await self.code.until_left(self._ends_code)
+
+    def _execution_context(self) -> ExecutionContext:
+        return replace(super()._execution_context(), agents=self._agents)
+
+    def _agents(self) -> AgentsPort:
+        from agentbook.worker.registry import sub_agents_of  # their turns have contexts such as this one
+
+        return self.sub_agents or sub_agents_of(self, None)
 
     async def _ends_code(self) -> bool:
         """Return whether this turn's end is that of its code, too. Not if another holder has had the run since."""

@@ -52,7 +52,7 @@ from agentbook.worker.context import TaskContext
 from agentbook.worker.ownership import KnownCode, ask_owner, find_heir
 from agentbook.worker.registry import Registration, registrations_of
 from agentbook.worker.time_limits import end_if_overdue
-from agentbook.worker.turn import Loops, TurnTask, superseded
+from agentbook.worker.turn import Loops, TurnTask, enter_run, superseded
 
 log = logging.getLogger(__name__)
 
@@ -162,7 +162,7 @@ class Execution:
         versioned = await storage.load(self._loops.service, self.run)
         if versioned is None or self._is_done(versioned.snapshot):
             return Settlement.ACK
-        task = await self._code_for(versioned)
+        task = await self._code_for(versioned, handed)
         if isinstance(task, Settlement):
             return task
         (self._registration,) = registrations_of(task)
@@ -187,7 +187,7 @@ class Execution:
             if completed and all(each.status == "completed" for each in others):
                 self._known.runs.pop(self.run, None)
 
-    async def _code_for(self, current: Versioned) -> Runnable | Settlement:
+    async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
         """Return what works on the task here; if nothing may, pass the task to a process that has its code."""
         run, step, service = current.snapshot, self.dispatch.step, self._loops.service
         owner = "gone" if run.book == self._loops.book else await ask_owner(service, run)
@@ -205,8 +205,10 @@ class Execution:
         taker = await find_heir(service, self.run, step) if owner == "gone" else run.book
         if taker is None:
             return await self._halt_for_code(current)
+        if owner == "busy" or handed:  # never twice, or it could go round in a circle
+            return Settlement.HAND_ON
         try:
-            return Settlement.LEAVE if owner != "busy" and await self._hand_over(taker) else Settlement.HAND_ON
+            return Settlement.LEAVE if await self._hand_over(taker) else Settlement.HAND_ON
         except TimeoutError:
             return Settlement.LEAVE  # it may take it yet
 
@@ -291,6 +293,7 @@ class Execution:
         return Settlement.ACK
 
     async def _on_user_loop(self, snapshot: RunSnapshot) -> None:
+        enter_run(self._loops.book, self.run, self.dispatch.step)
         task = await self._task(snapshot)
         context = self._loops.waiting.pop((self.run, self.dispatch.step), None)
         if context is None or not await context.go_on(task, self._observe):

@@ -79,10 +79,15 @@ def startables_in(namespace: Mapping[str, object]) -> dict[str, Runnable | Workf
 _TURNS = AgentTurns(agent_turn, agent_undone)
 
 
+def sub_agents_of(ctx: TaskContext, agent: Agent | None) -> SubAgents:
+    """Give a turn what runs its sub-agents; `agent` is None for that of a workflow, a handler or a cell."""
+    ctx.sub_agents = SubAgents(ctx, agent, _TURNS)
+    return ctx.sub_agents
+
+
 def _handler_of(agent: Agent, turn: AgentTurn) -> HandlerFunction:
     async def handler(ctx: TaskContext) -> None:
-        ctx.sub_agents = sub_agents = SubAgents(ctx, agent, _TURNS)
-        await turn(ctx, agent, sub_agents)
+        await turn(ctx, agent, sub_agents_of(ctx, agent))
 
     return handler
 

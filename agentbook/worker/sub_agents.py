@@ -7,15 +7,20 @@ events: the worker that executes the root's turn executes the turns of the whole
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from datetime import datetime
+from typing import cast
 
 from agentbook import codec, tracing
 from agentbook.authoring import Agent, SubAgent
+from agentbook.authoring.steps import prepare
 from agentbook.durable.call_types import ToolCall, ToolFunction
+from agentbook.durable.functions import AgentLike
 from agentbook.durable.journal import Journal
 from agentbook.errors import (
+    CancelSignal,
     Committed,
     ConfigError,
     Parked,
@@ -35,6 +40,7 @@ from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Commit, ErrorInfo, Pause, ToolIntent, decode
 from agentbook.journal.writer import Place, Writer
 from agentbook.runs import storage
+from agentbook.runs.answers import AnswersFromInputs
 from agentbook.runs.control import allow_as, end
 from agentbook.runs.effects import ensure
 from agentbook.runs.events import StepEvent, event_of
@@ -47,6 +53,9 @@ from agentbook.worker.attempt import attempt
 from agentbook.worker.budget import Tally
 from agentbook.worker.context import TaskContext
 from agentbook.worker.turn import TurnTask
+
+_LANDING = 0.02
+"""Seconds between two looks at the unsafe calls of a child that is to end."""
 
 AgentTurn = Callable[[TaskContext, Agent, "SubAgents"], Awaitable[None]]
 
@@ -85,6 +94,12 @@ class SubAgentContext(TaskContext):
         self._parent_writer = journal.writer
         self._parent = parent
 
+    @property
+    def in_unsafe_call(self) -> bool:
+        """True while an unsafe call is under way in this turn, or below it."""
+        works = not (self.ended or self.code is None or self.code.over or self.code.stands)
+        return works and any(writer.fold.unsafe_under_way() for writer in self.writers())
+
     def _tally_above(self) -> Tally | None:
         return self._parent._tally
 
@@ -109,6 +124,7 @@ class SubAgents:
         self._turns = turns
         self._open: dict[str, SubAgentContext] = {}
         self._paused: dict[str, Paused] = {}
+        self._waits: dict[str, Paused] = {}
         self._runs = ChildRuns(parent.connection)
 
     async def claim_open(self, journal: Journal) -> None:
@@ -142,6 +158,32 @@ class SubAgents:
 
         return run
 
+    def prepare(self, agent: AgentLike) -> None:
+        """As `AgentsPort.prepare`."""
+        prepare(cast("Agent", agent), self._parent.redactor)
+
+    async def run(self, run: str, agent: AgentLike, given: object) -> object:
+        """As `AgentsPort.run`."""
+        return await self._drive(run, cast("Agent", agent), given)
+
+    async def try_again(self, run: str) -> None:
+        """As `AgentsPort.try_again`."""
+        if await self._runs.find(run) is not None:
+            await self._runs.go_on(run, cancelled=True)
+
+    async def land(self, run: str) -> None:
+        """As `AgentsPort.land`."""
+        if (context := self._open.get(run)) is not None:
+            context.stop(CancelSignal(f"run {run} is cancelled"))
+            while context.in_unsafe_call:  # noqa: ASYNC110 - rare, and spread over the journals of a tree
+                await asyncio.sleep(_LANDING)
+
+    async def cancel(self, run: str, reason: str) -> None:
+        """As `AgentsPort.cancel`."""
+        if (context := self._open.pop(run, None)) is not None and not context.ended:
+            await context.close_cut_calls()
+        await self._runs.cancel(run, reason)
+
     def stop(self, signal: Signal | None) -> None:
         """Make every later call of the sub-agents raise a signal."""
         for context in self._open.values():
@@ -154,7 +196,8 @@ class SubAgents:
     async def close_cut_calls(self) -> None:
         """Record the outcomes of the sub-agents' calls that a cancellation cut, the deepest first."""
         for context in self._open.values():
-            await context.close_cut_calls()
+            if not context.ended:
+                await context.close_cut_calls()
 
     async def end_left(self, journal: Journal) -> None:
         """End the sub-agents of earlier attempts that this attempt has not called again: no later one will."""
@@ -207,16 +250,23 @@ class SubAgents:
         """
         run, journal = child_id(call.subject), await self._parent.journal()
         self._check_bounds(run, journal)
-        text = wanted.validate(call.input)["input"]
-        first = self._first(run, wanted.agent, text)
+        return await self._drive(run, wanted.agent, wanted.validate(call.input)["input"], call)
+
+    async def _drive(self, run: str, agent: Agent, given: object, call: ToolCall | None = None) -> object:
+        if (signal := self._waits.get(run)) is not None and await self._runs.still_waits(run):
+            raise _passed_on(signal)
+        self._waits.pop(run, None)
+        journal = await self._parent.journal()
+        first = self._first(run, agent, given)
         child = await self._runs.begin(first)
         if child.status == "halted":
             await allow_as(self._parent.connection, first)
-        if _failed_before(child, call):
+        if call is not None and _failed_before(child, call):
             child = await self._runs.go_on(run)
-        with tracing.span(f"invoke_agent {wanted.agent.name}", {"agentbook.run": run}, self._parent.redactor.text):
+        with tracing.span(f"invoke_agent {agent.name}", {"agentbook.run": run}, self._parent.redactor.text):
             while not child.ended:
-                child = await self._execute_turn(journal, child, wanted.agent)
+                child = await self._execute_turn(journal, child, agent)
+        self._open.pop(run, None)
         if child.status != "completed":
             raise _failure(child)
         return await output_of_run(self._parent.connection, child)
@@ -241,6 +291,7 @@ class SubAgents:
             await self._attempt(context, agent, self._turns.back if child.rolling_back else self._turns.forward)
         except Paused as signal:
             await context.publish_pause()
+            self._waits[child.run] = signal
             raise _passed_on(signal) from None
         except (Committed, RestartLimit):
             pass  # an end that was written before; its event moved the child
@@ -266,6 +317,8 @@ class SubAgents:
         request = replace(
             above.request, place=Place(child.run, AGENT_STEP, step.iteration, step.attempt), head=step.head,
             code=agent.code if agent is not None else child.code or "",
+            # A pause settles its dispatch, and a child may go on after one while its parent has not paused.
+            dispatch=above.request.dispatch + step.dispatch - 1,
             halting=halting,
             reconcile=agent.reconcilers if agent is not None else {},
         )  # fmt: skip
@@ -279,7 +332,8 @@ class SubAgents:
         step = StepSnapshot(retry=agent.retry, timeout=agent.timeout, loop=agent.loop, self_timed=True)
         return RunSnapshot(
             run=run, parent=self._parent.run, driver="parent", what="agent", type=agent.name, code=agent.code,
-            input=codec.encode(given, "input"), created=now_of(self._parent.connection), steps={AGENT_STEP: step},
+            input=self._parent.redactor.value(codec.encode(given, "input")),
+            created=now_of(self._parent.connection), steps={AGENT_STEP: step},
             trace=tracing.carried(), saga=self._parent.saga,
         )  # fmt: skip
 
@@ -393,12 +447,20 @@ class ChildRuns:
                 await settle_committed(self._connection, child.run, AGENT_STEP, child.steps[AGENT_STEP].placed)
             return child
 
-    async def go_on(self, run: str) -> RunSnapshot:
-        """Have a child's turn go on after a pause, a halt or a failure."""
+    async def still_waits(self, run: str) -> bool:
+        """Return True if a child waits for an instant that has not come, or for answers of which none is given."""
+        wait = (await self._load(run)).snapshot.steps[AGENT_STEP].wait
+        if wait is None or (wait.until is not None and wait.until <= now_of(self._connection)):
+            return False
+        answers = AnswersFromInputs(self._connection, run, AGENT_STEP)
+        return not any([await answers(question) for question in wait.questions or ()])
+
+    async def go_on(self, run: str, *, cancelled: bool = False) -> RunSnapshot:
+        """Have a child's turn go on after a pause, a halt or a failure; if that is said, after a cancellation too."""
         while True:
             current = await self._load(run)
             child, step = current.snapshot, current.snapshot.steps[AGENT_STEP]
-            if child.ended and child.status != "failed":
+            if child.ended and child.status != "failed" and not (cancelled and child.status == "cancelled"):
                 return child
             if step.status == "running":
                 return child

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from agentbook import tracing
 from agentbook.durable.call_types import CallProgress
@@ -50,6 +51,28 @@ from agentbook.worker.user_code import UserCode
 if TYPE_CHECKING:
     from agentbook.worker.context import TaskContext
     from agentbook.worker.sub_agents import SubAgents
+
+
+class Within(NamedTuple):
+    """The step whose code runs, and the book that works on it; for a sub-agent, that of its root."""
+
+    book: str
+    run: str
+    step: str
+
+
+_within: ContextVar[Within | None] = ContextVar("within", default=None)
+
+
+def enter_run(book: str, run: str, step: str) -> None:
+    """Say that the present task, and all that it begins, is the code of a run."""
+    _within.set(Within(book, run, step))
+
+
+def within_run(book: str) -> Within | None:
+    """Return the step of a book in whose code, steps or tools the caller is; None outside of runs."""
+    within = _within.get()
+    return within if within is not None and within.book == book else None
 
 
 @dataclass(frozen=True, slots=True)

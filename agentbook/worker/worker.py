@@ -8,7 +8,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Iterable
+from collections import Counter
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import asynccontextmanager
 
 from pydantic import ValidationError
 
@@ -24,7 +26,7 @@ from agentbook.runs.liveness import Superseded
 from agentbook.settings import Settings
 from agentbook.worker.execution import Execution, end_waiting
 from agentbook.worker.ownership import KnownCode, Owner, tasks_of
-from agentbook.worker.turn import Loops
+from agentbook.worker.turn import Loops, Within
 
 log = logging.getLogger(__name__)
 
@@ -59,6 +61,7 @@ class Worker:
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._registering = asyncio.Lock()
         self._executions: dict[Execution, asyncio.Task[None]] = {}
+        self._without_slot: Counter[Execution] = Counter()  # each with the number of runs that it waits for
         self._announcements: Subscription | None = None
 
     @property
@@ -215,7 +218,33 @@ class Worker:
 
     def _ended(self, execution: Execution) -> None:
         del self._executions[execution]
-        self._slots.release()
+        if self._without_slot.pop(execution, None) is None:
+            self._slots.release()
+
+    def make_room(self, within: Within | None) -> Execution | None:
+        """Free the slot of a step that watches another run, which may need it. Return the step's execution."""
+        for execution in reversed(self._executions) if within is not None else ():
+            if within == (self._loops.book, execution.run, execution.dispatch.step):
+                if execution not in self._without_slot:
+                    self._slots.release()
+                self._without_slot[execution] += 1
+                return execution
+        return None
+
+    @asynccontextmanager
+    async def room_for_others(self, within: Within | None) -> AsyncGenerator[None]:
+        """Do the same for a wait, after which the step needs a slot again. An error is not held up for that."""
+        execution = self.make_room(within)
+        yield
+        if execution is None or execution not in self._without_slot:
+            return
+        self._without_slot[execution] -= 1
+        if not self._without_slot[execution]:
+            await self._slots.acquire()
+            if self._without_slot.get(execution) == 0:
+                del self._without_slot[execution]
+            else:
+                self._slots.release()  # it has ended meanwhile, or waits once more
 
     async def _announced(self, announcement: Message) -> None:
         """End the executions of a run that has ended, or those that a later attempt has superseded."""

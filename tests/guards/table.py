@@ -436,7 +436,7 @@ _WORKER = (
     Guard(
         "a run begins with the code that it was started with",
         "worker/execution.py",
-        "        task = await self._code_for(versioned)\n",
+        "        task = await self._code_for(versioned, handed)\n",
         "        task = self._known.registered[versioned.snapshot.type]\n",
         "live/test_code_handed_on.py::test_two_books_never_run_each_others_agent_of_one_name",
     ),
@@ -509,7 +509,7 @@ _COMPOSITION = (
     Guard(
         "a time-out cuts no unsafe step",
         "durable/steps.py",
-        '        return call.replay == "unsafe" and not self._journal.stopped\n',
+        '        return call.replay == "unsafe" and call.agent is None and not self._journal.stopped\n',
         "        return False\n",
         "live/test_plain_python.py::test_a_time_out_cuts_no_unsafe_step_and_its_value_is_given",
     ),

@@ -549,6 +549,7 @@ def test_mended_code_goes_on_and_a_coroutine_that_was_left_behind_never_wakes(ne
     asked(run)
     here.unregister(old)
     there.register(program("new"))
+    run.resume()
     run.answer("ok", True)
     assert run.wait(20) == "new"
     time.sleep(2)  # now the old one's time-out comes, to nobody

@@ -208,6 +208,7 @@ def test_code_that_is_changed_here_while_its_run_waits_is_run_from_its_top(book)
     run = book.start(program("old"))
     wait_until(lambda: run.status == "waiting")
     book.register(program("new"))
+    run.resume()
     run.answer("ok", True)
     assert run.wait(20) == "new"
 

@@ -1,0 +1,224 @@
+"""Agents and runs that the code of a run begins are its children (durable/README.md, Sub-agents)."""
+
+import asyncio
+import threading
+from dataclasses import dataclass
+
+import pytest
+from processes import wait_until
+
+from agentbook import Agent, Failure, ScriptedModel, ToolCall, handler, tool, workflow
+from agentbook.errors import OutcomeUnknown, ResumeHalt, RunFailed, RunHalted
+
+pytestmark = pytest.mark.live
+
+CHILD = "r~main~agent~pay"
+
+
+@dataclass
+class Verdict:
+    stars: int
+
+
+def payer(paid, then="paid", within=None, **options):
+    @tool(replay="unsafe", **options)
+    async def pay() -> None:
+        paid.append(1)
+        if within is not None:
+            await within()
+
+    return Agent("payer", model=ScriptedModel([ToolCall("pay"), then]), tools=[pay])
+
+
+def calling(agent):
+    @workflow("order")
+    async def order(run, given):
+        return await run.agent("pay", agent, "go")
+
+    return order
+
+
+async def never(*_):
+    await asyncio.Event().wait()
+
+
+def approve(book):
+    wait_until(book.pending)
+    book.get("r").approve(book.pending()[0].subject)
+
+
+def test_each_call_of_an_agent_is_a_child_whose_typed_answer_is_replayed(new_book):
+    models = [ScriptedModel([f'{{"stars": {stars}}}']) for stars in (1, 2)]
+    agents = [Agent("critic", model=model, output=Verdict) for model in models]
+
+    @workflow()
+    async def review(run, text):
+        said = [await run.agent("review", agent, text) for agent in agents]
+        said += await asyncio.gather(*(run.agent("review", agent, text) for agent in agents))
+        await run.sleep("rest", 0.2)
+        return [each.stars for each in said]
+
+    run = new_book(replay_waits=True).start(review, "a text", run_id="r")
+    assert run.wait(20) == [1, 2, 1, 2]
+    assert [model.requests for model in models] == [2, 2]
+    assert run.costs().total.requests == len(run.loaded().below) == 4
+
+
+def test_an_agent_goes_on_where_it_was_in_the_next_process(new_book):
+    paid, first = [], new_book()
+    first.start(calling(agent := payer(paid, never)), run_id="r")
+    wait_until(lambda: agent.model.requests == 2)
+    first.close()
+    assert new_book().start(calling(payer(paid)), run_id="r").wait(20) == "paid"
+    assert paid == [1]
+
+
+@pytest.mark.parametrize("replayed", [False, True])
+def test_a_handler_waits_for_the_approval_that_its_agent_asks_for(new_book, replayed):
+    paid, book = [], new_book(replay_waits=replayed)
+
+    @handler("order")
+    async def order(ctx):
+        run = await ctx.plain_run()
+        slow = run.step("beside", asyncio.sleep, 0.7, replay="safe")
+        await ctx.complete(await asyncio.gather(run.agent("pay", payer(paid, approve=True), "go"), slow))
+
+    run = book.start(order, run_id="r")
+    approve(book)
+    assert (run.wait(20), paid) == (["paid", None], [1])
+    assert [record.kind for record in book.get(CHILD).journal()].count("pause") == 1
+
+
+async def unknown():
+    raise OutcomeUnknown("the line is dead")
+
+
+def test_a_halt_of_an_agent_is_resolved_on_its_workflow(book):
+    paid = []
+    run = book.start(calling(payer(paid, within=unknown, on_unknown="halt")), run_id="r")
+    with pytest.raises(RunHalted) as halted:
+        run.wait(20)
+    run.resolve(halted.value.halt.subject, value=None)
+    assert (run.wait(20), paid) == ("paid", [1])
+
+
+@pytest.mark.anyio
+async def test_a_cell_waits_for_its_agents_approval_and_is_told_of_its_halt(book):
+    paid = []
+    agent = payer(paid, within=unknown, on_unknown="halt", approve=True)
+    async with book.run("r") as run:
+        with pytest.raises(ResumeHalt):
+            await asyncio.gather(run.agent("pay", agent, "go"), asyncio.to_thread(approve, book))
+        run.resolve(book.pending()[0].subject, value=None)
+    for _ in range(2):
+        async with book.run("r") as run:
+            assert await run.agent("pay", agent, "go") == "paid"
+            await run.complete()
+    assert paid == [1]
+
+
+@pytest.mark.anyio
+async def test_a_cell_that_is_run_again_goes_on_with_the_agent_that_it_gave_up(book):
+    paid = []
+    async with book.run("r") as run:
+        asking = asyncio.create_task(run.agent("pay", agent := payer(paid, never), "go"))
+        await asyncio.to_thread(wait_until, lambda: agent.model.requests == 2)
+        asking.cancel()
+        await asyncio.wait([asking])
+    assert book.get(CHILD).status == "cancelled"
+    async with book.run("r") as run:
+        assert (await run.agent("pay", payer(paid), "go"), paid) == ("paid", [1])
+
+
+def test_the_bound_of_a_workflows_agent_is_raised_on_the_workflow(book):
+    run = book.start(calling(Agent("payer", model=ScriptedModel([ToolCall("look"), "paid"]), max_iterations=1)))
+    with pytest.raises(RunHalted, match="max_iterations"):
+        run.wait(20)
+    run.resume(max_iterations=2)
+    assert run.wait(20) == "paid"
+
+
+@pytest.mark.anyio
+async def test_the_bound_of_a_cells_agent_is_raised_on_the_cells_run(book):
+    agent = Agent("payer", model=ScriptedModel([ToolCall("look"), "paid"]), max_iterations=1)
+    async with book.run("r") as run:
+        with pytest.raises(RunHalted, match="max_iterations"):
+            await run.agent("pay", agent, "go")
+        run.handle.resume(max_iterations=2)
+        assert await run.agent("pay", agent, "go") == "paid"
+
+
+def test_code_can_catch_the_failure_of_its_agent(new_book):
+    agent = Agent("payer", model=ScriptedModel([Failure("no funds"), "paid"]))
+
+    @workflow()
+    async def order(run, given):
+        try:
+            return await run.agent("pay", agent, "go")
+        except RunFailed as failed:
+            await run.sleep("rest", 0.2)
+            return failed.error_message
+
+    assert new_book(replay_waits=True).start(order).wait(20) == "no funds"
+
+
+@pytest.mark.parametrize("asks", [False, True])
+def test_a_time_out_cancels_an_agent_for_good_and_cuts_no_payment(new_book, asks):
+    paid, limits, book = [], [], new_book(replay_waits=True)
+
+    async def outlasts():
+        await asyncio.to_thread(wait_until, limits[0].expired)
+        paid.append("whole")
+
+    @workflow()
+    async def order(run, given):
+        try:
+            async with asyncio.timeout(1.5) as limit:
+                limits.append(limit)
+                return await run.agent("pay", payer(paid, within=outlasts, approve=asks), "go")
+        except TimeoutError:
+            await run.sleep("rest", 0.2)
+            return "late"
+
+    assert book.start(order, run_id="r").wait(20) == "late"
+    assert (book.get(CHILD).status, paid) == ("cancelled", [] if asks else [1, "whole"])
+
+
+def test_an_agent_is_cancelled_with_its_workflow(book):
+    paid = []
+    run = book.start(calling(payer(paid, within=never)), run_id="r")
+    wait_until(lambda: paid)
+    run.cancel()
+    assert book.get(CHILD).status == "cancelled"
+    wait_until(lambda: book.get(CHILD).journal()[-1].kind == "tool.result")
+
+
+def test_what_a_tool_has_started_is_cancelled_with_its_run_unless_it_is_detached(book):
+    slow, begun = Agent("slow", model=never), threading.Event()
+
+    @tool(replay="unsafe")
+    def delegate() -> None:
+        book.start(slow, "go", run_id="child")
+        book.start(slow, "go", run_id="free", detached=True)
+        begun.set()
+
+    run = book.start(Agent("boss", model=ScriptedModel([ToolCall("delegate"), never]), tools=[delegate]), "go")
+    assert begun.wait(20)
+    run.cancel()
+    assert [book.get(each).status for each in ("child", "free")] == ["cancelled", "running"]
+
+
+@pytest.mark.parametrize("polls", [False, True])
+def test_a_run_that_waits_for_another_leaves_it_the_slot(new_book, polls):
+    book = new_book(concurrency=1)
+
+    def ask(depth):
+        below = book.start(nested, depth - 1)
+        wait_until(lambda: not polls or below.status == "completed")
+        return below.wait(20) + 1
+
+    @workflow()
+    async def nested(run, depth):
+        return await run.step("ask", ask, depth) if depth else 0
+
+    assert book.start(nested, 2).wait(20) == 2
