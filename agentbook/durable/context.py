@@ -1,59 +1,49 @@
 """`WorkflowContext`: what the code of a cell, a workflow or a handler can call durably.
 
-Each method checks the call, has it run by `steps.py`, `parallel.py` or `saga.py`, and decides what becomes of a call
-that cannot go on: it waits in place, or the run pauses with its code where it stands (durable/README.md, Waiting).
+Each method checks the call, has it run by `steps.py`, `parallel.py`, `saga.py` or `questions_and_sleeps.py`, and
+decides what becomes of a call that cannot go on: it waits in place, or the run pauses with its code where it stands
+(durable/README.md, Waiting).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeVar, cast, overload
-
-from pydantic import JsonValue
+from typing import Any, TypeVar, overload
 
 from agentbook import codec
-from agentbook.codec.scalars import spelled_out
-from agentbook.codec.schemas import takes_the_same
 from agentbook.durable import agent_calls, parallel, waits
 from agentbook.durable.code_timers import CodeTimer
 from agentbook.durable.functions import AgentLike, Reconcile, StepCall, Task, check_name, check_unique, step_call
 from agentbook.durable.journal import Journal
 from agentbook.durable.parallel import Completed
-from agentbook.durable.passes import Branch, GivenUp, Mark, Pass, Times, asking, code_of, told_of
+from agentbook.durable.passes import Branch, Pass, TimeMark, asking, code_of
+from agentbook.durable.questions_and_sleeps import QuestionsAndSleeps
 from agentbook.durable.saga import Saga, SagaHost, Sagas
-from agentbook.durable.steps import ExecutionContext, StepOutcome, Steps, WaitMode, running_steps
-from agentbook.durable.tool_calls import running_tool
+from agentbook.durable.steps import ExecutionContext, StepOutcome, Steps, running_steps
 from agentbook.durable.waits import PauseCoordinator, UsageChecks
 from agentbook.errors import (
     ConfigError,
     JournalError,
     Parked,
-    QuestionPending,
     ResumeHalt,
     Signal,
-    Sleeping,
     StepMismatch,
-    UsageError,
 )
 from agentbook.ids import step_key, subject_of
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fold import NamedStep
 from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.named_records import Asked, NamedRecords
-from agentbook.journal.records import Answer, QuestionClosed, Replay, StepRuling, Timer, TimerFired, timestamp
+from agentbook.journal.records import Replay, StepRuling
 from agentbook.journal.resolutions import StatedOutcome, named_in, resolve_as_holder
 
 T = TypeVar("T")
 
 _TURNS = 5
 """Turns of the event loop after which a task has begun."""
-
-_GRACE = 1.0
-"""Seconds by which the time-out of a cell may come later than it did the first time."""
 
 _OVERDUE = 0.05
 """Seconds after which a time-out fires that is over already: with none, asyncio sets no timer, and none is recorded."""
@@ -81,16 +71,6 @@ class WorkflowContext:
         self._checks = UsageChecks(journal, self._context)
         self._named = NamedRecords(journal.writer)
         self._steps = Steps(journal, self._named, self._context, self._changed)
-        facts = self._named.facts
-        self._questions = Times(
-            (each.id, each.asked or each.id, waits.question_digest(each.prompt, each.schema_))
-            for each in facts.questions.values()
-        )
-        self._timers = Times(
-            (each.name, each.asked or each.name, str(each.branch) if each.v > 1 else None)
-            for each in facts.timers.values()
-        )
-        self._askers: Counter[str] = Counter()
         self._firing: list[asyncio.Task[None]] = []
         self._pass = self.new_pass()
         self._pass.timers.expired = self._expired
@@ -100,6 +80,7 @@ class WorkflowContext:
         self.pausing = PauseCoordinator(journal, self._steps.in_flight, self._pass.timers, outer)
         if shares:
             journal.shared = self.pausing
+        self._waits = QuestionsAndSleeps(journal, self._named, self._context, self.pausing, self._checks, self._asker)
         self._made_sagas: Sagas | None = None
 
     @property
@@ -121,6 +102,7 @@ class WorkflowContext:
             since: where a new try of a cell begins; 0 where the journal tells.
         """
         facts, place = self._named.facts, self._journal.writer.place
+        turn = place.iteration
         within = f"{place.run}.{place.step}."
         prefix = self._context.prefix or None
 
@@ -131,15 +113,17 @@ class WorkflowContext:
         unasked = {
             name: tuple(step.marker.branch)
             for name, step in mine.items()
-            if step.marker is not None and step.marker.iteration == place.iteration and step.may_have_begun
+            if step.marker is not None and step.marker.iteration == turn and step.may_have_begun
         }
         answered = [step.final_record or facts.seen_error(name, since) for name, step in mine.items()]
-        closed = {name: record for name, record in facts.closed.items() if self._stands(record)}
+        closed = {name: record for name, record in facts.closed.items() if facts.stands(record, turn)}
         named = (facts.answers, closed, facts.slept)
         others = [record for records in named for name, record in records.items() if is_mine(name)]
         recorded = [record.seq for record in (*answered, *others) if record is not None]
         own = self._context.prefix
-        own_timers = {name: record for name, record in facts.fired.items() if is_mine(name) and self._stands(record)}
+        own_timers = {
+            name: record for name, record in facts.fired.items() if is_mine(name) and facts.stands(record, turn)
+        }
         fired = {name.removeprefix(own): record.seq for name, record in own_timers.items()}
         began = datetime.fromisoformat(self._journal.writer.fold.began)
         tried = datetime.fromisoformat(facts.tried_at) if facts.tried_at else None
@@ -147,21 +131,17 @@ class WorkflowContext:
         timers = [record for name, record in facts.timers.items() if is_mine(name)]
         begun = (*(step.marker for step in mine.values()), *questions, *timers)
         marks = [
-            Mark(datetime.fromisoformat(record.at), begins)
+            TimeMark(datetime.fromisoformat(record.at), begins)
             for begins, records in ((True, begun), (False, (*answered, *others, *own_timers.values())))
             for record in records
-            if record is not None and record.iteration == place.iteration
+            if record is not None and record.iteration == turn
         ]
-        marks += [Mark(waits.wake_instant(each), False) for each in timers if marks and not each.limit]
+        marks += [TimeMark(waits.wake_instant(each), False) for each in timers if marks and not each.limit]
         asks = any(each.id not in facts.answers and each.id not in facts.closed for each in questions)
         if marks and (asks or any(step.open_child for step in mine.values())):
-            marks.append(Mark(datetime.max.replace(tzinfo=UTC), False))
+            marks.append(TimeMark(datetime.max.replace(tzinfo=UTC), False))
         clock = self._context.clock
         return Pass(recorded, unasked, since=since, fired=fired, clock=clock, began=began, tried=tried, marks=marks)
-
-    def _stands(self, record: TimerFired | QuestionClosed) -> bool:
-        """True if a time-out comes again in this pass: one of an earlier turn of a handler does not."""
-        return record.iteration == self.iteration and self._named.facts.stands(record)
 
     def new_try(self) -> Pass:
         """Begin to run the code of a cell, under the same claim as before: failed steps are asked for again."""
@@ -316,8 +296,8 @@ class WorkflowContext:
 
         Example:
             >>> async with run.saga() as trip:  # doctest: +SKIP
-            ...     running = await trip.do("running", book_flight, undo=cancel_flight)
-            ...     hotel = await trip.do("hotel", book_hotel, running, undo=cancel_hotel)
+            ...     flight = await trip.do("flight", book_flight, undo=cancel_flight)
+            ...     hotel = await trip.do("hotel", book_hotel, flight, undo=cancel_hotel)
         """
         asked = check_name("saga", name)
         time = self._now.branch.count(("saga", asked))
@@ -420,12 +400,12 @@ class WorkflowContext:
             ConfigError: it is more than ten years, or no number; nothing was written.
         """
         now = self._context.clock.now()
-        await self._sleep(name, waits.instant_after(name, seconds, now), now)
+        await self._waits.sleep(name, waits.instant_after(name, seconds, now), now)
 
     async def sleep_until(self, name: str, when: datetime) -> None:
         """Wait durably for an instant. As `sleep`; one without a zone is refused."""
         now = self._context.clock.now()
-        await self._sleep(name, waits.checked_instant(name, when, now), now)
+        await self._waits.sleep(name, waits.checked_instant(name, when, now), now)
 
     @overload
     async def ask(self, name: str, prompt: str, schema: type[T], *, timeout: float | timedelta | None = ...) -> T: ...
@@ -452,13 +432,17 @@ class WorkflowContext:
             ValueError: the recorded answer is not what the question asks for.
         """
         # No coroutine of its own: thousands may stand in one.
-        return self._ask(name, prompt, schema) if timeout is None else self._ask_within(timeout, name, prompt, schema)
+        return (
+            self._waits.ask(name, prompt, schema)
+            if timeout is None
+            else self._ask_within(timeout, name, prompt, schema)
+        )
 
     async def _ask_within(self, timeout: float | timedelta, name: str, prompt: str, schema: object) -> object:
         limit = asyncio.timeout(waits.seconds_of(f"the time for question {name!r}", timeout))
         try:
             async with limit:
-                return await self._ask(name, prompt, schema)
+                return await self._waits.ask(name, prompt, schema)
         except TimeoutError:
             if not limit.expired():
                 raise
@@ -480,157 +464,9 @@ class WorkflowContext:
         """
         length = timedelta(seconds=seconds, minutes=minutes, hours=hours, days=days)
         waits.seconds_of(f"time-out {name!r}", length)
-        now, branch = self._asker()
-        asked, path = self._context.prefix + check_name("time-out", name), list(branch.path)
-        timer_name = self._find(self._timers, asked, str(path), now)
-        wake_at = timestamp(now.code_time() + length)
-        async with self.pausing.under_way():
-            told = {**told_of(timer_name, asked, branch), "branch": path, "limit": True}
-            timer = self._named.facts.timers.get(timer_name) or await self._named.set_timer(timer_name, wake_at, told)
-        left = (waits.wake_instant(timer) - now.code_time()).total_seconds()
+        left = await self._waits.set_limit(*self._asker(), name, length)
         async with asyncio.timeout(max(left, _OVERDUE)):
             yield
-
-    async def _ask(self, name: str, prompt: str, schema: object) -> object:
-        self._checks.not_inside("ask", name)
-        wanted, now, branch = waits.question_schema(name, schema), self._now, self._now.branch
-        asked = self._context.prefix + check_name("question", name)
-        id_ = self._find(self._questions, asked, self._question_digest(asked, prompt, wanted), now)
-        if id_ not in self._named.facts.questions:
-            waits.refuse_secret(name, schema)
-        told = {**told_of(id_, asked, branch), "after": now.known_errors(branch)}
-        async with self.pausing.under_way():
-            self._journal.check()
-            answer = self._named.facts.answers.get(id_)
-            if answer is None and id_ not in self._named.facts.closed:
-                self._checks.not_ended()
-                self._checks.not_rolling_back("question", name)
-                await self._stand(now, branch)
-                if (due := now.timers.due_for(branch)) is not None:
-                    told["until"] = timestamp(due)
-                await self._named.put_question(id_, prompt, wanted, asked=told)
-            del told, wanted  # while the code waits, it keeps nothing alive that it does not need
-            self._askers[id_] += 1
-            try:
-                answer = answer or await self._answer_to(id_, now)
-                await now.turn(answer.seq, answer.at)
-            except asyncio.CancelledError:
-                # By a time-out of the code, or because a sibling has failed: the answer or that, whichever is first.
-                await self.pausing.admitted()
-                if self._journal.stopped or self._askers[id_] > 1:
-                    raise  # another task waits on for the same answer
-                answer = await self._last_answer(id_)
-                if answer is None:
-                    self._give_up(now, branch, id_)
-                    if self._waiting != "in_place" and (closed := self._named.facts.closed.get(id_)) is not None:
-                        now.told(closed.seq, branch)
-                    raise
-                await now.turn(answer.seq, answer.at)
-            finally:
-                self._askers[id_] -= 1
-            return waits.answer_value(answer, schema)
-
-    def _question_digest(self, asked: str, prompt: str, schema: JsonValue) -> str:
-        """Return what a question is known by: what its record holds, though its type has gained an optional field."""
-        redactor = self._journal.writer.redactor
-        written, schema = redactor.value(spelled_out(prompt)), redactor.value(schema)
-        digest = waits.question_digest(cast("str", written), schema)
-        for each in self._named.facts.questions.values() if (asked, digest) not in self._questions else ():
-            alike = (each.asked or each.id) == asked and redactor.text(each.prompt) == written
-            if alike and takes_the_same(each.schema_, schema):
-                return waits.question_digest(each.prompt, each.schema_)
-        return digest
-
-    async def _answer_to(self, id_: str, now: Pass) -> Answer:
-        """Wait for the answer to a question that is asked."""
-        facts = self._named.facts
-        question = facts.questions[id_]
-        if (closed := facts.closed.get(id_)) is not None:
-            # The code gave up here, and will again.
-            await now.turn(closed.seq, closed.at)
-            await asyncio.sleep(self._patience(id_) or 0)
-            raise UsageError(
-                f"question {id_!r}: the run has given up waiting for its answer before, and now the code waits on. "
-                "Answers are not taken any more: ask under another name"
-            )
-        del facts, question
-        while (given := await self._context.answers(id_)) is None:
-            if self._waiting != "pauses":
-                raise self._pending(id_)
-            await self.pausing.wait(self._pending(id_))
-        return await self._named.store_answer(id_, given.value, given.by, given.reason)
-
-    def _pending(self, id_: str) -> QuestionPending:
-        return QuestionPending(self.id, id_, self._named.facts.questions[id_].prompt)
-
-    def _give_up(self, now: Pass, branch: Branch, name: str) -> None:
-        """Note that a call of a cell was cancelled. Until something stands on that, the cell may be run anew."""
-        if self._context.waiting == "in_place":
-            now.given_up.append(GivenUp(name, branch, now.age))
-
-    async def _stand(self, now: Pass, branch: Branch) -> None:
-        """Record what a cell has given up, and close its questions: what is done now stands on that."""
-        known = [each for each in now.given_up if branch.knows(each.branch)]
-        now.given_up = [each for each in now.given_up if each not in known]
-        for name, _, waited in known:
-            if self._patience(name) is None and name not in self._named.facts.answers:
-                await self._named.store_fired(code=f"around {name}", waited=waited)
-            if name in self._named.facts.questions and name not in self._named.facts.answers:
-                await self._context.last_answer(name)
-                await self._named.close_question(name)
-
-    def _patience(self, name: str) -> float | None:
-        """Return the seconds within which a cell gives a call up again; None if it has not before.
-
-        Its time-outs are its kernel's, so a replay cannot fire them: it holds the call until they come.
-        """
-        fired = self._named.facts.fired.get(f"around {name}")
-        return None if fired is None else (fired.waited or 0) + _GRACE
-
-    async def _give_up_again(self, name: str, *, whole: bool = False) -> None:
-        """Hold a step or sleep of a cell until it is cancelled, if it was before and something stands on that.
-
-        Args:
-            whole: whether the code was given its outcome all the same.
-        """
-        if (patience := self._patience(name)) is None:
-            return
-        try:
-            await asyncio.sleep(patience)
-        except asyncio.CancelledError:
-            if not whole or self._journal.stopped:
-                raise
-        if not whole:
-            raise UsageError(
-                f"{name!r}: the run has given up waiting for it before and gone another way, and now the code waits "
-                "on. Bring the time-out back, or ask for it under another name"
-            )
-
-    async def _last_answer(self, id_: str) -> Answer | None:
-        """Take no more answers to a question. Return the one that came before that."""
-        facts = self._named.facts
-        if id_ in facts.answers or id_ in facts.closed or id_ not in facts.questions:
-            return facts.answers.get(id_)
-        if self._waiting == "in_place":
-            given = await self._context.answer_so_far(id_)  # it is closed once something stands on that
-        elif (given := await self._context.last_answer(id_)) is None:
-            await self._named.close_question(id_)
-        return given and await self._named.store_answer(id_, given.value, given.by, given.reason)
-
-    def _find(self, times: Times, asked: str, args: str, now: Pass) -> str:
-        """Return the journal's name for a sleep or a question: equal ones are told apart by their order."""
-        now.changed()
-        closed, stands = self._named.facts.closed, self._stands
-        # A new try asks anew what the code gave up, if nothing stands on that.
-        names = [name for name in times.known(asked, args) if name not in closed or stands(closed[name])]
-        what = id(times), asked, args
-        time = now.branch.count(what)
-        while time < len(names) and names[time] in closed and now.was_told(closed[names[time]].seq):
-            time = now.branch.count(what)  # another branch has given this one up: it is asked once more
-        if time < len(names):
-            return names[time]
-        self._journal.writer.redactor.refuse_in_name(asked.removeprefix(self._context.prefix))
-        return times.add(asked, args)
 
     async def resolve(self, subject: str, answer: StatedOutcome, *, min_age: float | None = None) -> None:
         """Say how one of this run's steps ended, under the claim that holds it.
@@ -680,19 +516,13 @@ class WorkflowContext:
         self._pass.over = True
         self.pausing.close()
 
-    @property
-    def _waiting(self) -> WaitMode:
-        """What becomes of a call that cannot go on here. Inside a tool it raises: the turn pauses for the tool."""
-        in_tool = not self._context.prefix and running_tool(self._journal.writer) is not None
-        return "raises" if in_tool and self._context.waiting == "pauses" else self._context.waiting
-
     async def _found(self, find: Callable[[], T]) -> T:
         """Return what the journal has of a call. Changed code stops here until a person says what is meant."""
         while True:
             try:
                 return find()
             except StepMismatch as mismatch:
-                if self._waiting != "pauses" or self._journal.keeper is None:
+                if self._waits.mode != "pauses" or self._journal.keeper is None:
                     raise
                 async with self.pausing.under_way():
                     await self.pausing.wait(Parked(self.id, f"{type(mismatch).__name__}: {mismatch}"))
@@ -702,7 +532,7 @@ class WorkflowContext:
 
         async def run() -> list[StepOutcome]:
             if call.agent is not None:
-                return [await agent_calls.outcome(self._steps, self.pausing, call, now, self._waiting)]
+                return [await agent_calls.outcome(self._steps, self.pausing, call, now, self._waits.mode)]
             return [await self._steps.run(call)]
 
         told = False
@@ -735,14 +565,14 @@ class WorkflowContext:
         """
         replays = [call.replay for call in calls]
         if now.given_up and "unsafe" in replays:
-            await self._stand(now, branch)
+            await self._waits.stand(now, branch)
         whole = group is None and "safe" not in replays and not (calls and calls[0].agent)
         task = asyncio.current_task()
         assert task is not None, "it is awaited in a task"
         cancelled = task.cancelling()
         try:
-            if now.since and calls:
-                await self._give_up_again(calls[0].name, whole=whole)
+            if calls and self._named.facts.fired:
+                await self._waits.give_up_again(calls[0].name, whole=whole)
             while True:
                 ends = await run()
                 parallel.failures(ends)
@@ -752,7 +582,7 @@ class WorkflowContext:
             await self._give(now, branch, ends, whole=whole)
         finally:
             if calls and task.cancelling() > cancelled:
-                self._give_up(now, branch, calls[0].name)
+                self._waits.give_up(now, branch, calls[0].name)
         # A time-out that came meanwhile ends the code's next call.
         branch.overdue = task.cancelling() > cancelled
         return ends
@@ -851,49 +681,6 @@ class WorkflowContext:
                 await now.turn(record.seq, record.at)
             yield Completed(done.asked.removeprefix(self._context.prefix), parallel.step_value(self._steps, done))
 
-    async def _sleep(self, name: str, until: datetime, at: datetime) -> None:
-        self._checks.not_inside("sleep", name)
-        now, branch = self._asker()
-        asked = self._context.prefix + check_name("sleep", name)
-        # Not by how long: that is computed anew each time, and the recorded instant holds.
-        timer_name = self._find(self._timers, asked, str(list(branch.path)), now)
-        async with self.pausing.under_way():
-            self._journal.check()
-            fired = self._named.facts.slept.get(timer_name)
-            if fired is None:
-                timer = self._named.facts.timers.get(timer_name)
-                if timer is None:
-                    if until <= at and self._checks.ended:
-                        return
-                    self._checks.not_ended()
-                    self._checks.not_rolling_back("sleep", name)
-                    told = {**told_of(timer_name, asked, branch), "branch": list(branch.path)}
-                    timer = await self._named.set_timer(timer_name, timestamp(until), told)
-                try:
-                    await self._give_up_again(timer_name)
-                    await self._sleep_until(timer, name)
-                except asyncio.CancelledError:
-                    self._give_up(now, branch, timer_name)
-                    raise
-                if now.alone or self._checks.ended or self._context.undoing is not None:
-                    now.passed(waits.wake_instant(timer))
-                    return  # nothing could have overtaken it
-                fired = await self._named.store_fired(name=timer_name)
-            await now.turn(fired.seq, fired.at)
-
-    async def _sleep_until(self, timer: Timer, name: str) -> None:
-        """Wait for the instant of a timer: in a cell here, elsewhere while the run is paused."""
-        instant = waits.wake_instant(timer)
-        while self._context.clock.now() < instant:
-            self._checks.not_rolling_back("sleep", name)
-            if self._waiting == "raises":
-                raise Sleeping(self.id, timer.name, timer.wake_at)
-            if self._waiting == "pauses":
-                await self.pausing.wait(Sleeping(self.id, timer.name, timer.wake_at))
-            else:
-                await self._context.clock.wait_until(instant)
-            self._journal.check()
-
     def _changed(self) -> None:
         self.pausing.changed()
 
@@ -932,10 +719,10 @@ class WorkflowContext:
             ResumeHalt: in a cell and in a tool; elsewhere if nobody keeps the code.
         """
         nested = bool(running_steps(self._journal))
-        if self._waiting == "pauses" and not nested:
+        if self._waits.mode == "pauses" and not nested:
             await self.pausing.wait(*(unpaused_halt(each, brief=True) for each in halted))
             return
-        if self._waiting == "pauses":
+        if self._waits.mode == "pauses":
             for each in halted:
                 self.pausing.add_nested_halt(each)
         raise unpaused_halt(halted[0], book=self._journal.writer.book) from why

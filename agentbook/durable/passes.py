@@ -184,7 +184,7 @@ class code_of:  # noqa: N801 - used as a function
 
 
 def library(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """Mark a method that a run's code calls, and that is not its code: tasks and timers in it are no branch's."""
+    """TimeMark a method that a run's code calls, and that is not its code: tasks and timers in it are no branch's."""
 
     @functools.wraps(method)
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -233,7 +233,7 @@ class CellTasks:
         return branch
 
 
-class Mark(NamedTuple):
+class TimeMark(NamedTuple):
     """An instant at which the journal knows where the code was: a call began then, or else it ended."""
 
     at: datetime
@@ -265,7 +265,7 @@ class Pass:
     def __init__(
         self, recorded: Iterable[int] = (), unasked: Mapping[str, tuple[int, ...]] | None = None, *, since: int = 0,
         fired: Mapping[str, int] | None = None, clock: Clock | None = None, began: datetime | None = None,
-        tried: datetime | None = None, marks: Iterable[Mark] = (),
+        tried: datetime | None = None, marks: Iterable[TimeMark] = (),
     ) -> None:  # fmt: skip
         """Of a journal.
 
@@ -422,7 +422,7 @@ class Pass:
         if self.caught_up:
             return self._clock.now()
         reached = max(self.now, self._tried)
-        following = self._marks[bisect.bisect_right(self._marks, Mark(reached, True))]
+        following = self._marks[bisect.bisect_right(self._marks, TimeMark(reached, True))]
         return following.at if following.begins and around_calls else reached
 
     def _turn_of(self, seq: int) -> asyncio.Future[None]:

@@ -530,9 +530,9 @@ class Facts:
         # Version 1 gave no other error again, and some are never given: those of steps that were cut.
         return error if error.raised is not None and error.seq > max(tried, self.tried) else None
 
-    def stands(self, record: TimerFired | QuestionClosed) -> bool:
-        """True if code sees again that a time-out has come, or that it gave a question up; as for `seen_error`."""
-        return record.seq > self.tried or record.seq in self.stood_on
+    def stands(self, record: TimerFired | QuestionClosed, iteration: int) -> bool:
+        """True if the code of a turn sees a time-out again, or that it gave a question up; as for `seen_error`."""
+        return record.iteration == iteration and (record.seq > self.tried or record.seq in self.stood_on)
 
     def _rule(self, record: StepRuling) -> None:
         self.rulings.append(record)

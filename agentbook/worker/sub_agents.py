@@ -100,6 +100,13 @@ class SubAgentContext(TaskContext):
         works = not (self.ended or self.code is None or self.code.over or self.code.stands)
         return works and any(writer.fold.unsafe_under_way() for writer in self.writers())
 
+    async def end_cancelled(self) -> None:
+        """Record the calls that a cancellation has cut; if its code waits, let that clean up."""
+        if not self.ended:
+            await self.close_cut_calls()
+        elif self.code is not None and self.code.stands and not self.code.over:
+            await self.cancel_waiting(CancelSignal(f"run {self.run} was cancelled"))
+
     def _tally_above(self) -> Tally | None:
         return self._parent._tally
 
@@ -180,8 +187,8 @@ class SubAgents:
 
     async def cancel(self, run: str, reason: str) -> None:
         """As `AgentsPort.cancel`."""
-        if (context := self._open.pop(run, None)) is not None and not context.ended:
-            await context.close_cut_calls()
+        if (context := self._open.pop(run, None)) is not None:
+            await context.end_cancelled()
         await self._runs.cancel(run, reason)
 
     def stop(self, signal: Signal | None) -> None:
@@ -196,8 +203,7 @@ class SubAgents:
     async def close_cut_calls(self) -> None:
         """Record the outcomes of the sub-agents' calls that a cancellation cut, the deepest first."""
         for context in self._open.values():
-            if not context.ended:
-                await context.close_cut_calls()
+            await context.end_cancelled()
 
     async def end_left(self, journal: Journal) -> None:
         """End the sub-agents of earlier attempts that this attempt has not called again: no later one will."""
@@ -286,11 +292,13 @@ class SubAgents:
             raise _parked(child)
         context = self._open.get(child.run)
         if context is None or context.ended:
-            context = self._open[child.run] = await self._context(journal, child, agent)
+            anew = await self._context(journal, child, agent)
+            if context is None or not await context.go_on(anew.task, lambda _: None):
+                context = self._open[child.run] = anew
         try:
             await self._attempt(context, agent, self._turns.back if child.rolling_back else self._turns.forward)
         except Paused as signal:
-            await context.publish_pause()
+            await context.publish_pause(rest=context.code is not None and context.code.stands)
             self._waits[child.run] = signal
             raise _passed_on(signal) from None
         except (Committed, RestartLimit):

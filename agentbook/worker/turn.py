@@ -294,6 +294,8 @@ class Turn:
             self._journal.go_on()
             self._journal.writer.ended_by = signal
             self.stop(signal)
+            if self.sub_agents is not None:
+                await self.sub_agents.close_cut_calls()
             await self.code.cancel()
 
     def _new_preview(self) -> PreviewSender:

@@ -619,7 +619,7 @@ _WAITS = (
     ),
     Guard(
         "whoever gives up a question takes no more answers to it, or the one that came first",
-        "durable/context.py",
+        "durable/questions_and_sleeps.py",
         "(given := await self._context.last_answer(id_))",
         "(given := None)",
         "unit/test_replay_programs.py::test_a_program_that_waits_and_is_killed_at_any_record_does_nothing_twice_and_sees_again_what_it_saw",

@@ -6,6 +6,7 @@ import time
 from dataclasses import dataclass, field
 
 import pytest
+from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.errors import AgentbookError
@@ -204,6 +205,30 @@ def agent_of(place, code):
     agent = Agent(place, model=ScriptedModel([ToolCall("work"), "done"]), tools=[work])
     asks = ScriptedModel([ToolCall("below", {"input": "go"}), "done"])
     return agent if place == "tool" else Agent("above", model=asks, tools=[sub_agent("below", "Works.", agent)])
+
+
+@pytest.mark.parametrize("end", ["answered", "cancelled"])
+def test_the_tool_of_a_sub_agent_stands_where_it_waits_and_cleans_up_once(book, end):
+    seat = []
+
+    async def holds(call):
+        seat.append("held")
+        try:
+            await call.sleep("a moment", 0.1)
+            await call.ask("Take it?", bool)
+        finally:
+            seat.append("released")
+
+    run = book.start(agent_of("sub-agent", holds), "go")
+    wait_until(run.pending)
+    assert seat == ["held"]
+    if end == "answered":
+        run.answer(run.pending()[0].subject, True)
+        assert run.wait(20) == "done"
+    else:
+        run.cancel()
+    wait_until(lambda: "released" in seat)
+    assert seat == ["held", "released"]
 
 
 def test_the_timers_of_a_tool_count_from_when_it_sets_them_however_old_its_run_is(book):

@@ -1,0 +1,267 @@
+"""The questions and sleeps of a run's code: which recorded one it means, and what holds once it has given one up.
+
+An answer and a time-out race for one place, and the first stands. `waits.py` pauses the run meanwhile
+(durable/README.md, Questions and approvals; Sleep).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from typing import cast
+
+from pydantic import JsonValue
+
+from agentbook.codec.scalars import spelled_out
+from agentbook.codec.schemas import takes_the_same
+from agentbook.durable import waits
+from agentbook.durable.functions import check_name
+from agentbook.durable.journal import Journal
+from agentbook.durable.passes import Branch, GivenUp, Pass, Times, told_of
+from agentbook.durable.steps import ExecutionContext, WaitMode
+from agentbook.durable.tool_calls import running_tool
+from agentbook.durable.waits import PauseCoordinator, UsageChecks
+from agentbook.errors import (
+    QuestionPending,
+    Sleeping,
+    UsageError,
+)
+from agentbook.journal.named_records import NamedRecords
+from agentbook.journal.records import Answer, Timer, timestamp
+
+_GRACE = 1.0
+"""Seconds by which the time-out of a cell may come later than it did the first time."""
+
+
+class QuestionsAndSleeps:
+    """The questions and sleeps of one `WorkflowContext`."""
+
+    def __init__(
+        self, journal: Journal, named: NamedRecords, context: ExecutionContext, pausing: PauseCoordinator,
+        checks: UsageChecks, asker: Callable[[], tuple[Pass, Branch]],
+    ) -> None:  # fmt: skip
+        """Of a claim.
+
+        Args:
+            asker: tells which pass asks now, and which branch of its code.
+        """
+        self._journal = journal
+        self._named = named
+        self._context = context
+        self._pausing = pausing
+        self._checks = checks
+        self._asker = asker
+        facts = self._named.facts
+        self._questions = Times(
+            (each.id, each.asked or each.id, waits.question_digest(each.prompt, each.schema_))
+            for each in facts.questions.values()
+        )
+        self._timers = Times(
+            (each.name, each.asked or each.name, str(each.branch) if each.v > 1 else None)
+            for each in facts.timers.values()
+        )
+        self._askers: Counter[str] = Counter()
+
+    async def ask(self, name: str, prompt: str, schema: object) -> object:
+        """As `WorkflowContext.ask`."""
+        self._checks.not_inside("ask", name)
+        wanted, (now, branch) = waits.question_schema(name, schema), self._asker()
+        asked = self._context.prefix + check_name("question", name)
+        id_ = self._find(self._questions, asked, self._question_digest(asked, prompt, wanted), now)
+        if id_ not in self._named.facts.questions:
+            waits.refuse_secret(name, schema)
+        told = {**told_of(id_, asked, branch), "after": now.known_errors(branch)}
+        async with self._pausing.under_way():
+            self._journal.check()
+            answer = self._named.facts.answers.get(id_)
+            if answer is None and id_ not in self._named.facts.closed:
+                self._checks.not_ended()
+                self._checks.not_rolling_back("question", name)
+                await self.stand(now, branch)
+                if (due := now.timers.due_for(branch)) is not None:
+                    told["until"] = timestamp(due)
+                await self._named.put_question(id_, prompt, wanted, asked=told)
+            del told, wanted  # while the code waits, it keeps nothing alive that it does not need
+            self._askers[id_] += 1
+            try:
+                answer = answer or await self._answer_to(id_, now)
+                await now.turn(answer.seq, answer.at)
+            except asyncio.CancelledError:
+                # By a time-out of the code, or because a sibling has failed: the answer or that, whichever is first.
+                await self._pausing.admitted()
+                if self._journal.stopped or self._askers[id_] > 1:
+                    raise  # another task waits on for the same answer
+                answer = await self._last_answer(id_)
+                if answer is None:
+                    self.give_up(now, branch, id_)
+                    if self.mode != "in_place" and (closed := self._named.facts.closed.get(id_)) is not None:
+                        now.told(closed.seq, branch)
+                    raise
+                await now.turn(answer.seq, answer.at)
+            finally:
+                self._askers[id_] -= 1
+            return waits.answer_value(answer, schema)
+
+    def _question_digest(self, asked: str, prompt: str, schema: JsonValue) -> str:
+        """Return what a question is known by: what its record holds, though its type has gained an optional field."""
+        redactor = self._journal.writer.redactor
+        written, schema = redactor.value(spelled_out(prompt)), redactor.value(schema)
+        digest = waits.question_digest(cast("str", written), schema)
+        for each in self._named.facts.questions.values() if (asked, digest) not in self._questions else ():
+            alike = (each.asked or each.id) == asked and redactor.text(each.prompt) == written
+            if alike and takes_the_same(each.schema_, schema):
+                return waits.question_digest(each.prompt, each.schema_)
+        return digest
+
+    async def _answer_to(self, id_: str, now: Pass) -> Answer:
+        """Wait for the answer to a question that is asked."""
+        facts = self._named.facts
+        if (closed := facts.closed.get(id_)) is not None:
+            # The code gave up here, and will again.
+            await now.turn(closed.seq, closed.at)
+            await asyncio.sleep(self._patience(id_) or 0)
+            raise UsageError(
+                f"question {id_!r}: the run has given up waiting for its answer before, and now the code waits on. "
+                "Answers are not taken any more: ask under another name"
+            )
+        del facts
+        while (given := await self._context.answers(id_)) is None:
+            if self.mode != "pauses":
+                raise self._pending(id_)
+            await self._pausing.wait(self._pending(id_))
+        return await self._named.store_answer(id_, given.value, given.by, given.reason)
+
+    def _pending(self, id_: str) -> QuestionPending:
+        return QuestionPending(self._journal.writer.place.run, id_, self._named.facts.questions[id_].prompt)
+
+    async def _last_answer(self, id_: str) -> Answer | None:
+        """Take no more answers to a question. Return the one that came before that."""
+        facts = self._named.facts
+        if id_ in facts.answers or id_ in facts.closed or id_ not in facts.questions:
+            return facts.answers.get(id_)
+        if self.mode == "in_place":
+            given = await self._context.answer_so_far(id_)  # it is closed once something stands on that
+        elif (given := await self._context.last_answer(id_)) is None:
+            await self._named.close_question(id_)
+        return given and await self._named.store_answer(id_, given.value, given.by, given.reason)
+
+    async def sleep(self, name: str, until: datetime, at: datetime) -> None:
+        """Sleep until the recorded instant, or else until this one; `at` is the present."""
+        self._checks.not_inside("sleep", name)
+        now, branch = self._asker()
+        asked = self._context.prefix + check_name("sleep", name)
+        # Not by how long: that is computed anew each time, and the recorded instant holds.
+        timer_name = self._find(self._timers, asked, str(list(branch.path)), now)
+        async with self._pausing.under_way():
+            self._journal.check()
+            fired = self._named.facts.slept.get(timer_name)
+            if fired is None:
+                timer = self._named.facts.timers.get(timer_name)
+                if timer is None:
+                    if until <= at and self._checks.ended:
+                        return
+                    self._checks.not_ended()
+                    self._checks.not_rolling_back("sleep", name)
+                    told = {**told_of(timer_name, asked, branch), "branch": list(branch.path)}
+                    timer = await self._named.set_timer(timer_name, timestamp(until), told)
+                try:
+                    await self.give_up_again(timer_name)
+                    await self._sleep_until(timer, name)
+                except asyncio.CancelledError:
+                    self.give_up(now, branch, timer_name)
+                    raise
+                if now.alone or self._checks.ended or self._context.undoing is not None:
+                    now.passed(waits.wake_instant(timer))
+                    return  # nothing could have overtaken it
+                fired = await self._named.store_fired(name=timer_name)
+            await now.turn(fired.seq, fired.at)
+
+    async def _sleep_until(self, timer: Timer, name: str) -> None:
+        """Wait for the instant of a timer: in a cell here, elsewhere while the run is paused."""
+        instant = waits.wake_instant(timer)
+        while self._context.clock.now() < instant:
+            self._checks.not_rolling_back("sleep", name)
+            if self.mode == "raises":
+                raise Sleeping(self._journal.writer.place.run, timer.name, timer.wake_at)
+            if self.mode == "pauses":
+                await self._pausing.wait(Sleeping(self._journal.writer.place.run, timer.name, timer.wake_at))
+            else:
+                await self._context.clock.wait_until(instant)
+            self._journal.check()
+
+    async def set_limit(self, now: Pass, branch: Branch, name: str, length: timedelta) -> float:
+        """Record when a block's time is over, once. Return the seconds that are left of it."""
+        asked, path = self._context.prefix + check_name("time-out", name), list(branch.path)
+        timer_name = self._find(self._timers, asked, str(path), now)
+        wake_at = timestamp(now.code_time() + length)
+        async with self._pausing.under_way():
+            told = {**told_of(timer_name, asked, branch), "branch": path, "limit": True}
+            timer = self._named.facts.timers.get(timer_name) or await self._named.set_timer(timer_name, wake_at, told)
+        return (waits.wake_instant(timer) - now.code_time()).total_seconds()
+
+    def _find(self, times: Times, asked: str, args: str, now: Pass) -> str:
+        """Return the journal's name for a sleep or a question: equal ones are told apart by their order."""
+        now.changed()
+        closed, stands = self._named.facts.closed, self._named.facts.stands
+        turn = self._journal.writer.place.iteration
+        # A new try asks anew what the code gave up, if nothing stands on that.
+        names = [name for name in times.known(asked, args) if name not in closed or stands(closed[name], turn)]
+        what = id(times), asked, args
+        time = now.branch.count(what)
+        while time < len(names) and names[time] in closed and now.was_told(closed[names[time]].seq):
+            time = now.branch.count(what)  # another branch has given this one up: it is asked once more
+        if time < len(names):
+            return names[time]
+        self._journal.writer.redactor.refuse_in_name(asked.removeprefix(self._context.prefix))
+        return times.add(asked, args)
+
+    @property
+    def mode(self) -> WaitMode:
+        """What becomes of a call that cannot go on here. Inside a tool it raises: the turn pauses for the tool."""
+        in_tool = not self._context.prefix and running_tool(self._journal.writer) is not None
+        return "raises" if in_tool and self._context.waiting == "pauses" else self._context.waiting
+
+    def give_up(self, now: Pass, branch: Branch, name: str) -> None:
+        """Note that a call of a cell was cancelled. Until something stands on that, the cell may be run anew."""
+        if self._context.waiting == "in_place":
+            now.given_up.append(GivenUp(name, branch, now.age))
+
+    async def stand(self, now: Pass, branch: Branch) -> None:
+        """Record what a cell has given up, and close its questions: what is done now stands on that."""
+        known = [each for each in now.given_up if branch.knows(each.branch)]
+        now.given_up = [each for each in now.given_up if each not in known]
+        for name, _, waited in known:
+            if self._patience(name) is None and name not in self._named.facts.answers:
+                await self._named.store_fired(code=f"around {name}", waited=waited)
+            if name in self._named.facts.questions and name not in self._named.facts.answers:
+                await self._context.last_answer(name)
+                await self._named.close_question(name)
+
+    def _patience(self, name: str) -> float | None:
+        """Return the seconds within which a cell gives a call up again; None if it has not before.
+
+        Its time-outs are its kernel's, so a replay cannot fire them: it holds the call until they come.
+        """
+        fired = self._named.facts.fired.get(f"around {name}")
+        return None if fired is None else (fired.waited or 0) + _GRACE
+
+    async def give_up_again(self, name: str, *, whole: bool = False) -> None:
+        """Hold a step or sleep of a cell until it is cancelled, if it was before and something stands on that.
+
+        Args:
+            whole: whether the code was given its outcome all the same.
+        """
+        if (patience := self._patience(name)) is None:
+            return
+        try:
+            await asyncio.sleep(patience)
+        except asyncio.CancelledError:
+            if not whole or self._journal.stopped:
+                raise
+        if not whole:
+            raise UsageError(
+                f"{name!r}: the run has given up waiting for it before and gone another way, and now the code waits "
+                "on. Bring the time-out back, or ask for it under another name"
+            )
