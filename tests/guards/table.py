@@ -659,6 +659,55 @@ _WAITS = (
         "        if False:\n",
         "live/test_plain_python.py::test_a_run_goes_on_in_place_in_the_process_that_keeps_it_though_another_would_take_it",
     ),
+    Guard(
+        "calls of two branches that mean other objects are two calls",
+        "durable/steps.py",
+        "if not is_new and now.work.get(names[time], work) != work:",
+        "if False:",
+        "live/test_plain_python_everywhere.py::test_it_pays_the_same_people_once_and_a_replay_sees_the_same",
+    ),
+    Guard(
+        "what a step assigns itself makes it no other call",
+        "durable/held_values.py",
+        "field not in assigned and ",
+        "",
+        "live/test_plain_python_everywhere.py::test_it_pays_the_same_people_once_and_a_replay_sees_the_same",
+    ),
+    Guard(
+        "a time-out that never came does not come in a replay",
+        "durable/context.py",
+        "and now.timers.put_off(timer)",
+        "and False",
+        "live/test_plain_python_everywhere.py::test_it_pays_the_same_people_once_and_a_replay_sees_the_same",
+    ),
+    Guard(
+        "what a cell has given up and paid for, it gives up again",
+        "durable/context.py",
+        "if calls and self._named.facts.fired:",
+        "if False:",
+        "live/test_plain_python_everywhere.py::test_it_pays_the_same_people_once_and_a_replay_sees_the_same",
+    ),
+    Guard(
+        "the timers of code that is not replayed count from the present",
+        "durable/passes.py",
+        "        if self.caught_up:\n            return self._clock.now()",
+        "        if self.caught_up:\n            return self.now",
+        "live/test_plain_python_everywhere.py::test_the_timers_of_a_tool_count_from_when_it_sets_them_however_old_its_run_is",
+    ),
+    Guard(
+        "a time-out belongs to its turn",
+        "journal/fold.py",
+        "return record.iteration == iteration and (",
+        "return (",
+        "live/test_plain_python_everywhere.py::test_a_time_out_of_one_turn_of_a_handler_does_not_come_again_in_the_next",
+    ),
+    Guard(
+        "the tool of a sub-agent goes on in place",
+        "worker/sub_agents.py",
+        "if context is None or not await context.go_on(",
+        "if True or not await context.go_on(",
+        "live/test_plain_python_everywhere.py::test_the_tool_of_a_sub_agent_stands_where_it_waits_and_cleans_up_once",
+    ),
 )
 
 GUARDS = (*_CELLS, *_JOURNAL, *_KEPT, *_ENGINE, *_INPUTS, *_WORKER, *_COMPOSITION, *_WAITS)
