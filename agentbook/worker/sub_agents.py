@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import cast
@@ -100,12 +101,16 @@ class SubAgentContext(TaskContext):
         works = not (self.ended or self.code is None or self.code.over or self.code.stands)
         return works and any(writer.fold.unsafe_under_way() for writer in self.writers())
 
-    async def end_cancelled(self) -> None:
-        """Record the calls that a cancellation has cut; if its code waits, let that clean up."""
-        if not self.ended:
-            await self.close_cut_calls()
-        elif self.code is not None and self.code.stands and not self.code.over:
-            await self.cancel_waiting(CancelSignal(f"run {self.run} was cancelled"))
+    async def close_cut_calls(self) -> None:
+        """As `Turn.close_cut_calls`; code that waits cleans up. Nothing is written after the turn's last record."""
+        if self.ended:
+            if self.code is not None and self.code.stands and not self.code.over:
+                await self.cancel_waiting(CancelSignal(f"run {self.run} was cancelled"))
+        elif self._journal is not None:
+            with suppress(Paused, Committed):
+                await self._journal.writer.decide_pending()
+                if self._journal.writer.fold.closed_by is None:
+                    await super().close_cut_calls()
 
     def _tally_above(self) -> Tally | None:
         return self._parent._tally
@@ -188,7 +193,7 @@ class SubAgents:
     async def cancel(self, run: str, reason: str) -> None:
         """As `AgentsPort.cancel`."""
         if (context := self._open.pop(run, None)) is not None:
-            await context.end_cancelled()
+            await context.close_cut_calls()
         await self._runs.cancel(run, reason)
 
     def stop(self, signal: Signal | None) -> None:
@@ -203,7 +208,7 @@ class SubAgents:
     async def close_cut_calls(self) -> None:
         """Record the outcomes of the sub-agents' calls that a cancellation cut, the deepest first."""
         for context in self._open.values():
-            await context.end_cancelled()
+            await context.close_cut_calls()
 
     async def end_left(self, journal: Journal) -> None:
         """End the sub-agents of earlier attempts that this attempt has not called again: no later one will."""

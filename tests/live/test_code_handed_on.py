@@ -133,8 +133,8 @@ def test_a_process_that_has_started_the_same_code_inherits_a_run(new_book):
     assert two.get("r").wait(20) == ["one", "one"]
 
 
-def test_a_variable_that_holds_the_next_customers_agent_mends_nothing(book, monkeypatch):
-    runs = {}
+def test_a_variable_that_holds_the_next_customers_agent_mends_nothing(new_book, monkeypatch):
+    book, runs = new_book(replay_waits=True), {}
     for who in ("Ada", "Ben"):
         monkeypatch.setattr(sys.modules["__main__"], "agent", agent := clerk(who, approve=True), raising=False)
         runs[who] = book.start(agent, "?")

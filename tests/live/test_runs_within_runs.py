@@ -159,7 +159,9 @@ def test_code_can_catch_the_failure_of_its_agent(new_book):
             await run.sleep("rest", 0.2)
             return failed.error_message
 
-    assert new_book(replay_waits=True).start(order).wait(20) == "no funds"
+    run = new_book(replay_waits=True).start(order)
+    assert run.wait(20) == "no funds"
+    assert [record.kind for record in run.journal()].count("step.error") == 1
 
 
 @pytest.mark.parametrize("asks", [False, True])
