@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -24,7 +23,7 @@ from agentbook.cli.output import BAD_NEWS, Folder, Url, fail, say, settings_for,
 from agentbook.errors import ConfigError
 from agentbook.worker.registry import startables_in
 
-_TICK_SECONDS = 0.2
+_TICK_SECONDS = 0.05
 
 
 def add_worker(app: typer.Typer) -> None:
@@ -93,11 +92,9 @@ class _Asked:
 
     def __init__(self) -> None:
         self.times = 0
-        self.changed = threading.Event()
 
     def __call__(self, *_: object) -> None:
-        self.times += 1
-        self.changed.set()
+        self.times += 1  # and no Event: a signal may come while its lock is held
 
 
 @contextmanager
@@ -114,7 +111,8 @@ def _stops() -> Generator[_Asked]:
 def _watch(book: Book, asked: _Asked, broken: float, tell: Callable[[str], None]) -> str | None:
     """Wait until the process is asked to stop. Return what keeps it from working, if that lasts."""
     connected = True
-    while not asked.changed.wait(_TICK_SECONDS):
+    while not asked.times:
+        time.sleep(_TICK_SECONDS)
         if book.connection.connected != connected:
             connected = not connected
             tell("connected again" if connected else "the server does not answer; trying again")
@@ -126,7 +124,6 @@ def _watch(book: Book, asked: _Asked, broken: float, tell: Callable[[str], None]
 
 def _drain(book: Book, asked: _Asked, seconds: float, tell: Callable[[str], None]) -> None:
     """Let the turns in hand finish, unless the process is asked to stop again."""
-    asked.changed.clear()
     holding = book.worker.holding
     if asked.times > 1 or seconds <= 0:
         return
@@ -135,7 +132,7 @@ def _drain(book: Book, asked: _Asked, seconds: float, tell: Callable[[str], None
         tell(f"stopping: {turns} in hand may finish within {seconds:g} s; stop again to give back now")
     drained = book.service.submit(book.worker.drain(seconds))
     end = time.monotonic() + seconds + 1
-    while not drained.done() and time.monotonic() < end and not asked.changed.wait(0.05):
-        pass
+    while not drained.done() and time.monotonic() < end and asked.times < 2:
+        time.sleep(_TICK_SECONDS)
     if drained.done() and (left := book.worker.holding):
         tell(f"given back: {', '.join(left)}")
