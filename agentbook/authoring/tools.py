@@ -108,7 +108,10 @@ class Tool(Declared, Generic[P, R]):
         self.timeout = timeout
         self._signature = Signature(function, self.name)
         if fault := fault_of_result(returns(function)):
-            raise ConfigError(f"tool {self.name}: what its return annotation names cannot be stored: {fault}")
+            raise ConfigError(
+                f"tool {self.name}: what its return annotation names cannot be stored: {fault}. "
+                "Have it return that, and change the annotation to match"
+            )
         arguments = self._signature.arguments
         self._approve = approve
         self._rule = Rule(approve, self.name, arguments)

@@ -490,7 +490,7 @@ def pending(folder: Folder = None, url: Url = None, json: AsJson = False) -> Non
         for line in (each.prompt or each.cause).splitlines():
             say(f"    {line}")
         if each.key:
-            say(f"    other services know it by the key {each.key}")
+            say(f"    to find out, look up the key {each.key} at the service that it called")
         if each.until:
             say(f"    {still_waits(each.until)}")
         say(f"    {each.command}", "dim")

@@ -196,8 +196,8 @@ class Steps:
         if any(isinstance(each, str) and each == key for each in (*call.args, *call.kwargs.values())):
             raise ConfigError(
                 f"step {call.asked!r} comes again with other arguments and the same run.key({call.asked!r}), so a "
-                "service that knows the key would drop it. Give each further step a name of its own, in run.step and "
-                f'in run.key: f"{call.asked} {{n}}". Or call run.key inside the step\'s function: there it is its own'
+                "service that knows the key would drop it. Give each step a name of its own, in run.step and in "
+                f'run.key: f"{call.asked} {{n}}". Or call run.key inside the function, where each step gets another key'
             )
 
     def take_back(self, branch: Branch, calls: Sequence[StepCall], group: tuple[str, Asked] | None = None) -> None:
@@ -426,7 +426,7 @@ class Steps:
             if call.replay == "unsafe":
                 # It happened, so it must not run again: a person gives it a value that can be stored. The code sees no
                 # error, or it might have the same done elsewhere.
-                error.args = (f"{error}. The function did return, so resolve the step with value=…",)
+                error.args = (f"{error}. So it did happen: resolve it with value=…, and mend what it returns",)
                 await self._named.store_error(call.name, error, "unknown")
                 return StepOutcome(error=error, halted=self.halted(call, self.facts.steps[call.name]))
             return StepOutcome(error=error)

@@ -161,7 +161,9 @@ async def filled_to_show(connection: Connection, record: Record) -> Record:
     try:
         return await filled(connection, record)
     except JournalTruncated as gone:
-        log.warning("record %d is shown without its large value: %s", record.seq, gone)
+        log.warning(
+            "record %d is shown without its large value, which only a backup can bring back: %s", record.seq, gone
+        )
         return record
 
 

@@ -129,7 +129,7 @@ class Redactor:
                 except ConfigError as error:
                     # Not raised: the record that is being written may be that of a payment.
                     self._too_short.add(secret)
-                    log.warning("%s. It is stored as it is: use a longer one", error)
+                    log.warning("%s. It is not redacted: use a longer one, or keep it out of what is stored", error)
         return bool(self._secrets)
 
     def _text(self, text: str) -> str:

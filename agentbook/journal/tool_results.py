@@ -31,10 +31,10 @@ _CELL = re.compile(r"[\\/]ipykernel_\d+[\\/]|^<ipython-input-")
 _OTHER_LOOP = re.compile(r"to a different (event )?loop|Timeout context manager should be used inside a task")
 _LOOP_ADVICE = (
     "this code uses a connection, lock or other object of another event loop: agentbook runs tools, steps, models and "
-    "workflows on a loop of its own. Create the object inside the function. Or keep `loop = "
-    "asyncio.get_running_loop()` where you create it, and write "
-    "`await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(query(…), loop))` in place of `await query(…)`; then "
-    "wait with `await run`, since `run.wait()` would block that loop. Python said: "
+    "workflows on a loop of its own. Create the object inside the tool or step. To share it instead: (1) where you "
+    "create it, keep `loop = asyncio.get_running_loop()`; (2) in the tool, replace `await query(…)` by "
+    "`await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(query(…), loop))`; (3) where you start the run, write "
+    "`await run`, not `run.wait()`. Python said: "
 )
 
 

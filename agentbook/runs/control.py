@@ -376,7 +376,7 @@ async def fail(connection: Connection, run: str, reason: str | None = None) -> N
         UsageError: it is a sub-agent's, which ends with its root.
     """
     if (root := root_of(run)) != run:
-        raise UsageError(f"run {run} is a sub-agent of run {root}, and ends with it: let {root} fail")
+        raise UsageError(f"run {run} is a sub-agent of run {root}, and ends with it: book.get({root!r}).fail()")
     while True:
         current = await _load(connection, run)
         snapshot = current.snapshot
@@ -384,7 +384,7 @@ async def fail(connection: Connection, run: str, reason: str | None = None) -> N
         if snapshot.ended:
             return
         if snapshot.rolling_back:
-            raise NotHalted(f"run {run} is being undone already: `agentbook pending` says if that waits for you")
+            raise NotHalted(f"run {run} is being undone already: do nothing, unless `agentbook pending` lists it")
         if name is None:
             raise NotHalted(f"run {run} is {snapshot.status}, not halted: to end it now, use run.cancel()")
         over = await overrun(connection, snapshot)

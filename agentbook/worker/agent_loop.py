@@ -281,7 +281,7 @@ async def reply_to(
         except ModelError as error:
             said, run = str(error), journal.writer.place.run
             if isinstance(error, CutReply) and run != root_of(run):
-                said += f" It was asked by a sub-agent: run = book.get({run!r})."
+                said += f" Steer the sub-agent, book.get({run!r}), and resume its root, {root_of(run)}."
             failure = FailedRequest(
                 position=journal.position, model=due.model.name, error=ErrorInfo(type="ModelError", message=said),
                 retriable=error.retriable, retry_after=error.retry_after, ms=ms_since(begun),
@@ -336,7 +336,8 @@ def checked(output: Output, call: ToolCall, *, alone: bool) -> PreparedCall:
             assert call.binding is not None, "a call that runs is bound"
             raise Parked(
                 call.binding.run,
-                f"{error}. Change that in the agent's output= type, and start the run again with the same id",
+                f"{error}. Change that in the agent's output= type or its validators, and start the run again with "
+                "the same id and input",
             ) from error
         return answer
 

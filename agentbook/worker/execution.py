@@ -220,7 +220,7 @@ class Execution:
         why = (
             f"{OTHER_CODE} {name!r} than the running processes have (other code, or made with other values), and the "
             "process that started it has left it.\n"
-            f"To go on, start it again with the {name!r} that is meant and the same input: "
+            f"To go on, start it again with the same input and the {name!r} that shall finish it, old or changed: "
             f"book.start(…, run_id={self.run!r}), or run its cell again. Or, if your workers (`agentbook worker`, "
             f"book.register) have the right code now: `agentbook resume {self.run}`. Nothing that finished is repeated."
         )

@@ -173,6 +173,7 @@ class Calls:
             "wait": run.wait,
             "result": run.result,
             "cancel": run.cancel,
+            "fail": run.fail,
             "resume": run.resume,
             "retry": run.retry,
             "renamed": lambda: run.renamed("pay", "charge"),

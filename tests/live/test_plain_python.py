@@ -76,6 +76,9 @@ class Replayed:
         question = asked(self.run, self.questions)
         self.elsewhere(then)
         self.run.answer(question, said)
+        if then is not None:
+            halted(self.run, "another definition")
+            self.run.resume()
 
     def elsewhere(self, then=None):
         self.book.close()
