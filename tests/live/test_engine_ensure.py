@@ -10,7 +10,7 @@ from agentbook import LoopBounds, failpoints
 from agentbook.jetstream.streams import HISTORY, TASKS, TIMERS
 from agentbook.journal.records import Wait
 from agentbook.runs import storage
-from agentbook.runs.control import cancel, resume, retry, start
+from agentbook.runs.control import cancel, fail, resume, retry, start
 from agentbook.runs.effects import ensure
 from agentbook.runs.engine import Engine
 from agentbook.runs.snapshots import StepSnapshot
@@ -189,10 +189,8 @@ async def test_an_input_whose_engine_died_is_finished_when_it_comes_again(connec
     assert (await tasks_of(connection, "r"), await stored(connection, TASKS)) == ([1, 2], 2)
 
 
-async def test_a_rollback_that_a_bound_began_long_after_its_timer_was_armed_is_dispatched_all_the_same(
-    connection, crash
-):
-    """The timer is of the first dispatch, the rollback of the fifth: only its being delivered again tells."""
+async def test_a_saga_that_a_bound_halted_as_its_engine_died_is_rolled_back_only_once_it_is_given_up(connection, crash):
+    """The timer is of the first dispatch, the rollback of the fifth."""
     step = StepSnapshot(loop=LoopBounds(max_duration=1.5))
     run = a_run(saga=True).model_copy(update={"created": soon(0), "steps": {"agent": step}})
     current, _ = await start(connection, run)
@@ -202,6 +200,8 @@ async def test_a_rollback_that_a_bound_began_long_after_its_timer_was_armed_is_d
         await ensure(connection, current)
     crash()
     async with serving(connection) as engine:
+        await reached(connection, "r", lambda run: run.status == "halted" and engine.counts["refused"])
+        await fail(connection, "r", None)
         run = await reached(connection, "r", lambda run: run.status == "rolling_back")
         assert run.steps["agent"].dispatch == 5
         await eventually(lambda: connection.last(TASKS, connection.names.task("billing", "r", "agent", 5)))

@@ -101,13 +101,13 @@ def test_a_run_that_waits_is_not_purged(book):
     run.cancel()
 
 
-def test_a_handler_without_a_journal_that_stood_still_over_the_purge_brings_nothing_back(book):
+def test_a_handler_without_a_journal_that_stood_still_over_the_purge_brings_nothing_back(book, monkeypatch):
     started, gate, ended = threading.Event(), threading.Event(), threading.Event()
 
     @handler("stalls")
     async def stalls(ctx):
         started.set()
-        ctx.stop = lambda signal: None  # it hears of nothing
+        monkeypatch.setattr(type(ctx), "stop", lambda *_: None)  # it hears of nothing
         while not gate.is_set():
             try:
                 await asyncio.sleep(0.02)
