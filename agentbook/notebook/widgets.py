@@ -14,8 +14,9 @@ import uuid
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
 from contextvars import copy_context
+from dataclasses import KW_ONLY, dataclass
 from itertools import count
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 from weakref import WeakKeyDictionary
 
 import anywidget
@@ -201,6 +202,31 @@ class _Views(NamedTuple):
 
 
 _views: WeakKeyDictionary[Book, dict[str, _Views]] = WeakKeyDictionary()
+
+
+@dataclass(frozen=True)
+class RunCard:
+    """A run as a cell shows it: the conversation, and under it the timeline.
+
+    Attributes:
+        run: what is shown.
+        found: how this execution of the cell found the run; None if the cell only shows it.
+        timeline: the timeline is open from the beginning.
+        anew: begins another run, which the card then shows. The button "Begin anew" calls it, in a thread.
+    """
+
+    run: Run
+    _: KW_ONLY
+    found: Literal["new", "taken_up", "finished"] | None = None
+    timeline: bool = False
+    anew: Callable[[], Run] | None = None
+
+    def show(self) -> Future[None]:
+        """Display the card here. The future is done once its static part shows the run as it stands still."""
+        return show(self.run)
+
+    def _ipython_display_(self) -> None:
+        self.show()
 
 
 def show(run: Run) -> Future[None]:
