@@ -276,7 +276,7 @@ def _where(records: Sequence[Record]) -> str:
     if not records:
         return "before the first record"
     last = records[-1]
-    return f"{'after' if last.kind == 'commit' else 'inside'} turn {last.iteration}"
+    return f"{'after' if last.kind == 'commit' else 'inside'} round {last.iteration + 1}"
 
 
 def _finished(records: Sequence[Record]) -> list[tuple[str, str, str]]:

@@ -290,7 +290,7 @@ class ReplayMismatch(JournalError):
             f"  recorded:  {recorded}\n"
             f"  attempted: {attempted}\n"
             + (f"{cause}\n" if cause else "")
-            + "Nothing was written. Bring the old code back and resume, or `run.retry()` to begin the turn again."
+            + "Nothing was written. Bring the old code back and resume, or `run.retry()` to begin the round again."
         )
         self.position = position
         self.recorded = recorded

@@ -69,7 +69,7 @@ class Laboratory {
       input.addEventListener("change", () => this.pick(name, meaning));
       return make("label", { title: meaning }, input, make("span", {}, name.replace("_", " ")));
     };
-    const track = make("fieldset", { class: "ab-track" }, make("legend", {}, "where in the turn"), ...failpoints.map(point));
+    const track = make("fieldset", { class: "ab-track" }, make("legend", {}, "where in the round"), ...failpoints.map(point));
     const ways = Object.entries(HOW).map(([name, word]) =>
       make("label", {}, make("input", { type: "radio", name: `${this.id}-how`, value: name, checked: name === "crash" }), ` ${word}`),
     );

@@ -27,11 +27,23 @@ export function explained(text, terms) {
   });
 }
 
-// How a run stands, of the head of its timeline or chat. What is to check is not explained: the term is another one.
-export function standing({ headline, alarm, check }, { terms, states }) {
-  const kind = alarm ? " ab-alarm" : check ? " ab-unsure" : "";
-  const more = check ? [" · ", make("span", { title: states.interrupted?.meaning }, check)] : [];
-  return make("span", { class: `ab-state${kind}`, role: "status" }, "● ", ...explained(headline, terms), ...more);
+// " · 5 s" since an instant, counting for as long as it is in the page. A screen reader is not told each second.
+export function counting(since) {
+  const node = make("span", { class: "ab-counting", "aria-hidden": "true" });
+  const count = () => {
+    const seconds = Math.floor((Date.now() - Date.parse(since)) / 1000);
+    const minutes = seconds < 60 ? "" : `${Math.floor(seconds / 60)} min `;
+    node.textContent = seconds >= 1 ? ` · ${minutes}${seconds % 60} s` : "";
+    window.setTimeout(() => node.isConnected && count(), 1000);
+  };
+  count();
+  return node;
+}
+
+// How a run stands, of the head of its timeline or chat.
+export function standing({ headline, tone, check, since }, { terms }) {
+  const said = ["● ", ...explained(headline, terms), check && ` · ${check}`, since && counting(since)];
+  return make("span", { class: `ab-state ab-tone-${tone}`, role: "status" }, ...said);
 }
 
 // A name that no other view of the same widget has: its answers are told from theirs by it.

@@ -24,7 +24,7 @@ class View {
 
     this.top = make("div", { class: "ab-head" }, "asking for the timeline…");
     this.legend = make("div", { class: "ab-legend", hidden: true });
-    this.body = make("div", { class: "ab-body", tabindex: 0, role: "group", "aria-label": "turns" });
+    this.body = make("div", { class: "ab-body", tabindex: 0, role: "group", "aria-label": "rounds" });
     this.glossary = make("details", { class: "ab-words", hidden: true });
     const parts = [this.top, this.legend, this.body, this.glossary];
     this.root = make("div", { class: "agentbook-run", role: "figure" }, ...parts);
@@ -187,9 +187,9 @@ class View {
   groupItem(key, ids) {
     const open = Boolean(this.toggled.get(key));
     const [first, last] = [this.blocks.get(ids[0]), this.blocks.get(ids.at(-1))];
-    const count = () => make("em", {}, plural(ids.length, "turn"));
+    const count = () => make("em", {}, plural(ids.length, "round"));
     const records = ` folded · record ${first.first}–${last.last}`;
-    const label = () => [`turns ${first.iteration}–${last.iteration} · `, count(), records];
+    const label = () => [`rounds ${first.iteration + 1}–${last.iteration + 1} · `, count(), records];
     const line = () => make("section", { class: "ab-turn" }, this.toggle(key, open, label()));
     return { key, of: [open, ids.length, last], make: line };
   }

@@ -163,7 +163,7 @@ def _ask(waiting: Waiting) -> Ask:
             title = f"{name} has reached its {waiting.subject}."
             return views.chat.Ask("bound", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)
         case "parked":
-            title = f"{name} needs other code, or a new attempt."
+            title = prose(waiting.raised) or f"{name} cannot go on as it is."
             return views.chat.Ask("parked", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)
 
 

@@ -28,10 +28,10 @@ from agentbook.errors import (
 )
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.check import CheckReport
+from agentbook.journal.error_places import place_in_user_code
 from agentbook.journal.reader import FoldCache, audit, read_fold, read_journal
 from agentbook.journal.records import FailedRequest, ModelResponse, Record
 from agentbook.journal.rollback import RollbackSummary, summarize
-from agentbook.journal.tool_results import place_in_user_code
 from agentbook.runs import storage
 from agentbook.runs.children import children_in
 from agentbook.runs.effects import halts_of, raise_at_bound
@@ -67,7 +67,7 @@ class RunInfo:
         cause: why it failed or halted, or None.
         waits: what it waits for, or None: ``until 2026-03-01 09:30:00 UTC, or for a follow-up``.
         ended: RFC 3339 time at which it ended, or None.
-        check: what a person should look at though it is completed, or None: ``1 call to check: refund``.
+        check: what a person should look at though it is completed, or None: ``look whether refund happened``.
         where: the innermost place in the user's code that raised what failed it, or None.
     """
 

@@ -31,7 +31,7 @@ def demo(
     crash: Annotated[
         str | None,
         typer.Option(
-            metavar="FAILPOINT[@TURN][:TOOL]",
+            metavar="FAILPOINT[@ITERATION][:TOOL]",
             help=f"Where the first process is killed: {', '.join(failpoints())}.",
             show_default=_DEFAULT_FAULT,
         ),
@@ -75,7 +75,7 @@ def demo(
 
 def _report(outcome: Outcome) -> str:
     return page(
-        "agentbook demo: a process dies in the middle of a turn",
+        "agentbook demo: a process dies in the middle of a round",
         outcome.timeline,
         outcome.graph,
         paragraphs=outcome.story,

@@ -107,7 +107,7 @@ def show(
     run: RunId,
     folder: Folder = None,
     url: Url = None,
-    full: Annotated[bool, typer.Option("--full", help="Cut no message and no name, and fold no turn.")] = False,
+    full: Annotated[bool, typer.Option("--full", help="Cut no message and no name, and fold no round.")] = False,
     json: AsJson = False,
 ) -> None:
     """Show a run's timeline: who did what, what was replayed, who fenced whom."""
@@ -117,7 +117,7 @@ def show(
         if json:
             as_json({"run": asdict(info), "timeline": timeline.to_json()})
         else:
-            shown = render(timeline)
+            shown = render(timeline, commands=True)
             say(shown)
             if full and (trace := _traceback(handle)) is not None:
                 say(prose(trace))
@@ -157,7 +157,7 @@ def resume(
     folder: Folder = None,
     url: Url = None,
     force: Force = False,
-    max_iterations: Annotated[float | None, typer.Option(help="It may take so many turns for one answer.")] = None,
+    max_iterations: Annotated[float | None, typer.Option(help="It may take so many rounds for one answer.")] = None,
     timeout: Annotated[float | None, typer.Option(help="It may work so many seconds at a stretch.")] = None,
     max_duration: Annotated[float | None, typer.Option(help="It may last so many seconds, waits included.")] = None,
     max_tokens: Annotated[float | None, typer.Option(help="It may spend so many tokens in all.")] = None,
@@ -187,7 +187,7 @@ def resume(
 
 
 def retry(run: RunId, folder: Folder = None, url: Url = None) -> None:
-    """Begin the halted turn of a run again, as a new attempt."""
+    """Begin the halted round of a run again, as a new attempt."""
     with opened(folder, url) as book:
         book.get(run).retry()
     say(f"run {run}: a new attempt is dispatched")
@@ -294,7 +294,7 @@ def table(found: list[RunInfo], width: int | None) -> list[str]:
         width: the terminal's; None for no terminal: nothing is cut.
     """
     now = datetime.now(UTC)
-    rows = [("RUN", "AGENT", "STATUS", "TURNS", "AGE"), *(_who(info, now) for info in found)]
+    rows = [("RUN", "AGENT", "STATUS", "ROUNDS", "AGE"), *(_who(info, now) for info in found)]
     tails = [("WAITS", "CAUSE"), *((_line(info.waits), _line(info.cause or info.check)) for info in found)]
     widths = [max(cell_len(row[column]) for row in rows) for column in range(5)]
     waits = max(cell_len(tail[0]) for tail in tails)
@@ -419,8 +419,8 @@ def show_journal(
         as_json([_as_json(record) for record in records])
         return
     for record in records:
-        where = f"{record.iteration}.{record.attempt}"
-        say(f"{record.seq:>6}  turn {where:<5} claim {record.claim[:6]}  {record.kind:<13} {_record_fields(record)}")
+        where = f"{record.iteration + 1}.{record.attempt}"
+        say(f"{record.seq:>6}  round {where:<5} claim {record.claim[:6]}  {record.kind:<13} {_record_fields(record)}")
 
 
 def check(run: RunId, folder: Folder = None, url: Url = None, json: AsJson = False) -> None:

@@ -46,7 +46,7 @@ def worker(
     folder: Folder = None,
     url: Url = None,
     engine: Annotated[bool, typer.Option(help="Move runs too; some process must.")] = True,
-    drain: Annotated[float, typer.Option(min=0, help="Seconds that a stop waits for the turns in hand.")] = 20.0,
+    drain: Annotated[float, typer.Option(min=0, help="Seconds that a stop waits for the rounds in hand.")] = 20.0,
     broken: Annotated[float, typer.Option(min=1, help="Seconds without pulling after which to give up.")] = 60.0,
     quiet: Annotated[bool, typer.Option("--quiet", help="Say only what goes wrong.")] = False,
 ) -> None:
@@ -131,7 +131,7 @@ def _drain(book: Book, asked: _Asked, seconds: float, tell: Callable[[str], None
     if asked.times > 1 or seconds <= 0:
         return
     if holding:
-        turns = "1 turn" if len(holding) == 1 else f"{len(holding)} turns"
+        turns = "1 round" if len(holding) == 1 else f"{len(holding)} rounds"
         tell(f"stopping: {turns} in hand may finish within {seconds:g} s; stop again to give back now")
     drained = book.service.submit(book.worker.drain(seconds))
     end = time.monotonic() + seconds + 1

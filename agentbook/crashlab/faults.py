@@ -24,7 +24,7 @@ class Fault:
     Attributes:
         failpoint: the failpoint's name; see `failpoints`.
         kind: ``crash`` is SIGKILL, ``stall`` is SIGSTOP until somebody sends SIGCONT.
-        iteration: only in this turn; None for any.
+        iteration: only in this iteration, counted from 0, which views call round 1; None for any.
         tool: only at this tool (or model); None for any.
         nth: at the nth time all that holds, from 1.
     """
@@ -56,7 +56,7 @@ def parse_fault(text: str, kind: FaultKind = "crash") -> Fault:
     """Read a fault as it is written on a command line.
 
     Args:
-        text: ``FAILPOINT[@TURN][:TOOL]``, for example ``inside_tool@1:refund``.
+        text: ``FAILPOINT[@ITERATION][:TOOL]``, for example ``inside_tool@1:refund``.
         kind: ``crash`` or ``stall``.
 
     Raises:
@@ -65,7 +65,7 @@ def parse_fault(text: str, kind: FaultKind = "crash") -> Fault:
     head, _, tool = text.partition(":")
     failpoint, _, iteration = head.partition("@")
     if iteration and not iteration.isdigit():
-        raise ConfigError(f"{text!r}: write FAILPOINT[@TURN][:TOOL], for example inside_tool@1:refund")
+        raise ConfigError(f"{text!r}: write FAILPOINT[@ITERATION][:TOOL], for example inside_tool@1:refund")
     return Fault(failpoint, kind, iteration=int(iteration) if iteration else None, tool=tool or None)
 
 

@@ -369,7 +369,7 @@ class Journal:
             "below": below,
         }  # fmt: skip
         fields |= {name: value for name, value in optional.items() if value is not None}
-        record = await self.writer.append(Commit.model_validate(fields), what="the state of the turn")
+        record = await self.writer.append(Commit.model_validate(fields), what="the state of the round")
         assert isinstance(record, Commit)
         failpoint("after_commit", record.iteration)
         return record
@@ -421,7 +421,7 @@ class Journal:
         if self.keeper is None or not (self.keeper.gone or isinstance(raised, _TAKEN)):
             return
         while True:
-            await self.keeper.stay(raised or Signal("the turn has ended"), early=False)
+            await self.keeper.stay(raised or Signal("the round has ended"), early=False)
 
     def go_on(self) -> None:
         """The run goes on after a pause, with the code that has waited, and under a new claim."""
@@ -484,7 +484,7 @@ class Journal:
     def _take(self) -> int:
         if self._position >= self._max_calls:
             raise CallLimit(
-                f"more than {self._max_calls} calls in one turn: let the agent continue in a new turn, or raise "
+                f"more than {self._max_calls} calls in one round: let the agent continue in a new round, or raise "
                 "max_calls (AGENTBOOK_MAX_CALLS)."
             )
         self._position += 1

@@ -77,7 +77,7 @@ class CheckReport:
 
     def __str__(self) -> str:
         if not self.violations:
-            return f"clean: {self.records} records keep every rule"
+            return f"✓ the journal is sound ({self.records} records)"
         return "\n".join([f"{len(self.violations)} violations in {self.records} records", *map(str, self.violations)])
 
     __repr__ = __str__

@@ -214,7 +214,7 @@ def refuse_missing_calls(past: Fold, attempt: int, made: int) -> None:
     left = [position for position in past.attempt(attempt).calls if position >= made]
     if left:
         recorded = past.attempt(attempt).calls[min(left)]
-        raise ReplayMismatch(min(left), _shown(recorded), "the end of the turn", _cause(past))
+        raise ReplayMismatch(min(left), _shown(recorded), "the end of the round", _cause(past))
 
 
 def open_before(past: Fold, attempt: int) -> list[PastCall]:
@@ -335,7 +335,7 @@ def _rendered(name: str, value: JsonValue) -> str:
 
 def _cause(past: Fold) -> str:
     return (
-        "Likely cause: the code of the agent, handler or tools changed after the turn began, or it depends on "
+        "Likely cause: the code of the agent, handler or tools changed after the round began, or it depends on "
         "something that differs between runs (time, random numbers, a global)."
         if past.holder is not None
         else ""

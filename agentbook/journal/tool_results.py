@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 import traceback
 from collections.abc import Sequence
-from pathlib import Path, PurePath
 from typing import cast
 
 from pydantic import JsonValue
 
 from agentbook.errors import Failure, PayloadTooLarge, ToolError, ValueNotJournalable
+from agentbook.journal.error_places import with_cell_numbers
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Answer, ErrorInfo, Interruption, Replay, ToolResult
 from agentbook.journal.writer import Writer
@@ -19,13 +19,6 @@ _ERROR_CHARACTERS = 16_384
 _FRAMES = 12
 _OF_A_GROUP = 3
 """How many errors of a group are shown."""
-
-_FRAME = re.compile(
-    r'^  File "(?P<file>[^"\n]+)", line (?P<line>\d+), in (?P<name>\S+)(?:\n    (?P<code>\S.*))?$', re.M
-)
-_NOT_THEIRS = re.compile(r"[\\/](site-packages|dist-packages|lib[\\/]python3[^\\/]*)[\\/]|^<frozen ")
-_OURS = str(Path(__file__).parent.parent / "_")[:-1]
-_CELL = re.compile(r"[\\/]ipykernel_\d+[\\/]|^<ipython-input-")
 
 # In the words of asyncio, and of aiohttp.
 _OTHER_LOOP = re.compile(r"to a different (event )?loop|Timeout context manager should be used inside a task")
@@ -49,7 +42,7 @@ def error_info(error: BaseException | str) -> ErrorInfo:
         text, trace = _text_and_trace(error)
     except Exception as broken:  # noqa: BLE001 - user code: whatever its `__str__` raises must not hide the error itself
         text = trace = f"its text cannot be made: {type(broken).__name__}"
-    return ErrorInfo(type=kind, message=shortened(text), traceback=shortened(trace))
+    return ErrorInfo(type=kind, message=shortened(text), traceback=shortened(with_cell_numbers(trace)))
 
 
 def _text_and_trace(error: BaseException) -> tuple[str, str]:
@@ -135,23 +128,3 @@ def shortened(text: str) -> str:
     text = text.encode("utf-8", "backslashreplace").decode()
     left = len(text) - _ERROR_CHARACTERS
     return text if left <= 0 else f"{text[:_ERROR_CHARACTERS]} … ({left:,} more characters)"
-
-
-def place_in_user_code(error: ErrorInfo) -> str | None:
-    """The innermost place in the user's code, with its line: ``billing.py:12, in answer: return rates[currency]``.
-
-    None if there is none.
-    A cell's file is named after the kernel's process: it is called ``cell``, so that a notebook that is run twice
-    says the same.
-    """
-    frames = [frame for frame in _FRAME.finditer(error.traceback or "") if _theirs(frame["file"])]
-    if not frames:
-        return None
-    innermost = frames[-1]
-    file = "cell" if _CELL.search(innermost["file"]) else PurePath(innermost["file"]).name
-    code = f": {innermost['code']}" if innermost["code"] else ""
-    return f"{file}:{innermost['line']}, in {innermost['name']}{code}"
-
-
-def _theirs(file: str) -> bool:
-    return not file.startswith(_OURS) and _NOT_THEIRS.search(file) is None

@@ -388,7 +388,7 @@ class LiveTimeline(LiveView):
     def connection_changed(self, gone: bool) -> list[views_timeline.Message]:
         if not gone:
             return []  # the next look at the run says how it stands
-        head = replace(self._timeline.head, headline=GONE, alarm=True)
+        head = replace(self._timeline.head, headline=GONE, alarm=True, tone="bad", since=None)
         return self._say(replace(self._timeline, head=head))
 
     def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[views_timeline.Message]:

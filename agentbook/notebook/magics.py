@@ -666,7 +666,7 @@ class CrashMagics(AgentbookMagics):
     @no_var_expand
     @errors_in_one_line
     def crash(self, line: str) -> None:
-        """Kill whoever works on the next run, at a failpoint: ``%crash FAILPOINT[@TURN][:TOOL] [--stall] [--kernel]``.
+        """Kill the next run's process at a failpoint: ``%crash FAILPOINT[@ITERATION][:TOOL] [--stall] [--kernel]``.
 
         Alone it opens the laboratory, where you pick all that and watch both processes.
 
@@ -682,7 +682,7 @@ class CrashMagics(AgentbookMagics):
         The failpoints, each a moment between two durable writes:
         """
         arguments = Arguments("%crash", hint="For example %crash after_intent:refund. The failpoints: %crash?")
-        arguments.add_argument("failpoint", metavar="FAILPOINT[@TURN][:TOOL]", nargs="?")
+        arguments.add_argument("failpoint", metavar="FAILPOINT[@ITERATION][:TOOL]", nargs="?")
         arguments.add_argument("--stall", action="store_true")
         arguments.add_argument("--kernel", action="store_true")
         given = arguments.read(line)

@@ -126,7 +126,8 @@ async def differences(run: LoadedRun, what: Runnable | Workflow, *, strict: bool
     async for drift in _drifts(run, what, model, strict):
         places.setdefault(drift.what, []).append(drift.where)
     return [
-        f"{first}{f' (and in {len(more)} more turns)' if more else ''}{what}" for what, (first, *more) in places.items()
+        f"{first}{f' (and in {len(more)} more rounds)' if more else ''}{what}"
+        for what, (first, *more) in places.items()
     ]
 
 
@@ -165,7 +166,7 @@ async def _drift_of(turn: Replayer, registration: Registration) -> Drift | None:
     except JournalError:
         raise
     except Exception as error:  # noqa: BLE001 - the user's code, which went further when it was recorded
-        return Drift(where(place, journal.position), both("the turn went on", f"{type(error).__name__}: {error}"))
+        return Drift(where(place, journal.position), both("the round went on", f"{type(error).__name__}: {error}"))
     return None
 
 
@@ -241,7 +242,7 @@ class ReadOnlyWriter(Writer):
         if self._end is None:
             raise self.end(Unrecorded("the recording ends here"))
         if not isinstance(record, Commit):
-            raise self._drift("nothing more before the end of the turn", _told(record))
+            raise self._drift("nothing more before the end of the round", _told(record))
         hidden = {"output": self.redactor.value(record.output), "state": self.redactor.value(record.state)}
         recorded, ours = self._end, record.model_copy(update=hidden)
         if (recorded.action, recorded.output) != (ours.action, ours.output):
@@ -259,7 +260,7 @@ class ReadOnlyWriter(Writer):
         """Refuse what is about to run."""
         if self._end is None:
             raise self.end(Unrecorded("the recording ends here"))
-        raise self._drift("nothing more before the end of the turn", "a call that is not recorded")
+        raise self._drift("nothing more before the end of the round", "a call that is not recorded")
 
     confirm_tail = confirm_held
 
@@ -312,7 +313,7 @@ class RecordedPlacement(Placement):
 
 def where(place: Place, position: int) -> str:
     """A place in a run, for people."""
-    return f"run {place.run}, turn {place.iteration}, position {position}"
+    return f"run {place.run}, round {place.iteration + 1}, position {position}"
 
 
 def both(recorded: str, attempted: str) -> str:
@@ -327,7 +328,7 @@ def _told(record: Record) -> str:
         case Commit(action="complete"):
             return f"the end of the run, with {_shown(record.output)}"
         case Commit():
-            return "another turn" if record.action == "continue" else f"an end by {record.action}"
+            return "another round" if record.action == "continue" else f"an end by {record.action}"
         case StepAttempt() | StepValue():
             return f"step {record.name}"
         case _:

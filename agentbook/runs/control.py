@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Collection, Mapping
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Literal
 
@@ -38,7 +39,7 @@ from agentbook.runs.events import event_of
 from agentbook.runs.inputs import arrivals
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, Budget
 from agentbook.runs.liveness import holding_of, living_holder
-from agentbook.runs.snapshots import TERMINAL, Final, RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import PURGED_HOURS, TERMINAL, Final, RunSnapshot, StepSnapshot
 from agentbook.runs.storage import Versioned, store
 from agentbook.runs.timers import arm_timers, now_of
 from agentbook.runs.transitions import (
@@ -117,7 +118,8 @@ def attachable(run: RunSnapshot, wanted: RunSnapshot) -> None:
         RunEnded: it was purged.
     """
     if run.status == "purged":
-        raise RunEnded(f"run {run.run} was purged, its id cannot be used again yet: start it under another id")
+        free = datetime.fromisoformat((run.final and run.final.at) or run.created) + timedelta(hours=PURGED_HOURS)
+        raise RunEnded(f"run {run.run} was purged, and its id is taken until {free:%Y-%m-%d %H:%M} UTC: use another id")
     if same(run.input, wanted.input):
         wanted = wanted.model_copy(update={"input": run.input})
     if _identity(run) != _identity(wanted):
@@ -416,7 +418,7 @@ async def retry(connection: Connection, run: str) -> Versioned:
             raise RunEnded(f"run {run} is {snapshot.status}: {anew}")
         halted = [name for name, step in snapshot.steps.items() if step.status == "halted"]
         if not halted:
-            raise NotHalted(f"run {run} is {snapshot.status}, not halted: there is no turn to begin again")
+            raise NotHalted(f"run {run} is {snapshot.status}, not halted: there is no round to begin again")
         saved = await _dispatch_again(connection, current, halted, new_attempt=True)
         if saved is not None:
             await ensure(connection, saved)

@@ -18,6 +18,7 @@ from agentbook.errors import (
 )
 from agentbook.ids import run_of
 from agentbook.jetstream.connection import Connection
+from agentbook.journal.error_places import who_raised
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.reader import FoldCache, read_fold
@@ -49,6 +50,7 @@ class Waiting:
         input: what the halted call was called with.
         key: the halted call's idempotency key, as other services were given it.
         cause: why it halts or is parked.
+        raised: of a run that its own code has parked, which function raised what, and where.
         until: of a question or approval, until when the run waits (RFC 3339); empty if it does for ever.
         do: the call that settles it, to be completed.
         command: the same in a shell.
@@ -67,6 +69,7 @@ class Waiting:
     cause: str = ""
     until: str = ""
     key: str = ""
+    raised: str = ""
 
 
 async def waiting_for_people(connection: Connection) -> list[Waiting]:
@@ -158,13 +161,13 @@ async def _parked(connection: Connection, run: RunSnapshot, name: str, step: Ste
         closed = (await read_fold(connection, run.run, name, step.head, FoldCache())).closed_by
     except JournalError:
         closed = None  # its journal cannot be read, and that halts it
-    over = step.over
+    over, error = step.over, None
     if closed is not None:
         since = closed.at
     if isinstance(closed, Pause) and over is None and not step.lacks_code:
         if closed.reason == "halt":
             return None
-        over = closed.over
+        over, error = closed.over, closed.error
     if over is not None:
         bound = over.bound
         return Waiting(
@@ -177,7 +180,7 @@ async def _parked(connection: Connection, run: RunSnapshot, name: str, step: Ste
         "parked", run.run, name, run.type_of(name), since,
         f"book.get({run.run!r}).resume() once its code is right, or .retry() for a new attempt",
         f"{_shell('resume', run.run)} (or {_shell('retry', run.run)})",
-        cause=step.halt or "",
+        cause=step.halt or "", raised="" if error is None else who_raised(error),
     )  # fmt: skip
 
 

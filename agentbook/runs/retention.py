@@ -24,9 +24,9 @@ from agentbook.journal.writer import Place, TailMoved, Writer
 from agentbook.runs import storage
 from agentbook.runs.children import children
 from agentbook.runs.control import end
-from agentbook.runs.snapshots import Final, RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import PURGED_HOURS, Final, RunSnapshot, StepSnapshot
 
-TOMBSTONE_TTL = "720h"
+TOMBSTONE_TTL = f"{PURGED_HOURS}h"
 """30 days: longer than any holder stands still and then wakes."""
 
 _VALUE_SECONDS = 3600.0

@@ -186,7 +186,7 @@ class ServiceApi:
         now = await inputs.withdraw(self._connection, found.run, found.step, found.request_id)
         reply = await self._described(now)
         if now.state != "withdrawn":
-            where = f" in turn {now.iteration}, position {now.position}" if now.iteration is not None else ""
+            where = f" in round {now.iteration + 1}, position {now.position}" if now.iteration is not None else ""
             raise _Refused(409, f"input {now.request_id} is {now.state}{where}: it cannot be withdrawn", reply)
         return reply
 

@@ -21,6 +21,9 @@ StepStatus = Status | Literal["pending"]
 AGENT_STEP = "agent"
 """The one step of an agent's run."""
 
+PURGED_HOURS = 720
+"""For so long the id of a purged run stays taken."""
+
 TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "aborted", "purged"})
 
 OTHER_CODE = "it was started with another definition of"

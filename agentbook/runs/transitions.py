@@ -193,14 +193,14 @@ def overrun_of(now: Moment, bound: str) -> tuple[Overrun, str]:
     run, step, limit = now.run, now.step, now.step.bounds[bound]
     if bound == "max_iterations":
         reached = step.iteration - step.answered
-        told = f"{limit:.0f}, and it has taken {reached} turn{'s'[: reached != 1]} without a final answer"
+        told = f"{limit:.0f}, and it has taken {reached} round{'s'[: reached != 1]} without a final answer"
     elif bound == "max_duration":
         # A timer is due by the server's clock, which may be ahead of ours by a little.
         reached = max(limit, round(_seconds_gone(now), 3))
         told = f"{limit:.10g} s, and {reached:.1f} s have passed since it began, waits included"
     else:
         reached = limit
-        told = f"{limit:.10g} s, and {'it has worked longer' if step.self_timed else 'its turn took longer'}"
+        told = f"{limit:.10g} s, and {'it has worked longer' if step.self_timed else 'its round took longer'}"
     part = f" (step {now.name})" if len(run.steps) > 1 else f" (agent {run.type})" if run.parent else ""
     return Overrun(run=run.run, bound=bound, limit=limit, reached=reached), f"{bound} of run {run.run}{part} is {told}"
 
@@ -235,7 +235,7 @@ def out_of_time(now: Moment, bound: str) -> RunSnapshot:
 
 def timeout_error(step: StepSnapshot) -> ErrorInfo:
     """Return what an attempt fails with that has timed out."""
-    told = f"turn {step.iteration}, attempt {step.attempt} took over {step.timeout:g} s"
+    told = f"round {step.iteration + 1}, attempt {step.attempt} took over {step.timeout:g} s"
     return ErrorInfo(type="TimeoutError", message=told)
 
 

@@ -530,7 +530,7 @@ class Transcript:
         self, record: Record, kind: EntryKind, who: str, text: str = "", *, how: str = "", note: str = ""
     ) -> Entry:
         attempt = f"attempt {record.attempt}" if record.attempt > 1 else ""
-        parts = (record.step if self._several else "", f"turn {record.iteration}", attempt, how)
+        parts = (record.step if self._several else "", f"round {record.iteration + 1}", attempt, how)
         where = " · ".join(part for part in parts if part)
         return Entry(str(record.seq), record.seq, kind, who, where, text, note=note)
 
@@ -642,4 +642,4 @@ class Drafts:
 
 
 def _where(piece: Preview) -> str:
-    return f"turn {piece.iteration}" + (f" · attempt {piece.attempt}" if piece.attempt > 1 else "") + " · live"
+    return f"round {piece.iteration + 1}" + (f" · attempt {piece.attempt}" if piece.attempt > 1 else "") + " · live"

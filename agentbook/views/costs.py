@@ -81,7 +81,7 @@ class Costs:
 
     def __str__(self) -> str:
         lines = [f"{self.run} · {_in_words(self.total)}"]
-        for title, spent in (("model", self.by_model), ("turn", self.by_turn)):
+        for title, spent in (("model", self.by_model), ("round", self.by_turn)):
             table = [_cells(each, self.total) for each in _shortened(spent)]
             lines += ["", *_aligned([[title, *_columns(self.total)], *table])]
         return "\n".join(lines)
@@ -228,7 +228,7 @@ def _aligned(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 def _html(found: Costs) -> str:
     head = "".join(f'<th scope="col">{escape(name)}</th>' for name in _columns(found.total))
     parts: list[str] = []
-    for title, spent in (("model", found.by_model), ("turn", found.by_turn)):
+    for title, spent in (("model", found.by_model), ("round", found.by_turn)):
         body = "".join(_row(each, found.total) for each in _shortened(spent))
         parts.append(f'<thead><tr><th scope="col">{title}</th>{head}</tr></thead><tbody>{body}</tbody>')
     foot = f"<tfoot>{_row(found.total, found.total)}</tfoot>"

@@ -41,7 +41,7 @@ SIGNS: dict[str, str] = {
 }  # fmt: skip
 """A sign for each status, so that none is told by its colour alone."""
 
-_COLUMNS = ("RUN", "AGENT", "STATUS", "STARTED", "TURNS", "TOKENS", "WAITS FOR, OR WHY")
+_COLUMNS = ("RUN", "AGENT", "STATUS", "STARTED", "ROUNDS", "TOKENS", "WAITS FOR, OR WHY")
 _WORDS = {"rolling_back": "rolling back"}
 _LONGEST = 160
 

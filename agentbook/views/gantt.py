@@ -259,7 +259,7 @@ def _rests(held: Sequence[ClaimSpan], timeline: Timeline) -> Iterator[Rest]:
         return  # steps beside each other: that one has no holder is no rest of the run
     for one, following in pairwise(held):
         if following.begin > one.end:
-            why = {"paused": "waited", "lost": "nobody had it"}.get(one.ended, "between turns")
+            why = {"paused": "waited", "lost": "nobody had it"}.get(one.ended, "between rounds")
             yield Rest(one.end, following.begin, why)
 
 
@@ -523,7 +523,9 @@ def _table(gantt: Gantt) -> str:
         f'<td class="ab-text">{escape(beside(line).removeprefix(" · "))}</td></tr>'
         for line in gantt.lines
     )
-    head = "".join(f'<th scope="col">{name}</th>' for name in ("turn", "call", "what each holder did", "together with"))
+    head = "".join(
+        f'<th scope="col">{name}</th>' for name in ("round", "call", "what each holder did", "together with")
+    )
     more = f"<p>{gantt.left_out:,} calls in the middle are left out.</p>" if gantt.left_out else ""
     return (
         f'<details class="ab-words"><summary>as a table</summary>{more}<table class="ab-list"><thead><tr>{head}</tr>'

@@ -35,7 +35,7 @@ from agentbook.errors import MissingExtra
 from agentbook.views.timeline import Head, Message, Timeline
 from agentbook.views.timeline_types import Block, Chip, ChipKind, Mark, Row, own, to_json
 from agentbook.views.untrusted_text import visible
-from agentbook.views.words import KINDS, MODEL_SIGN, STATES, State, plural, spans
+from agentbook.views.words import KINDS, MODEL_SIGN, STATES, State, plural, spans, status
 
 NodeKind = ChipKind | Literal["start", "end", "lost", "holder", "pause", "fold"]
 EdgeKind = Literal["next", "lost", "fence"]
@@ -290,7 +290,7 @@ class _Drawing:
     def _end(self) -> None:
         cause = self.headline.partition(" · ")[2] if self.status in _BADLY else ""
         error: State | None = "error" if self.status in ("failed", "aborted") else None
-        self.add("end", self.status.replace("_", " "), visible(cause, 60) if cause else "", state=error)
+        self.add("end", status(self.status), visible(cause, 60) if cause else "", state=error)
 
     def _step(self, step: str | None) -> None:
         """Begin where the step begins: after the last node of each step before it."""
@@ -341,7 +341,7 @@ class _Drawing:
         self.turn = block.id
         for number, row in enumerate(block.rows):
             self._row(row, block, number)
-        title = block.title if count == 1 else f"turns {block.iteration}–{last.iteration} · ×{count}"
+        title = block.title if count == 1 else f"rounds {block.iteration + 1}–{last.iteration + 1} · ×{count}"
         if before == len(self.nodes):
             self.add("fold", "no call yet" if block.outcome == "running" else "no call")
         inside = tuple(node.id for node in self.nodes[before:])
@@ -417,7 +417,7 @@ class _Drawing:
         self.turn = blocks[0].id
         self.add(
             "fold",
-            f"turns {blocks[0].iteration}–{blocks[-1].iteration} · ×{len(blocks)}",
+            f"rounds {blocks[0].iteration + 1}–{blocks[-1].iteration + 1} · ×{len(blocks)}",
             ", ".join(f"{name} ×{count}" for name, count in calls),
             plural(takeovers, "takeover") if takeovers else "",
         )

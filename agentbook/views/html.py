@@ -51,8 +51,10 @@ _RULES = """
  border-bottom:1px solid var(--ab-line)}
  .ab-head b{font-size:14px}
  .ab-state{font-weight:600;color:var(--ab-ran)}
- .ab-state.ab-alarm{color:var(--ab-unk)}
- .ab-state.ab-unsure{color:var(--ab-int)}
+ .ab-state.ab-tone-busy{color:var(--ab-rep)}
+ .ab-state.ab-tone-quiet{color:var(--ab-dim)}
+ .ab-state.ab-alarm,.ab-state.ab-tone-bad{color:var(--ab-unk)}
+ .ab-state.ab-tone-you{color:var(--ab-int)}
  .ab-push{flex:1}
  .ab-dim,.ab-legend,.ab-words{color:var(--ab-dim)}
  .ab-title{margin:0 0 4px;font-size:12.5px;font-weight:600;color:var(--ab-dim)}
@@ -150,15 +152,11 @@ def render(timeline: Timeline, *, fold: bool | None = None) -> str:
 def heading(head: Head) -> str:
     """What is said of the run as a whole."""
     agent = "" if head.agent is None else f'<span class="ab-dim"><bdi>{escape(head.agent)}</bdi></span> '
-    alarm = " ab-alarm" if head.alarm else " ab-unsure" if head.check else ""
-    # Not explained: the check that this view's words speak of is another one.
-    check = (
-        f' · <span title="{escape(STATES["interrupted"].meaning)}">{escape(head.check)}</span>' if head.check else ""
-    )
+    check = f" · {escape(head.check)}" if head.check else ""
     return (
         f'<div class="ab-head"><b><bdi>{escape(head.run)}</bdi></b> {agent}'
-        f'<span class="ab-state{alarm}">● {explained(head.headline)}{check}</span><span class="ab-push"></span>'
-        f' <span class="ab-dim">{explained(head.detail)}</span></div>'
+        f'<span class="ab-state ab-tone-{head.tone}">● {explained(head.headline)}{check}</span>'
+        f'<span class="ab-push"></span> <span class="ab-dim">{explained(head.detail)}</span></div>'
     )
 
 
@@ -204,7 +202,7 @@ def _folded(blocks: Sequence[Block]) -> Iterator[str]:
         quiet = all(block.quiet for block in blocks)
         how = "each committed without incident" if quiet else "folded; the newest incidents are shown"
         summary = (
-            f"turns {first.iteration}–{last.iteration} · <em>{plural(len(blocks), 'turn')}</em> {how} · "
+            f"rounds {first.iteration + 1}–{last.iteration + 1} · <em>{plural(len(blocks), 'round')}</em> {how} · "
             f"record {first.first}–{last.last}"
         )
     if len(blocks) <= _SHOWN_IN_FULL:
@@ -219,7 +217,7 @@ def _folded(blocks: Sequence[Block]) -> Iterator[str]:
 def _lines(blocks: Sequence[Block]) -> str:
     half = _MAX_LINES // 2
     shown = blocks if len(blocks) <= _MAX_LINES else [*blocks[:half], None, *blocks[-half:]]
-    more = f"<li>… {plural(len(blocks) - 2 * half, 'turn')} more …</li>"
+    more = f"<li>… {plural(len(blocks) - 2 * half, 'round')} more …</li>"
     return "".join(
         more if block is None else f"<li>{escape(block.title)} · {escape(block.headline)} · {escape(block.line)}</li>"
         for block in shown

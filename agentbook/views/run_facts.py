@@ -22,6 +22,7 @@ from agentbook.journal.records import (
     StepValue,
     ToolIntent,
     ToolResult,
+    Wait,
 )
 from agentbook.runs.snapshots import RunSnapshot, Status, StepSnapshot, StepStatus
 from agentbook.views.untrusted_text import visible
@@ -68,6 +69,7 @@ class StepFacts:
         attempts: attempts that a turn may take; None for one.
         timeout: seconds that an attempt may take; None for ever.
         waits: what it waits for, in words; empty if it does not wait.
+        wait: the same as it is stored.
         failure: how its last attempt failed: while another one is tried, or because none is.
         unjournaled: its handler opened no journal, so that its turns are counted by the engine alone.
         state_bytes: of a handler without a journal, the size of what its last turn left.
@@ -81,6 +83,7 @@ class StepFacts:
     attempts: int | None = None
     timeout: float | None = None
     waits: str = ""
+    wait: Wait | None = None
     failure: str | None = None
     unjournaled: bool = False
     state_bytes: int = 0
@@ -174,6 +177,7 @@ def _step(step: StepSnapshot, ended_by: ErrorInfo | None) -> StepFacts:
         attempts=step.retry.max_attempts if step.retry is not None else None,
         timeout=step.timeout,
         waits=waiting(step),
+        wait=step.wait if step.status == "waiting" else None,
         failure=_told(ended_by or step.failure) or None,
         unjournaled=unjournaled,
         state_bytes=len(to_json(step.state)) if unjournaled and step.state is not None else 0,

@@ -16,27 +16,30 @@ _WHERE = 6
 _EDGE = 20
 
 
-def render(timeline: Timeline, *, width: int = WIDTH, fold: bool | None = None) -> str:
+def render(timeline: Timeline, *, width: int = WIDTH, fold: bool | None = None, commands: bool = False) -> str:
     """The timeline as text of at most `width` columns.
 
     Args:
         timeline: what `timeline.build` returned.
         width: columns of the terminal.
         fold: show turns without incident as one line; None folds them in a run of more than three turns.
+        commands: say which shell command answers each open question.
 
     Example:
         >>> print(render(build(records)))
     """
     head = timeline.head
     names = " · ".join(part for part in (head.run, head.agent, head.headline, head.check) if part)
-    lines = [*_wrapped(names, "", width), head.detail]
+    lines = [*_wrapped(names, "", width), " · ".join(filter(None, (head.detail, head.journal)))]
     if fold is None:
         fold = not is_whole() and sum(bool(block.rows) for block in timeline.blocks) > 3
     for block in timeline.blocks:
         if fold and block.quiet and block is not timeline.blocks[-1]:
-            lines += _wrapped(f"{block.title} · {block.line}", "", width)
+            lines += _wrapped(f"{block.title} · {block.line or block.headline}", "", width)
         else:
             lines += ["", *_block(block, width)]
+            if commands:
+                lines += [f"  {chip.command}" for row in block.rows for chip in row.chips if chip.command]
     return "\n".join(line.rstrip() for line in lines)
 
 
@@ -69,6 +72,8 @@ def _row(block: Block, row: Row, width: int) -> Iterator[str]:
         left = f"    {'' if where is None else where:>{_WHERE - 4}}  {_padded(_named(chip), _NAME)} "
         left += f"{chip.declared or '':<7}"
         yield from _wrapped(f"{_sign(chip.state)} {chip.note}", " " * (_columns(left) + 2), width, first=left)
+        if chip.where is not None:
+            yield from _wrapped(chip.where, " " * (_WHERE + 4), width)
     if row.mark is not None:
         yield from _wrapped(row.mark.text, " " * (_WHERE + 4), width, first=" " * (_WHERE + 2))
 

@@ -26,6 +26,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
 from operator import attrgetter
 from typing import cast
 
@@ -33,14 +34,15 @@ from pydantic import JsonValue
 from pydantic_core import from_json
 
 from agentbook.journal.fold import may_have_happened
-from agentbook.journal.records import Record
+from agentbook.journal.records import Commit, InputPlaced, Record, ToolIntent, ToolResult
+from agentbook.models.messages import FINAL_ANSWER
 from agentbook.runs.snapshots import TERMINAL, RunSnapshot
 from agentbook.views import words
 from agentbook.views.run_facts import Index, RunFacts, StepFacts
 from agentbook.views.timeline_turns import TurnBlock
 from agentbook.views.timeline_types import Block, Chip, Outcome, to_json
 from agentbook.views.untrusted_text import sentence, visible
-from agentbook.views.words import plural, spans, vocabulary
+from agentbook.views.words import Tone, plural, spans, vocabulary
 
 _OUTCOMES: dict[str, Outcome] = {
     "pending": "pending", "waiting": "waiting", "halted": "halted", "completed": "completed", "failed": "failed",
@@ -59,10 +61,12 @@ class Head:
 
     Attributes:
         status: the run's status, as far as it is known.
-        headline: the status in words, with where the replay stands.
-        detail: how much there is, and whether it was checked.
+        headline: the status in words, with what runs or is waited for.
+        detail: how much was done: ``3 rounds · 2 tools · 11 ms``.
         alarm: True if something needs a person, or was left by its holder.
-        check: of a completed run, the unsafe calls that may have happened, in words; None if there are none.
+        check: of a run that has answered, the calls that may have happened or have failed; None if there are none.
+        since: since when it does what the headline says (RFC 3339); None unless it is at work.
+        journal: how many records there are, and whether they were checked.
     """
 
     run: str
@@ -72,6 +76,9 @@ class Head:
     detail: str
     alarm: bool
     check: str | None = None
+    tone: Tone = "quiet"
+    since: str | None = None
+    journal: str = ""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -96,7 +103,7 @@ class Timeline:
         return render(self)
 
     def __repr__(self) -> str:
-        return f"<timeline of {self.head.run}: {plural(sum(bool(block.rows) for block in self.blocks), 'turn')}>"
+        return f"<timeline of {self.head.run}: {plural(sum(bool(block.rows) for block in self.blocks), 'round')}>"
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
         from agentbook.views.html import render
@@ -128,10 +135,12 @@ class Growing:
         self._records: list[Record] = []
         self._steps: dict[str, _Step] = {}
         self._purged = False
+        self._work = _Work()
 
     def add(self, record: Record) -> None:
         """One more record, which comes after all others."""
         self._records.append(record)
+        self._work.add(record)
         self._purged = self._purged or record.kind == "purged"
         if (step := self._steps.get(record.step)) is None:
             step = self._steps[record.step] = _Step(record.step)
@@ -150,7 +159,40 @@ class Growing:
                 blocks.append(section(name, known, place, several=several))
             blocks += step.blocks(facts, name if several else None, place)
         after = tuple((name, step.after) for name, step in facts.steps.items()) if several else ()
-        return Timeline(_head(self._records, blocks, self._purged, facts), tuple(blocks), after)
+        return Timeline(_head(self._records, blocks, self._work, self._purged, facts), tuple(blocks), after)
+
+
+class _Work:
+    """How much a run has done.
+
+    Attributes:
+        tools: the keys of its calls of tools; a call that ran again has one.
+        failed: the tools that failed on the way to its newest answer.
+        ms: how long holders worked on it, without its waits.
+    """
+
+    def __init__(self) -> None:
+        self.tools: set[str] = set()
+        self.failed: list[str] = []
+        self.ms = 0.0
+        self._names: dict[int, str] = {}
+        self._wrote: dict[str, datetime] = {}
+
+    def add(self, record: Record) -> None:
+        if record.at and record.kind != "resolution":
+            at = datetime.fromisoformat(record.at)
+            self.ms += (at - self._wrote.get(record.claim, at)).total_seconds() * 1000
+            self._wrote[record.claim] = at
+        match record:
+            case ToolIntent() if record.name != FINAL_ANSWER:
+                self.tools.add(record.key)
+                self._names[record.seq] = record.name
+            case ToolResult(error=error) if error and error.type != "Denied" and record.intent in self._names:
+                self.failed.append(self._names[record.intent])
+            case InputPlaced(mode="follow_up") | Commit(action="fail"):
+                self.failed.clear()
+            case _:
+                pass
 
 
 class _Step:
@@ -200,7 +242,7 @@ def delta(old: Timeline, new: Timeline) -> tuple[Block, ...]:
     return tuple(block for block in new.blocks if (before := known.get(block.id)) is not block and before != block)
 
 
-def _head(records: Sequence[Record], blocks: Sequence[Block], purged: bool, facts: RunFacts) -> Head:
+def _head(records: Sequence[Record], blocks: Sequence[Block], work: _Work, purged: bool, facts: RunFacts) -> Head:
     status = facts.status or ("purged" if purged else _status(blocks))
     run = facts.run or (records[0].run if records else "")
     details: list[str] = []
@@ -208,23 +250,39 @@ def _head(records: Sequence[Record], blocks: Sequence[Block], purged: bool, fact
     if len(facts.steps) > 1:
         details.append(plural(len(facts.steps), "step"))
     elif turns:
-        details.append(plural(len({block.iteration for block in turns}), "turn"))
+        details.append(plural(len({block.iteration for block in turns}), "round"))
     details += _attempts(status, facts)
-    if records or not any(step.unjournaled for step in facts.steps.values()):
-        details.append(plural(len(records), "record"))
-    else:
-        details.append("not journaled")
+    details += [plural(len(work.tools), "tool")] if work.tools else []
+    details += [words.duration(work.ms)] if work.ms and status != "running" else []
+    journaled = records or not any(step.unjournaled for step in facts.steps.values())
+    journal = [plural(len(records), "record") if journaled else "not journaled"]
     if facts.violations is not None:
-        details.append(words.violations(facts.violations))
+        (details if facts.violations else journal).append(words.violations(facts.violations))
+    said = words.status(status, (step.wait for step in facts.steps.values()))
+    check = None
+    if said in (words.FINISHED, words.YOUR_TURN):
+        found = (words.calls_to_check(may_have_happened(records)), words.tools_failed(work.failed))
+        check = " · ".join(filter(None, found)) or None
+    left = _left(status, turns, facts)
+    since = None
+    if status == "running" and turns and not left:
+        since = min((chip.since for chip in _running(turns[-1]) if chip.since), default=records[-1].at) or None
     return Head(
         run=visible(run, 600),
         agent=None if facts.agent is None else visible(facts.agent),
         status=status,
-        headline=_headline(status, turns, facts),
+        headline=_headline(status, said, turns, facts),
         detail=" · ".join(details),
-        alarm=status in ("halted", "failed") or bool(facts.violations) or _left(status, turns, facts),
-        check=words.calls_to_check(may_have_happened(records)) if status == "completed" else None,
+        alarm=status in ("halted", "failed") or bool(facts.violations) or left,
+        check=check,
+        tone="bad" if facts.violations else "you" if left or check else words.TONES.get(said, "quiet"),
+        since=since,
+        journal=" · ".join(journal),
     )
+
+
+def _running(block: Block) -> list[Chip]:
+    return [chip for chip in block.rows[-1].chips if chip.state == "running" and chip.name != words.NEXT_CALL]
 
 
 def _left(status: str, turns: Sequence[Block], facts: RunFacts) -> bool:
@@ -248,8 +306,10 @@ def _status(blocks: Sequence[Block]) -> str:
     return "running"
 
 
-def _headline(status: str, blocks: Sequence[Block], facts: RunFacts) -> str:
-    known = status.replace("_", " ")
+def _headline(status: str, known: str, blocks: Sequence[Block], facts: RunFacts) -> str:
+    if known in (words.NEEDS_ANSWER, words.YOUR_TURN, words.FINISHED):
+        limits = [wait.until for step in facts.steps.values() if (wait := step.wait) and wait.questions and wait.until]
+        return f"{known} · until {words.instant(min(limits))}" if limits else known
     waits = {name: step.waits for name, step in facts.steps.items() if step.waits}
     if status == "waiting" and waits:
         told = [until if len(facts.steps) == 1 else f"{name} {until}" for name, until in waits.items()]
@@ -262,9 +322,10 @@ def _headline(status: str, blocks: Sequence[Block], facts: RunFacts) -> str:
     block = blocks[-1]
     row = block.rows[-1]
     if facts.live is not None and row.state == "live" and row.claim == facts.live.claim:
-        return f"{known} · {_replay(block, facts.live.position)}"
+        doing = f"{known} {words.counted(chip.name for chip in _running(block))}".rstrip()
+        return doing if block.plain else f"{doing} · {_replay(block, facts.live.position)}"
     if block.outcome == "lost":
-        return f"{known} · {words.NO_HOLDER}"
+        return words.INTERRUPTED
     if facts.silent and row.state == "live":
         return f"{known} · {words.does_not_answer(row.holder)}"
     if block.outcome == status and row.mark is not None and row.mark.kind == "paused":
@@ -296,7 +357,7 @@ def section(name: str, step: StepFacts, place: int, *, several: bool) -> Block:
         place=place,
         iteration=-1,
         attempt=1,
-        title=name if several else plural(step.turns, "turn"),
+        title=name if several else plural(step.turns, "round"),
         headline=line if several or not step.turns else _without_count(step),
         line=line,
         quiet=False,
@@ -312,11 +373,11 @@ def standing(step: StepFacts) -> str:
     """How a step stands, in one line."""
     if step.status == "pending":
         return words.comes_after(step.after)
-    parts = [step.status.replace("_", " ")]
+    parts = [words.status(step.status)]
     if step.waits:
         parts[0] += f" {step.waits}"
     if step.turns:
-        parts.append(plural(step.turns, "turn"))
+        parts.append(plural(step.turns, "round"))
     if step.attempt > 1 and step.status in ("failed", "running"):
         parts.append(words.attempt(step.attempt, step.attempts))
     if step.failure is not None:

@@ -8,13 +8,14 @@ from __future__ import annotations
 import shlex
 from bisect import bisect_left, insort
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Literal, TypeVar
 
 from pydantic import JsonValue
 from pydantic_core import to_json
 
 from agentbook.ids import root_of
+from agentbook.journal.error_places import place_in_user_code
 from agentbook.journal.records import (
     Answer,
     FailedRequest,
@@ -90,10 +91,7 @@ class Visit:
             return None
         # Nothing tells in which order code asks for what it names, nor whether it has: that writes no record.
         note = words.RECORDED_BY_NAME if self.slot.kind == "step" else words.RECORDED_FOR_LATER
-        return Chip(
-            replayed.column, replayed.kind, replayed.name, replayed.declared, "next", note, replayed.seq,
-            began=replayed.began, key=replayed.key, child=replayed.child, cursor=self.cursor,
-        )  # fmt: skip
+        return replace(replayed, state="next", note=note, cursor=self.cursor)
 
 
 def last(records: Sequence[Record], kind: type[Kind]) -> Kind | None:
@@ -291,7 +289,7 @@ def request_chip(visit: Visit) -> Chip | None:
 
 
 def _unrecorded(visit: Visit) -> Chip:
-    name = "next call" if visit.call is None else visible(visit.call)
+    name = words.NEXT_CALL if visit.call is None else visible(visit.call)
     note = words.RUNNING_FIRST if visit.first else words.RUNNING
     kind = "model" if visit.call == "model" else "tool"
     return Chip(visit.column, kind, name, None, "running", note, None, cursor=True)
@@ -304,19 +302,28 @@ def _model(visit: Visit, answer: ModelResponse, state: State, note: str, ms: flo
 
 def _tool(visit: Visit, state: State, note: str, seq: int, ms: float | None = None) -> Chip:
     everything = [*visit.before, *visit.own]
-    intent = last(everything, ToolIntent)
+    intent, result = last(everything, ToolIntent), last(everything, ToolResult)
     if intent is None:
-        result = last(everything, ToolResult)
         intent = None if result is None else visit.found.intents.get(result.intent)
     if intent is None:
         return Chip(visit.column, "tool", "tool", None, state, note, seq, ms=ms, cursor=visit.cursor)
-    declared = None if _no_such_tool(last(everything, ToolResult)) else intent.replay
+    declared = None if _no_such_tool(result) else intent.replay
+    if result is not None and result.reused is not None:
+        result = visit.found.results.get(result.reused)
     child = None if intent.child is None else visible(intent.child, 700)
     return Chip(
         visit.column, "tool" if child is None else "agent", visible(intent.name), declared if child is None else None,
         state, note, seq, began=None if intent.seq == seq else intent.seq, ms=ms, key=visible(intent.key, 700),
-        child=child, cursor=visit.cursor,
+        child=child, cursor=visit.cursor, call=words.call(intent.name, intent.input),
+        result=words.brief(result.output) if result is not None and result.output is not None else None,
+        where=_where(result) if state == "error" else None, since=intent.at if state == "running" else None,
     )  # fmt: skip
+
+
+def _where(ended: Record | None) -> str | None:
+    error = ended.error if isinstance(ended, ToolResult | StepError) else None
+    place = None if error is None else place_in_user_code(error)
+    return place and sentence(place, 200)
 
 
 def _no_such_tool(result: ToolResult | None) -> bool:
@@ -474,6 +481,8 @@ def _step(visit: Visit, state: State, note: str, record: Record) -> Chip:
     return Chip(
         visit.column, "agent" if child else "step", visible(name), declared, state, note, record.seq,
         began=None if marker is None or marker.seq == record.seq else marker.seq, child=child,
+        result=words.brief(record.value) if isinstance(record, StepValue) and record.value is not None else None,
+        where=_where(record), since=record.at if state == "running" else None,
     )  # fmt: skip
 
 
@@ -490,14 +499,15 @@ def fact_chip(visit: Visit) -> Chip | None:
     if described is None:
         return None
     kind, name, state, note, seq = described
-    return Chip(visit.column, kind, name, None, state, note, seq)
+    asked = last(visit.own, Question) if note == words.NEEDS_ANSWER else None
+    return Chip(visit.column, kind, name, None, state, note, seq, command=asked and _how_to_answer(asked))
 
 
 def _fact(visit: Visit, record: Record) -> tuple[ChipKind, str, State, str, int] | None:
     waiting: State = "waiting" if visit.asleep else "recorded"
     match record:
         case InputPlaced():
-            note = words.read_by(record.position)
+            note = words.READ
             return "input", f"{visible(record.mode, 20)} {_quoted(record.content)}", "recorded", note, record.seq
         case Timer() if visit.slot.overtaken or record.limit:
             return "timer", visible(record.name, 60), "recorded", words.overtaken(record.wake_at), record.seq
@@ -512,7 +522,7 @@ def _fact(visit: Visit, record: Record) -> tuple[ChipKind, str, State, str, int]
             return "timer", words.CODES_OWN, "recorded", words.FIRED, record.seq
         case Question():
             is_open = visit.asleep and not visit.over and visit.slot.records[-1] is record
-            note = words.asked_with(_how_to_answer(record)) if is_open else words.ASKED
+            note = words.NEEDS_ANSWER if is_open else words.ASKED
             return "question", _quoted(record.prompt), waiting, note, record.seq
         case Answer():
             note = words.answered(record.by, _quoted(record.value))

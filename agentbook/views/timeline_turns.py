@@ -117,9 +117,9 @@ class TurnBlock:
             place=place,
             iteration=iteration,
             attempt=attempt,
-            title=" · ".join([*([step] if step else []), f"turn {iteration}", *tries]),
+            title=" · ".join([*([step] if step else []), f"round {iteration + 1}", *tries]),
             headline=_failed(records) if again and reached == "failed" else headline(rows, held[-1], reached, facts),
-            line=_line(rows[-1]),
+            line=_line(rows),
             quiet=attempts == 1 and _quiet(rows),
             outcome=reached,
             first=records[0].seq,
@@ -127,6 +127,7 @@ class TurnBlock:
             columns=self._columns,
             rows=rows,
             story=story(rows),
+            plain=all(row.state != "dead" and (row.fence is None or row.fence.closed) for row in rows),
         )
 
 
@@ -224,8 +225,9 @@ def _chip(visit: Visit) -> Chip | None:
             return fact_chip(visit)
 
 
-def _line(row: Row) -> str:
-    pieces = [row.fence.text] if row.fence is not None and row.fence.closed else []
+def _line(rows: Sequence[Row]) -> str:
+    woken, row = rows[0].fence, rows[-1]
+    pieces = [woken.text] if woken is not None and woken.closed else []
     start, left_out = _EDGE - len(pieces), len(pieces) + len(row.chips) - 2 * _EDGE
     if left_out > 0:
         pieces += map(_piece, row.chips[:start])
@@ -233,15 +235,15 @@ def _line(row: Row) -> str:
         pieces += map(_piece, row.chips[-_EDGE:])
     else:
         pieces += map(_piece, row.chips)
-    if row.mark is not None:
-        pieces.append(row.mark.text)
+    if row.mark is not None and row.mark.remark is not None:
+        pieces.append(row.mark.remark)
     return " → ".join(pieces)
 
 
 def _piece(chip: Chip) -> str:
     if chip.state not in _QUIET:
         return f"{STATES[chip.state].sign} {chip.name}"
-    return chip.name + (f" {duration(chip.ms)}" if chip.ms is not None else "")
+    return (chip.call or chip.name) + (f" {duration(chip.ms)}" if chip.ms is not None else "")
 
 
 def _quiet(rows: Sequence[Row]) -> bool:
@@ -329,7 +331,7 @@ def row_note(lane: Lane, found: Index, facts: RunFacts) -> str:
         fares = "cut off"
     if any(refused.claim == lane.claim for refused in facts.refused):
         fares = "stalled"
-    code = " · code changed" if lane.claim in found.other_code else ""
+    code = f" · {words.other_code(facts.agent)}" if lane.claim in found.other_code else ""
     return f"claim {short(lane.claim)} · record {lane.seq}{code}" + (f" · {fares}" if fares else "")
 
 
@@ -339,10 +341,13 @@ def mark(lane: Lane, chips: Sequence[Chip], found: Index, facts: RunFacts) -> Ma
     match lane.ending:
         case Commit() as commit:
             kind = "failed" if commit.action == "fail" else "commit"
-            return Mark(column, kind, words.committed(commit), commit.seq, words.waits_for_what(commit.wait) or None)
+            waits = words.waits_for_what(commit.wait) or None
+            return Mark(column, kind, words.committed(commit), commit.seq, waits, words.remark(commit))
         case Pause() as pause:
             text = words.stopped(pause, _unknown(chips))
-            return Mark(column, "paused", text, pause.seq, words.waits_for_what(pause.wait) or None)
+            return Mark(
+                column, "paused", text, pause.seq, words.waits_for_what(pause.wait) or None, words.remark(pause)
+            )
         case None:
             pass
     for refused in facts.refused:
@@ -418,7 +423,8 @@ def headline(rows: Sequence[Row], last: Lane, reached: Outcome, facts: RunFacts)
     if takers:
         parts.append(words.taken_over(takers))
     if isinstance(last.ending, Pause) and reached in ("waiting", "halted"):
-        parts.append(words.paused(last.ending, _unknown(rows[-1].chips)))
+        error = last.ending.error  # all of it stands at the end of the row
+        parts.append(f"halted: {visible(error.type)}" if error else words.paused(last.ending, _unknown(rows[-1].chips)))
     else:
         parts.append(words.TURN_OUTCOMES.get(reached) or facts.status or "over")
     return " · ".join(parts)

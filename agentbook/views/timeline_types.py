@@ -62,6 +62,11 @@ class Chip:
         child: the run of a sub-agent, which has a timeline of its own.
         cursor: True where a live holder stands.
         live: True for the first call that a holder made itself, after what it had replayed.
+        call: of a tool, its name with its arguments, in short.
+        result: what it returned, in short.
+        where: the line of the user's code that raised its error.
+        since: of a call that runs, when it was started (RFC 3339).
+        command: of an open question, what answers it in a shell.
     """
 
     column: int
@@ -77,6 +82,11 @@ class Chip:
     child: str | None = None
     cursor: bool = False
     live: bool = False
+    call: str | None = None
+    result: str | None = None
+    where: str | None = None
+    since: str | None = None
+    command: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,6 +97,7 @@ class Mark:
         column: the column it stands in: the one after the row's last chip.
         seq: the record that ended it; None if none did.
         waits: what the run waits for from then on, without instants; None if for nothing.
+        remark: what a plain block says in its place; None if its headline says all.
     """
 
     column: int
@@ -94,6 +105,7 @@ class Mark:
     text: str
     seq: int | None = None
     waits: str | None = None
+    remark: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,11 +153,12 @@ class Block:
             the one of its id.
         step: its step, where the run has several.
         place: the step's place among them, from 0.
-        title: ``turn 1`` or ``turn 1 · attempt 2``, after the step where there are several.
+        title: ``round 1`` or ``round 1 · attempt 2``, after the step where there are several.
         headline: how it went.
         story: what was not repeated and why, where another holder took over.
         line: the whole turn in one line.
         quiet: one holder and no incident: it may be folded to its line.
+        plain: no holder was lost or taken over: it can be told as a list of calls, without the journal's terms.
         outcome: how it stands.
         first: its first record.
         last: its last record.
@@ -166,6 +179,7 @@ class Block:
     step: str | None = None
     place: int = 0
     story: str | None = None
+    plain: bool = True
 
 
 def signs(blocks: Iterable[Block]) -> set[str]:

@@ -4,11 +4,14 @@ The other files of this package decide *which* sentence applies; how it reads st
 same of the same thing. In this order: states and terms with their meaning, what is said of a call, of the end of a
 holder's row, of the fence, of a turn, of the run, of the chat, of waits, and how numbers are written.
 
+What the code calls a turn or an iteration, from 0, people read as a round, from 1: `%%turn` means something else.
+
 Nothing is told by colour alone: each state has a sign and a word.
 """
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
@@ -16,6 +19,8 @@ from typing import Literal, NamedTuple
 
 from pydantic import JsonValue
 
+from agentbook import codec
+from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import Answer, Claim, Commit, ErrorInfo, Pause, Resolution, Wait
 from agentbook.runs.snapshots import StepSnapshot
 from agentbook.views.untrusted_text import gist, prose, sentence, visible
@@ -25,6 +30,9 @@ State = Literal[
     "running", "next", "error", "recorded", "waiting", "unanswered",
 ]  # fmt: skip
 """How a value was obtained, or why there is none."""
+
+Tone = Literal["ok", "busy", "you", "bad", "quiet"]
+"""The colour of a status: green, blue, amber for what needs a person, red, grey."""
 
 
 class Word(NamedTuple):
@@ -69,24 +77,24 @@ MODEL_SIGN = "◆"
 
 MARKS: dict[str, Word] = {
     "model": Word(MODEL_SIGN, "model call", "The agent asked its language model."),
-    "died": Word("†", "its process died", "The process ended within the turn: what it had not recorded is not known."),
-    "gone": Word("†", "its process left or died", "The process gave the run back within the turn, or it ended there."),
+    "died": Word("†", "its process died", "The process ended within the round: what it had not recorded is not known."),
+    "gone": Word("†", "its process left or died", "The process gave the run back within the round, or it ended there."),
 }
 """Signs of what is no state: by a call's kind, and by how a row ends. They come last in the legend."""
 
 TERMS: dict[str, str] = {
-    "turn": "A turn is one round of the agent: it ends with one commit.",
+    "round": "A round is one answer of the model with the tools that it calls: it ends with one commit.",
     "holder": "A holder is the process that works on the run; there is one at a time.",
     "kernel": "A kernel is the process that runs a notebook's cells. Any other holder is called process. "
     "The number is its process id.",
     "claim": "A claim is the record with which a holder takes the run over: from then on only that holder can write.",
     "record": "A record is one numbered entry of the run's journal; once stored it never changes. "
     "All runs of a book share the numbers, so a run need not begin at 1.",
-    "position": "A position is the number of a call within its turn: "
-    "when the turn is replayed, the same call stands at the same position.",
+    "position": "A position is the number of a call within its round: "
+    "when the round is replayed, the same call stands at the same position.",
     "fence": "A fence is what a new claim does to the older one: "
     "the server refuses everything its holder still tries to write.",
-    "commit": "A commit is the one record that ends a turn: what it holds is final.",
+    "commit": "A commit is the one record that ends a round: what it holds is final.",
     "check": "The check reads the whole journal again and reports every record that breaks a rule.",
 }
 """One sentence for each term that nobody understands unexplained."""
@@ -109,8 +117,8 @@ def vocabulary() -> dict[str, JsonValue]:
 
 # What is said of a call, under its name.
 
-RUNNING = "running now"
-RUNNING_FIRST = "running now, first live call"
+RUNNING = "running"
+RUNNING_FIRST = "running, first live call"
 RUNNING_AGAIN = "running again"
 AGENT_BEGUN = "begun · its own run says how far it came"
 GOES_ON = "goes on"
@@ -135,6 +143,9 @@ VALUE_KEPT_AGAIN = "ran again · value kept"
 SAGA_ENDED = "ended, nothing of it is undone any more"
 UNDONE = "undone"
 ASKED = "asked"
+NEEDS_ANSWER = "needs your answer"
+READ = "read"
+NEXT_CALL = "next call"
 REPLAYED_UNANSWERED = "replayed: nobody answered in time"
 
 CODES_OWN = "of the code"
@@ -143,6 +154,27 @@ CODES_OWN = "of the code"
 FIRED = "fired: the code went on from here"
 
 _OUTCOMES = {"happened": "it happened", "failed": "it failed", "did_not_happen": "it did not happen"}
+
+
+def call(name: str, given: JsonValue) -> str:
+    """A call as it is written, on one short line: ``fetch("example.org")``, ``refund(order=42, cents=590)``."""
+    if not isinstance(given, dict) or is_blob(given) or "$type" in given:
+        arguments = [] if given is None else [brief(given)]
+    elif len(given) == 1:
+        arguments = [brief(value) for value in given.values()]
+    else:
+        arguments = [f"{visible(key, 30)}={brief(value, 30)}" for key, value in list(given.items())[:_NAMES]]
+        arguments += ["…"] if len(given) > _NAMES else []
+    return f"{visible(name)}({', '.join(arguments)})"
+
+
+def brief(value: JsonValue, limit: int = 60) -> str:
+    """A stored value on one line of about so many characters."""
+    if is_blob(value):
+        return "(a large value)"
+    if isinstance(value, str):
+        return f'"{sentence(value, limit)}"' if value.strip() else '""'
+    return sentence(json.dumps(codec.plain(value), ensure_ascii=False), limit)
 
 
 def ran(ms: float) -> str:
@@ -217,16 +249,6 @@ def resolved(resolution: Resolution, verb: str = "said") -> str:
     return f"{visible(resolution.by, 30)} {verb} {_OUTCOMES[resolution.outcome]}"
 
 
-def read_by(position: int) -> str:
-    """Of an input: which call read it."""
-    return f"read by the call at position {position}"
-
-
-def asked_with(command: str) -> str:
-    """Of a question that is open, with the command that answers it."""
-    return f"asked, waits for an answer: {command}"
-
-
 def answered(by: str | None, value: str) -> str:
     """Of a question that was answered."""
     return f"answered{f' by {visible(by, 30)}' if by else ''}: {value}"
@@ -273,13 +295,21 @@ _COMMITTED = {"continue": "✓ commit", "complete": "✓ commit: final answer", 
 
 def committed(commit: Commit) -> str:
     """Of a holder that ended its turn."""
-    if commit.action != "fail":
-        how = _COMMITTED[commit.action]
-    elif commit.error is not None:
-        how = f"✗ failed: {in_short(commit.error)}"
-    else:
-        how = f"✗ failed: {sentence(commit.reason or 'no reason given', 60)}"
-    return f"{how}{_and_waits(commit.wait)} · record {commit.seq}"
+    return f"{_COMMITTED.get(commit.action) or _failure(commit)}{_and_waits(commit.wait)} · record {commit.seq}"
+
+
+def remark(ending: Commit | Pause) -> str | None:
+    """What the end of a round adds to its headline, without the journal's terms; None if nothing."""
+    if isinstance(ending, Pause):
+        return None if ending.error is None else f"✗ {gist(ending.cause or in_short(ending.error), 400)}"
+    if ending.action == "fail":
+        return _failure(ending)
+    return f"‖ waits {waiting}" if (waiting := waits_for(ending.wait)) else None
+
+
+def _failure(commit: Commit) -> str:
+    why = in_short(commit.error) if commit.error is not None else sentence(commit.reason or "no reason given", 60)
+    return f"✗ failed: {why}"
 
 
 def _and_waits(wait: Wait | None) -> str:
@@ -366,6 +396,11 @@ def fence(claim: str, seq: int, older: str) -> str:
     return f"fence · claim {claim} at record {seq}: {older} can write nothing more to this run, even if it wakes up"
 
 
+def other_code(agent: str | None) -> str:
+    """Of a holder whose code differs from that of the holder before it."""
+    return f"its {visible(agent or 'agent')} is other code"
+
+
 def older_claim(claim: str) -> str:
     """A holder that is fenced by its own newer claim."""
     return f"its older claim {claim}"
@@ -378,16 +413,16 @@ def claim_goes_on(claim: str, seq: int, holder: str) -> str:
 
 # A turn.
 
-NO_HOLDER = "nobody works on it now"
+NO_HOLDER = "nobody works on it"
 FAILED_AND_UNDONE = "failed, then undone"
 FAILED_AND_RETRIED = "failed, tried again"
-NOT_JOURNALED = "not journaled: a crash repeats the whole turn"
+NOT_JOURNALED = "not journaled: a crash repeats the whole round"
 
 TURN_OUTCOMES = {
     "running": "running",
     "lost": NO_HOLDER,
-    "settled": "waiting for a holder",
-    "committed": "committed",
+    "settled": "about to go on",
+    "committed": "done",
     "completed": "final answer",
     "aborted": "rolled back",
     "failed": "failed",
@@ -438,6 +473,34 @@ def attempt(number: int, most: int | None) -> str:
 # The run.
 
 JOURNAL_CHECKED = "journal checked ✓"
+FINISHED = "finished"
+YOUR_TURN = "your turn"
+INTERRUPTED = f"interrupted · {NO_HOLDER}"
+
+TONES: dict[str, Tone] = {
+    FINISHED: "ok", YOUR_TURN: "ok", "running": "busy", "rolling back": "busy", NEEDS_ANSWER: "you", "halted": "you",
+    "failed": "bad", "aborted": "bad",
+}  # fmt: skip
+"""By what `status` says; any other is quiet."""
+
+
+def status(stored: str, waits: Iterable[Wait | None] = ()) -> str:
+    """A status as people read it: ``finished``, ``needs your answer``, ``your turn``.
+
+    Args:
+        waits: what the steps of a waiting run wait for.
+    """
+    found = [wait for wait in waits if wait is not None and stored == "waiting"]
+    if any(wait.questions for wait in found):
+        return NEEDS_ANSWER
+    if found and all(wait.modes and not wait.until for wait in found):
+        return YOUR_TURN
+    return FINISHED if stored == "completed" else stored.replace("_", " ")
+
+
+def tools_failed(names: Sequence[str]) -> str | None:
+    """``1 tool failed: price``; None if none did."""
+    return f"{plural(len(names), 'tool')} failed: {counted(visible(name, 60) for name in names)}" if names else None
 
 
 def replay(cursor: int, replayed: str, *, more: bool) -> str:
@@ -464,10 +527,10 @@ def violations(count: int) -> str:
 
 
 def calls_to_check(calls: Sequence[str]) -> str | None:
-    """Calls that may have happened, for example ``1 call to check: refund``; None if there are none."""
+    """Calls that may have happened, for example ``look whether refund happened``; None if there are none."""
     if not calls:
         return None
-    return f"{plural(len(calls), 'call')} to check: {counted(visible(name, 60) for name in calls)}"
+    return f"look whether {counted(visible(name, 60) for name in calls)} happened"
 
 
 def comes_after(steps: Sequence[str]) -> str:
@@ -481,7 +544,7 @@ def comes_after(steps: Sequence[str]) -> str:
 
 _QUEUED = {
     "steer": "waiting · the next model call reads it",
-    "follow_up": "waiting · it begins a turn after the next final answer",
+    "follow_up": "waiting · it begins a round after the next final answer",
     "answer": "waiting · the run takes it up when it goes on",
 }
 
@@ -554,17 +617,17 @@ def input_note(
         case "closed":
             return unanswered(at or "")
         case _ if iteration is not None:
-            return f"unanswered: read in turn {iteration}, position {position}, which failed or was cut"
+            return f"unanswered: read in round {iteration + 1}, position {position}, which failed or was cut"
         case _:
             return "unanswered: the run ended before it was read"
 
 
 def _read(state: str, iteration: int, position: int) -> str:
     if position == 0:
-        return f"read by the model of turn {iteration}, position 0"
+        return f"read by the model of round {iteration + 1}, position 0"
     # It joined in the middle of a turn or at its end, and then it is the next turn's model that reads it.
     reads = "read" if state == "done" else "reads"
-    return f"joined after turn {iteration}, position {position - 1}: the next model call {reads} it"
+    return f"joined after round {iteration + 1}, position {position - 1}: the next model call {reads} it"
 
 
 # What a run waits for.
@@ -599,7 +662,7 @@ def waiting(step: StepSnapshot) -> str:
             most = f" of {step.retry.max_attempts}" if step.retry is not None else ""
             return f"{until}, then attempt {step.attempt}{most}"
         case "delay":
-            return f"{until}, then the next turn"
+            return f"{until}, then the next round"
         case _:
             return until or "for somebody to resume it"
 
@@ -631,7 +694,8 @@ def _waker(wait: Wait | None, claim: Claim) -> str:
 
 
 def _from_outside(wait: Wait) -> list[str]:
-    ways = ["for a " + " or ".join(mode.replace("_", "-") for mode in wait.modes)] if wait.modes else []
+    modes = wait.modes or []
+    ways = ["for a message"] if len(modes) > 1 else [f"for a {mode.replace('_', '-')}" for mode in modes]
     return [*ways, "for an answer"] if wait.questions else ways
 
 

@@ -25,7 +25,8 @@ from agentbook.errors import (
     UsageError,
 )
 from agentbook.ids import root_of
-from agentbook.journal.tool_results import error_info, place_in_user_code
+from agentbook.journal.error_places import place_in_user_code
+from agentbook.journal.tool_results import error_info
 from agentbook.worker.context import TaskContext
 from agentbook.worker.time_limits import in_time
 
@@ -105,7 +106,7 @@ async def _end(context: TaskContext, error: BaseException) -> None:
     info = error_info(error)
     where = place_in_user_code(info)
     # An agent keeps the functions that it was made with: a mended cell alone would not reach it.
-    again = " (run the cell with `Agent(…)` again too)" if where and where.startswith("cell:") else ""
+    again = " (run the cell with `Agent(…)` again too)" if where and where.startswith("cell [") else ""
     cause = (
         f"{f'{info.type}: {info.message}'.removesuffix(': ')}{f' · raised at {where}' if where else ''}\n"
         f"Once that is mended{again}, start run {root_of(context.run)} again with the same id and input: it goes on "
@@ -142,7 +143,7 @@ async def _is_late(context: TaskContext, error: BaseException) -> bool:
     """Return True if the turn had ended before its code raised. Its record stands then; the error is only logged."""
     late = await context.conclude()
     if late:
-        log.warning("run %s: its handler raised after the turn had ended, which stands: %r", context.run, error)
+        log.warning("run %s: its handler raised after the round had ended, which stands: %r", context.run, error)
     return late
 
 

@@ -384,7 +384,7 @@ class TaskContext(Turn):
     async def _idle(self) -> None:
         """Wait for the named steps of this turn, before it ends. Raises what pauses the run if one cannot go on."""
         if self.undoing is not None:
-            raise RollingBack(f"run {self.run} is rolled back: no turn of it ends otherwise any more")
+            raise RollingBack(f"run {self.run} is rolled back: no round of it ends otherwise any more")
         if self._workflow is not None:
             await self._workflow.idle()
 
@@ -413,7 +413,7 @@ class TaskContext(Turn):
         if modes is not None and await queued(self._connection, self.run, self.step, modes):
             raise InputsQueued(
                 f"run {self.run} has inputs queued that this wait would be woken by: `await ctx.place_inputs(…)` them, "
-                "or end the turn without a wait"
+                "or end the round without a wait"
             )
         due = wake_at is None and (delay is not None or until is not None)
         return None if due or (wake_at is None and modes is None) else Wait(until=wake_at, modes=modes)

@@ -149,7 +149,7 @@ class Execution:
         """End the handler, if a later attempt of its step is under way."""
         mine = (self.dispatch.iteration, self.dispatch.attempt)
         if step == self.dispatch.step and (iteration, attempt) > mine:
-            self._interrupt(Stale(f"run {self.run}: turn {iteration}, attempt {attempt} is under way"))
+            self._interrupt(Stale(f"run {self.run}: round {iteration + 1}, attempt {attempt} is under way"))
 
     async def _outcome(self, heartbeat: float, handed: bool) -> Settlement:
         """Execute the turn, unless the task is for nobody or for another worker."""

@@ -346,7 +346,7 @@ class SubAgents:
         begun = {call.intent.child for call in journal.writer.fold.intents.values() if call.intent is not None} - {None}
         if len(begun) > settings.max_children:
             raise ConfigError(
-                f"one turn starts {settings.max_children} sub-agents at most (max_children, AGENTBOOK_MAX_CHILDREN)"
+                f"one round starts {settings.max_children} sub-agents at most (max_children, AGENTBOOK_MAX_CHILDREN)"
             )
 
 
@@ -360,7 +360,7 @@ def _failed_before(child: RunSnapshot, call: ToolCall) -> bool:
     if child.status != "failed" or child.final is None:
         return False
     if call.binding is None:
-        raise UsageError("a sub-agent is run by a call of an agent's turn")
+        raise UsageError("a sub-agent is run by a call of an agent's round")
     return (child.final.journal_seq or 0) < call.binding.intent
 
 

@@ -222,8 +222,8 @@ class Turn:
         if self._journal is None:
             if not self.journaled and self._task.snapshot.steps[self.step].turns:
                 raise UsageError(
-                    f"step {self.step} of run {self.run} has turns without a journal: a journal can only be opened "
-                    "from the first turn on. Start it under another run id."
+                    f"step {self.step} of run {self.run} has rounds without a journal: a journal can only be opened "
+                    "from the first round on. Start it under another run id."
                 )
             try:
                 journal = await open_journal(
@@ -348,7 +348,7 @@ class Turn:
         if self._signal is not None:
             raise self._signal
         if self.ended:
-            raise UsageError("this turn has ended: return from the handler after complete, fail or continue_")
+            raise UsageError("this round has ended: return from the handler after complete, fail or continue_")
 
     async def conclude(self) -> bool:
         """Publish the turn's last record if that is still to be done. Returns False if it has none yet.
@@ -486,7 +486,7 @@ def superseded(snapshot: RunSnapshot, step: str, request: JournalRequest, *, jou
         return CancelSignal(f"run {snapshot.run} {'was' if snapshot.status == 'cancelled' else 'is'} {snapshot.status}")
     attempt = (request.place.iteration, request.place.attempt)
     if (now.iteration, now.attempt) > attempt or (now.dispatch > request.dispatch and not journaled):
-        return Stale(f"run {snapshot.run}: turn {now.iteration}, attempt {now.attempt} is under way")
+        return Stale(f"run {snapshot.run}: round {now.iteration + 1}, attempt {now.attempt} is under way")
     return None
 
 

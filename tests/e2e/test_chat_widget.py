@@ -155,7 +155,7 @@ def test_a_person_steers_and_follows_up_while_a_turn_runs(open_cells, gates, sho
     chat.locator(".ab-said", has_text="never mind").get_by_text("withdrawn: nobody reads it").wait_for()
     shoot(chat, f"08-chat-steered-{gate}-light")
     gates.open(gate)
-    chat.locator(".ab-state", has_text="completed").wait_for()
+    chat.locator(".ab-state", has_text="finished").wait_for()
     chat.locator(".ab-entry", has_text="I was told: be brief, and email me.").wait_for()
     expect(chat.get_by_role("textbox", name="message to run")).to_be_disabled()
     page.theme("Dark")
@@ -173,7 +173,7 @@ def test_a_blocking_cell_that_delays_a_message_is_said_to_do_so(open_cells, gate
     shoot(chat, "08-chat-blocked-light")
     gates.open("blocked")
     # The view goes on all the while, and the message is heard when the cell has ended.
-    chat.locator(".ab-state", has_text="completed").wait_for()
+    chat.locator(".ab-state", has_text="finished").wait_for()
     chat.get_by_text("it takes no more inputs").wait_for()
     expect(chat.get_by_text("waiting: a cell is running")).to_be_hidden()
     assert chat.get_by_role("textbox", name="message to run").input_value() == "be brief"
@@ -188,7 +188,7 @@ def test_text_streams_and_gives_way_to_the_recorded_answer(open_cells, gates, sh
     gates.open("streamed-begin")
     draft = chat.locator(".ab-draft")
     expect(draft).to_contain_text("I could not confirm the refund, so I am checking")
-    expect(draft).to_contain_text("turn 0 · live")
+    expect(draft).to_contain_text("round 1 · live")
     shoot(page.cell("--run streamed"), "08-chat-streaming-light")
     page.theme("Dark")
     shoot(page.cell("--run streamed"), "08-chat-streaming-dark")

@@ -78,7 +78,7 @@ def test_a_run_in_the_dashboard_is_followed_and_opens_its_timeline_by_the_enter_
     shoot(board, "08-dashboard-open-dark")
     (gates / "board").touch()
     line.locator(".ab-is-completed").wait_for()
-    timeline.locator(".ab-state", has_text="completed").wait_for()
+    timeline.locator(".ab-state", has_text="finished").wait_for()
     page.page.keyboard.press("ArrowDown")
     for key in ("a", "b", "d", "d", "x", "Escape"):
         page.page.keyboard.press(key)
@@ -101,7 +101,7 @@ def test_a_node_of_the_live_graph_selects_its_record_in_the_timeline_and_the_oth
     (gates / "graphed").touch()
     hold = graph.locator(".ab-state-ran", has_text="hold")
     hold.wait_for()
-    graph.locator(".ab-state", has_text="completed").wait_for()
+    graph.locator(".ab-state", has_text="finished").wait_for()
     hold.click()
     timeline = page.widget("--run graphed")
     record = timeline.locator(".ab-record")

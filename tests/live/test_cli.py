@@ -194,12 +194,12 @@ def test_runs_tells_how_old_each_is_and_what_it_waits_for(book, cli):
     assert (waiting["waits"], waiting["ended"], done["waits"]) == (said, None, None)
     assert done["created"] <= done["ended"]
     head, *lines = cli("runs").splitlines()
-    assert head.split() == ["RUN", "AGENT", "STATUS", "TURNS", "AGE", "WAITS", "CAUSE"]
+    assert head.split() == ["RUN", "AGENT", "STATUS", "ROUNDS", "AGE", "WAITS", "CAUSE"]
     assert said in lines[1]
     assert re.search(r"\b\d+ s\b", lines[0])
     text = cli("show", "r")
     assert f"waiting · {said}" in text
-    assert "1 turn · not journaled: a crash repeats the whole turn" in text
+    assert "1 round · not journaled: a crash repeats the whole round" in text
     run.cancel()
 
 
@@ -250,7 +250,7 @@ def test_journal_show_prints_the_records(book, cli):
 
 def test_journal_check_passes_a_clean_journal(book, cli):
     two_turns(book)
-    assert "clean" in cli("journal", "check", "r")
+    assert "is sound" in cli("journal", "check", "r")
     assert cli.json("journal", "check", "r")["clean"] is True
 
 

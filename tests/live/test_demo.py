@@ -69,7 +69,7 @@ def test_the_demo_holds_its_guarantees_in_time_and_leaves_nothing_behind(tmp_pat
         code, said, took = demo(tmp_path)
         seconds.append(took)
         assert code == 0, said
-        assert "SIGKILL inside turn 1" in said
+        assert "SIGKILL inside round 2" in said
         assert "the refund was started once: 1 start" in said
         assert "✗" not in said
         assert "flowchart" in said
@@ -93,7 +93,7 @@ def test_the_guarantees_hold_wherever_the_process_is_killed(tmp_path, failpoint)
 def test_a_failpoint_of_a_turn_and_a_tool_can_be_named(tmp_path):
     code, said, _ = demo(tmp_path, "--crash", "after_result@2:notify")
     assert code == 0, said
-    assert "SIGKILL inside turn 2" in said
+    assert "SIGKILL inside round 3" in said
 
 
 def test_without_a_crash_the_refund_is_certain(tmp_path):

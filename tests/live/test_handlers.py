@@ -56,7 +56,7 @@ def test_a_journal_cannot_begin_in_the_middle_of_a_step(book):
             await ctx.journal()
         await ctx.continue_()
 
-    with pytest.raises(RunHalted, match="has turns without a journal"):
+    with pytest.raises(RunHalted, match="has rounds without a journal"):
         book.start(late).wait(20)
 
 

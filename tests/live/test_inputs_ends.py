@@ -66,10 +66,10 @@ def test_views_and_inputs_say_the_same_of_one_that_a_failed_turn_had_read(book):
     assert began.wait(10)
     read, unread = run.steer("use staging"), run.follow_up("and then?")
     gate.set()
-    assert read.wait(10).told == "unanswered: read in turn 0, position 0, which failed or was cut"
+    assert read.wait(10).told == "unanswered: read in round 1, position 0, which failed or was cut"
     assert unread.wait(10).told == "unanswered: the run ended before it was read"
     assert repr(unread.wait(10)).startswith(f"<Input {unread.request_id}: follow_up 'and then?', unanswered: ")
-    assert "read by the call at position 0" in str(run.timeline)
+    assert "✓ read" in str(run.timeline)
 
 
 def test_a_withdrawal_of_an_unknown_id_names_those_there_are(book):

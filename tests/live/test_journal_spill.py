@@ -177,7 +177,7 @@ def test_with_the_object_store_full_a_large_answer_of_a_model_halts_the_run_with
 async def test_a_full_object_store_leaves_the_journal_usable(step):
     journal = await step.open()
     await limit_store(step.connection, 1_000_000)
-    with pytest.raises(PayloadTooLarge, match="the state of the turn"):
+    with pytest.raises(PayloadTooLarge, match="the state of the round"):
         await journal.commit("continue", state=[LARGE])
     await limit_store(step.connection, -1)
     await journal.commit("continue", state=[LARGE])

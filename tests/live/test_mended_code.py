@@ -80,7 +80,7 @@ def test_an_agent_whose_model_has_a_typo_goes_on_once_it_is_mended(new_book, wor
     first, advice = str(halted.value).splitlines()
     assert first == f"run r is halted: KeyError: 'eur' · raised at {place}"
     assert "start run r again with the same id and input" in advice
-    assert "payer · halted · KeyError: 'eur' · raised at test_mended_code.py" in str(book.get("r").timeline)
+    assert str(book.get("r").timeline).count("KeyError: 'eur' · raised at test_mended_code.py") == 1
     if restarted:
         book.close()
         book = new_book()

@@ -91,7 +91,7 @@ def test_a_time_out_without_a_retry_halts_the_run_and_says_how_long_it_took(book
 def test_max_iterations_and_max_duration_halt_a_loop_and_name_themselves(book):
     endless = counting(True, until=1000, loop=LoopBounds(max_iterations=10))
     run = book.start(endless, run_id="ten")
-    with pytest.raises(BoundReached, match=r"max_iterations of run .* is 10, and it has taken 10 turns"):
+    with pytest.raises(BoundReached, match=r"max_iterations of run .* is 10, and it has taken 10 rounds"):
         run.wait(30)
     assert sum(record.kind == "commit" for record in run.journal()) == 10
 
@@ -267,7 +267,7 @@ def test_ten_turns_are_exactly_ten(book, journaled):
         await ctx.continue_()
 
     run = book.start(endless)
-    with pytest.raises(BoundReached, match=r"max_iterations of run .* is 10, and it has taken 10 turns") as caught:
+    with pytest.raises(BoundReached, match=r"max_iterations of run .* is 10, and it has taken 10 rounds") as caught:
         run.wait(30)
     assert caught.value.bound == "max_iterations"
     assert begun == list(range(10))
@@ -281,7 +281,7 @@ def test_an_agent_asks_its_model_exactly_max_iterations_times(book):
 
     model = ScriptedModel([lambda request: [ToolCall("look")]] * 20)
     run = book.start(Agent("looper", model=model, tools=[look], max_iterations=10))
-    with pytest.raises(BoundReached, match=r"max_iterations of run .* is 10, and it has taken 10 turns"):
+    with pytest.raises(BoundReached, match=r"max_iterations of run .* is 10, and it has taken 10 rounds"):
         run.wait(30)
     assert model.requests == 10
 

@@ -292,7 +292,7 @@ def test_the_views_show_the_tree(book):
     assert "sub-agent pass" in str(run.timeline)
     graph = run.graph()
     assert [cluster.label for cluster in graph.clusters] == [
-        "turn 0", "turn 1", "pass · turn 0", "pass · turn 1", "pass · file · turn 0",
+        "round 1", "round 2", "pass · round 1", "pass · round 2", "pass · file · round 1",
     ]  # fmt: skip
     drawn = {node.id for node in graph.nodes}
     assert len(drawn) == len(graph.nodes)

@@ -113,7 +113,7 @@ def test_sigterm_lets_the_turn_in_hand_finish_and_takes_no_other(book, folder, s
         assert "serves clerk, count" in worker.stdout.readline()
         wait_until((folder / "calls").exists)
         worker.send_signal(signal.SIGTERM)
-        assert "1 turn in hand" in worker.stdout.readline()
+        assert "1 round in hand" in worker.stdout.readline()
         (folder / "gate").touch()
         assert worker.wait(20) == 0
     assert [record.kind for record in run.journal()][-1] == "commit"

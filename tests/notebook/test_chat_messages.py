@@ -143,7 +143,7 @@ def test_what_is_written_while_it_works_is_read_by_the_next_model_call(talk):
     assert queued["fate"] == "waiting · the next model call reads it"
     talk.open_gate("steered")
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
-    assert ended["queue"][0]["fate"] == "read by the model of turn 2, position 0"
+    assert ended["queue"][0]["fate"] == "read by the model of round 3, position 0"
     assert "be brief" in texts(ended)
     assert ended["box"].get("mode") is None
     refused = ask(talk, comm, type="say", mode="steer", text="too late", request="chat-2")

@@ -38,7 +38,7 @@ def test_the_next_turn_dies_at_the_failpoint_and_resume_repeats_nothing_that_fin
     # What a saved notebook keeps is the run as it ended, not as it was when it had lost its holder.
     saved = {each.content["transient"].get("display_id"): each.content["data"]["text/plain"] for each in shown(resumed)}
     del saved[None]  # the widgets
-    assert all("· completed" in text for text in saved.values()), saved
+    assert all("· finished" in text for text in saved.values()), saved
     assert ledger.count("pay") == 1
     assert f"kernel {kernel.pid}" in claims(kernel, "victim")
     timeline = kernel.value("book.get('victim').timeline")
@@ -71,7 +71,7 @@ def test_a_stalled_holder_is_fenced_and_writes_nothing_when_it_wakes(kernel):
     [
         ("%crash after_intend", "there is no failpoint 'after_intend'. Did you mean after_intent"),
         ("%crash after_intent:pay --stal", "unrecognized arguments: --stal"),
-        ("%crash after_intent@x", "write FAILPOINT[@TURN][:TOOL], for example inside_tool@1:refund"),
+        ("%crash after_intent@x", "write FAILPOINT[@ITERATION][:TOOL], for example inside_tool@1:refund"),
         ("%crash after_intent --stall --kernel", "cannot wake itself: leave --kernel out"),
     ],
 )

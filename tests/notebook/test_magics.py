@@ -152,7 +152,7 @@ def kind(magic):
 def test_a_magic_takes_the_name_of_a_handle_too(done):
     done.execute("named = book.get('done')")
     assert done.execute("%timeline named").displays[0]["data"]["text/plain"] == "<Run done>"
-    assert "clean" in value_of(done.execute("%check named"))
+    assert "is sound" in value_of(done.execute("%check named"))
 
 
 def test_timeline_shows_a_live_view_with_a_static_one(done):

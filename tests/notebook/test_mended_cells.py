@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from providers.script import Answer, Call, Refusal
 
@@ -15,6 +17,7 @@ def receipt(request):
 buyer = Agent("buyer", model=ScriptedModel([ToolCall("pay", {{"what": "{key}"}}), receipt]), tools=[pay])
 """
 PROVIDED = """
+import re
 import os
 os.environ.update({environment})
 buyer = Agent("buyer", model="openai-chat:local", tools=[pay])
@@ -36,7 +39,7 @@ def test_a_mended_cell_goes_on_where_the_typo_halted_it(kernel, ledger, way):
     paid = ledger.count("pay")
     kernel.execute(CELL.format(key="oder"))
     halted = kernel.execute(f"%%turn buyer --run {run} --wait\nbuy").text
-    assert f"run {run} is halted: KeyError: 'oder' · raised at cell:4, in receipt: return f\"paid" in halted
+    assert re.search(rf"run {run} is halted: KeyError: 'oder' · raised at cell \[\d+], line 4, in receipt: ret", halted)
     assert f"start run {run} again" in halted
     assert "run the cell with `Agent(…)` again too" in halted
 

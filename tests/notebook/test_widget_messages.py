@@ -156,7 +156,7 @@ def test_a_display_is_followed_by_what_shows_where_no_kernel_runs(kernel):
     place = saved["transient"]["display_id"]
     (replaced,) = kernel.until(lambda: [each for each in kernel.heard if is_update(each, place)])
     for text in replaced.content["data"].values():
-        assert "completed" in text
+        assert "finished" in text
         assert "ran" in text
         assert "<script" not in text
 

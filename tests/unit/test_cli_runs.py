@@ -27,7 +27,7 @@ def test_run_and_status_are_never_cut(width):
 
 def test_without_a_terminal_nothing_is_cut_and_each_run_is_one_line():
     head, failed, waiting = table(runs(), None)
-    assert head.split() == ["RUN", "AGENT", "STATUS", "TURNS", "AGE", "WAITS", "CAUSE"]
+    assert head.split() == ["RUN", "AGENT", "STATUS", "ROUNDS", "AGE", "WAITS", "CAUSE"]
     assert failed.endswith(CAUSE)
     assert waiting.endswith("or for a follow-up")
 

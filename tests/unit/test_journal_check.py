@@ -80,7 +80,7 @@ def test_a_turn_is_clean():
     report = check(journal(*TURN), turns=1)
     assert report
     assert report.records == 5
-    assert "clean" in str(report)
+    assert "is sound" in str(report)
 
 
 CLEAN = {

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from agentbook.journal.error_places import place_in_user_code
 from agentbook.journal.records import ErrorInfo
-from agentbook.journal.tool_results import error_info, place_in_user_code
+from agentbook.journal.tool_results import error_info
 
 
 def answer(text: str) -> object:
@@ -26,8 +27,8 @@ def test_the_innermost_place_is_the_users_not_a_librarys() -> None:
 @pytest.mark.parametrize(
     ("file", "place"),
     [
-        ("/tmp/ipykernel_123/4567.py", "cell:3, in answer: no()"),
-        ("<ipython-input-4-0a1b>", "cell:3, in answer: no()"),
+        ("/tmp/ipykernel_123/4567.py", "cell [?], line 3, in answer: no()"),
+        ("<ipython-input-4-0a1b>", "cell [4], line 3, in answer: no()"),
         ("billing.ipynb, cell 2", "billing.ipynb, cell 2:3, in answer: no()"),
         ("/srv/venv/lib/python3.12/site-packages/httpx/_client.py", None),
         (error_info.__code__.co_filename, None),

@@ -55,7 +55,7 @@ def test_a_person_asks_the_agent_calls_and_answers() -> None:
     assert told(chat) == [
         ("person", "refund order 42"), ("agent", "I look it up."), ("call", "search"), ("agent", "Found it."),
     ]  # fmt: skip
-    assert [entry.where for entry in chat.entries] == ["", "turn 0", "turn 0", "turn 1"]
+    assert [entry.where for entry in chat.entries] == ["", "round 1", "round 1", "round 2"]
 
 
 def test_after_a_death_each_call_says_how_its_value_was_obtained() -> None:
@@ -64,7 +64,7 @@ def test_after_a_death_each_call_says_how_its_value_was_obtained() -> None:
     assert calls(chat) == [
         ("search_orders", "ran · 41 ms"), ("get_invoice", "replayed"), ("refund", "may have happened: not run again"),
     ]  # fmt: skip
-    assert chat.head.headline == "running · replayed 0–2, now live at position 3"
+    assert chat.head.headline == "running model · replayed 0–2, now live at position 3"
 
 
 def test_a_takeover_stands_where_it_happened_and_says_who() -> None:
@@ -79,7 +79,7 @@ def test_a_takeover_stands_where_it_happened_and_says_who() -> None:
 def test_what_an_attempt_said_that_failed_is_marked_as_past() -> None:
     chat = build(two_attempts().records, FACTS)
     past = {entry.where for entry in chat.entries if entry.past}
-    assert past == {"turn 0"}
+    assert past == {"round 1"}
     assert ("charge", "reused from attempt 1") in calls(chat)
     assert "failed: TimeoutError: too slow · it may be tried again" in [entry.text for entry in chat.entries]
     ended = build(two_attempts().records, replace(FACTS, status="failed"))
@@ -92,8 +92,8 @@ def test_an_input_says_which_call_has_read_it_and_who_wrote_it() -> None:
     story.placed(0, "steer", "be brief")
     spoken(story, 0, "Yes.")
     person = build(story.records, FACTS).entries[1]
-    assert (person.who, person.where, person.text) == ("you", "turn 0 · steer", "be brief")
-    assert person.note == "read by the model of turn 0, position 0"
+    assert (person.who, person.where, person.text) == ("you", "round 1 · steer", "be brief")
+    assert person.note == "read by the model of round 1, position 0"
     record = story.records[1].model_copy(update={"by": "a mail"})
     assert build([story.records[0], record], FACTS).entries[1].who == "a mail"
 
@@ -169,7 +169,7 @@ def test_the_box_says_what_becomes_of_what_is_typed(status, conversation, asks, 
 def test_every_input_has_a_fate_in_words(mode: str, state: str) -> None:
     assert input_note(mode, state)
     assert input_note(mode, state, 1, 0)
-    assert input_note(mode, "done", 1, 0) == "read by the model of turn 1, position 0"
+    assert input_note(mode, "done", 1, 0) == "read by the model of round 2, position 0"
 
 
 def test_an_input_of_a_question_that_was_given_up_says_when() -> None:
@@ -179,8 +179,8 @@ def test_an_input_of_a_question_that_was_given_up_says_when() -> None:
 
 def test_what_joined_after_a_call_is_read_by_the_next_model_call() -> None:
     """A follow-up is placed after the final answer of one turn, and it is the next turn's model that reads it."""
-    assert input_note("follow_up", "placed", 1, 1) == "joined after turn 1, position 0: the next model call reads it"
-    assert input_note("follow_up", "done", 1, 1) == "joined after turn 1, position 0: the next model call read it"
+    assert input_note("follow_up", "placed", 1, 1) == "joined after round 2, position 0: the next model call reads it"
+    assert input_note("follow_up", "done", 1, 1) == "joined after round 2, position 0: the next model call read it"
 
 
 def hostile_chat() -> Chat:
@@ -208,7 +208,7 @@ def test_the_text_view_says_it_all() -> None:
     assert "  refund unsafe · ⚡ may have happened: not run again" in text
     assert "── taken over by kernel 4188" in text
     assert "‖ Which one?" in text
-    assert "follow-up “and email me” ⋯ waiting · it begins a turn after the next final answer" in text
+    assert "follow-up “and email me” ⋯ waiting · it begins a round after the next final answer" in text
 
 
 @pytest.mark.parametrize(

@@ -23,8 +23,8 @@ def test_tokens_and_money_are_added_up_for_each_model_and_turn():
     found = spent(stories.many_turns(2), input_tokens=100, output_tokens=7, cost=0.5)
     assert found.total == RequestCosts("total", requests=4, input=400, output=28, cost=2.0)
     assert found.by_model == (RequestCosts("m", requests=4, input=400, output=28, cost=2.0),)
-    assert [each.name for each in found.by_turn] == ["turn 0", "turn 1"]
-    assert found.by_turn[0] == RequestCosts("turn 0", requests=2, input=200, output=14, cost=1.0)
+    assert [each.name for each in found.by_turn] == ["round 1", "round 2"]
+    assert found.by_turn[0] == RequestCosts("round 1", requests=2, input=200, output=14, cost=1.0)
 
 
 def test_an_answer_that_was_replayed_is_no_request_and_costs_nothing():
@@ -67,14 +67,14 @@ def test_requests_of_a_sub_agent_are_counted_under_its_name():
     child.model(0)
     found = costs(build(parent.records), parent.records, {"child": (build(child.records), child.records)}.get)
     assert found.total.requests == 2
-    assert [each.name for each in found.by_turn] == ["turn 0", "turn 0 · file · turn 0"]
+    assert [each.name for each in found.by_turn] == ["round 1", "round 1 · file · round 1"]
 
 
 def test_a_long_run_keeps_its_first_and_newest_turns_and_loses_no_request():
     found = spent(stories.many_turns(500), input_tokens=1)
     shown = str(found)
     assert "… 440 more …" in shown
-    assert "turn 499" in shown
+    assert "round 500" in shown
     assert sum(each.requests for each in found.by_turn) == 1000
 
 

@@ -66,7 +66,7 @@ def test_a_call_that_a_crash_cut_off_ends_with_its_holder_and_is_not_run_again()
     assert [(span.holder, span.state) for span in refund.spans] == [(1, "unknown"), (2, "interrupted")]
     assert [(held.number, held.ended) for held in picture.holdings] == [(1, "committed"), (1, "lost"), (2, "working")]
     assert picture.holders == 2
-    assert "lost in turn 1" in picture.text(times=False)
+    assert "lost in round 2" in picture.text(times=False)
 
 
 def test_what_was_replayed_took_no_time():

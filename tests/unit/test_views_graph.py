@@ -82,7 +82,7 @@ def test_crash_is_drawn_as_lost_holder_fence_and_takeover() -> None:
     assert [(edge.source, edge.target, edge.label) for edge in drawn.edges if edge.kind == "fence"] == [
         ("n6", "n7", "fence")
     ]
-    assert [cluster.label for cluster in drawn.clusters] == ["turn 0", "turn 1"]
+    assert [cluster.label for cluster in drawn.clusters] == ["round 1", "round 2"]
 
 
 def test_a_question_that_was_given_up_has_no_answer_and_a_timer_is_no_sleep() -> None:
@@ -99,7 +99,7 @@ def test_two_attempts_show_the_failure_and_the_reuse() -> None:
         "◆ model",
         "charge (unsafe) ↺ reused from attempt 1",
         "◆ model",
-        "completed",
+        "finished",
     ]
 
 
@@ -151,7 +151,7 @@ def test_turns_that_made_the_same_calls_fold_before_others_do() -> None:
         story.turn(iteration).claim("kernel 2", f"b{iteration:03x}")
         story.tool(0, "archive")
         story.commit()
-    assert [cluster.label for cluster in graph(story).clusters] == ["turns 0–39 · ×40", "turns 40–59 · ×20"]
+    assert [cluster.label for cluster in graph(story).clusters] == ["rounds 1–40 · ×40", "rounds 41–60 · ×20"]
 
 
 def different(count: int, incidents: bool = False) -> Story:
@@ -172,7 +172,7 @@ def test_no_run_is_too_large_to_draw(incidents: bool) -> None:
     drawn = graph(different(600, incidents))
     assert len(drawn.edges) < 500
     assert len(drawn.to_mermaid()) < 50_000
-    assert any("turns " in text and "×" in text for text in shown(drawn))
+    assert any("rounds " in text and "×" in text for text in shown(drawn))
 
 
 def test_a_turn_of_many_calls_is_shortened() -> None:
@@ -280,8 +280,8 @@ def test_bundle_holds_one_picture_never_two() -> None:
 def test_text_of_a_graph_is_a_line_for_each_turn() -> None:
     assert str(graph(stories.killed_after_the_result())).splitlines() == [
         "order-42",
-        "  turn 0: ◆ model → charge (unsafe) → † holder 1 died here → holder 2 took over ↺ replayed 0–1 → ◆ model",
-        "completed",
+        "  round 1: ◆ model → charge (unsafe) → † holder 1 died here → holder 2 took over ↺ replayed 0–1 → ◆ model",
+        "finished",
     ]
 
 

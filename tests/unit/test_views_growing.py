@@ -78,8 +78,8 @@ def test_once_a_run_has_ended_no_turn_offers_to_answer_what_it_had_asked():
     growing = timeline.Growing()
     for record in story.records:
         growing.add(record)
-    assert "agentbook answer" in str(growing.build(RunFacts(status="waiting")))
-    assert "agentbook answer" not in str(growing.build(RunFacts(status="cancelled")))
+    assert "needs your answer" in str(growing.build(RunFacts(status="waiting")))
+    assert "needs your answer" not in str(growing.build(RunFacts(status="cancelled")))
 
 
 def write(story, event, number, columns=4):

@@ -116,7 +116,7 @@ def test_terms_that_nobody_understands_have_one_sentence_each() -> None:
     titles = Reader(crash()).titles
     for term in ("claim", "record", "commit", "fence", "position"):
         assert TERMS[term] in titles
-    checked = render(build(stories.before_the_kill().records, RunFacts(violations=0)))
+    checked = render(build(stories.before_the_kill().records, RunFacts(violations=1)))
     assert TERMS["check"] in Reader(checked).titles
 
 
@@ -132,7 +132,7 @@ def test_thousand_records_stay_under_fifty_kilobytes() -> None:
 def test_list_of_folded_turns_leaves_out_its_middle() -> None:
     html = render(build(stories.many_turns(400).records))
     assert html.count("<li>") == 61
-    assert "… 339 turns more …" in html
+    assert "… 339 rounds more …" in html
 
 
 def test_thousand_records_of_nothing_but_incidents_stay_under_two_hundred_kilobytes() -> None:

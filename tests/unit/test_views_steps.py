@@ -54,18 +54,18 @@ def half_a_workflow():
 def test_each_step_has_a_heading_and_turns_of_its_own_in_the_order_of_the_workflow():
     timeline = a_workflow()
     assert [block.title for block in timeline.blocks] == [
-        "fetch", "fetch · turn 0", "ask", "ask · turn 0", "tell", "tell · turn 0",
+        "fetch", "fetch · round 1", "ask", "ask · round 1", "tell", "tell · round 1",
     ]  # fmt: skip
     assert [len(block.rows) for block in timeline.blocks] == [0, 1, 0, 1, 0, 1]
     assert all(row.fence is None for block in timeline.blocks for row in block.rows), "no step fences another"
     assert "3 steps · 6 records" in render(timeline)
-    assert "tell · completed · 1 turn" in render(timeline)
+    assert "tell · finished · 1 round" in render(timeline)
 
 
 def test_a_step_that_has_not_begun_is_shown_with_what_it_waits_for():
     timeline = half_a_workflow()
     text, page = render(timeline), html.render(timeline)
-    for said in ("pending, comes after fetch and ask", "waiting until 2030-01-01 09:00:00 UTC · 2 turns"):
+    for said in ("pending, comes after fetch and ask", "waiting until 2030-01-01 09:00:00 UTC · 2 rounds"):
         assert said in text
         assert said in page
     assert timeline.head.headline == "waiting · ask until 2030-01-01 09:00:00 UTC"
@@ -84,8 +84,8 @@ def test_the_graph_of_a_workflow_has_its_arrows_and_not_the_order_of_its_records
     arrows = {(title.get(edge.source, edge.source), title.get(edge.target, edge.target)) for edge in graph.edges}
     last = graph.nodes[-1].id
     assert arrows == {
-        ("n0", "fetch · turn 0"), ("n0", "ask · turn 0"), ("fetch · turn 0", "tell · turn 0"),
-        ("ask · turn 0", "tell · turn 0"), ("tell · turn 0", last),
+        ("n0", "fetch · round 1"), ("n0", "ask · round 1"), ("fetch · round 1", "tell · round 1"),
+        ("ask · round 1", "tell · round 1"), ("tell · round 1", last),
     }  # fmt: skip
 
 
@@ -104,7 +104,7 @@ def test_the_graph_shows_a_step_that_has_not_begun_and_no_end():
 def test_a_turn_that_ends_in_a_wait_says_what_ends_it():
     wait = Wait(until="2030-01-01T09:30:00.000Z", modes=["steer", "follow_up"])
     text = " ".join(render(build(turn("agent", 1, action="continue", wait=wait))).split())
-    assert "✓ commit · waits until 2030-01-01 09:30:00 UTC, or for a steer or follow-up" in text
+    assert "✓ commit · waits until 2030-01-01 09:30:00 UTC, or for a message" in text
 
 
 def woken(wait, ended, begun):
@@ -139,7 +139,7 @@ def test_a_pause_within_a_turn_is_followed_by_its_wake_and_by_no_takeover():
     story.commit()
     timeline = build(story.records)
     (block,) = timeline.blocks
-    assert block.headline == "committed"
+    assert block.headline == "done"
     said = block.rows[1].fence.text
     assert said.startswith("waited under 1 ms · woken by the timer · claim bbbb at record 5: process 2 goes on")
     labels = [" ".join(node.lines) for node in draw(timeline).nodes]
@@ -170,7 +170,7 @@ def test_a_waiting_step_says_what_it_waits_for():
         "until 2030-01-01 09:30:00 UTC",
         "for a follow-up",
         "until 2030-01-01 09:30:00 UTC, then attempt 2 of 3",
-        "until 2030-01-01 09:30:00 UTC, then the next turn",
+        "until 2030-01-01 09:30:00 UTC, then the next round",
         "for somebody to resume it",
         "",
     ]
@@ -184,7 +184,7 @@ def test_an_attempt_is_counted_against_the_policy_and_says_what_failed_and_when_
     second = turn("agent", 3, attempt=2, at=("2030-01-01T09:00:01.500Z", "2030-01-01T09:00:02.000Z"))
     steps = {"agent": StepFacts(status="completed", attempts=3, attempt=2, turns=1)}
     timeline = build(first + second, RunFacts(status="completed", steps=steps))
-    assert [block.title for block in timeline.blocks] == ["turn 0 · attempt 1 of 3", "turn 0 · attempt 2 of 3"]
+    assert [block.title for block in timeline.blocks] == ["round 1 · attempt 1 of 3", "round 1 · attempt 2 of 3"]
     assert [block.headline for block in timeline.blocks] == ["failed, tried again", "final answer"]
     assert "✗ failed: OSError: away" in timeline.blocks[0].rows[0].mark.text
     assert timeline.blocks[1].rows[0].fence.text == "tried again after 1.5 s"
@@ -197,7 +197,7 @@ def test_an_attempt_that_is_to_be_tried_again_is_not_the_end():
     assert timeline.head.headline == "waiting · until then, then attempt 2 of 3"
     steps = {"agent": StepFacts(status="failed", attempts=1)}
     timeline = build(turn("agent", 1, action="fail"), RunFacts(status="failed", steps=steps))
-    assert (timeline.blocks[0].title, timeline.blocks[0].headline) == ("turn 0", "failed")
+    assert (timeline.blocks[0].title, timeline.blocks[0].headline) == ("round 1", "failed")
 
 
 def test_an_attempt_that_took_too_long_was_cut_off_and_did_not_die():
@@ -235,7 +235,7 @@ def test_a_holder_with_other_code_than_the_one_before_says_so():
     records = turn("agent", 1, action="continue") + turn("agent", 3, iteration=1, code="d", action="continue")
     records += turn("agent", 5, iteration=2, code="d")
     notes = [block.rows[0].note for block in build(records).blocks]
-    assert ["code changed" in note for note in notes] == [False, True, False]
+    assert ["is other code" in note for note in notes] == [False, True, False]
 
 
 def test_a_tool_that_nobody_declared_is_called_neither_safe_nor_unsafe():
@@ -250,7 +250,7 @@ def test_a_tool_that_nobody_declared_is_called_neither_safe_nor_unsafe():
 @pytest.mark.parametrize("status", ["completed", "running", "failed"])
 def test_the_head_counts_the_turns_there_are_however_the_run_stands(status):
     records = stories.many_turns(4).records
-    assert build(records, RunFacts(status=status)).head.detail.startswith("4 turns · ")
+    assert build(records, RunFacts(status=status)).head.detail.startswith("4 rounds · ")
 
 
 # Handlers without a journal
@@ -259,11 +259,11 @@ def test_the_head_counts_the_turns_there_are_however_the_run_stands(status):
 def test_a_handler_without_a_journal_is_said_to_be_not_journaled():
     step = StepFacts(status="completed", turns=3, unjournaled=True, state_bytes=1234)
     timeline = build([], RunFacts(run="r", status="completed", steps={"main": step}))
-    said = "3 turns · not journaled: a crash repeats the whole turn · state 1,234 bytes"
+    said = "3 rounds · not journaled: a crash repeats the whole round · state 1,234 bytes"
     assert said in render(timeline)
-    assert "not journaled: a crash repeats the whole turn" in html.render(timeline)
-    assert timeline.head.detail == "not journaled"
-    assert ("3 turns", "not journaled") in [node.lines for node in draw(timeline).nodes]
+    assert "not journaled: a crash repeats the whole round" in html.render(timeline)
+    assert timeline.head.journal == "not journaled"
+    assert ("3 rounds", "not journaled") in [node.lines for node in draw(timeline).nodes]
 
 
 def failed_in_its_second_attempt(**more):
@@ -284,14 +284,14 @@ def test_a_run_that_failed_without_a_record_says_why_and_after_which_attempt(mor
     assert "failed · Timeout: the attempt took longer than 2 s" in text.splitlines()[0]
     assert "failed · attempt 2 of 2 · ✗ Timeout: the attempt took longer than 2 s" in text
     heading, end = draw(timeline).nodes[1:]
-    assert (heading.lines, heading.state) == (("0 turns", "failed"), "error")
+    assert (heading.lines, heading.state) == (("0 rounds", "failed"), "error")
     assert (end.lines, end.state) == (("failed", "Timeout: the attempt took longer than 2 s"), "error")
 
 
 def test_a_run_that_failed_by_a_bound_says_so_beside_what_it_did():
     timeline = build(turn("main", 1, action="continue"), facts_of(failed_in_its_second_attempt(head=1)))
     assert timeline.head.headline == "failed · Timeout: the attempt took longer than 2 s"
-    assert "1 turn · attempt 2 of 2 · 2 records" in timeline.head.detail
+    assert timeline.head.detail == "1 round · attempt 2 of 2"
     assert draw(timeline).nodes[-1].state == "error"
 
 

@@ -21,16 +21,16 @@ def test_crash_and_replay_read_as_a_story() -> None:
     story = stories.killed_in_the_unsafe_tool()
     facts = RunFacts(agent="billing", status="running", live=LiveExecution(story.holder, 3, "model"), violations=0)
     assert render(build(story.records, facts)) == dedent("""\
-        order-42 · billing · running · replayed 0–2, now live at position 3
-        2 turns · 12 records · journal checked ✓
+        order-42 · billing · running model · replayed 0–2, now live at position 3
+        2 rounds · 3 tools · 12 records · journal checked ✓
 
-        turn 0 · committed
+        round 1 · done
           kernel 4121 · claim 7f3a · record 1
              0  ◆ model                           ■ ran · 812 ms
              1  search_orders              safe   ■ ran · 41 ms
                 ✓ commit · record 5
 
-        turn 1 · taken over by kernel 4188 · running
+        round 2 · taken over by kernel 4188 · running
           Not repeated: the model call, get_invoice (already in the journal); refund (may already have
           happened, and is unsafe to run twice: look whether it happened).
           kernel 4121 · claim 91c2 · record 6 · dead
@@ -44,7 +44,7 @@ def test_crash_and_replay_read_as_a_story() -> None:
              0  ◆ model                           ↺ replayed · 0 requests
              1  get_invoice                safe   ↺ replayed
              2  refund                     unsafe ⚡ may have happened: not run again
-             3  ◆ model                           ⋯ running now, first live call""")
+             3  ◆ model                           ⋯ running, first live call""")
 
 
 def test_no_line_is_wider_than_asked_for() -> None:
@@ -60,8 +60,8 @@ def test_no_line_is_wider_than_asked_for() -> None:
 
 def test_quiet_turns_of_a_long_run_are_one_line_each() -> None:
     text = render(build(stories.many_turns(6, incident=3).records))
-    assert "turn 0 · model 812 ms → search 41 ms → model 812 ms → ✓ commit · record 6" in text.splitlines()
-    assert "turn 3 · taken over by kernel 2 · committed" in text.splitlines()
+    assert "round 1 · model 812 ms → search() 41 ms → model 812 ms" in text.splitlines()
+    assert "round 4 · taken over by kernel 2 · done" in text.splitlines()
 
 
 def test_long_turn_shows_its_beginning_and_end() -> None:

@@ -63,8 +63,8 @@ def test_turn_without_incident_is_quiet_and_ends_with_its_commit() -> None:
     assert row.mark is not None
     assert (row.mark.text, row.mark.column, row.mark.seq) == ("✓ commit · record 5", 2, 5)
     assert block.quiet
-    assert (block.title, block.headline) == ("turn 0", "committed")
-    assert block.line == "model 812 ms → search_orders 41 ms → ✓ commit · record 5"
+    assert (block.title, block.headline) == ("round 1", "done")
+    assert block.line == "model 812 ms → search_orders() 41 ms"
 
 
 def test_columns_are_positions_and_each_chip_names_its_records() -> None:
@@ -89,7 +89,7 @@ def test_nobody_answering_shows_the_open_call_as_unknown_and_the_holder_as_dead(
     assert shown(row)[2] == "refund unknown"
     assert row.mark is not None
     assert row.mark.text == "† died here: nobody works on the run now"
-    assert timeline.head.headline == "running · nobody works on it now"
+    assert timeline.head.headline == "interrupted · nobody works on it"
 
 
 def test_unsafe_call_of_a_dead_holder_may_have_happened_and_is_not_run_again() -> None:
@@ -102,10 +102,10 @@ def test_unsafe_call_of_a_dead_holder_may_have_happened_and_is_not_run_again() -
     assert (first.mark.text, first.mark.column) == ("† died here", 3)
     assert shown(second) == ["model replayed", "get_invoice replayed", "refund interrupted", "model running"]
     assert second.chips[2].note == "may have happened: not run again"
-    assert second.chips[3].note == "running now, first live call"
+    assert second.chips[3].note == "running, first live call"
     assert second.chips[3].cursor
-    assert timeline.head.headline == "running · replayed 0–2, now live at position 3"
-    assert timeline.head.detail == "2 turns · 12 records · journal checked ✓"
+    assert timeline.head.headline == "running model · replayed 0–2, now live at position 3"
+    assert (timeline.head.detail, timeline.head.journal) == ("2 rounds · 3 tools", "12 records · journal checked ✓")
     assert timeline.blocks[1].headline == "taken over by kernel 4188 · running"
 
 
@@ -166,7 +166,7 @@ def test_new_attempt_reuses_results_and_closes_what_was_left_open() -> None:
     timeline = build(stories.two_attempts().records)
     first, second = timeline.blocks
     assert (first.id, second.id) == ("0.1", "0.2")
-    assert (first.title, second.title) == ("turn 0 · attempt 1", "turn 0 · attempt 2")
+    assert (first.title, second.title) == ("round 1 · attempt 1", "round 1 · attempt 2")
     assert shown(first.rows[0])[2] == "refund unknown"
     assert first.rows[0].mark is not None
     assert first.rows[0].mark.text == "✗ failed: TimeoutError: too slow · record 6"
@@ -302,8 +302,8 @@ def test_first_call_of_a_turn_is_not_called_the_first_live_one() -> None:
     story.claim("kernel 1", "aaaa")
     timeline = build(story.records, RunFacts(status="running", live=LiveExecution(story.holder, 0)))
     (chip,) = only(timeline).rows[0].chips
-    assert (chip.name, chip.note) == ("next call", "running now")
-    assert timeline.head.headline == "running · live at position 0"
+    assert (chip.name, chip.note) == ("next call", "running")
+    assert timeline.head.headline == "running"
 
 
 def test_kernel_that_fences_itself_is_named_by_its_older_claim() -> None:
@@ -381,7 +381,7 @@ def test_partial_outputs_are_counted() -> None:
     story.claim("kernel 1", "aaaa")
     copy = story.intent(0, "copy", "unsafe")
     story.add(ToolPartial(intent=copy.seq, output=1))
-    assert only(build(story.records)).rows[0].chips[0].note == "running now · 1 partial output"
+    assert only(build(story.records)).rows[0].chips[0].note == "running · 1 partial output"
     story.claim("kernel 2", "bbbb")
     story.interrupted(copy, partial=[1])
     rows = only(build(story.records)).rows
@@ -399,7 +399,7 @@ def test_input_stands_before_the_call_that_reads_it() -> None:
     assert [(chip.kind, chip.name) for chip in chips] == [
         ("model", "model"), ("input", "steer “be brief”"), ("model", "model"),
     ]  # fmt: skip
-    assert chips[1].note == "read by the call at position 1"
+    assert chips[1].note == "read"
 
 
 def test_named_steps_sleeps_and_questions_have_chips_of_their_own() -> None:
@@ -439,7 +439,7 @@ def test_a_question_that_nobody_answered_in_time_says_so_and_offers_nothing() ->
         "unanswered", "nobody answered in time: the run went on without an answer at 2026-01-01 00:00:00 UTC",
     )  # fmt: skip
     assert (later.chips[0].state, later.chips[0].note) == ("replayed", "replayed: nobody answered in time")
-    assert later.chips[-1].note == "asked, waits for an answer: agentbook answer order-42 size VALUE"
+    assert later.chips[-1].command == "agentbook answer order-42 size VALUE"
 
 
 def test_an_answered_question_offers_no_command_any_more() -> None:

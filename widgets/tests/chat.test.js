@@ -38,7 +38,7 @@ const write = (el, text) => {
 };
 const pause = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 const halt = { kind: "halt", subject: "order-42.agent.1.2", title: "refund may or may not have happened.", detail: "Look.", choices: [], wanted: "", do: "" };
-const entry = (seq, text, more = {}) => ({ id: String(seq), seq, kind: "agent", who: "billing", where: "turn 1", text, note: "", ...more });
+const entry = (seq, text, more = {}) => ({ id: String(seq), seq, kind: "agent", who: "billing", where: "round 2", text, note: "", ...more });
 
 test("a view asks for a snapshot when it renders, and shows what was said, called and how it was obtained", () => {
   const { model, el } = open();
@@ -85,7 +85,7 @@ test("a call that the reader opened stays open when it changes", () => {
 
 test("text that comes is put together, said twice does no harm, and a gap is shown", () => {
   const { model, el } = open();
-  const piece = (text, at) => model.tell({ type: "draft", draft: { id: "agent", where: "turn 1 · live", text }, at });
+  const piece = (text, at) => model.tell({ type: "draft", draft: { id: "agent", where: "round 2 · live", text }, at });
   const shown = () => el.querySelector(".ab-draft .ab-text").firstChild.data;
   piece("I could ", 0);
   piece("not 🙂 ", 8);
@@ -103,9 +103,9 @@ test("text that comes is put together, said twice does no harm, and a gap is sho
 
 test("the draft of a later call takes the place of the one before", () => {
   const { model, el } = open();
-  model.tell({ type: "draft", draft: { id: "agent", where: "turn 1 · live", text: "old" }, at: 0 });
-  model.tell({ type: "draft", draft: { id: "agent", where: "turn 2 · live", text: "new" }, at: 0 });
-  assert.deepEqual([...el.querySelectorAll(".ab-draft")].map((one) => one.textContent), ["billing · turn 2 · livenew▍"]);
+  model.tell({ type: "draft", draft: { id: "agent", where: "round 2 · live", text: "old" }, at: 0 });
+  model.tell({ type: "draft", draft: { id: "agent", where: "round 3 · live", text: "new" }, at: 0 });
+  assert.deepEqual([...el.querySelectorAll(".ab-draft")].map((one) => one.textContent), ["billing · round 3 · livenew▍"]);
 });
 
 test("what comes before the snapshot is shown after it", () => {
@@ -257,14 +257,14 @@ test("a card in which somebody writes stays when another one comes", () => {
 
 test("each input has its fate, and one that nobody has read can be withdrawn", () => {
   const queue = [
-    { id: "a", step: "agent", mode: "steer", text: "be brief", state: "done", sign: "✓", fate: "read by the model of turn 1, position 0" },
+    { id: "a", step: "agent", mode: "steer", text: "be brief", state: "done", sign: "✓", fate: "read by the model of round 2, position 0" },
     { id: "b", step: "agent", mode: "follow_up", text: "and email me", state: "queued", sign: "⋯", fate: "waiting", open: true },
   ];
   const { model, el } = open({ queue });
   const cards = [...el.querySelectorAll(".ab-said")];
-  assert.match(cards[0].textContent, /steer “be brief”✓ read by the model of turn 1, position 0/);
+  assert.match(cards[0].textContent, /steer “be brief”✓ read by the model of round 2, position 0/);
   assert.equal(cards[0].querySelector("button"), null);
-  assert.equal(cards[0].querySelector("abbr").title, read("chat").words.terms.turn);
+  assert.equal(cards[0].querySelector("abbr").title, read("chat").words.terms.round);
   cards[1].querySelector("button").click();
   assert.deepEqual([model.last("withdraw").request, model.last("withdraw").step], ["b", "agent"]);
   model.tell({ type: "error", id: model.last("withdraw").id, message: "UsageError: too late" });

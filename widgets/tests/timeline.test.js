@@ -23,9 +23,9 @@ test("a view asks for a snapshot when it renders and shows it", () => {
     "◆ model↺ replayed · 0 requests",
     "get_invoice safe↺ replayed",
     "refund unsafe⚡ may have happened: not run again",
-    "◆ model⋯ running now, first live call",
+    "◆ model⋯ running, first live call",
   ]);
-  assert.match(el.querySelector(".ab-head").textContent, /running · replayed 0–2, now live at position 3/);
+  assert.match(el.querySelector(".ab-head").textContent, /running model · replayed 0–2, now live at position 3/);
   assert.match(el.querySelector(".ab-fence").textContent, /kernel 4121 can write nothing more/);
   assert.equal(el.querySelectorAll(".ab-cursor").length, 1);
 });
@@ -33,8 +33,8 @@ test("a view asks for a snapshot when it renders and shows it", () => {
 test("a completed run with a call to check says so", () => {
   const { el } = open(read("attempts"));
   const state = el.querySelector(".ab-head .ab-state");
-  assert.equal(state.textContent, "● completed · 1 call to check: refund");
-  assert.ok(state.classList.contains("ab-unsure"));
+  assert.equal(state.textContent, "● finished · look whether refund happened");
+  assert.ok(state.classList.contains("ab-tone-you"));
   assert.equal(state.querySelector("abbr"), null); // the check is a term, and another one
 });
 
@@ -54,7 +54,7 @@ test("every state has a sign and a word, and the legend holds those in use", () 
 test("terms are explained where they stand, and all of them at the foot", () => {
   const { el } = open(read("crash"));
   const titles = new Set([...el.querySelectorAll("abbr")].map((term) => term.textContent));
-  for (const term of ["claim", "record", "commit", "fence", "position", "check"]) assert.ok(titles.has(term), term);
+  for (const term of ["claim", "record", "commit", "fence", "position"]) assert.ok(titles.has(term), term);
   assert.ok(el.querySelectorAll(".ab-words dt").length >= 6);
 });
 
@@ -103,7 +103,7 @@ test("a new block is put in its order, also if it comes late", async () => {
 
 test("a head message replaces the head", async () => {
   const { model, el } = open(read("crash"));
-  model.tell({ type: "head", head: { run: "order-42", status: "completed", headline: "completed", detail: "turn 1", alarm: false } });
+  model.tell({ type: "head", head: { run: "order-42", status: "completed", headline: "completed", detail: "round 2", alarm: false } });
   await drawn();
   assert.match(el.querySelector("[role=status]").textContent, /completed/);
 });
@@ -308,10 +308,10 @@ const heading = (place, id, said) => ({
 test("a step has a heading, which stands before its turns and is no turn that opens", async () => {
   const crash = read("crash");
   const { el, model } = open({ ...crash, timeline: { ...crash.timeline, blocks: [heading(0, "fetch", "running"), heading(1, "tell", "pending, comes after fetch")] } });
-  model.tell({ type: "block", block: quiet(0, { id: "fetch.0.1", step: "fetch", place: 0, title: "fetch · turn 0" }) });
+  model.tell({ type: "block", block: quiet(0, { id: "fetch.0.1", step: "fetch", place: 0, title: "fetch · round 1" }) });
   await drawn();
   const titles = [...el.querySelectorAll(".ab-turn")].map((turn) => turn.querySelector("h4, button").textContent);
-  assert.deepEqual(titles, ["fetch · running", "fetch · turn 0 · committed", "tell · pending, comes after fetch"]);
+  assert.deepEqual(titles, ["fetch · running", "fetch · round 1 · done", "tell · pending, comes after fetch"]);
   assert.equal(el.querySelectorAll(".ab-heading button, .ab-heading table").length, 0);
 });
 
