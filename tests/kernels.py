@@ -43,7 +43,8 @@ class Kernel:
         heard: every message on IOPub so far.
     """
 
-    def __init__(self, folder: Path, **environment: str) -> None:
+    def __init__(self, folder: Path, python: str = sys.executable, **environment: str) -> None:
+        self._python = python
         self.folder = folder
         self.heard: list[Heard] = []
         self.gates = folder / "gates"
@@ -72,7 +73,7 @@ class Kernel:
         # A session of its own, as Jupyter starts it: an interrupt goes to the whole group.
         with (self.folder / "kernel.log").open("ab") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "ipykernel_launcher", "-f", file, "--colors=nocolor"],
+                [self._python, "-m", "ipykernel_launcher", "-f", file, "--colors=nocolor"],
                 cwd=self.folder, env=self._environment, start_new_session=True, stdout=log, stderr=log,
             )  # fmt: skip
         self._session = Session(key=key)

@@ -23,6 +23,7 @@ from agentbook.settings import Settings
 
 _SIGNS = {"ok": ("✓", "green"), "warn": ("!", "yellow"), "fail": ("✗", "bold red")}
 
+_INDEX = "00_index.ipynb"
 _PACKAGE = Path(agentbook.__file__).parent
 
 
@@ -114,15 +115,16 @@ def lab(
     browser: Annotated[bool, typer.Option(help="Open a browser.")] = True,
     port: Annotated[int | None, typer.Option(help="Port; JupyterLab's own choice if left out.")] = None,
 ) -> None:
-    """Open JupyterLab on the example notebooks.
+    """Open JupyterLab on the example notebooks, with their index in front.
 
     From an installed package they are first copied to ./agentbook-notebooks; what is there already stays as it is.
     """
     if find_spec("jupyterlab") is None:
-        raise MissingExtra("agentbook lab", "notebook")
+        raise MissingExtra("agentbook lab", "lab")
     place = prepared(folder)
     say(f"JupyterLab on {place}; end it with Ctrl-C")
     command = [sys.executable, "-m", "jupyterlab", f"--ServerApp.root_dir={place}", "--ServerApp.ip=127.0.0.1"]
+    command += [f"--LabApp.default_url=/lab/tree/{_INDEX}"] if (place / _INDEX).exists() else []
     command += [] if browser else ["--no-browser"]
     command += [] if port is None else [f"--ServerApp.port={port}"]
     command += ["--allow-root"] if hasattr(os, "geteuid") and os.geteuid() == 0 else []

@@ -13,12 +13,7 @@ from concurrent.futures import TimeoutError as Late
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from IPython.core.completer import (
-    CompletionContext,
-    SimpleCompletion,
-    SimpleMatcherResult,
-    context_matcher,
-)
+from IPython.core import completer as ipython
 
 import agentbook
 from agentbook.authoring import Agent
@@ -50,7 +45,9 @@ T = TypeVar("T")
 def begin_to_complete(shell: InteractiveShell) -> None:
     """Complete the lines of our magics in a shell from now on."""
     if (completer := shell.Completer) is not None:
-        completer.custom_matchers.append(_Ours(shell).matcher)
+        matcher = _matcher(shell) if hasattr(ipython, "context_matcher") else _plain_matcher(shell)
+        matcher.of_agentbook = True  # by which it is found again
+        completer.custom_matchers.append(matcher)
 
 
 def stop_to_complete(shell: InteractiveShell) -> None:
@@ -60,21 +57,29 @@ def stop_to_complete(shell: InteractiveShell) -> None:
         completer.custom_matchers[:] = kept
 
 
-class _Ours:
-    def __init__(self, shell: InteractiveShell) -> None:
-        @context_matcher(identifier="agentbook")
-        def matcher(context: CompletionContext) -> SimpleMatcherResult:
-            line = context.line_with_cursor[: context.cursor_position]
-            found = completions(line, shell.user_ns, shell.magics_manager.magics)
-            begun = line.split(" ")[-1]
-            return SimpleMatcherResult(
-                completions=[SimpleCompletion(each, type="agentbook") for each in found],
-                matched_fragment=begun,
-                suppress=bool(found),
-            )
+def _matcher(shell: InteractiveShell) -> Any:
+    @ipython.context_matcher(identifier="agentbook")
+    def matcher(context: ipython.CompletionContext) -> ipython.SimpleMatcherResult:
+        line = context.line_with_cursor[: context.cursor_position]
+        found = completions(line, shell.user_ns, shell.magics_manager.magics)
+        return ipython.SimpleMatcherResult(
+            completions=[ipython.SimpleCompletion(each, type="agentbook") for each in found],
+            matched_fragment=line.split(" ")[-1],
+            suppress=bool(found),
+        )
 
-        matcher.of_agentbook = True  # pyright: ignore[reportFunctionMemberAccess] - by which it is found again
-        self.matcher = matcher
+    return matcher
+
+
+def _plain_matcher(shell: Any) -> Any:
+    """The same for IPython before 8.6, as in Colab, which decides itself how much of a word is replaced."""
+
+    def matcher(replaced: str) -> list[str]:
+        line = shell.Completer.text_until_cursor
+        stays = line.split(" ")[-1].removesuffix(replaced)
+        return [each.removeprefix(stays) for each in completions(line, shell.user_ns, shell.magics_manager.magics)]
+
+    return matcher
 
 
 def completions(line: str, names: dict[str, Any], magics: dict[str, dict[str, Callable[..., object]]]) -> list[str]:

@@ -53,7 +53,7 @@ def test_the_wheel_carries_the_licence_the_readme_and_its_extras(wheel: Path) ->
     assert f"{folder}/licenses/LICENSE" in archive.namelist()
     assert metadata["License-Expression"] == "Apache-2.0"
     assert metadata.get_payload() == (ROOT / "README.md").read_text("utf-8")
-    assert set(metadata.get_all("Provides-Extra", [])) >= {"notebook", "test"}
+    assert set(metadata.get_all("Provides-Extra", [])) >= {"lab", "notebook", "test"}
     assert "agentbook = agentbook.cli:main" in archive.read(f"{folder}/entry_points.txt").decode()
 
 

@@ -1,0 +1,68 @@
+"""A kernel with the versions that Colab brings (`colab.txt`), into which agentbook is installed while it runs."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import nbformat
+import pytest
+from distributions import ROOT, build
+from kernels import WIDGET, Kernel
+
+from agentbook.jetstream import embedded
+from agentbook.settings import Settings
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(400)]
+
+
+def installed(folder: Path) -> set[str]:
+    return {each.stem for each in folder.glob("lib/python3.13/site-packages/*.dist-info")}
+
+
+@pytest.fixture(scope="module")
+def colab(tmp_path_factory):
+    """The kernel after ``%pip install``, and the distributions before and after it."""
+    if not (base := os.environ.get("AGENTBOOK_COLAB_PYTHON")):
+        pytest.skip("no Python for Colab: set AGENTBOOK_COLAB_PYTHON to a Python 3.13")
+    folder = tmp_path_factory.mktemp("colab")
+    venv, quickly = folder / "venv", ["--quiet", "--no-compile", "--disable-pip-version-check"]
+    python = str(venv / "bin" / "python")
+    subprocess.run([base, "-m", "venv", venv], check=True)
+    subprocess.run([python, "-m", "pip", "install", *quickly, "-r", Path(__file__).with_name("colab.txt")], check=True)
+    before = installed(venv)
+    kernel = Kernel(folder, python).start()
+    try:
+        kernel.execute(f"import sys; sys.path.remove({str(ROOT)!r})")
+        kernel.execute(f"%pip install {' '.join(quickly)} '{build(ROOT, 'wheel', folder / 'dist')}[notebook]'", 200)
+        kernel.execute("%load_ext agentbook", 60)
+        yield kernel, before, installed(venv)
+    finally:
+        kernel.stop()
+        embedded.down(Settings(dir=folder / "store"), force=True)
+
+
+def test_pip_install_changes_nothing_that_colab_brings_and_adds_no_front_end(colab):
+    _, before, after = colab
+    added = {each.partition("-")[0] for each in after - before}
+    assert before - after == set()
+    assert "agentbook" in added
+    assert "jupyterlab" not in added
+
+
+def test_the_first_notebook_runs_without_a_restart_and_its_widgets_answer(colab):
+    kernel, _, _ = colab
+    cells = nbformat.read(ROOT / "notebooks" / "01_first_agent.ipynb", as_version=4).cells
+    widgets = []
+    for source in [cell.source for cell in cells if cell.cell_type == "code"]:
+        cell = kernel.execute(source, 60)
+        assert kernel.reply(cell.message, 0)["status"] == "ok", (source, cell.errors, cell.text)
+        widgets += [each["data"][WIDGET]["model_id"] for each in cell.displays if WIDGET in each["data"]]
+    kernel.send(widgets[0], {"type": "snapshot", "id": "view"})
+    assert kernel.until(lambda: [each for each in kernel.told(widgets[0]) if each["type"] == "snapshot"])
+
+
+def test_the_tab_key_completes_our_magics(colab):
+    kernel, _, _ = colab
+    assert "'after_intent'" in kernel.value("get_ipython().complete('after_in', '%crash after_in', 15)[1]")
