@@ -1,14 +1,18 @@
 """For people who test their agents: golden runs, and pytest fixtures with a real server, a book, audited journals.
 
-Put ``pytest_plugins = ["agentbook.testing"]`` into your ``conftest.py``.
+Put ``pytest_plugins = ["agentbook.testing"]`` into your ``conftest.py``. A folder of notebooks is run without keys by
+``pytest -p agentbook.testing --agentbook --nbval-lax FOLDER`` (GUIDE.md, Notebooks in CI).
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import tempfile
+import time
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from dataclasses import replace
 from os import PathLike
 from pathlib import Path
@@ -16,14 +20,16 @@ from pathlib import Path
 import pytest
 
 from agentbook.authoring import Runnable, Workflow
-from agentbook.book import Book, LoadedRun, Run, load
+from agentbook.book import Book, LoadedRun, Run, RunInfo, load
 from agentbook.book import open as open_book
 from agentbook.jetstream import embedded
 from agentbook.jetstream.messages import Target
+from agentbook.models.model import FORCED
 from agentbook.recordings.replayer import differences
 from agentbook.settings import Settings
 
 ALL_RUNS = 100_000
+_LAST_RUNS_SECONDS = 30.0
 
 
 @pytest.fixture(scope="session")
@@ -102,3 +108,77 @@ def audit(settings: Settings) -> None:
         reports = {info.id: reader.get(info.id).check() for info in reader.runs(limit=ALL_RUNS)}
     broken = [f"run {run}: {report}" for run, report in reports.items() if not report]
     assert not broken, "\n".join(broken)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    """Add the option ``--agentbook`` to pytest."""
+    told = "notebooks get an empty store each, recordings answer for their models, and their runs are audited"
+    parser.addoption("--agentbook", action="store_true", help=told)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Look after notebooks if ``--agentbook`` is given."""
+    if config.getoption("--agentbook"):
+        config.pluginmanager.register(_Notebooks())
+
+
+class _Notebooks:
+    """Hooks around each notebook that another plugin runs. They are no fixtures, since nbval's cells take none."""
+
+    def __init__(self) -> None:
+        self._settings: Settings | None = None
+        self._last: pytest.Item | None = None
+        self._made = ExitStack()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self, item: pytest.Item, nextitem: pytest.Item | None) -> Generator[None, bool, bool]:
+        if item.path.suffix != ".ipynb":
+            return (yield)
+        self._settings = self._settings or self._empty_store()
+        if nextitem is None or nextitem.path != item.path:
+            self._last = item
+        try:
+            return (yield)
+        finally:
+            if item is self._last:
+                self._settings = None
+                self._made.close()
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None]:
+        yield
+        if item is self._last and self._settings is not None and self._settings.dir.exists():
+            _assert_no_run_is_broken(self._settings)
+            audit(self._settings)
+
+    def pytest_unconfigure(self) -> None:
+        self._made.close()
+
+    def _empty_store(self) -> Settings:
+        """Make one, and name it in the environment that the kernel inherits."""
+        folder = self._made.enter_context(tempfile.TemporaryDirectory(prefix="agentbook-"))
+        environment = self._made.enter_context(pytest.MonkeyPatch.context())
+        environment.setenv("AGENTBOOK_DIR", f"{folder}/store")
+        environment.setenv("AGENTBOOK_SERVER_GRACE", "2")
+        environment.setenv(FORCED, "recorded")
+        settings = Settings.from_environment()
+        self._made.callback(embedded.down, settings, force=True)
+        return settings
+
+
+def _assert_no_run_is_broken(settings: Settings) -> None:
+    """A cell that does not wait for its run succeeds, whatever becomes of the run."""
+    end = time.monotonic() + _LAST_RUNS_SECONDS
+    with open_book(settings=settings) as reader:
+
+        def runs(status: str) -> list[RunInfo]:
+            # The run of `book.run(…)` may stay open, and its cell has raised whatever went wrong in it.
+            return [info for info in reader.runs(status, limit=ALL_RUNS) if info.type != "cell"]
+
+        while runs("running") and time.monotonic() < end:
+            time.sleep(0.1)
+        broken = [*runs("running"), *runs("halted"), *runs("failed")]
+    if broken:
+        told = [f"run {info.id} is {info.status}: {info.cause or 'have its cell wait, with --wait'}" for info in broken]
+        meant = "If the notebook means to show that, remove the run afterwards: run.cancel(), book.purge(run.id)."
+        raise AssertionError("\n".join([*told, meant]))

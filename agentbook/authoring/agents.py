@@ -22,7 +22,7 @@ from agentbook.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.ids import check_name
 from agentbook.models import Model, ScriptedModel, ToolSpec, as_model
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.models.model import FunctionModel, ModelLike, function_name
+from agentbook.models.model import FunctionModel, ModelLike, answers_are, function_name
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
 
 _DESCRIPTION = "Give the final answer. Call it alone, once you know all that the answer needs."
@@ -153,7 +153,8 @@ class Agent(Declared):
     @property
     def reconcilers(self) -> dict[str, Reconcile]:
         """What finds out how a call ended, for the tools that have such a thing."""
-        return {entry.name: entry.reconciled for entry in self.tools if entry.reconcile is not None}
+        live = [entry for entry in self.tools if entry.name not in answers_are().tools]
+        return {entry.name: entry.reconciled for entry in live if entry.reconcile is not None}
 
     def specs(self) -> list[ToolSpec]:
         """The tools as a model sees them; the last is the one for its answer, if that must have a form."""

@@ -445,7 +445,7 @@ def _working(worker: Worker) -> dict[str, object]:
         "worker": "healthy" if worker.healthy else f"not healthy: {worker.errors}",
         "types": worker.types,
         "holding": worker.holding,
-        "models": answers_are(),
+        "models": answers_are().said,
     }
 
 

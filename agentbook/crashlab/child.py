@@ -28,6 +28,8 @@ def main() -> None:
     sys.path[:] = order["path"]
     served = [_found(given) for given in order["serves"]]
     settings = TypeAdapter(Settings).validate_python(order["settings"])
+    if record := pickle.loads(base64.b64decode(order["recording"])):  # noqa: S301 - from our parent's own pipe
+        record()
     if order["fault"] is not None:
         install(Fault(**order["fault"]))
     with open_book(order["url"], settings=settings, engine=order["engine"]) as book:

@@ -27,6 +27,7 @@ from agentbook.crashlab.fork_server import Forked, fork
 from agentbook.errors import ConfigError, MissingExtra, UsageError
 from agentbook.ids import check_run_id, new_run_id
 from agentbook.jetstream.messages import Target
+from agentbook.models.model import answers_are
 from agentbook.settings import Settings
 
 log = logging.getLogger(__name__)
@@ -168,6 +169,7 @@ def holder(
     order = {
         "serves": [portable(each) for each in serves],
         "engine": engine,
+        "recording": base64.b64encode(pickle.dumps(answers_are().set_up)).decode(),
         "path": [entry or str(Path.cwd()) for entry in sys.path],
         "settings": {**asdict(settings), "dir": str(settings.dir.absolute())},
         "url": url,

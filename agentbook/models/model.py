@@ -7,6 +7,7 @@ makes one kind of them all. Which model is asked next when one gave no answer is
 from __future__ import annotations
 
 import inspect
+import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias, TypeVar, cast, runtime_ch
 from agentbook.durable.call_types import ToolCall
 from agentbook.errors import ConfigError
 from agentbook.journal.redaction import Redactor
-from agentbook.models.messages import ModelReply, ModelRequest, ToolRequest, uncut, well_formed
+from agentbook.models.messages import ModelReply, ModelRequest, ToolMessage, ToolRequest, uncut, well_formed
 from agentbook.models.provider import ProviderModel, is_provided
 from agentbook.models.readable import as_read
 
@@ -273,6 +274,18 @@ def function_name(function: object) -> str:
 
 Heard = Callable[[str, Model, ModelRequest, ModelReply], None]
 
+FORCED = "AGENTBOOK_MODELS"
+"""The environment variable that has recordings answer, whatever is written: ``recorded``."""
+
+
+def _itself(model: Model) -> Model:
+    if os.environ.get(FORCED, "").strip() and isinstance(model, RemoteModel):
+        raise ConfigError(
+            f"{model.name} is not asked, since {FORCED}=recorded, and no recording is named. Before the first run "
+            'write `%agentbook record answers.jsonl` or agentbook.record("answers.jsonl"), and run it once with a key.'
+        )
+    return model
+
 
 @dataclass(frozen=True, slots=True)
 class Answering:
@@ -283,11 +296,17 @@ class Answering:
         heard: told of each reply: the run, the model that answered, the request and the reply, both without the secrets
             of the book that asked. It must not raise.
         said: how this is, for people.
+        tools: the names of tools that do not run, nor do their undos and reconcilers: `results` answers for them.
+        results: gives what became of each call in the reply to a request; raises `NotRecorded`.
+        set_up: has another process answer in the same way; it can be pickled.
     """
 
-    instead: Callable[[Model], Model] = lambda model: model
+    instead: Callable[[Model], Model] = _itself
     heard: Heard | None = None
     said: str = "live"
+    tools: frozenset[str] = frozenset()
+    results: Callable[[ModelRequest], Sequence[ToolMessage]] = lambda _: ()
+    set_up: Callable[[], object] | None = None
 
 
 _now = Answering()
@@ -299,9 +318,9 @@ def answer_by(answering: Answering) -> None:
     _now = answering
 
 
-def answers_are() -> str:
-    """How they answer now, for people."""
-    return _now.said
+def answers_are() -> Answering:
+    """How they answer now."""
+    return _now
 
 
 def answering(model: Model) -> Model:

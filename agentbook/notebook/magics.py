@@ -532,6 +532,7 @@ class BookMagics(AgentbookMagics):
         connect URL                                  agentbook.open(URL)
         record FILE                                  agentbook.record(FILE): what live models answer is written there
         record FILE --recorded                       agentbook.record(FILE, recorded=True): FILE answers, no key needed
+        record FILE --tools A,B                      agentbook.record(FILE, tools=["A", "B"]): for these tools too
         status                                       agentbook.current().status()
         (nothing)                                    agentbook.current()
         down                                         agentbook.current().close(), and stops the folder's server
@@ -542,13 +543,14 @@ class BookMagics(AgentbookMagics):
         arguments.add_argument("--dir")
         arguments.add_argument("--durability", choices=["disk", "process"])
         arguments.add_argument("--recorded", action="store_true")
+        arguments.add_argument("--tools", type=lambda names: names.split(","), action="extend", default=[])
         given = arguments.read(line)
-        if given.recorded and given.action != "record":
+        if (given.recorded or given.tools) and given.action != "record":
             raise UsageError("write: %agentbook record FILE --recorded")
         if given.action == "record":
             if given.url is None:
                 raise UsageError("name the recording, a file beside the notebook: %agentbook record answers.jsonl")
-            return agentbook.record(given.url, recorded=given.recorded)
+            return agentbook.record(given.url, recorded=given.recorded, tools=given.tools)
         if given.action == "connect":
             if given.url is None:
                 raise UsageError("say where: %agentbook connect nats://127.0.0.1:4222")

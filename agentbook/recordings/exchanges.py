@@ -6,6 +6,7 @@ conversation only what is new in each request. So a change of one answer is a ch
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -66,6 +67,8 @@ class Recording:
     def add(self, exchange: Exchange) -> None:
         """Keep an exchange, in place of an earlier one of its run with as many replies before it."""
         with self._lock:
+            # A child process of the crash laboratory may have added to it.
+            self.exchanges = read(self.path) if self.path.exists() else []
             same = [at for at, each in enumerate(self.exchanges) if _place(each) == _place(exchange)]
             if not same:
                 self.exchanges.append(exchange)
@@ -73,7 +76,7 @@ class Recording:
                 return  # a turn that is replayed says it again
             else:
                 self.exchanges[same[0]] = exchange
-            unfinished = self.path.with_name(f"{self.path.name}.part")
+            unfinished = self.path.with_name(f"{self.path.name}.{os.getpid()}.part")
             unfinished.write_bytes(b"".join(to_json(line) + b"\n" for line in _lines(self.exchanges)))
             unfinished.replace(self.path)
 

@@ -25,7 +25,7 @@ from agentbook.book import LoadedRun, Run
 from agentbook.book.export import load
 from agentbook.errors import ConfigError, NotRecorded
 from agentbook.ids import BOOK_PREFIX, root_of
-from agentbook.models import ModelReply, ModelRequest
+from agentbook.models import ModelReply, ModelRequest, ToolMessage
 from agentbook.models.model import RECORDED, as_recorded, asking_run
 from agentbook.models.readable import as_read
 from agentbook.models.scripted import words
@@ -148,13 +148,33 @@ class Replies:
             NotRecorded: there is none.
         """
         request = as_recorded(request)
+        exchange = self._found(request, run)
+        return _renamed(exchange.reply, exchange.run, run, _book_in(request, run))
+
+    def results(self, request: ModelRequest) -> list[ToolMessage]:
+        """What became of each call in the reply to a request: the next recorded request tells it to the model.
+
+        Raises:
+            NotRecorded: this request is not recorded, or none after it.
+        """
+        request, run = as_recorded(as_read(request)), asking_run()
+        exchange = self._found(request, run)
+        calls, begin = exchange.reply.tool_calls, len(exchange.after)
+        for later, stored in zip(self._exchanges, self._stored, strict=True):
+            if later.run == exchange.run and _begins(exchange, later.request):
+                told = _renamed(stored.request, stored.run, run, _book_in(request, run)).messages
+                return cast("list[ToolMessage]", told[begin : begin + len(calls)])
+        names = ", ".join(call.name for call in calls)
+        raise NotRecorded(f"{self._source} ends before a model was told the result of {names}. {self._again}")
+
+    def _found(self, request: ModelRequest, run: str) -> Exchange:
         form = self._form_of(request, run)
         exchange = self._chosen(form, run) if form in self._by_form else None
         if exchange is None and not self._strict:
             exchange = self._next(request, run)
         if exchange is None:
             raise self._refusal(request, run)
-        return _renamed(exchange.reply, exchange.run, run, _book_in(request, run))
+        return exchange
 
     def _form_of(self, request: ModelRequest, run: str) -> str:
         """How a request is looked up."""

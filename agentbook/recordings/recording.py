@@ -6,21 +6,20 @@ The recording lies beside the notebook or the test that asks the models. `exchan
 from __future__ import annotations
 
 import os
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
+from functools import partial
 from os import PathLike
 from pathlib import Path
 
 from agentbook.errors import ConfigError
 from agentbook.models import Model, ModelReply, ModelRequest, ScriptedModel
-from agentbook.models.model import RECORDED, Answering, answer_by, asking_run
+from agentbook.models.model import FORCED, RECORDED, Answering, answer_by, asking_run
 from agentbook.recordings.exchanges import Exchange, Recording
 from agentbook.recordings.recorded_model import RecordedModel, Replies
 
-FORCED = "AGENTBOOK_MODELS"
-"""The environment variable that has recordings answer, whatever is written: ``recorded``."""
 
-
-def record(path: str | PathLike[str] | None, *, recorded: bool = False) -> Models:
+def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: Iterable[str] = ()) -> Models:
     """Record what live models answer, or have the recording answer for them.
 
     It holds for every model of this process but scripted ones, from its next request on. Commit the file beside the
@@ -31,9 +30,11 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False) -> Model
             nothing is recorded.
         recorded: True: the recorded answers are given, and no model is asked. So it is too, whatever is written here,
             where the environment says ``AGENTBOOK_MODELS=recorded``, for tests and CI.
+        tools: the names of agents' tools that the recording answers for too, with the value or the error that the
+            model was told. They do not run then, ask no questions, and are not undone. All other tools run as always.
 
     Raises:
-        ConfigError: there is no such recording, or the variable says something else.
+        ConfigError: there is no such recording, it knows no such tool, or the variable says something else.
         JournalError: the file is damaged.
 
     Example:
@@ -51,9 +52,9 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False) -> Model
             raise ConfigError(f"{FORCED}=recorded: name the recording that is to answer")
         answer_by(now := Answering())
         return Models(now.said)
-    file = Path(path)
-    now = _recorded(file) if recorded or forced else _live(Recording(file))
-    answer_by(now)
+    file, names = Path(path), frozenset([tools] if isinstance(tools, str) else tools)
+    now = _recorded(file, names) if recorded or forced else _live(Recording(file.absolute()), names)
+    answer_by(replace(now, set_up=partial(record, file.absolute(), recorded=recorded, tools=names)))
     return Models(now.said)
 
 
@@ -67,7 +68,7 @@ class Models:
         return f"models: {self.said}"
 
 
-def _recorded(file: Path) -> Answering:
+def _recorded(file: Path, tools: frozenset[str]) -> Answering:
     if not file.exists():
         raise ConfigError(
             f"there is no recording {file} here: make it by running this once with the live model, without `recorded`"
@@ -75,11 +76,19 @@ def _recorded(file: Path) -> Answering:
     again = f"To record again, run it once with the live model: agentbook.record({file.name!r}) without `recorded`."
     found = Recording(file).exchanges
     replies = Replies(found, file.name, again)
+    offered = {tool.name for each in found for tool in each.request.tools}
+    if unknown := tools - offered:  # with a slip of the pen, the tool that was meant would really run
+        raise ConfigError(
+            f"{file.name} knows no tool {_names(unknown)}; its tools are: {_names(offered) or 'none'}. {again}"
+        )
 
     def instead(model: Model) -> Model:
         return model if isinstance(model, ScriptedModel | RecordedModel) else _FromRecording(model.name, replies)
 
-    return Answering(instead, said=f"recorded · {_answers(len(found))} from {file.name}, no key and no network")
+    said = f"recorded · {_answers(len(found))} from {file.name}, no key and no network"
+    if tools:
+        said += f" · tools from the recording: {_names(tools)} · tools that run: {_names(offered - tools) or 'none'}"
+    return Answering(instead, said=said, tools=tools, results=replies.results)
 
 
 class _FromRecording:
@@ -93,13 +102,18 @@ class _FromRecording:
         return self._replies.due(request, asking_run())
 
 
-def _live(recording: Recording) -> Answering:
+def _live(recording: Recording, tools: frozenset[str]) -> Answering:
     def heard(run: str, model: Model, request: ModelRequest, reply: ModelReply) -> None:
-        if not isinstance(model, ScriptedModel | RecordedModel):
+        # The results of tools are in the requests, to whatever model.
+        if not isinstance(model, ScriptedModel | RecordedModel) or any(each.name in tools for each in request.tools):
             recording.add(Exchange(run, model.name, request, reply))
 
     kept = f", which holds {_answers(len(recording.exchanges))}" if recording.exchanges else ""
     return Answering(heard=heard, said=f"live · each answer is written to {recording.path.name}{kept}")
+
+
+def _names(tools: Iterable[str]) -> str:
+    return ", ".join(sorted(tools))
 
 
 def _answers(number: int) -> str:

@@ -1,14 +1,19 @@
 """One switch between a live model and its recorded answers, with the official client and a server that counts."""
 
+import os
+import subprocess
+import sys
 from dataclasses import replace
+from datetime import date
 
+import nbformat
 import pytest
 from providers.script import Answer, Call
 from providers.server import ModelServer
 
 import agentbook
-from agentbook import Agent, ModelReply, RecordedModel, ScriptedModel, tool
-from agentbook.errors import ConfigError, JournalError
+from agentbook import Agent, ModelReply, RecordedModel, ScriptedModel, ToolCall, crashlab, tool
+from agentbook.errors import ConfigError, JournalError, RunHalted, SagaAborted
 from agentbook.testing import assert_replays
 
 pytestmark = pytest.mark.live
@@ -97,3 +102,103 @@ def test_a_recording_that_is_not_there_or_damaged_says_what_to_do(tmp_path, monk
     monkeypatch.setenv("AGENTBOOK_MODELS", "record")
     with pytest.raises(ConfigError, match="it may say 'recorded', or nothing"):
         agentbook.record(damaged)
+
+
+def test_where_recordings_must_answer_no_provider_is_asked_though_none_is_named(book, provider, monkeypatch):
+    monkeypatch.setenv("AGENTBOOK_MODELS", "recorded")
+    with pytest.raises(ConfigError, match="no recording is named"):
+        asked(book, "forgotten")
+
+
+def shop(ledger):
+    """An agent whose tools note that they ran. `pay` answers the same call in another way each time."""
+
+    def note(what):
+        with ledger.open("a") as file:
+            file.write(f"{what} ")
+
+    @tool(replay="unsafe", compensate=lambda: note("undo"))
+    def pay(*, call: ToolCall):
+        note("pay")
+        if ledger.read_text().count("pay") == 2:
+            raise ValueError("declined")
+        return {"key": call.key, "on": date(2030, 1, 1)}
+
+    @tool(replay="safe")
+    def look():
+        note("look")
+
+    def answer(request):
+        return f"{request.messages[3].output['on']}, then {request.messages[-1].error.message}"
+
+    script = [[ToolCall("look", {}), ToolCall("pay", {})], ToolCall("pay", {}), answer]
+    return Agent("shop", model=ScriptedModel(script), tools=[pay, look])
+
+
+@pytest.fixture
+def ledger(book, tmp_path):
+    """What has run since a run of `shop` was recorded, whose recording now answers for `pay`."""
+    ledger = tmp_path / "ledger"
+    agentbook.record(tmp_path / "shop.jsonl", tools=["pay"])
+    assert book.start(shop(ledger), "buy").wait(20) == "2030-01-01, then declined"
+    ledger.write_text("")
+    said = agentbook.record(tmp_path / "shop.jsonl", recorded=True, tools=["pay"]).said
+    assert said.endswith("tools from the recording: pay · tools that run: look")
+    return ledger
+
+
+def test_the_recording_answers_for_the_named_tools_only_in_a_child_process_too(book, ledger):
+    book.unregister(agent := shop(ledger))
+    with crashlab.holder(agent, start="again", input="buy", fault="after_model@1") as child:
+        assert child.wait() == -9
+    assert book.start(agent, "buy", run_id="again").wait(20) == "2030-01-01, then declined"
+    assert ledger.read_text() == "look "
+
+
+def test_what_a_recording_answered_for_is_not_undone(book, ledger):
+    with pytest.raises(SagaAborted, match="declined"):
+        book.start(shop(ledger), "buy", saga=True).wait(20)
+    assert ledger.read_text() == "look "
+
+
+def test_a_tool_does_not_run_because_its_call_is_not_recorded_or_its_name_misspelt(book, ledger, tmp_path):
+    with pytest.raises(RunHalted, match="NotRecorded"):
+        book.start(shop(ledger), "sell").wait(20)
+    assert ledger.read_text() == ""
+    with pytest.raises(ConfigError, match="knows no tool pya; its tools are: look, pay"):
+        agentbook.record(tmp_path / "shop.jsonl", recorded=True, tools=["pya"])
+
+
+NOTEBOOK = '''
+%load_ext agentbook
+%agentbook up
+%agentbook record answers.jsonl --tools search
+from agentbook import Agent, tool
+
+@tool(replay="safe")
+async def search(query: str) -> list[str]:
+    """Orders that match."""
+    raise KeyError("SHOP_KEY")
+
+clerk = Agent("clerk", model="openai:gpt-6.1-terra", tools=[search])
+'''
+
+
+@pytest.mark.timeout(180)
+def test_a_folder_of_notebooks_runs_without_keys_and_one_whose_prompt_has_changed_fails(book, provider, tmp_path):
+    provider.say(Answer("", (Call("search", {"query": "ada"}),)), Answer("Ada did."))
+    agentbook.record(tmp_path / "answers.jsonl")
+    asked(book, "live")
+    for name, text in {"changed": "who paid?", "same": "who ordered?"}.items():
+        cells = [nbformat.v4.new_code_cell(each) for each in (NOTEBOOK, f"%%turn clerk --run one\n{text}")]
+        nbformat.write(nbformat.v4.new_notebook(cells=cells), tmp_path / f"{name}.ipynb")
+    options = ["-p", "agentbook.testing", "--agentbook", "--nbval-lax", "--nbval-current-env"]
+    said = subprocess.run(
+        [sys.executable, "-m", "pytest", *options],
+        env={name: value for name, value in os.environ.items() if name not in provider.environment},
+        cwd=tmp_path, capture_output=True, text=True,
+    ).stdout  # fmt: skip
+    assert "1 failed, 3 passed" in said, said
+    assert "FAILED changed.ipynb" in said
+    assert '+  "content": "who paid?"' in said
+    assert not (tmp_path / ".agentbook").exists()
