@@ -27,7 +27,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows test notebooks notebooks-update docs e2e crash programs chaos races leaks guards bench bench-quick bench-quick-ratios bench-peers demo lab
+.PHONY: setup lint types arrows test notebooks notebooks-update docs e2e crash programs chaos races leaks two-notebooks guards bench bench-quick bench-quick-ratios bench-peers demo lab
 
 setup: $(INSTALLED)
 
@@ -95,6 +95,9 @@ races: setup
 # What 2,000 runs leave in one book: memory, threads, files, consumers, subscriptions.
 leaks: setup
 	cd tests && ../$(BIN)/python -m crash.leaks $(ARGS)
+
+two-notebooks: setup
+	cd tests && ../$(BIN)/python -m crash.two_notebooks $(ARGS)
 
 # Takes each guard out of a copy of the package and runs the test that must miss it; ARGS are words of their names.
 guards: setup

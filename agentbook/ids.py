@@ -68,6 +68,11 @@ def new_run_id() -> str:
     return str(uuid.UUID(int=value))
 
 
+def is_made_up(run: str) -> bool:
+    """True for an id of `new_run_id`."""
+    return re.fullmatch(r"[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}", run) is not None
+
+
 def child_id(key: str) -> str:
     """The id of the run that a call starts, from the call's key: ``{run}~{step}~{iteration}~{call}``."""
     return key.replace(".", "~")

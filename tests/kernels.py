@@ -99,17 +99,18 @@ class Kernel:
         assert self._process is not None
         return self._process.pid
 
-    def begin(self, code: str) -> Cell:
+    def begin(self, code: str, **metadata: object) -> Cell:
         """Hand a cell to the kernel, and do not wait for it."""
         request = {
             "code": code, "silent": False, "store_history": True, "user_expressions": {},
             "allow_stdin": False, "stop_on_error": False,
         }  # fmt: skip
-        return Cell(self, self._session.send(self._shell, "execute_request", request)["header"]["msg_id"])
+        sent = self._session.send(self._shell, "execute_request", request, metadata=metadata)
+        return Cell(self, sent["header"]["msg_id"])
 
-    def execute(self, code: str, seconds: float = 30.0) -> Cell:
+    def execute(self, code: str, seconds: float = 30.0, **metadata: object) -> Cell:
         """Execute a cell to its end."""
-        return self.begin(code).wait(seconds)
+        return self.begin(code, **metadata).wait(seconds)
 
     def value(self, expression: str) -> str:
         """What an expression's value is shown as."""

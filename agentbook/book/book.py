@@ -497,7 +497,7 @@ async def listed(connection: Connection, status: str | None, label: str | None, 
     async for snapshot in storage.every(connection):
         if snapshot.parent is not None:
             continue  # a sub-agent's: it is part of its root
-        wanted = snapshot.status == status if status is not None else snapshot.status != "purged"
+        wanted = snapshot.shown.status == status if status is not None else snapshot.status != "purged"
         if wanted and _labelled(snapshot, label):
             found.append(snapshot)
     found.sort(key=lambda snapshot: snapshot.created, reverse=True)
@@ -540,7 +540,7 @@ def _line(info: RunInfo) -> RunLine:
     told = info.cause or info.waits or info.check
     return views.dashboard.RunLine(
         run=info.id, agent=visible(info.type), status=info.status, created=info.created, turns=info.turns,
-        ended=info.ended, title=visible(info.title) if info.title else None,
+        ended=info.ended, title=visible(info.title) if info.title != info.id else None,
         told=gist(told, 160) if told else "",
     )  # fmt: skip
 

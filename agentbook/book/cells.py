@@ -20,6 +20,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
 
 from agentbook.book.loop_thread import awaited, detached
+from agentbook.book.origins import here, warn_if_foreign
 from agentbook.book.outcome import outcome_of
 from agentbook.book.run import Run
 from agentbook.book.waiting_reasons import watch
@@ -37,6 +38,7 @@ from agentbook.journal.records import Replay, StepRuling
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.notices import AgentbookWarning, tell
 from agentbook.runs.control import first_of_cell, keep_head, leave, take_up, until_free
+from agentbook.runs.snapshots import Origin
 from agentbook.runs.timers import now_of
 from agentbook.settings import Settings
 from agentbook.worker.cell_run import EndedCell, HeldCell, claim_cell, ended_cell
@@ -72,7 +74,9 @@ class Cells:
         self._events: dict[str, asyncio.Task[Handled]] = {}
         self._entering: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def enter(self, run: str, *, title: str | None = None, takeover: bool = False) -> HeldCell | EndedCell:
+    async def enter(
+        self, run: str, *, title: str | None = None, takeover: bool = False, origin: Origin | None = None
+    ) -> HeldCell | EndedCell:
         """The run under this book's claim: the one it has, or a new one.
 
         Raises:
@@ -85,18 +89,23 @@ class Cells:
             if held is not None and not held.lost and not held.turn.ended:
                 return held
             self.held.pop(run, None)
-            return await self._entered(run, title, takeover)
+            return await self._entered(run, title, takeover, origin)
 
-    async def begin_block(self, run: str, *, takeover: bool) -> tuple[HeldCell | EndedCell, Pass]:
+    async def begin_block(
+        self, run: str, origin: Origin | None, *, takeover: bool
+    ) -> tuple[HeldCell | EndedCell, Pass]:
         """Enter a run for a block that runs from its top: a new try, in which failed steps are asked for again."""
-        cell = await self.enter(run, takeover=takeover)
+        cell = await self.enter(run, takeover=takeover, origin=origin)
         return cell, cell.plain.new_try()
 
-    async def _entered(self, run: str, title: str | None, takeover: bool) -> HeldCell | EndedCell:
+    async def _entered(
+        self, run: str, title: str | None, takeover: bool, origin: Origin | None
+    ) -> HeldCell | EndedCell:
         loops = self._loops
         while True:
-            first = first_of_cell(run, book=loops.book, created=now_of(loops.user), title=title)
+            first = first_of_cell(run, book=loops.book, created=now_of(loops.user), title=title, origin=origin)
             snapshot = (await take_up(loops.user, first, takeover=takeover)).snapshot
+            warn_if_foreign(snapshot, origin)
             if snapshot.ended:
                 return await ended_cell(loops, snapshot)
             try:
@@ -384,10 +393,11 @@ class InCells:
         cell, block = await _when_free(
             book,
             run,
-            lambda: book.cells.begin_block(run, takeover=takeover),
+            lambda: book.cells.begin_block(run, here(), takeover=takeover),
             f"book.run({run!r}, takeover=True)",
             wait=wait,
         )
+        book.last_run = run
         try:
             yield CellRun(book, cell, block)
         except JournalError:
@@ -549,5 +559,5 @@ async def _next(order: Any) -> Completed | None:
 def _detached(run: str) -> str:
     return (
         f"this cell no longer waits; what it began in run {run} goes on and is recorded. Run the cell again to go on "
-        "from there, end it with `run.cancel()`."
+        f"from there. End it: %cancel {run}"
     )

@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from agentbook import views
-from agentbook.book.outcome import info_of, until
+from agentbook.book.outcome import info_of, until_over
 from agentbook.errors import RunNotFound
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
@@ -110,7 +110,7 @@ class Reader:
 
     async def _last(self) -> int:
         """The sequence of the run's last record, once it has ended."""
-        await until(self._connection, self._run, lambda run: run.ended)
+        await until_over(self._connection, self._run)
         tail = await self._connection.last(JOURNAL, self._subject)
         return 0 if tail is None else tail.seq
 
@@ -232,7 +232,7 @@ class _Stream:
 
     async def _end(self) -> StreamEvent:
         versioned = await storage.load(self._book.connection, self._run)
-        status = "purged" if versioned is None else versioned.snapshot.status
+        status = "purged" if versioned is None else versioned.snapshot.shown.status
         finished = views.events.StreamEvent(kind="finished", run=self._run, name=status)
         if versioned is None or status == "purged":
             return finished

@@ -203,7 +203,7 @@ class LoadedRun(Readable):
     @property
     def status(self) -> str:
         """The run's status when it was exported."""
-        return self.snapshot.status
+        return self.snapshot.shown.status
 
     @property
     def info(self) -> RunInfo:

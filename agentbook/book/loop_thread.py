@@ -235,7 +235,7 @@ async def awaited(
         except asyncio.CancelledError:
             if not pressed():
                 raise
-            raise KeyboardInterrupt(detached) from None
+            raise interrupted(detached) from None
         except Exception as error:
             fold(error)
             raise
@@ -243,15 +243,19 @@ async def awaited(
             here.cancel()
 
 
+def interrupted(told: str) -> KeyboardInterrupt:
+    """Return an interrupt that a notebook shows as this one line, without a traceback."""
+    interrupt = KeyboardInterrupt(told)
+    vars(interrupt)["_render_traceback_"] = [told].copy
+    return interrupt
+
+
 def detached(run: str) -> str:
     """What the stop button did, or Ctrl-C in a script, and how to go on."""
     if process_kind() != "kernel":
         # The process is about to end, and with it the worker that it may be for this very run.
         return f"no longer waiting for run {run}. If this process worked on it: start the script again, and it goes on"
-    return (
-        f"this cell no longer waits for run {run}, which goes on. Wait again with `await run`, "
-        "look with `run`, end it with `run.cancel()`."
-    )
+    return f"Run {run} goes on without this cell. End it: %cancel {run}"
 
 
 def _in_the_task_of_a_cell() -> bool:

@@ -64,6 +64,7 @@ class RunInfo:
     Attributes:
         created: RFC 3339 time at which it was started.
         turns: iterations that ended.
+        title: the one it was given; else its id, or if no person chose that, its first text, cut at 40 characters.
         cause: why it failed or halted, or None.
         waits: what it waits for, or None: ``until 2026-03-01 09:30:00 UTC, or for a follow-up``.
         ended: RFC 3339 time at which it ended, or None.
@@ -76,13 +77,18 @@ class RunInfo:
     status: str
     created: str
     turns: int
-    title: str | None = None
+    title: str = ""
     labels: tuple[tuple[str, str], ...] = ()
     cause: str | None = None
     waits: str | None = None
     ended: str | None = None
     check: str | None = None
     where: str | None = None
+
+    @property
+    def finished(self) -> bool:
+        """True if it has ended well, or is a ``%%turn`` that has answered all that was said."""
+        return self.status == "completed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +114,7 @@ class RunResult:
 
 def info_of(snapshot: RunSnapshot) -> RunInfo:
     """One line about a run, from its snapshot."""
+    snapshot = snapshot.shown
     steps = snapshot.steps.values()
     final = snapshot.final
     error = final.error if final else None
@@ -120,7 +127,7 @@ def info_of(snapshot: RunSnapshot) -> RunInfo:
         status=snapshot.status,
         created=snapshot.created,
         turns=sum(step.turns for step in steps),
-        title=snapshot.title,
+        title=snapshot.shown_title,
         labels=tuple(sorted(snapshot.labels.items())),
         # A rollback that is halted knows its end already; what a person must see to is the halt.
         cause=halt or (f"{error.type}: {error.message}" if error else final.reason if final else None),
@@ -252,6 +259,12 @@ async def nothing_queued(connection: Connection, run: RunSnapshot) -> bool:
         if modes and await queued(connection, run.run, name, modes):
             return False
     return True
+
+
+async def until_over(connection: Connection, run: str) -> None:
+    """Wait until a run has ended, or is finished with nothing queued."""
+    while not await nothing_queued(connection, seen := await until(connection, run, lambda now: now.shown.ended)):
+        await until(connection, run, lambda now, seen=seen: now != seen)
 
 
 async def newest_answer(connection: Connection, run: RunSnapshot) -> object:

@@ -18,7 +18,7 @@ from agentbook.book.event_stream import events
 from agentbook.book.event_stream import records as following
 from agentbook.book.export import LoadedRun, Readable, Whole, loaded, write
 from agentbook.book.live_facts import Selecting, chat_facts, facts_now
-from agentbook.book.loop_thread import awaited, closed, detached, refuse_on_our_loops
+from agentbook.book.loop_thread import awaited, closed, detached, interrupted, refuse_on_our_loops
 from agentbook.book.outcome import RunInfo, RunResult, check_tree, info_of, next_for_people, result_of
 from agentbook.book.waiting_reasons import outcome_with_reasons
 from agentbook.errors import RunNotFound, RunWaiting, UsageError
@@ -72,12 +72,12 @@ class Run(Readable, Approving, Selecting):
     @property
     def info(self) -> RunInfo:
         """One line about the run, as it stands now."""
-        return info_of(self._snapshot())
+        return info_of(self._standing())
 
     @property
     def status(self) -> str:
         """``running``, ``waiting``, ``halted``, ``completed``, ``failed``, ``cancelled`` …"""
-        return self._snapshot().status
+        return self._standing().status
 
     def wait(self, timeout: float | None = None, *, until: Literal["pause"] | None = None) -> object:
         """Wait for the run to end; a conversation, until it has answered and nothing is queued.
@@ -117,7 +117,7 @@ class Run(Readable, Approving, Selecting):
                 raise  # the run's own error, not ours
             raise TimeoutError(f"run {self.id} has not ended within {timeout:g} s; it goes on") from None
         except KeyboardInterrupt:
-            raise KeyboardInterrupt(detached(self.id)) from None
+            raise interrupted(detached(self.id)) from None
         finally:
             future.cancel()
 
@@ -444,6 +444,10 @@ class Run(Readable, Approving, Selecting):
     def _snapshot(self) -> RunSnapshot:
         self._make_room()
         return self.book.service.call(self._load)
+
+    def _standing(self) -> RunSnapshot:
+        run = self._snapshot()
+        return self.book.service.call(inputs.as_it_stands, self.book.connection, run) if run.finishes else run
 
     async def _known(self) -> RunFacts:
         return await facts_now(self.book, await self._load())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import warnings
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, cast
@@ -15,16 +16,19 @@ from agentbook import codec, tracing
 from agentbook.authoring import Agent, Handler, Runnable, StepSpec, Workflow, WorkflowFunction
 from agentbook.authoring.steps import prepare
 from agentbook.book.loop_thread import refuse_on_our_loops
+from agentbook.book.origins import here, name_now, warn_if_foreign, whose
 from agentbook.book.run import Run
 from agentbook.errors import ConfigError, MissingExtra, ValueNotJournalable
 from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.records import timestamp_now
+from agentbook.notices import AgentbookWarning
 from agentbook.runs import control, storage
 from agentbook.runs.children import note_start
 from agentbook.runs.control import start
+from agentbook.runs.inputs import as_it_stands
 from agentbook.runs.limits_and_retries import Budget
-from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import AGENT_STEP, Origin, RunSnapshot, StepSnapshot
 from agentbook.runs.timers import now_of
 from agentbook.worker.ownership import Started, ask_owner, tasks_of
 from agentbook.worker.turn import within_run
@@ -42,6 +46,9 @@ class Serving:
     _started: WeakKeyDictionary[Startable, str | None]
     """What this book has started runs with, and the variable of the notebook or script that held it."""
 
+    last_run: str | None = None
+    """The id of the run that a notebook's cell has started or entered last in this book."""
+
     def register(self, *what: Startable) -> None:
         """Work on the runs that any process has started with the same code, when that process is gone or busy.
 
@@ -52,6 +59,7 @@ class Serving:
             MissingExtra: what a model needs is not installed.
         """
         book = self._open_book()
+        self._origin()
         for each in what:
             check_startable(each)
             prepare(each, book.redactor)
@@ -78,9 +86,9 @@ class Serving:
             what = self._defined(run, begin) if resumed else None
         if what is not None:
             self._adopt(run.run, what, force=force)
-            if started is None or what is not started.what:
+            if run.run in book.worker.known.runs and (started is None or what is not started.what):
                 book.service.call(control.allow_as, book.connection, first_snapshot(what, run.run, None, book=book.id))
-        elif resumed:
+        elif resumed and whose(run.origin, here()) != "other":
             book.service.call(storage.change, book.connection, run.run, _for_any_code)
 
     def _mended(self, started: Started, resumed: bool) -> Startable | None:
@@ -122,15 +130,18 @@ class Serving:
         if current is None or (now := current.snapshot).ended:
             book.worker.known.runs.pop(run, None)
             return
+        foreign = whose(now.origin, started.origin) == "other" and now.book != book.id
+        if foreign and not force and (now.finished or await ask_owner(book.connection, now) != "gone"):
+            book.worker.known.runs.pop(run, None)
+            return
         book.worker.known.runs[run] = started
         await self._work_on(started.what)
         pins = {step: tasks[now.type_of(step)].pin for step in now.steps if now.type_of(step) in tasks}
         mended = any(_code(started.what, now, step) != now.code_of(step) for step in pins)
         stands = now.status == "halted" or (now.status == "waiting" and mended)
         if force or stands or now.book == book.id or await ask_owner(book.connection, now) == "gone":
-            await storage.change(
-                book.connection, run, lambda there: there.with_code(pins).model_copy(update={"book": book.id})
-            )
+            noted = {"book": book.id, **_changed_hands(now, started)}
+            await storage.change(book.connection, run, lambda there: there.with_code(pins).model_copy(update=noted))
 
     async def _work_on(self, what: Startable) -> None:
         worker = self._open_book().worker
@@ -141,7 +152,14 @@ class Serving:
     def _as_started(self, what: Startable) -> Started:
         if what not in self._started:
             self._started[what] = next((name for name, each in _variables(what.name).items() if each is what), None)
-        return Started(what, self._started[what], self._open_book().worker.known.registered.get(what.name))
+        beside = self._open_book().worker.known.registered.get(what.name)
+        return Started(what, self._started[what], beside, self._origin())
+
+    def _origin(self) -> Origin | None:
+        """Return the cell that is being run, and tell the worker which notebook's code it has."""
+        if (origin := here()) is not None:
+            self._open_book().worker.known.notebook = origin.notebook
+        return origin
 
     def unregister(self, *what: Startable) -> None:
         """Leave their runs to other processes from now on. What is in hand goes on; `register` takes them up again.
@@ -170,6 +188,20 @@ def _variables(name: str) -> dict[str, Startable]:
         and value.name == name
         and not variable.startswith("_")
     }
+
+
+def _changed_hands(run: RunSnapshot, started: Started) -> dict[str, object]:
+    """Return what a snapshot notes of the notebook that takes it up; if that is another one, say so."""
+    began, now, what = run.origin, started.origin, started.what
+    if began is None or now is None:
+        return {}
+    if whose(began, now) != "other":
+        return {"origin": began.model_copy(update={"notebook": now.notebook, "host": now.host, "inode": now.inode})}
+    taken = run.taken_by | {task.code: now.name for task in tasks_of(what).values()}
+    if taken != run.taken_by:
+        told = f"Run {run.run} was begun by {name_now(began, now)}. It goes on with this notebook's `{what.name}`."
+        warnings.warn_explicit(told, AgentbookWarning, now.name, 0)
+    return {"taken_by": taken}
 
 
 def _code(what: Startable, run: RunSnapshot, step: str) -> str | None:
@@ -312,6 +344,8 @@ class Starting(Serving):
         known, within = book.worker.known, None if detached else within_run(book.id)
         if within is not None and await note_start(book.connection, within.run):
             first = first.model_copy(update={"started_by": within.run})
+        if started is not None and started.origin is not None:
+            first = first.model_copy(update={"origin": started.origin})
         if started is not None:
             await known.sweep(book.connection)
             await self._work_on(started.what)
@@ -322,6 +356,8 @@ class Starting(Serving):
             if known.runs.get(first.run) is started:
                 known.runs.pop(first.run, None)
             raise
+        if first.origin is not None and within_run(book.id) is None:
+            self.last_run = first.run
         if created:
             book.engine.keep(run)
             above = await storage.load(book.connection, first.started_by) if first.started_by else None
@@ -329,7 +365,10 @@ class Starting(Serving):
                 await control.cancel(book.connection, first.run, f"together with run {first.started_by}")
             return
         if started is not None:
+            warn_if_foreign(run.snapshot, first.origin)
             await self._take_up(first.run, started)
+            if first.run not in known.runs and not run.snapshot.ended:
+                return  # it stays with another notebook, and so do its bounds
         await control.allow_as(book.connection, first)
         await control.resume(book.connection, first.run, code=first.code_of)
 
@@ -427,4 +466,4 @@ def _planned(spec: StepSpec) -> StepSnapshot:
 async def has_ended(connection: Connection, run: str) -> bool:
     """True if there is such a run, and it gives its answer without asking anybody."""
     existing = await storage.load(connection, run)
-    return existing is not None and existing.snapshot.ended
+    return existing is not None and (await as_it_stands(connection, existing.snapshot)).ended

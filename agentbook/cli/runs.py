@@ -144,7 +144,7 @@ def attach(run: RunId, folder: Folder = None, url: Url = None, force: Force = Fa
             say(handle.wait())
         except JournalError:
             ended = book.service.call(storage.load, book.connection, run)
-            if ended is None or ended.snapshot.status != "completed":
+            if ended is None or not ended.snapshot.finished:
                 raise
             # A terminal does not have the class of a typed result.
             say(book.service.call(storage.output_of_run, book.connection, ended.snapshot, codec.shown))

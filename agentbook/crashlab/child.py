@@ -10,12 +10,16 @@ import pickle
 import select
 import signal
 import sys
+from pathlib import Path
+from typing import Any
 
 from pydantic import TypeAdapter
 
 from agentbook.book import open as open_book
+from agentbook.book.origins import acting_for
 from agentbook.book.starting import Startable, check_startable
 from agentbook.crashlab.faults import Fault, install
+from agentbook.runs.snapshots import Origin
 from agentbook.settings import Settings
 
 _TIMEOUT_MS = 5000
@@ -25,6 +29,15 @@ def main() -> None:
     """Read one order from standard input, then work until standard input ends."""
     _guard()
     order = json.loads(sys.stdin.readline())
+    try:
+        with acting_for(order["origin"] and Origin(**order["origin"])):
+            _work(order)
+    except Exception as error:
+        Path(order["error_file"]).write_text(f"{type(error).__name__}: {error}", "utf-8", "backslashreplace")
+        raise
+
+
+def _work(order: dict[str, Any]) -> None:
     sys.path[:] = order["path"]
     served = [_found(given) for given in order["serves"]]
     settings = TypeAdapter(Settings).validate_python(order["settings"])
@@ -33,7 +46,8 @@ def main() -> None:
     if order["fault"] is not None:
         install(Fault(**order["fault"]))
     with open_book(order["url"], settings=settings, engine=order["engine"]) as book:
-        book.register(*served)
+        if not (order["origin"] and order["origin"]["turn"]):  # the child of a %%turn is for that run alone
+            book.register(*served)
         if order["start"] is not None:
             book.start(served[0], order["input"], run_id=order["start"], conversation=order["conversation"])
         # Ends when the parent closes the pipe, also by dying.

@@ -14,13 +14,16 @@ import pickle
 import signal
 import subprocess
 import sys
+import tempfile
 import time
+import weakref
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal, Self
 from urllib.parse import quote
 
 from agentbook.book import Book, Run, current
+from agentbook.book.origins import here
 from agentbook.book.starting import Startable, check_startable
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import Forked, fork
@@ -44,10 +47,12 @@ class HolderProcess:
     Attributes:
         process: the process; `kill`, `stall` and `wake` send it real signals.
         fault: what was to happen to it; None for nothing.
+        error_file: where it writes the error that ends it.
     """
 
     process: subprocess.Popen[bytes] | Forked
     fault: Fault | None = None
+    error_file: Path | None = None
 
     def __repr__(self) -> str:
         return f"<process {self.pid}: {self.state}>"
@@ -64,6 +69,11 @@ class HolderProcess:
         if code is not None:
             return "killed" if code == -signal.SIGKILL else "ended"
         return "stalled" if _stands_still(self.pid) else "running"
+
+    @property
+    def last_words(self) -> str:
+        """The error that has ended it; empty if none has."""
+        return self.error_file.read_text("utf-8") if self.error_file is not None else ""
 
     def __enter__(self) -> Self:
         return self
@@ -92,7 +102,8 @@ class HolderProcess:
             TimeoutError: it is not stopped within `timeout` seconds.
         """
         if self.wait_changed(timeout) != "stalled":
-            raise TimeoutError(f"process {self.pid} did not stop at its failpoint (return code {self.process.poll()})")
+            why = self.last_words or f"it is {self.state}, and its run has not come there within {timeout:g} s"
+            raise TimeoutError(f"process {self.pid} did not stop at its failpoint: {why}")
 
     def wait_changed(self, timeout: float = 30.0) -> ProcessState:
         """Wait until it does not run any more, at most `timeout` seconds; its state then."""
@@ -177,11 +188,15 @@ def holder(
         "start": start,
         "input": input,
         "conversation": conversation,
+        "origin": None if (origin := here()) is None else origin.model_dump(),
     }
     process = fork({**_variables(), **(environment or {})})
-    process.stdin.write(json.dumps(order).encode() + b"\n")
+    with tempfile.NamedTemporaryFile(prefix="agentbook-", delete=False) as made:
+        error_file = Path(made.name)
+    weakref.finalize(process, error_file.unlink, missing_ok=True)
+    process.stdin.write(json.dumps({**order, "error_file": str(error_file)}).encode() + b"\n")
     process.stdin.flush()
-    return HolderProcess(process, fault)
+    return HolderProcess(process, fault, error_file)
 
 
 def _variables() -> dict[str, str]:

@@ -362,7 +362,7 @@ class Journal:
             fields |= {"state": kept.state, "snapshot": kept.snapshot}
         if action == "complete" or output is not None:
             fields["output"] = output
-        if action == "complete" and (doubts := may_have_happened_in(fold)):
+        if (action == "complete" or reason == "answered") and (doubts := may_have_happened_in(fold)):
             fields["doubts"] = doubts
         optional = {
             "error": error, "retriable": retriable, "retry_after": retry_after, "reason": reason, "wait": wait,

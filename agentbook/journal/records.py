@@ -473,7 +473,7 @@ class Commit(Envelope, frozen=True):
 
     Attributes:
         below: what all the step's sub-agents have spent, where it changed.
-        doubts: of the one that completes its step, the names of unsafe calls that may have happened.
+        doubts: of one that completes its step or gives an answer, the names of unsafe calls that may have happened.
     """
 
     kind: Literal["commit"] = "commit"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import logging
 import tempfile
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -28,7 +29,7 @@ from mcp_types import (
     TextContent,
     TextResourceContents,
 )
-from pydantic_core import from_json
+from pydantic_core import ValidationError, from_json
 
 from agentbook.errors import ToolError
 from agentbook.models import Image
@@ -39,6 +40,20 @@ T = TypeVar("T")
 _CONNECT_SECONDS = 30.0
 _TIMEOUT = Timeout(30.0, read=None)  # a call may take as long as its tool may
 _SAID = 600
+
+log = logging.getLogger(__name__)
+
+
+def _is_no_chatter(record: logging.LogRecord) -> bool:
+    """Keep the client from logging a traceback for each line of plain text that a server prints."""
+    error = record.exc_info[1] if record.exc_info else None
+    if not isinstance(error, ValidationError) or any("jsonrpc" in str(each["input"]) for each in error.errors()):
+        return True
+    log.debug("an MCP server has printed a line that is no message")
+    return False
+
+
+logging.getLogger(stdio_client.__module__).addFilter(_is_no_chatter)
 
 
 @dataclass(frozen=True, slots=True)

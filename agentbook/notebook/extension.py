@@ -12,7 +12,7 @@ from agentbook.book import book, run
 from agentbook.errors import MissingExtra
 
 if TYPE_CHECKING:
-    from IPython.core.interactiveshell import InteractiveShell
+    from IPython.core.interactiveshell import ExecutionInfo, InteractiveShell
 
 
 def load(shell: InteractiveShell) -> None:
@@ -22,14 +22,20 @@ def load(shell: InteractiveShell) -> None:
     except ImportError:
         raise MissingExtra("%load_ext agentbook", "notebook") from None
     from agentbook.notebook.completion import begin_to_complete
-    from agentbook.notebook.magics import MAGICS, await_magics
+    from agentbook.notebook.magics import MAGICS, await_magics, keep_question_marks
     from agentbook.notebook.tool_output import capture
+    from agentbook.notebook.turns import note_cell, trail
     from agentbook.notebook.widgets import show, show_book
 
     unload(shell)
     shell.register_magics(*MAGICS)
     begin_to_complete(shell)
     shell.input_transformers_post.append(await_magics)
+    shell.input_transformers_cleanup.append(keep_question_marks)
+    if not trail[-1]:
+        for text in getattr(shell.history_manager, "input_hist_raw", ()):
+            note_cell(text)
+    shell.events.register("pre_run_cell", _before_cell)
     run.show_runs_with(show)
     book.show_books_with(show_book)
     capture()
@@ -38,13 +44,22 @@ def load(shell: InteractiveShell) -> None:
 def unload(shell: InteractiveShell) -> None:
     """Take away what `load` brought."""
     from agentbook.notebook.completion import stop_to_complete
-    from agentbook.notebook.magics import MAGICS, await_magics
+    from agentbook.notebook.magics import MAGICS, await_magics, keep_question_marks
     from agentbook.notebook.tool_output import release
 
     shell.input_transformers_post[:] = [each for each in shell.input_transformers_post if each is not await_magics]
+    if keep_question_marks in shell.input_transformers_cleanup:
+        shell.input_transformers_cleanup.remove(keep_question_marks)
+        shell.events.unregister("pre_run_cell", _before_cell)
     for kind, name in [(kind, name) for ours in MAGICS for kind, names in ours.magics.items() for name in names]:
         shell.magics_manager.magics[kind].pop(name, None)
     stop_to_complete(shell)
     run.show_runs_with(None)
     book.show_books_with(None)
     release()
+
+
+def _before_cell(info: ExecutionInfo) -> None:
+    from agentbook.notebook.turns import note_cell
+
+    note_cell(info.raw_cell or "")

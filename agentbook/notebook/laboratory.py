@@ -19,7 +19,7 @@ from agentbook.book import Book, Run
 from agentbook.crashlab import Fault, HolderProcess, TwoHolders, failpoints, holder
 from agentbook.crashlab.processes import begin
 from agentbook.errors import AgentbookError, RunNotFound, UsageError
-from agentbook.ids import check_run_id, new_run_id
+from agentbook.ids import new_run_id
 from agentbook.notebook.widgets import LiveWidget, _saved, display_bundle, display_widget, timeline_widget
 from agentbook.runs import storage
 from agentbook.runs.snapshots import TERMINAL
@@ -52,39 +52,37 @@ class Laboratory:
         self._victims: dict[str, HolderProcess] = {}
         self._told: set[str] = set()
 
-    def begin(self, agent: Agent, text: str, run_id: str | None, *, conversation: bool = False) -> Run | None:
-        """Have a child process do what is armed to a run, once. None where nothing is armed, or the run has ended."""
-        fault, self.armed = self.armed, None
-        if fault is None:
-            return None
-        book = agentbook.current()
-        run_id = new_run_id() if run_id is None else check_run_id(run_id)
-        with suppress(RunNotFound):
-            if book.get(run_id).status in TERMINAL:
-                again = "name another one with --run"
-                print(f"run {run_id} has ended, so nothing of it comes to {fault.failpoint}: {again}")  # noqa: T201
-                return None
-        # Else this kernel might take a turn itself, and the child would never come to the failpoint.
-        book.unregister(agent)
-        self.end(run_id)
-        child = holder(agent, engine=False, fault=fault, start=run_id, input=text, conversation=conversation)
-        self._victims[run_id] = child
-        run = self._begun(run_id, child)
-        how = "is killed (SIGKILL)" if fault.kind == "crash" else "is stopped (SIGSTOP)"
-        print(f"process {child.pid} works on run {run_id}, and {how} at {place(fault)}")  # noqa: T201
-        return run
+    def begin(self, book: Book, agent: Agent, given: object, run_id: str, fault: Fault, *, conversation: bool) -> Run:
+        """Have a child process start a run, or go on with it, and meet a fault.
 
-    def _begun(self, run_id: str, child: HolderProcess) -> Run:
-        end = time.monotonic() + _BEGINS_SECONDS
-        over = False
-        while not over:
+        Raises:
+            AgentbookError: it could not; the text has what it said last.
+        """
+        self.end(run_id)
+        # Else this kernel might take a turn itself, and the child would never come to the failpoint.
+        book.service.call(_let_go, book, run_id, agent.name)
+        before = _owner(book, run_id)
+        child = holder(agent, engine=False, fault=fault, start=run_id, input=given, conversation=conversation)
+        end, over = time.monotonic() + _BEGINS_SECONDS, False
+        while _owner(book, run_id) == before:
+            if over:
+                child.end()
+                why = child.last_words or "another process works on it"
+                raise AgentbookError(f"process {child.pid} did not begin run {run_id}: {why}")
+            time.sleep(_LOOK_SECONDS)
             # Asked before the look: a process may begin its run and die of its fault between two looks.
             over = child.process.poll() is not None or time.monotonic() > end
-            with suppress(RunNotFound):
-                return agentbook.current().get(run_id)
-            time.sleep(_LOOK_SECONDS)
-        child.end()
-        raise AgentbookError(f"process {child.pid} did not begin run {run_id}; what it said is in this kernel's log")
+        self._victims[run_id], book.last_run = child, run_id
+        how = "is killed (SIGKILL)" if fault.kind == "crash" else "is stopped (SIGSTOP)"
+        print(f"process {child.pid} works on run {run_id}, and {how} at {place(fault)}")  # noqa: T201
+        return Run(book, run_id)
+
+    def settle(self, run: Run) -> None:
+        """Let happen what was armed for a run, before this kernel takes the run up."""
+        try:
+            self.struck(run, _BEGINS_SECONDS)
+        except RunNotFound:
+            self.end(run.id)  # it was armed in a book that is closed
 
     def watches(self, run: Run) -> bool:
         """True if something was armed for a run, and it is not told yet what became of it."""
@@ -109,8 +107,10 @@ class Laboratory:
             child.wait_changed(_ASK_SECONDS)
         told = _told(run.id, child, child.fault)
         self._told.add(run.id)
+        if child.state == "running":  # it was not harmed: what is said or answered later is for this kernel
+            run.book.renew(run.id, resumed=True, begin=True, force=True)
         if child.state != "stalled":
-            self.end(run.id)  # one that was not harmed would go on taking turns of others
+            self.end(run.id)
         return told
 
     def wake(self, run_id: str | None = None) -> list[str]:
@@ -141,6 +141,16 @@ laboratory = Laboratory()
 """This kernel's."""
 
 
+async def _let_go(book: Book, run: str, agent: str) -> None:
+    book.worker.known.runs.pop(run, None)
+    book.worker.known.registered.pop(agent, None)
+
+
+def _owner(book: Book, run: str) -> str | None:
+    current = book.service.call(storage.load, book.connection, run)
+    return None if current is None else current.snapshot.book
+
+
 def place(fault: Fault) -> str:
     """Where a fault strikes, in words: ``after_intent of refund in turn 1``."""
     tool = f" of {fault.tool}" if fault.tool else ""
@@ -153,13 +163,15 @@ def _told(run: str, child: HolderProcess, fault: Fault) -> str:
         case "killed":
             return (
                 f"process {child.pid} was killed (SIGKILL) {at}.\n"
-                f"%resume {run} has this kernel go on; so does running this cell again."
+                "Run this cell again, or %resume, and this kernel goes on."
             )
         case "stalled":
             return (
                 f"process {child.pid} stands still (SIGSTOP) {at}. It still believes that it holds the run.\n"
-                f"%resume {run} --force has this kernel take the run over; %crash wake lets the process go on."
+                "%resume --force has this kernel take the run over; %crash wake lets the process go on."
             )
+        case "ended":
+            return f"process {child.pid} has ended by itself: {child.last_words}"
         case _:
             return f"run {run} did not come to {place(fault)}, so nothing happened to process {child.pid}."
 
@@ -309,7 +321,7 @@ class LaboratoryWidget(LiveWidget):
                 told = f"stands still (SIGSTOP) at {at}: {meaning}. It still believes that it holds the run"
                 return Process(name, "stalled", told), True
             case "ended":
-                return Process(name, "killed", "ended by itself: the kernel's log says why"), True
+                return Process(name, "killed", f"ended by itself: {pair.first.last_words}"), True
             case _ if self._fenced(pair):
                 what = self._book.refusals.of(pair.run.id)[-1].what
                 told = f"{what} was refused by the fence" if what else "it found itself fenced"

@@ -10,7 +10,7 @@ import argparse
 import ast
 import asyncio
 import functools
-import hashlib
+import re
 import shlex
 import sys
 from argparse import Namespace
@@ -27,19 +27,21 @@ import agentbook
 from agentbook.authoring import Agent
 from agentbook.book import Book, Input, Run
 from agentbook.book.answers import answer_in_words, json_or_text, what_next
-from agentbook.book.loop_thread import detached
+from agentbook.book.loop_thread import detached, interrupted
+from agentbook.book.origins import here
 from agentbook.crashlab import failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install
-from agentbook.errors import AgentbookError, RunConflict, RunEnded, RunNotFound
+from agentbook.errors import AgentbookError, ConfigError, RunNotFound
 from agentbook.jetstream import embedded
 from agentbook.notebook.example_agent import clerk
 from agentbook.notebook.laboratory import laboratory, place, show_laboratory
 from agentbook.notebook.tool_output import printed
-from agentbook.notebook.widgets import settle, show, show_chat, show_graph, show_timeline
+from agentbook.notebook.turns import TurnCell, last_run, take_up_own, trail
+from agentbook.notebook.widgets import RunCard, settle, show_chat, show_graph, show_timeline
 from agentbook.recordings.recording import Models
+from agentbook.runs import storage
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, STEP_BOUNDS, bounds_in
-from agentbook.runs.snapshots import TERMINAL
-from agentbook.runs.storage import with_input
+from agentbook.runs.snapshots import TERMINAL, Origin
 
 _RESUMED = {
     "dispatched": "dispatched: the next free worker that knows its agent goes on",
@@ -50,13 +52,17 @@ _RESUMED = {
 
 _SHOWN_SECONDS = 5.0
 _TICK_SECONDS = 0.1
-_DEATH_SECONDS = 30.0
 
 _FAILPOINTS = "\n".join(f"        {name:<20} {meaning}" for name, meaning in failpoints().items())
+
+_QUESTION = re.compile(r"(\s*(?:\w+\s*=\s*)?)%(steer|followup|answer|deny|cancel|fail|resolve) +(\S.*\?)\s*")
+
+_ACTIONS = ("up", "down", "status", "connect", "record")
 
 _WAITING = {"run_cell_magic": ("turn",), "run_line_magic": ("attach", "resume", "retry")}
 
 
+T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., object])
 
 
@@ -82,8 +88,10 @@ class AgentbookMagics(Magics):
         assert self.shell is not None
         return cast("dict[str, Any]", self.shell.user_ns)  # pyright: ignore[reportUnknownMemberType] - IPython leaves it untyped
 
-    def handle(self, text: str) -> Run:
-        """A run by its id, or by the name of a handle in the notebook."""
+    def handle(self, text: str | None) -> Run:
+        """A run by its id, or by the name of a handle in the notebook; without either, the notebook's last run."""
+        if text is None:
+            return last_run(agentbook.current())
         named = self.user_namespace.get(text)
         if isinstance(named, Run):
             return named
@@ -94,11 +102,19 @@ class AgentbookMagics(Magics):
 
     def run_of(self, arguments: Arguments, line: str) -> tuple[Run, Namespace]:
         """The run that a magic's line names, and its options."""
-        arguments.add_argument("run", metavar="RUN")
+        arguments.add_argument("run", metavar="RUN", nargs="?")
         given = arguments.read(line)
         return self.handle(given.run), given
 
-    def kept(self, value: object, name: str | None) -> object:
+    def run_before(self, line: str) -> tuple[Run | None, str]:
+        """The run that the first word of a text names, if it names one, and the rest."""
+        word, _, rest = line.strip().partition(" ")
+        try:
+            return self.handle(word.strip("'\"")), rest.strip()
+        except (RunNotFound, ConfigError):
+            return None, line.strip()
+
+    def kept(self, value: T, name: str | None) -> T:
         """A magic's value, which `-o NAME` keeps in the notebook, and shows all the same."""
         if name is not None:
             self.user_namespace[name] = value
@@ -130,12 +146,14 @@ async def _struck(run: Run) -> str | None:
     return struck.result()
 
 
-async def shown_until_it_ends(run: Run) -> object:
+async def shown_until_it_ends(run: Run, card: RunCard | None = None, *, waits: bool = True) -> object:
     """Show a run live until it has ended; the value of the cell is its answer.
 
     Of one that ``%crash`` has armed, until that has happened.
     """
-    shown = show(run)
+    shown = (card or RunCard(run)).show()
+    if not waits:
+        return None
     try:
         if (happened := await _struck(run)) is not None:
             print(happened)  # noqa: T201 - it is what the magic is for
@@ -145,9 +163,9 @@ async def shown_until_it_ends(run: Run) -> object:
         return await run
     except AgentbookError as error:
         raise UsageError(str(error)) from None
-    except asyncio.CancelledError:
+    except (asyncio.CancelledError, KeyboardInterrupt):
         # Nothing but the stop button cancels a cell; it may have been pressed before `await run` could see it.
-        raise KeyboardInterrupt(detached(run.id)) from None
+        raise interrupted(detached(run.id)) from None
     finally:
         if run.info.status not in ("running", "rolling_back"):
             # In this cell still: what comes after it is dropped by tools that execute notebooks.
@@ -167,7 +185,8 @@ class Arguments(argparse.ArgumentParser):
 
     def __init__(self, magic: str, *, hint: str = "", keeps: bool = False, waits: bool = False) -> None:
         # `-h` would end the kernel's cell by SystemExit; `%magic?` is the help.
-        super().__init__(prog=magic, add_help=False, allow_abbrev=False, exit_on_error=False)
+        super().__init__(prog="magic", add_help=False, allow_abbrev=False, exit_on_error=False)
+        self.magic = magic  # not as `prog`: argparse takes its % for a format
         self.usage_hint = hint
         if waits:
             self.add_argument("--wait", action="store_true")
@@ -181,7 +200,7 @@ class Arguments(argparse.ArgumentParser):
             UsageError: an option is unknown, or an argument is missing.
         """
         try:
-            return self.parse_args(shlex.split(line))
+            return self.parse_intermixed_args(shlex.split(line))
         except ValueError as error:
             # An open quote; shlex says so in one line.
             self.error(str(error))
@@ -189,7 +208,7 @@ class Arguments(argparse.ArgumentParser):
             self.error(str(error))
 
     def error(self, message: str) -> NoReturn:
-        usage = self.format_usage().removeprefix("usage: ").strip()
+        usage = " ".join([self.magic, *self.format_usage().split()[2:]])
         raise UsageError(f"{message}. Write: {usage}{f'. {self.usage_hint}' if self.usage_hint else ''}")
 
 
@@ -201,18 +220,24 @@ class TurnMagics(AgentbookMagics):
     @no_var_expand
     @errors_in_one_line
     def turn(self, line: str, cell: str) -> object:
-        """Say the cell's text to an agent: ``%%turn AGENT [--run ID] [--conversation] [--again] [--wait] [-o NAME]``.
+        """Say the cell's text to an agent: ``%%turn AGENT [--wait] [--timeline] [--run ID] [-o NAME]``.
 
-        The same as ``agentbook.current().start(AGENT, text, run_id=ID)``. Returns at once, with a live view;
-        with --wait the cell ends when the run does, and its value is the answer. With --run ID the cell may be
-        run again at any time, after a crash too: the same text attaches to the run, and what finished is not
-        repeated; another text is a follow-up to the run, and --again says the same text once more. With
-        --conversation the run waits for follow-ups after an answer. -o NAME keeps the run under that name.
+        The cell with its text is one run. Run it again at any time: after a crash it goes on, and what finished is not
+        repeated; after the end it shows what came of it. With another text it is another run. In Python:
+        ``agentbook.current().start(AGENT, text, run_id=…)``.
+
+        --wait          the cell ends when the agent has answered, and its value is the answer
+        --timeline      the timeline is open from the start
+        --run ID        names the run, for other cells and programs; another text is then its next message
+        --again         begins anew if the run has finished; with --run, says the same text once more
+        --conversation  after an answer the run does not count as finished: it waits for you, and is never purged
+        -o NAME         keeps the run under that name
         """
         arguments = Arguments("%%turn", hint="The cell's text is the message")
         arguments.add_argument("agent", metavar="AGENT")
         arguments.add_argument("--run", metavar="ID")
         arguments.add_argument("--conversation", action="store_true")
+        arguments.add_argument("--timeline", action="store_true")
         arguments.add_argument("--again", action="store_true")
         arguments.add_argument("--wait", action="store_true")
         arguments.add_argument("-o", dest="name", metavar="NAME")
@@ -221,26 +246,21 @@ class TurnMagics(AgentbookMagics):
         if not text:
             raise UsageError(f"the cell is empty: write the message to {given.agent} below the first line")
         agent = self.agent_of(given.agent)
-        if given.again and not given.run:
-            raise UsageError("--again says a text to a run once more: name it with --run ID")
-        try:
-            run = laboratory.begin(agent, text, given.run, conversation=given.conversation) or say(
-                agent, text, given.run, conversation=given.conversation, again=given.again
-            )
-        except (RunConflict, RunEnded) as error:
-            raise UsageError(f"{error}\nTo begin another run, write another --run.") from None
-        if given.name:
-            self.user_namespace[given.name] = run
-        return shown_until_it_ends(run) if given.wait else run
+        noted = {"trail": trail[-1], "turn": "named" if given.run else "unnamed", "finishes": not given.conversation}
+        origin = (here() or Origin(notebook=str(Path.cwd()))).model_copy(update=noted)
+        turn = TurnCell(agentbook.current(), agent, text, origin, laboratory.armed)
+        laboratory.armed = None
+        run, found = turn.named_run(given.run, again=given.again) if given.run else turn.own_run(again=given.again)
+        self.kept(run, given.name)
+        anew = None if given.run else lambda: self.kept(turn.anew(self.agent_of(given.agent)), given.name)
+        card = RunCard(run, found=found, timeline=given.timeline, anew=anew)
+        return shown_until_it_ends(run, card, waits=found is not None) if given.wait else card
 
     @line_magic
     @no_var_expand
     @errors_in_one_line
     def steer(self, line: str) -> object:
-        """Say something to a run while it works: ``%steer RUN TEXT``, ``run.steer(TEXT)``.
-
-        IPython takes a line that ends in a question mark for a question about it: put that into a ``%%turn`` cell.
-        """
+        """Say something to a run while it works: ``%steer [RUN] TEXT``, ``run.steer(TEXT)``."""
         run, text = self._said("%steer", line)
         return run.steer(text)
 
@@ -248,26 +268,23 @@ class TurnMagics(AgentbookMagics):
     @no_var_expand
     @errors_in_one_line
     def followup(self, line: str) -> object:
-        """Say something that is read after the next answer: ``%followup RUN TEXT``, ``run.follow_up(TEXT)``.
-
-        IPython takes a line that ends in a question mark for a question about it: put that into a ``%%turn`` cell.
-        """
+        """Say something that is read after the next answer: ``%followup [RUN] TEXT``, ``run.follow_up(TEXT)``."""
         run, text = self._said("%followup", line)
         return run.follow_up(text)
 
     @line_magic
     @errors_in_one_line
     def inputs(self, line: str) -> object:
-        """What was said to a run, and what became of it: ``%inputs RUN [-o NAME]``, ``run.inputs()``."""
+        """What was said to a run, and what became of it: ``%inputs [RUN] [-o NAME]``, ``run.inputs()``."""
         run, given = self.run_of(Arguments("%inputs", keeps=True), line)
         return self.kept(run.inputs(), given.name)
 
     @line_magic
     @errors_in_one_line
     def withdraw(self, line: str) -> object:
-        """Take back what nobody has read yet: ``%withdraw RUN ID``, ``run.withdraw(ID)``."""
+        """Take back what nobody has read yet: ``%withdraw [RUN] ID``, ``run.withdraw(ID)``."""
         arguments = Arguments("%withdraw")
-        arguments.add_argument("run", metavar="RUN")
+        arguments.add_argument("run", metavar="RUN", nargs="?")
         arguments.add_argument("id", metavar="ID")
         given = arguments.read(line)
         run = self.handle(given.run)
@@ -275,10 +292,23 @@ class TurnMagics(AgentbookMagics):
         return next(each for each in run.inputs() if each.request_id == given.id)
 
     def _said(self, magic: str, line: str) -> tuple[Run, str]:
-        run, _, text = line.strip().partition(" ")
-        if not text.strip():
-            raise UsageError(f"write: {magic} RUN TEXT")
-        return self.handle(run), text.strip()
+        run, text = self.run_before(line)
+        if not text:
+            raise UsageError(f"write: {magic} [RUN] TEXT")
+        if run is None and _looks_like_an_id(word := text.split()[0]):
+            raise UsageError(
+                f"there is no run {word!r} in this book: %runs lists them. If it is text, name a run before it"
+            )
+        run = run or self.handle(None)
+        take_up_own(run)
+        return run, text
+
+
+def _looks_like_an_id(word: str) -> bool:
+    """True for what may be a mistyped id: the text after it must not go to another run."""
+    book = agentbook.current()
+    near = get_close_matches(word, book.service.call(storage.ids, book.connection), 1, 0.8)
+    return bool(near or re.fullmatch(r"[A-Za-z][\w-]*[\d_][\w-]*", word))
 
 
 @magics_class
@@ -302,14 +332,14 @@ class RunMagics(AgentbookMagics):
     @line_magic
     @errors_in_one_line
     def attach(self, line: str) -> object:
-        """Take up a run that exists: ``%attach RUN [--force] [--wait] [-o NAME]``, ``agentbook.current().attach(RUN)``.
+        """Take up a run: ``%attach [RUN] [--force] [--wait] [-o NAME]``, ``agentbook.current().attach(RUN)``.
 
         Nothing that finished is repeated. This kernel works on it if the notebook defines its agent. A live holder
         elsewhere is left alone, unless --force fences it. With --wait the cell ends when the run does, and its value is
         the answer. -o NAME keeps the run under that name.
         """
         run, given = self.run_of(_taking("%attach"), line)
-        laboratory.struck(run, _DEATH_SECONDS)
+        laboratory.settle(run)
         run.book.renew(run.id, resumed=True, begin=True, force=given.force)
         run = agentbook.current().attach(run.id, force=given.force)
         _say_who_is_missing(run)
@@ -319,7 +349,7 @@ class RunMagics(AgentbookMagics):
     @line_magic
     @errors_in_one_line
     def resume(self, line: str) -> object:
-        """Have a run go on: ``%resume RUN [--force] [--wait] [-o NAME]``, ``run.resume()``.
+        """Have a run go on: ``%resume [RUN] [--force] [--wait] [-o NAME]``, ``run.resume()``.
 
         One that has reached a bound goes on with a higher one: --max-iterations, --max-tokens, --max-cost or
         --max-model-calls N; --timeout or --max-duration SECONDS.
@@ -332,7 +362,7 @@ class RunMagics(AgentbookMagics):
             arguments.add_argument(f"--{bound.replace('_', '-')}")
         run, given = self.run_of(arguments, line)
         bounds = bounds_in(vars(given))
-        laboratory.struck(run, _DEATH_SECONDS)
+        laboratory.settle(run)
         run.book.renew(run.id, resumed=True, begin=True)
         resumed = run.resume(force=given.force, budget=None, **bounds)
         print(f"run {run.id}: {_RESUMED[resumed]}")  # noqa: T201 - it is what the magic is for
@@ -343,7 +373,7 @@ class RunMagics(AgentbookMagics):
     @line_magic
     @errors_in_one_line
     def retry(self, line: str) -> object:
-        """Begin a halted turn again, as a new attempt: ``%retry RUN [--wait] [-o NAME]``, ``run.retry()``."""
+        """Begin a halted turn again, as a new attempt: ``%retry [RUN] [--wait] [-o NAME]``, ``run.retry()``."""
         run, given = self.run_of(Arguments("%retry", keeps=True, waits=True), line)
         run.book.renew(run.id, resumed=True, begin=True)
         run.retry()
@@ -355,7 +385,7 @@ class RunMagics(AgentbookMagics):
     @no_var_expand
     @errors_in_one_line
     def fail(self, line: str) -> None:
-        """Give a halted run up: ``%fail RUN [--reason TEXT]``, ``run.fail(TEXT)``. A saga is undone."""
+        """Give a halted run up: ``%fail [RUN] [--reason TEXT]``, ``run.fail(TEXT)``. A saga is undone."""
         arguments = Arguments("%fail")
         arguments.add_argument("--reason", metavar="TEXT")
         run, given = self.run_of(arguments, line)
@@ -367,7 +397,7 @@ class RunMagics(AgentbookMagics):
     @no_var_expand
     @errors_in_one_line
     def cancel(self, line: str) -> None:
-        """End a run now: ``%cancel RUN [--reason TEXT]``, ``run.cancel(TEXT)``.
+        """End a run now: ``%cancel [RUN] [--reason TEXT]``, ``run.cancel(TEXT)``.
 
         Tools that run are cut; what they had started is recorded as unknown.
         """
@@ -415,7 +445,7 @@ class PeopleMagics(AgentbookMagics):
     @no_var_expand
     @errors_in_one_line
     def answer(self, line: str) -> object:
-        """Answer a question that a run waits for: ``%answer [--by NAME] [--step STEP] RUN QUESTION VALUE``.
+        """Answer a question that a run waits for: ``%answer [--by NAME] [--step STEP] [RUN] QUESTION VALUE``.
 
         The same as ``run.answer(QUESTION, VALUE)``. VALUE is the rest of the line as it is: JSON, else text.
         The first answer stands.
@@ -426,14 +456,21 @@ class PeopleMagics(AgentbookMagics):
             if name not in ("--by", "--step"):
                 raise UsageError(f"unrecognized arguments: {name}. Write: {_ANSWER}")
             options[name.removeprefix("--")], line = _word(line)
-        run, line = _word(line)
+        run, line = self.run_before(line)
         question, line = _word(line)
         if not line.strip():
-            raise UsageError(f"a RUN, a QUESTION and a VALUE are required. Write: {_ANSWER}")
-        return self._answered(run, answer_in_words(self.handle(run), question, _unquoted(line.strip()), **options))
+            raise UsageError(f"a QUESTION and a VALUE are required. Write: {_ANSWER}")
+        run = run or self.handle(None)
+        return self._answered(run, answer_in_words(run, question, _unquoted(line.strip()), **options))
 
-    def _answered(self, run: str, answer: Input) -> Input:
-        for line in what_next(self.handle(run), "%"):
+    def _read_call(self, arguments: Arguments, line: str) -> Namespace:
+        given = arguments.read(line)
+        if given.run is None and self.run_before(given.call)[0] is not None:
+            arguments.error("the following arguments are required: CALL")
+        return given
+
+    def _answered(self, run: Run, answer: Input) -> Input:
+        for line in what_next(run, "%"):
             _say(line)
         return answer
 
@@ -441,29 +478,31 @@ class PeopleMagics(AgentbookMagics):
     @no_var_expand
     @errors_in_one_line
     def approve(self, line: str) -> object:
-        """Let a call run that waits for an approval: ``%approve RUN CALL [--by NAME]``, ``run.approve(CALL)``."""
+        """Let a call run that waits for an approval: ``%approve [RUN] CALL [--by NAME]``, ``run.approve(CALL)``."""
         arguments = _about_a_call("%approve")
-        given = arguments.read(line)
-        return self._answered(given.run, self.handle(given.run).approve(given.call, by=given.by))
+        given = self._read_call(arguments, line)
+        run = self.handle(given.run)
+        return self._answered(run, run.approve(given.call, by=given.by))
 
     @line_magic
     @no_var_expand
     @errors_in_one_line
     def deny(self, line: str) -> object:
-        """Do not let a call run, for good: ``%deny RUN CALL [--reason TEXT] [--by NAME]``, ``run.deny(CALL)``.
+        """Do not let a call run, for good: ``%deny [RUN] CALL [--reason TEXT] [--by NAME]``, ``run.deny(CALL)``.
 
         The model reads that it was denied, and the reason.
         """
         arguments = _about_a_call("%deny")
         arguments.add_argument("--reason", metavar="TEXT")
-        given = arguments.read(line)
-        return self._answered(given.run, self.handle(given.run).deny(given.call, by=given.by, reason=given.reason))
+        given = self._read_call(arguments, line)
+        run = self.handle(given.run)
+        return self._answered(run, run.deny(given.call, by=given.by, reason=given.reason))
 
     @line_magic
     @no_var_expand
     @errors_in_one_line
     def resolve(self, line: str) -> None:
-        """Say how a halted call ended: ``%resolve RUN CALL --value VALUE`` or ``--error TEXT`` or ``--did-not-happen``.
+        """Say how a call ended: ``%resolve [RUN] CALL --value VALUE`` or ``--error TEXT`` or ``--did-not-happen``.
 
         The same as ``run.resolve(CALL, value=…)``. Also: [--evidence TEXT] [--by NAME] [--min-age SECONDS].
         --value says that it happened and what it returned (JSON, else text); --did-not-happen runs it again. Once each
@@ -475,7 +514,7 @@ class PeopleMagics(AgentbookMagics):
         arguments.add_argument("--did-not-happen", action="store_true")
         arguments.add_argument("--evidence", metavar="TEXT")
         arguments.add_argument("--min-age", type=float, metavar="SECONDS")
-        given = arguments.read(line)
+        given = self._read_call(arguments, line)
         value = {} if given.value is None else {"value": json_or_text(given.value)}
         run = self.handle(given.run)
         run.resolve(
@@ -488,12 +527,12 @@ class PeopleMagics(AgentbookMagics):
         print(f"run {run.id}: {given.call} is resolved{then}")  # noqa: T201 - it is what the magic is for
 
 
-_ANSWER = "%answer [--by NAME] [--step STEP] RUN QUESTION VALUE"
+_ANSWER = "%answer [--by NAME] [--step STEP] [RUN] QUESTION VALUE"
 
 
 def _about_a_call(magic: str) -> Arguments:
     arguments = Arguments(magic, hint="%pending says which calls there are")
-    arguments.add_argument("run", metavar="RUN")
+    arguments.add_argument("run", metavar="RUN", nargs="?")
     arguments.add_argument("call", metavar="CALL")
     arguments.add_argument("--by", metavar="NAME")
     return arguments
@@ -538,13 +577,15 @@ class BookMagics(AgentbookMagics):
         down                                         agentbook.current().close(), and stops the folder's server
         """
         arguments = Arguments("%agentbook", hint="See %agentbook?")
-        arguments.add_argument("action", choices=["up", "down", "status", "connect", "record"], nargs="?")
+        arguments.add_argument("action", metavar="|".join(_ACTIONS), nargs="?")
         arguments.add_argument("url", nargs="?", metavar="URL|FILE")
         arguments.add_argument("--dir")
         arguments.add_argument("--durability", choices=["disk", "process"])
         arguments.add_argument("--recorded", action="store_true")
         arguments.add_argument("--tools", type=lambda names: names.split(","), action="extend", default=[])
         given = arguments.read(line)
+        if given.action not in (None, *_ACTIONS):
+            raise UsageError(f"`%agentbook` alone shows the dashboard. It also takes one of: {', '.join(_ACTIONS)}.")
         if (given.recorded or given.tools) and given.action != "record":
             raise UsageError("write: %agentbook record FILE --recorded")
         if given.action == "record":
@@ -601,14 +642,14 @@ class PictureMagics(AgentbookMagics):
     @line_magic
     @errors_in_one_line
     def timeline(self, line: str) -> None:
-        """The live timeline of a run: ``%timeline RUN``. ``run.timeline`` is the same as it stands now."""
+        """The live timeline of a run: ``%timeline [RUN]``. ``run.timeline`` is the same as it stands now."""
         run, _ = self.run_of(Arguments("%timeline"), line)
         show_timeline(run)
 
     @line_magic
     @errors_in_one_line
     def chat(self, line: str) -> None:
-        """The live chat of a run: ``%chat RUN``. ``run.chat`` is the same as it stands now.
+        """The live chat of a run: ``%chat [RUN]``. ``run.chat`` is the same as it stands now.
 
         What is written there steers the run or follows up, answers its question, or says how a call ended.
         """
@@ -618,7 +659,7 @@ class PictureMagics(AgentbookMagics):
     @line_magic
     @errors_in_one_line
     def graph(self, line: str) -> object:
-        """The graph of what happened: ``%graph RUN [--live] [--format auto|mermaid|svg] [-o NAME]``, ``run.graph()``.
+        """The graph of what happened: ``%graph [RUN] [--live] [--format auto|mermaid|svg] [-o NAME]``, ``run.graph()``.
 
         Of a run under way, or with --live, it is drawn again as the run goes on, and a click on a node selects its
         record in the timeline.
@@ -634,28 +675,28 @@ class PictureMagics(AgentbookMagics):
     @line_magic
     @errors_in_one_line
     def gantt(self, line: str) -> object:
-        """Where the time went: ``%gantt RUN [-o NAME]``, ``run.gantt()``."""
+        """Where the time went: ``%gantt [RUN] [-o NAME]``, ``run.gantt()``."""
         run, given = self.run_of(Arguments("%gantt", keeps=True), line)
         return self.kept(run.gantt(), given.name)
 
     @line_magic
     @errors_in_one_line
     def costs(self, line: str) -> object:
-        """What the models reported, tokens and money: ``%costs RUN [-o NAME]``, ``run.costs()``."""
+        """What the models reported, tokens and money: ``%costs [RUN] [-o NAME]``, ``run.costs()``."""
         run, given = self.run_of(Arguments("%costs", keeps=True), line)
         return self.kept(run.costs(), given.name)
 
     @line_magic
     @errors_in_one_line
     def journal(self, line: str) -> object:
-        """The records of a run as a DataFrame: ``%journal RUN [-o NAME]``, ``run.frame()``."""
+        """The records of a run as a DataFrame: ``%journal [RUN] [-o NAME]``, ``run.frame()``."""
         run, given = self.run_of(Arguments("%journal", keeps=True), line)
         return self.kept(run.frame(), given.name)
 
     @line_magic
     @errors_in_one_line
     def check(self, line: str) -> object:
-        """Audit a run's journal: ``%check RUN [-o NAME]``, ``run.check()``."""
+        """Audit a run's journal: ``%check [RUN] [-o NAME]``, ``run.check()``."""
         run, given = self.run_of(Arguments("%check", keeps=True), line)
         return self.kept(run.check(), given.name)
 
@@ -727,7 +768,8 @@ def _check_failpoint(text: str) -> None:
         near = get_close_matches(name, failpoints(), 3, 0.5)
         meant = f"Did you mean {' or '.join(near)}? " if near else ""
         raise UsageError(
-            f"there is no failpoint {name!r}. {meant}%crash? lists them all, and the tab key completes them"
+            f"%crash takes a moment, for example `%crash inside_tool:refund`. {meant}Alone it opens the laboratory; "
+            "%crash? lists all moments."
         )
 
 
@@ -735,39 +777,18 @@ def _say(text: str) -> None:
     print(text)  # noqa: T201 - it is what the magic is for
 
 
-def say(agent: Agent, text: str, run_id: str | None, *, conversation: bool = False, again: bool = False) -> Run:
-    """Say a text to a run of an agent, once: the cell may be run again at any time.
-
-    The first text starts the run; the same text attaches to it; another one is a follow-up, whose digest is its id.
-
-    Args:
-        again: say the same text once more.
-
-    Raises:
-        RunConflict: the run is of another agent.
-        RunEnded: it has ended, and this is another text.
-    """
-    book = agentbook.current()
-    run = None if run_id is None else _known(book, run_id)
-    if run is None:
-        return book.start(agent, text, run_id=run_id, conversation=conversation)
-    snapshot = run._snapshot()  # pyright: ignore[reportPrivateUsage] - of one package
-    started_with = book.redactor.value(book.service.call(with_input, book.connection, snapshot).input)
-    if snapshot.type != agent.name or (started_with == book.redactor.value(text) and not again):
-        return book.start(agent, text, run_id=run_id, conversation=snapshot.conversation)
-    book._adopt(run.id, agent)  # pyright: ignore[reportPrivateUsage] - of one package
-    if snapshot.ended:
-        raise RunEnded(f"run {run_id} is {snapshot.status}: it was started with another text, and takes no more.")
-    said = hashlib.sha256(text.encode("utf-8", "backslashreplace")).hexdigest()[:32]
-    run.follow_up(text, request_id=f"{said}.{len(run.inputs())}" if again else said)
-    return book.attach(run.id)
-
-
-def _known(book: agentbook.Book, run_id: str) -> Run | None:
-    try:
-        return book.get(run_id)
-    except RunNotFound:
-        return None
+def keep_question_marks(lines: list[str]) -> list[str]:
+    """Make a call of a magic whose text ends in a question mark: IPython would show help on its last word instead."""
+    if lines and lines[0].startswith("%%"):
+        return lines
+    kept: list[str] = []
+    for line in lines:
+        asked = _QUESTION.fullmatch(line)
+        if asked and not any("".join(kept).count(quotes) % 2 for quotes in ('"""', "'''")):
+            kept.append(f"{asked[1]}get_ipython().run_line_magic({asked[2]!r}, {asked[3]!r})\n")
+        else:
+            kept.append(line)
+    return kept
 
 
 def await_magics(lines: list[str]) -> list[str]:

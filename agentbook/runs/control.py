@@ -36,10 +36,10 @@ from agentbook.runs import storage
 from agentbook.runs.children import open_children
 from agentbook.runs.effects import ensure, overrun, raise_at_bound
 from agentbook.runs.events import event_of
-from agentbook.runs.inputs import arrivals
+from agentbook.runs.inputs import arrivals, as_it_stands
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, Budget
 from agentbook.runs.liveness import holding_of, living_holder
-from agentbook.runs.snapshots import PURGED_HOURS, TERMINAL, Final, RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import PURGED_HOURS, TERMINAL, Final, Origin, RunSnapshot, StepSnapshot
 from agentbook.runs.storage import Versioned, store
 from agentbook.runs.timers import arm_timers, now_of
 from agentbook.runs.transitions import (
@@ -117,9 +117,11 @@ def attachable(run: RunSnapshot, wanted: RunSnapshot) -> None:
         RunConflict: it is a run of another agent, input or driver.
         RunEnded: it was purged.
     """
-    if run.status == "purged":
-        free = datetime.fromisoformat((run.final and run.final.at) or run.created) + timedelta(hours=PURGED_HOURS)
-        raise RunEnded(f"run {run.run} was purged, and its id is taken until {free:%Y-%m-%d %H:%M} UTC: use another id")
+    refuse_purged(run)
+    if wanted.origin is not None and wanted.origin.turn == "unnamed" and run.origin != wanted.origin:
+        raise RunConflict(f"run id {run.run} was taken by a copy of this notebook just now: run the cell again")
+    if run.finishes:  # to a program that starts it too, it is a run like any other
+        wanted = wanted.model_copy(update={"conversation": True})
     if same(run.input, wanted.input):
         wanted = wanted.model_copy(update={"input": run.input})
     if _identity(run) != _identity(wanted):
@@ -132,6 +134,17 @@ def attachable(run: RunSnapshot, wanted: RunSnapshot) -> None:
         )
 
 
+def refuse_purged(run: RunSnapshot) -> None:
+    """Refuse the id of a purged run.
+
+    Raises:
+        RunEnded: it is one; the text says until when.
+    """
+    if run.status == "purged":
+        free = datetime.fromisoformat((run.final and run.final.at) or run.created) + timedelta(hours=PURGED_HOURS)
+        raise RunEnded(f"run {run.run} was purged, and its id is taken until {free:%Y-%m-%d %H:%M} UTC: use another id")
+
+
 _IDENTITY = ("kind", "name", "driver", "parent", "input", "choice of conversation", "choice of saga")
 
 
@@ -140,7 +153,7 @@ def _identity(run: RunSnapshot) -> tuple[str, str, str, str | None, str, bool, b
 
 
 def _described(run: RunSnapshot) -> str:
-    child = f", a child of {run.parent}" if run.parent else ""
+    child = f", a child of {run.parent}" if run.parent else f", from {run.origin.name}" if run.origin else ""
     return f"{run.what} {run.type} driven by a {run.driver}{child}, input {_shortly(run.input)}"
 
 
@@ -196,7 +209,7 @@ async def end(connection: Connection, run: str, reason: str | None = None) -> Ve
     """Cancel a run, a sub-agent's too. See `cancel`."""
     while True:
         current = await _load(connection, run)
-        if not current.snapshot.ended and not current.snapshot.rolling_back:
+        if not (await as_it_stands(connection, current.snapshot)).ended and not current.snapshot.rolling_back:
             why = None if reason is None else shortened(reason)
             final = Final(status="cancelled", reason=why, at=now_of(connection))
             saved = await storage.save(connection, finish(current.snapshot, final), current.seq)
@@ -232,7 +245,7 @@ async def resume(
     while True:
         current = await _load(connection, run)
         snapshot = current.snapshot
-        if snapshot.ended:
+        if (await as_it_stands(connection, snapshot)).ended:
             await ensure(connection, current)
             return "ended"
         open_steps = [name for name, step in snapshot.steps.items() if step.status not in (*TERMINAL, "pending")]
@@ -381,7 +394,7 @@ async def fail(connection: Connection, run: str, reason: str | None = None) -> N
         raise UsageError(f"run {run} is a sub-agent of run {root}, and ends with it: let {root} fail")
     while True:
         current = await _load(connection, run)
-        snapshot = current.snapshot
+        snapshot = current.snapshot.shown
         name = next((name for name, step in snapshot.steps.items() if step.status == "halted"), None)
         if snapshot.ended:
             return
@@ -412,7 +425,7 @@ async def retry(connection: Connection, run: str) -> Versioned:
     """
     while True:
         current = await _load(connection, run)
-        snapshot = current.snapshot
+        snapshot = current.snapshot.shown
         if snapshot.ended:
             anew = "start it again under another id, which does everything again, payments too"
             raise RunEnded(f"run {run} is {snapshot.status}: {anew}")
@@ -465,11 +478,13 @@ TYPE = "cell"
 """The type of a cell's run: no worker serves it."""
 
 
-def first_of_cell(run: str, *, book: str, created: str, title: str | None = None) -> RunSnapshot:
+def first_of_cell(
+    run: str, *, book: str, created: str, title: str | None = None, origin: Origin | None = None
+) -> RunSnapshot:
     """Return the first snapshot of a run that a cell of a book holds."""
     return RunSnapshot(
         run=run, title=title, what="workflow", type=TYPE, driver="cell", book=book, created=created,
-        steps={STEP: StepSnapshot()},
+        steps={STEP: StepSnapshot()}, origin=origin,
     )  # fmt: skip
 
 

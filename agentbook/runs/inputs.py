@@ -589,6 +589,13 @@ async def arrivals(connection: Connection, run: RunSnapshot) -> list[Arrival]:
     return found
 
 
+async def as_it_stands(connection: Connection, run: RunSnapshot) -> RunSnapshot:
+    """Return a run as it is `shown`; one with a message of which no engine has heard yet is not finished."""
+    if run.finished and await arrivals(connection, run):
+        return run.model_copy(update={"finished_at": None, "status": "running"})
+    return run.shown
+
+
 async def is_over(connection: Connection, run: str, step: str, request_id: str) -> bool:
     """True if an input is read or taken back by now: then it is nothing to wake a step for."""
     current = await get(connection, run, step, request_id)

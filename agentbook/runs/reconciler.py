@@ -86,7 +86,7 @@ class Reconciler:
     async def _see_to(self, stored: Stored, now: datetime) -> None:
         age = _seconds_since(stored.time, now)
         run = RunSnapshot.model_validate_json(stored.data)
-        if run.ended:
+        if run.ended or is_expired(run, self._by_their_clock(now), self.retention):
             half_purged = age > self.settled and await is_half_purged(self.connection, run)
             if half_purged or is_expired(run, self._by_their_clock(now), self.retention):
                 await purge(self.connection, run.run)

@@ -24,6 +24,7 @@ from agentbook.journal.writer import Place, TailMoved, Writer
 from agentbook.runs import storage
 from agentbook.runs.children import children
 from agentbook.runs.control import end
+from agentbook.runs.inputs import as_it_stands
 from agentbook.runs.snapshots import PURGED_HOURS, Final, RunSnapshot, StepSnapshot
 
 TOMBSTONE_TTL = f"{PURGED_HOURS}h"
@@ -48,6 +49,7 @@ def _ended_at(run: RunSnapshot) -> str | None:
 
     A sub-agent's run goes only with its root, whose journal tells of it.
     """
+    run = run.shown
     if not run.ended or run.status == "purged" or run.parent is not None or run.final is None:
         return None
     return run.final.at
@@ -80,7 +82,7 @@ async def _purge(connection: Connection, run: str) -> None:
             if not steps:
                 raise RunNotFound(f"there is no run {run!r}")
             break
-        snapshot = current.snapshot
+        snapshot = await as_it_stands(connection, current.snapshot)
         steps = list(snapshot.steps)
         if not snapshot.ended:
             raise UsageError(f"run {run} is {snapshot.status}, only an ended run can be purged: cancel it first")
@@ -138,7 +140,7 @@ async def ended_before(connection: Connection, instant: datetime) -> list[str]:
     """The runs that ended before an instant, the longest ended first."""
     found: list[tuple[str, str]] = []
     async for run in storage.every(connection):
-        at = _ended_at(run)
+        at = _ended_at(await as_it_stands(connection, run))
         if at is not None and datetime.fromisoformat(at) < instant:
             found.append((at, run.run))
     return [run for _, run in sorted(found)]

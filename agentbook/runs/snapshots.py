@@ -5,10 +5,12 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import replace
+from pathlib import PurePath
 from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, JsonValue
 
+from agentbook.ids import is_made_up
 from agentbook.journal.records import ErrorInfo, Overrun, Wait
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
 
@@ -28,6 +30,8 @@ TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "abort
 
 OTHER_CODE = "it was started with another definition of"
 """How the halt of a step begins whose code no process has."""
+
+_TITLE = 40
 
 Driver = Literal["worker", "cell", "parent"]
 WhatKind = Literal["agent", "workflow", "handler", "steps"]
@@ -55,6 +59,38 @@ class Final(_SnapshotPart):
     error: ErrorInfo | None = None
     reason: str | None = None
     at: str | None = None
+
+
+class Origin(_SnapshotPart):
+    """The notebook and the cell that began a run.
+
+    Attributes:
+        notebook: its path; only its folder if the front end names none.
+        host: the machine on which that path is.
+        inode: of its file, by which it is found after a rename.
+        cell: the cell's id; empty if the front end has no lasting one, None if it names no cell at all.
+        trail: of a ``%%turn``, a digest of the texts of all cells that were run until then.
+        turn: of a ``%%turn``, whether a person has named the run.
+        finishes: True for a conversation that counts as completed whenever it has answered.
+    """
+
+    notebook: str
+    host: str = ""
+    inode: int | None = None
+    cell: str | None = None
+    trail: str = ""
+    turn: Literal["named", "unnamed"] | None = None
+    finishes: bool = False
+
+    @property
+    def nameless(self) -> bool:
+        """True if the front end has not said which notebook it is."""
+        return not PurePath(self.notebook).suffix
+
+    @property
+    def name(self) -> str:
+        """The notebook, for people."""
+        return "a notebook" if self.nameless else PurePath(self.notebook).name
 
 
 class Timeout(_SnapshotPart):
@@ -175,6 +211,9 @@ class RunSnapshot(_SnapshotPart):
         book: the book that it belongs to, which has started it; of a cell's run, the one that holds it.
         started_by: the run from whose code it was started, and with which it is cancelled.
         starts_from: if its code has started runs, the sequence in the stream of snapshots after which these lie.
+        origin: the notebook that it belongs to, if one began it.
+        taken_by: other notebooks to which a person has given it, by the digest of their code.
+        finished_at: since when a run that `finishes` has nothing to answer (RFC 3339 UTC).
         trace: the W3C traceparent of whoever started it.
         budget: what it may spend, where that was said of this run; its agent may have bounds of its own.
         final: how it ended; of a saga that is rolled back, how it will end.
@@ -191,6 +230,9 @@ class RunSnapshot(_SnapshotPart):
     book: str | None = None
     started_by: str | None = None
     starts_from: int | None = None
+    origin: Origin | None = None
+    taken_by: dict[str, str] = {}
+    finished_at: str | None = None
     trace: str | None = None
     code: str | None = None
     input: JsonValue = None
@@ -206,6 +248,32 @@ class RunSnapshot(_SnapshotPart):
     def ended(self) -> bool:
         """True in every terminal status."""
         return self.status in TERMINAL
+
+    @property
+    def finishes(self) -> bool:
+        """True if it counts as completed whenever it has answered, and a message takes it up again."""
+        return self.origin is not None and self.origin.finishes
+
+    @property
+    def finished(self) -> bool:
+        """True if it is completed, or counts as that."""
+        return self.status == "completed" or (self.status == "waiting" and self.finished_at is not None)
+
+    @property
+    def shown(self) -> RunSnapshot:
+        """The run for people, to whom a finished one is completed: not to be saved."""
+        if self.ended or not self.finished:
+            return self
+        step = self.steps[AGENT_STEP].model_copy(update={"status": "completed", "wait": None, "waits_for": None})
+        final = Final(status="completed", journal_seq=step.accepted_seq, step=AGENT_STEP, at=self.finished_at)
+        return self.model_copy(update={"status": "completed", "final": final, "steps": {AGENT_STEP: step}})
+
+    @property
+    def shown_title(self) -> str:
+        """Its title; else its id if a person chose that; else the beginning of its first text."""
+        unnamed = is_made_up(self.run) or (self.origin is not None and self.origin.turn == "unnamed")
+        text = " ".join(self.input.split()) if unnamed and isinstance(self.input, str) else ""
+        return self.title or (text if len(text) <= _TITLE else f"{text[: _TITLE - 1].rstrip()}…") or self.run
 
     @property
     def cancelled(self) -> bool:

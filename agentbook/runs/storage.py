@@ -7,6 +7,7 @@ import logging
 import os
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass
+from typing import cast
 
 from pydantic import JsonValue
 from pydantic_core import from_json
@@ -121,6 +122,18 @@ async def every(connection: Connection, after: int = 0) -> AsyncIterator[RunSnap
             yield decode_snapshot(stored.data, stored.subject.rpartition(".")[2])
         except FormatVersion as error:
             log.warning("left out: %s", error)
+
+
+async def ids(connection: Connection) -> list[str]:
+    """Return the ids of all runs, without reading any."""
+    found: list[str] = []
+    while True:
+        body: dict[str, object] = {"subjects_filter": connection.names.run("*"), "offset": len(found)}
+        info = await connection.api.call(f"STREAM.INFO.{connection.names.stream(RUNS)}", body)
+        subjects = cast("dict[str, dict[str, int] | None]", info["state"]).get("subjects") or {}
+        found += [subject.rpartition(".")[2] for subject in subjects]
+        if not subjects or len(found) >= cast("int", info["total"]):
+            return found
 
 
 def decode_snapshot(data: bytes, run: str) -> RunSnapshot:

@@ -151,6 +151,8 @@ def _arrival(run: RunSnapshot, step: StepSnapshot, arrival: Arrival, at: str) ->
         return Again() if step.woken == "input" and step.status == "running" else Dropped("not_waited_for")
     if arrival.mode != "answer":
         step = step.model_copy(update={"answered": step.iteration})
+    if run.finished:
+        run, step = run.model_copy(update={"finished_at": None}), step.model_copy(update={"first_dispatch": at})
     return Accepted(wanted(Moment(run, arrival.step, step, at), woken="input"))
 
 
@@ -345,6 +347,10 @@ def continued(now: Moment, event: StepEvent) -> RunSnapshot:
     following, loop = turned(now, event), now.step.loop
     if now.run.rolling_back:
         return wanted(following)
+    if event.wait is not None and now.run.finishes:
+        # No clock runs while it is finished: `max_duration` counts anew from the next message.
+        step = following.step.model_copy(update={"first_dispatch": None, "doubts": event.doubts or []})
+        following = replace(following, run=now.run.model_copy(update={"finished_at": now.at}), step=step)
     if event.wait is not None:
         return waiting(following, event.wait)
     if loop is not None and loop.loop_delay is not None:

@@ -122,7 +122,7 @@ def timers_of(run: RunSnapshot, name: str, step: StepSnapshot, *, earlier: bool 
     if clock is not None and (earlier or clock.dispatch >= step.dispatch):
         yield Wake(run=run.run, step=name, purpose="timeout", dispatch=clock.dispatch, until=clock.until)
     until = lasts_until(step)
-    if until is not None and not run.rolling_back and (earlier or step.dispatch == 1):
+    if until is not None and not run.rolling_back and (earlier or step.dispatch == 1 or run.finishes):
         yield Wake(run=run.run, step=name, purpose="duration", dispatch=1, until=until)
 
 

@@ -131,6 +131,7 @@ class Dashboard:
 
 def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
     """One run of a dashboard, from its snapshot."""
+    run = run.shown
     steps = run.steps
     waits = {name: waiting(step) for name, step in steps.items() if step.status == "waiting"}
     halts = [step.halt.partition("\n")[0] for step in steps.values() if step.status == "halted" and step.halt]

@@ -107,6 +107,9 @@ class RunFacts:
         cause: why it failed, was cancelled or is rolled back; empty if it did not, or nobody said.
         input: what it was started with, as it is stored.
         conversation: it waits for a follow-up after each answer.
+        finished: it is completed; if it is a `conversation` too, a message takes it up again.
+        title: what it is called, as `RunInfo.title`.
+        taken_by: other notebooks to which a person has given it, by the digest of their code.
     """
 
     run: str = ""
@@ -122,6 +125,9 @@ class RunFacts:
     cause: str = ""
     input: JsonValue = None
     conversation: bool = False
+    finished: bool = False
+    title: str = ""
+    taken_by: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
 def facts_of(
@@ -133,6 +139,7 @@ def facts_of(
     refused: tuple[RefusedWrite, ...] = (),
 ) -> RunFacts:
     """What a run's snapshot tells a view."""
+    run = run.shown
     return RunFacts(
         run=run.run,
         agent=run.type,
@@ -146,6 +153,9 @@ def facts_of(
         cause=_cause(run),
         input=run.input,
         conversation=run.conversation,
+        finished=run.finished,
+        title=run.shown_title,
+        taken_by=run.taken_by,
     )
 
 

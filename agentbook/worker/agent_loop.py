@@ -165,7 +165,7 @@ async def _end_with_answer(ctx: TaskContext, messages: list[Message], answer: ob
         await ctx.complete(answer)
     else:
         try:
-            await ctx.continue_(until_input=True, answer=answer if typed else None)
+            await ctx.continue_(until_input=True, answer=answer if typed or ctx.finishes else None)
         except InputsQueued:
             await ctx.continue_()  # the next turn places what was queued meanwhile
 

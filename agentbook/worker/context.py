@@ -362,6 +362,11 @@ class TaskContext(Turn):
         return self._task.snapshot.conversation
 
     @property
+    def finishes(self) -> bool:
+        """True if the run counts as completed after each final answer, though it can go on."""
+        return self._task.snapshot.finishes
+
+    @property
     def saga(self) -> bool:
         """True if what the run does is undone should it end otherwise than completed."""
         return self._task.snapshot.saga

@@ -217,6 +217,9 @@ class Execution:
         if self._delivery.delivered < _PATIENCE or await self._held_elsewhere(self._loops.service):
             return Settlement.HAND_ON
         name = current.snapshot.type_of(self.dispatch.step)
+        serves = name in self._known.registered and not self._known.is_foreign(current.snapshot)
+        if current.snapshot.origin is not None and not serves:
+            return Settlement.LEAVE  # nothing is wrong with it: it waits for its cell, or for a worker
         why = (
             f"{OTHER_CODE} {name!r} than the running processes have (other code, or made with other values), and the "
             "process that started it has left it.\n"

@@ -15,7 +15,7 @@ from agentbook.authoring import Runnable, Workflow
 from agentbook.jetstream.connection import Connection
 from agentbook.runs import storage
 from agentbook.runs.liveness import SILENCE
-from agentbook.runs.snapshots import RunSnapshot
+from agentbook.runs.snapshots import Origin, RunSnapshot
 
 _SWEEP_FROM = 32
 
@@ -30,11 +30,13 @@ class Started:
     Attributes:
         variable: that of the notebook or script which held it then: a mended one is looked for there.
         beside: what was registered under its name then, and so is no mended one.
+        origin: the notebook that has started it so.
     """
 
     what: Runnable | Workflow
     variable: str | None
     beside: Runnable | None
+    origin: Origin | None
 
 
 class KnownCode:
@@ -43,11 +45,13 @@ class KnownCode:
     Attributes:
         registered: by name, those that a person has declared to be for the runs of any process.
         runs: by run, what this book has started it with, until it ends.
+        notebook: the path of the notebook whose code this is, if it is one's.
     """
 
     def __init__(self, book: str) -> None:
         self.registered: dict[str, Runnable] = {}
         self.runs: dict[str, Started] = {}
+        self.notebook: str | None = None
         self._book = book
         self._newest: dict[str, Runnable] = {}
         self._several: set[str] = set()
@@ -70,18 +74,29 @@ class KnownCode:
         """Return what this book has started a step with, unless another one has since, with other code."""
         started = self.runs.get(run.run)
         task = None if started is None else tasks_of(started.what).get(run.type_of(step))
-        return task if task is not None and (run.book == self._book or run.code_of(step) == task.code) else None
+        return task if task is not None and (run.book == self._book or self._is_same(task, run, step)) else None
 
     def serving(self, run: RunSnapshot, step: str) -> Runnable | None:
         """Return what is registered for a step, if it is the same code."""
         task = self.registered.get(run.type_of(step))
-        return task if task is not None and task.code == run.code_of(step) else None
+        return task if task is not None and self._is_same(task, run, step) else None
+
+    def _is_same(self, task: Runnable, run: RunSnapshot, step: str) -> bool:
+        return task.code == run.code_of(step) and not self.is_foreign(run)
+
+    def is_foreign(self, run: RunSnapshot) -> bool:
+        """Return True for the run of another notebook: equal sources mean other globals there."""
+        return run.origin is not None and self.notebook not in (None, run.origin.notebook)
 
     def heir(self, run: RunSnapshot, step: str) -> Runnable | None:
         """Return what may go on with a step whose book is gone."""
         if (task := self.own(run, step) or self.serving(run, step)) is not None:
             return task
         name, pin = run.type_of(step), run.pin_of(step)
+        if self.is_foreign(run):
+            return None
+        if run.origin is not None and run.origin.turn:  # what other cells have started takes up no cell's run
+            return self.registered.get(name) if pin is None else None
         if pin is None:
             return self.registered.get(name) or self.only(name)
         task = self._by_pin.get(pin)

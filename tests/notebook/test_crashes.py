@@ -69,7 +69,7 @@ def test_a_stalled_holder_is_fenced_and_writes_nothing_when_it_wakes(kernel):
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        ("%crash after_intend", "there is no failpoint 'after_intend'. Did you mean after_intent"),
+        ("%crash after_intend", "for example `%crash inside_tool:refund`. Did you mean after_intent"),
         ("%crash after_intent:pay --stal", "unrecognized arguments: --stal"),
         ("%crash after_intent@x", "write FAILPOINT[@ITERATION][:TOOL], for example inside_tool@1:refund"),
         ("%crash after_intent --stall --kernel", "cannot wake itself: leave --kernel out"),

@@ -122,7 +122,7 @@ def test_an_interrupt_frees_the_waiting_cell_and_the_run_goes_on(kernel, code, g
     start(kernel, gate, "-o run")
     cell = interrupted(kernel, f"print('waiting')\n{code}")
     (text,) = cell.errors
-    assert f"KeyboardInterrupt: this cell no longer waits for run {gate}, which goes on." in text
+    assert f"Run {gate} goes on without this cell. End it: %cancel {gate}" == text
     for way in ("`await run`", "`run`", "`run.cancel()`"):
         assert way in text
     assert status(kernel, gate) == "'running'"

@@ -55,16 +55,14 @@ def test_the_text_of_a_cell_is_the_message_as_it_is(kernel, body, wait):
         ("%%turn greeter", "the cell body is empty"),
         ("%%turn greeter --wait\n  \n", "the cell is empty: write the message to greeter below the first line"),
         ("%%turn nobody\nhi", "there is no agent 'nobody' in this notebook; the agents are: greeter, holder"),
-        ("%%turn greeter --run done\nhi", "To begin another run, write another --run."),
+        ("%%turn greeter --run done\nhi", "not of `greeter`. Leave out `--run done` to begin a new one."),
         ("%%turn greeter --run 'cost $5, {book}'\nhi", "cost $5, {book}"),
-        ("%%turn greeter --again\nhi", "--again says a text to a run once more: name it with --run ID"),
-        ("%steer done hello", "run done is completed: it takes no more inputs"),
-        ("%steer done", "write: %steer RUN TEXT"),
-        ("%followup nothing hello", "there is no run 'nothing' in this book"),
-        ("%withdraw done", "the following arguments are required: ID. Write: %withdraw RUN ID"),
+        ("%steer done", "write: %steer [RUN] TEXT"),
+        ("%followup dome-1 hello", "there is no run 'dome-1' in this book"),
+        ("%followup donee hello", "there is no run 'donee' in this book"),
+        ("%withdraw", "the following arguments are required: ID. Write: %withdraw [RUN] ID"),
         ("%withdraw done x", "run done has no input 'x': nothing was said to it"),
         ("%inputs nothing", "there is no run 'nothing' in this book"),
-        ("%timeline", "the following arguments are required: RUN. Write: %timeline RUN"),
         ("%timeline nothing", "there is no run 'nothing' in this book: %runs lists them"),
         ("%graph nothing", "there is no run 'nothing' in this book"),
         ("%graph done --format png", "invalid choice: 'png'"),
@@ -73,7 +71,7 @@ def test_the_text_of_a_cell_is_the_message_as_it_is(kernel, body, wait):
         ("%check nothing --more", "unrecognized arguments: --more"),
         ("%attach nothing", "there is no run 'nothing'"),
         ("%attach --forse x", "unrecognized arguments: --forse"),
-        ("%agentbook sideways", "invalid choice: 'sideways'"),
+        ("%agentbook sideways", "`%agentbook` alone shows the dashboard."),
         ("%agentbook connect", "say where: %agentbook connect nats://127.0.0.1:4222"),
         ("%agentbook up nats://127.0.0.1:1", "takes no URL; to use a server of yours: %agentbook connect URL"),
         ("%agentbook connect nats://127.0.0.1:1", "127.0.0.1:1"),
@@ -88,6 +86,9 @@ def test_a_run_that_fails_is_one_sentence_without_a_traceback(kernel):
     kernel.execute('import agentbook; failing = Agent("failing", model=ScriptedModel([agentbook.Failure("no")]))')
     line = told(kernel.execute("%%turn failing --run fails --wait\nhi"))
     assert "run fails failed: Failure: no" in line
+    line = told(kernel.execute("%%turn failing --run fails\nho"))
+    assert line == "Run fails has ended, with another text. Leave out `--run fails` to begin a new one.\n"
+    assert "run fails is failed: it takes no more inputs" in told(kernel.execute("%steer fails hello"))
 
 
 def test_the_handle_of_a_failed_run_raises_its_error(kernel):

@@ -17,7 +17,7 @@ def test_a_script_is_not_told_that_its_cell_stopped_or_that_the_run_goes_on_with
     assert detached("cc-1") == (
         "no longer waiting for run cc-1. If this process worked on it: start the script again, and it goes on"
     )
-    for kernel, said in ((False, "no longer"), (True, "this cell no longer waits for run cc-1, which goes on.")):
+    for kernel, said in ((False, "no longer"), (True, "Run cc-1 goes on without this cell.")):
         # A script may load ipykernel; only a kernel begins one.
         app = SimpleNamespace(initialized=lambda kernel=kernel: kernel)
         monkeypatch.setitem(sys.modules, "ipykernel.kernelapp", SimpleNamespace(IPKernelApp=app))

@@ -1,0 +1,166 @@
+"""Which run a ``%%turn`` cell is, whose it is, and that it counts as finished once it has answered."""
+
+from __future__ import annotations
+
+import nbformat
+import pytest
+from crash.two_notebooks import storm
+from kernels import Kernel
+
+pytestmark = pytest.mark.live
+
+ECHO = """
+async def echo(request):
+    return " | ".join(each.content for each in request.messages if each.role == "user")
+
+talker = Agent("talker", model=echo)
+"""
+
+
+def ran(kernel, code, **metadata):
+    cell = kernel.execute(code, 60, **metadata)
+    assert not cell.errors, cell.errors[0]
+    return cell
+
+
+def turn(kernel, text, options="", **metadata):
+    """The id of the run that a cell is."""
+    cell = ran(kernel, f"%%turn talker --wait -o run {options}\n{text}", **metadata)
+    assert cell.text == ""
+    return kernel.value("run.id").strip("'")
+
+
+def opened(kernel, name, *cells):
+    """Have the kernel be that of a notebook, which is saved with these cells if there are any."""
+    path = kernel.folder / name
+    if cells:
+        nbformat.write(nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(id=each) for each in cells]), path)
+    ran(kernel, f"os.environ['JPY_SESSION_NAME'] = {str(path)!r}")
+    return path
+
+
+@pytest.fixture(autouse=True)
+def _in_a_notebook(kernel):
+    ran(kernel, ECHO)
+    opened(kernel, "first.ipynb", "a")
+
+
+@pytest.fixture
+def second(kernel, setup_cell):
+    """Another kernel on the same book, whose front end names no notebook."""
+    other = Kernel(kernel.folder).start()
+    ran(other, setup_cell + ECHO)
+    yield other
+    other.stop()
+
+
+@pytest.mark.parametrize("sent", [lambda cell: {"cellId": cell}, lambda cell: {"colab": {"cell_id": cell * 2}}])
+def test_a_cell_with_its_text_is_one_run_until_it_is_begun_anew(kernel, sent):
+    first = turn(kernel, "one", **sent("a"))
+    assert len({first, turn(kernel, "two", **sent("a")), turn(kernel, "one", **sent("b"))}) == 3
+    assert turn(kernel, "one", **sent("a")) == first
+    anew = turn(kernel, "one", "--again", **sent("a"))
+    assert turn(kernel, "one", **sent("a")) == anew != first
+
+
+def test_in_vs_code_a_cell_keeps_its_run_when_it_gets_another_number(kernel):
+    assert len({turn(kernel, "code", cellId=f"vscode-notebook-cell:/n.ipynb#W{n}sZmlsZQ==") for n in (1, 2)}) == 1
+
+
+def test_without_cells_the_texts_so_far_name_the_run(second, setup_cell):
+    before = [turn(second, "same") for _ in range(2)]
+    turn(second, "mine", "--run batch")
+    second.stop()
+    ran(second.start(), setup_cell + ECHO)
+    assert [turn(second, "same") for _ in range(2)] == before != before[::-1]
+    assert "Run batch was begun by another notebook" in ran(second, "%%turn talker --run batch\nyours").text
+
+
+def test_a_moved_notebook_keeps_its_runs_though_another_takes_its_name_and_a_copy_has_its_own(kernel):
+    path = opened(kernel, "Untitled.ipynb", "m")
+    first = turn(kernel, "move", cellId="m")
+    path = path.rename(kernel.folder / "renamed.ipynb")
+    opened(kernel, "Untitled.ipynb", "unrelated")
+    opened(kernel, "copy.ipynb", "m")
+    assert turn(kernel, "move", cellId="m") != first
+    path.rename(kernel.gates / "moved.ipynb")
+    opened(kernel, "gates/moved.ipynb")
+    assert turn(kernel, "move", cellId="m") == first
+
+
+def test_an_id_of_another_notebook_is_never_used_without_saying_whose_it_is(kernel):
+    turn(kernel, "hello", "--run ada", cellId="a")
+    plain = ["await book.start(talker, 'x', run_id='ben')", "async with book.run('carla'):\n    pass"]
+    assert [ran(kernel, code, cellId="a").text for code in plain * 2] == [""] * 4
+    opened(kernel, "other.ipynb", "b")
+    assert "Run ada belongs to first.ipynb" in ran(kernel, "%%turn talker --run ada\nother", cellId="b").text
+    assert kernel.value("book.get('ada').inputs()") == "[]"
+    for code in plain:
+        assert "was begun by first.ipynb" in ran(kernel, code, cellId="b").text
+    assert "from first.ipynb" in kernel.execute("book.start(talker, 'y', run_id='ben')").errors[0]
+
+
+def test_another_notebook_gets_a_run_only_when_its_kernel_is_gone_and_says_so(kernel, second):
+    opened(second, "talk.ipynb", "t")
+    ran(second, "async def broken(request):\n    return nothing\nclerk = Agent('clerk', model=broken)")
+    assert "halted" in ran(second, "%%turn clerk --run theirs --wait\nhi", cellId="t").text
+    ran(kernel, "clerk = Agent('clerk', model=echo)")
+    assert "NameError" in ran(kernel, "%resume theirs --wait").text
+    second.stop()
+    cell = ran(kernel, "%resume theirs --wait")
+    assert "begun by talk.ipynb. It goes on with this notebook's `clerk`" in cell.text
+    assert "by first.ipynb, whose `clerk` is other code" in " ".join(kernel.value("book.get('theirs').timeline").split())
+
+
+def test_an_answered_turn_is_finished_everywhere_until_it_is_asked_something_else(kernel):
+    name = turn(kernel, "What do we know about the refunds of ada and ben?")
+    assert kernel.value("run.info.title") == "'What do we know about the refunds of ad…'"
+    for true in (
+        "run.info.finished", "run.id in [each.id for each in book.runs('completed')]", "run.loaded().info.finished",
+        "run.id in book.prune(0, dry_run=True)", "run.resume() == 'ended'", "run.cancel() or run.info.finished",
+        "bool([each async for each in run.stream()])", "bool(run.check())",
+    ):  # fmt: skip
+        assert kernel.value(true) == "True", true
+    ran(kernel, "%followup And carla?")
+    assert kernel.value("await run").endswith("ben? | And carla?'")
+    assert kernel.value(f"book.purge({name!r}) or run.status") == "'purged'"
+
+
+def test_no_clock_runs_while_a_turn_is_finished(kernel):
+    ran(kernel, "talker = Agent('talker', model=echo, max_duration=1.5)")
+    turn(kernel, "one", "--run timed")
+    ran(kernel, "await asyncio.sleep(1.6)")
+    turn(kernel, "two", "--run timed")
+    assert kernel.value("await run") == "'one | two'"
+
+
+def test_a_crashed_cell_goes_on_when_it_is_run_again_and_leaves_a_later_cells_message_to_that(kernel, ledger):
+    kernel.open_gate("cut")
+    cell = "%%turn holder --wait -o run\ncut"
+    ran(kernel, "%crash inside_tool:pay")
+    assert "was killed" in ran(kernel, cell, cellId="a").text
+    assert ran(kernel, cell, cellId="a").result["text/plain"] == "'done'"
+    assert "pay" in kernel.value("run.info.check")
+    ran(kernel, "%crash inside_tool:pay")
+    assert "This run has finished" in ran(kernel, cell, cellId="a").text
+    assert ledger.count("pay") == 1
+
+    turn(kernel, "early", "--run both", cellId="a")
+    later = "talker = Agent('talker', model=echo, tools=[pay])"
+    ran(kernel, f"{later}\n%crash after_claim")
+    assert "was killed" in ran(kernel, "%%turn talker --run both --wait\nlate", cellId="b").text
+    ran(kernel, ECHO)
+    assert "Run that cell to go on" in ran(kernel, "%%turn talker --run both --wait\nearly", cellId="a").text
+    ran(kernel, later)
+    assert ran(kernel, "%resume --wait").result["text/plain"] == "'early | late'"
+
+
+def test_a_child_that_cannot_begin_says_why(kernel):
+    turn(kernel, "mine", "--run taken")
+    (error,) = kernel.execute("from agentbook import crashlab\ncrashlab.two_holders(holder, run_id='taken')").errors
+    assert "run id taken is taken" in error
+
+
+@pytest.mark.crash
+def test_no_run_meets_the_code_of_another_notebook_however_kernels_are_killed(tmp_path):
+    storm(tmp_path, runs=6, kills=1, seed=1)
