@@ -1,7 +1,7 @@
 // The live timeline of a run. `agentbook/views/timeline.py` describes the messages, and every word shown comes from
 // there too. What models and tools chose is hostile: it reaches the page as text only.
 
-import { bdi, explained, make, plural, standing, viewName } from "./dom.js";
+import { bdi, counting, explained, make, plural, standing, viewName } from "./dom.js";
 import { Walks } from "./walk.js";
 
 const FULL = 3; // a run of so few turns is shown unfolded
@@ -17,7 +17,9 @@ class View {
     this.order = []; // ids, by turn and attempt
     this.shown = new Map(); // what an element shows -> { element, of }
     this.toggled = new Map(); // id -> open, where the reader said so
-    this.record = null; // the record that is open: { block, seq, other, row, column, request, text }
+    this.record = null; // the record that is open: { block, seq, other, row, column, request, text, call }
+    this.detailed = false; // the reader has asked for processes, positions and records
+    this.raw = false; // and for records as they are stored
     this.requests = 0;
     this.walks = new Walks();
     this.words = { states: {}, marks: {}, terms: {}, kinds: {} };
@@ -26,7 +28,9 @@ class View {
     this.legend = make("div", { class: "ab-legend", hidden: true });
     this.body = make("div", { class: "ab-body", tabindex: 0, role: "group", "aria-label": "rounds" });
     this.glossary = make("details", { class: "ab-words", hidden: true });
-    const parts = [this.top, this.legend, this.body, this.glossary];
+    this.details = make("button", { type: "button", "aria-expanded": "false", onclick: () => this.detail() }, "details");
+    this.journal = make("span");
+    const parts = [this.top, this.body, this.legend, make("div", { class: "ab-last" }, this.details, this.journal, this.glossary)];
     this.root = make("div", { class: "agentbook-run", role: "figure" }, ...parts);
     this.root.addEventListener("keydown", (event) => this.key(event));
     el.append(this.root);
@@ -67,7 +71,6 @@ class View {
     timeline.blocks.forEach((block) => this.put(block, fresh ?? Infinity));
     const terms = Object.entries(words.terms).flatMap(([term, said]) => [make("dt", {}, term), make("dd", {}, said)]);
     this.glossary.replaceChildren(make("summary", {}, "what these words mean"), make("dl", {}, ...terms));
-    this.glossary.hidden = false;
     this.draw();
     this.body.scrollTop = this.body.scrollHeight;
   }
@@ -84,6 +87,12 @@ class View {
     this.blocks.set(block.id, block);
   }
 
+  detail() {
+    this.detailed = !this.detailed;
+    this.details.setAttribute("aria-expanded", String(this.detailed));
+    this.draw();
+  }
+
   later() {
     this.frame ??= requestAnimationFrame(() => {
       this.frame = undefined;
@@ -96,6 +105,7 @@ class View {
   draw() {
     const followed = this.body.scrollHeight - this.body.scrollTop - this.body.clientHeight < 24;
     const focus = this.focused();
+    const toggle = this.body.contains(document.activeElement) && document.activeElement.dataset.toggle;
     this.drawHead();
     const kept = new Map();
     let place = this.body.firstChild;
@@ -111,6 +121,7 @@ class View {
     place?.remove();
     this.shown = kept;
     if (focus) this.chip(focus)?.focus();
+    else if (toggle) this.body.querySelector(`[data-toggle="${toggle}"]`)?.focus();
     if (followed) this.body.scrollTop = this.body.scrollHeight;
   }
 
@@ -127,6 +138,9 @@ class View {
         make("span", { class: "ab-dim" }, ...this.terms(head.detail)),
       );
     }
+    const plain = !this.detailed && [...this.blocks.values()].every((block) => block.plain);
+    this.legend.hidden = this.glossary.hidden = plain;
+    this.journal.textContent = this.detailed ? head.journal : "";
     const used = new Set();
     for (const block of this.blocks.values()) {
       for (const { chips, mark } of block.rows) {
@@ -138,7 +152,6 @@ class View {
     const signs = Object.keys(known).filter((sign) => used.has(sign));
     if (this.drawnSigns === signs.join()) return;
     this.drawnSigns = signs.join();
-    this.legend.hidden = signs.length === 0;
     this.legend.replaceChildren(
       ...signs.map((state) => {
         const { sign, word, meaning } = known[state];
@@ -181,15 +194,15 @@ class View {
   turnItem(id, open) {
     const block = this.blocks.get(id);
     const record = open && this.record?.block === id ? this.record : undefined;
-    return { key: id, of: [block, open, record, record?.text], make: () => this.turn(block, open, record) };
+    const since = block.outcome === "running" && this.head.since;
+    return { key: id, of: [block, open, record, record?.text, record && this.raw, this.detailed, since], make: () => this.turn(block, open, record) };
   }
 
   groupItem(key, ids) {
     const open = Boolean(this.toggled.get(key));
     const [first, last] = [this.blocks.get(ids[0]), this.blocks.get(ids.at(-1))];
     const count = () => make("em", {}, plural(ids.length, "round"));
-    const records = ` folded · record ${first.first}–${last.last}`;
-    const label = () => [`rounds ${first.iteration + 1}–${last.iteration + 1} · `, count(), records];
+    const label = () => [`rounds ${first.iteration + 1}–${last.iteration + 1} · `, count(), " folded"];
     const line = () => make("section", { class: "ab-turn" }, this.toggle(key, open, label()));
     return { key, of: [open, ids.length, last], make: line };
   }
@@ -207,30 +220,43 @@ class View {
   turn(block, open, record) {
     const title = [`${block.title} · `, make("em", {}, block.headline)];
     if (block.rows.length === 0) {
-      return make("section", { class: "ab-turn ab-heading" }, make("h4", { class: "ab-title" }, ...title));
+      return make("section", { class: "ab-turn ab-heading" }, make("div", { class: "ab-title" }, ...title));
     }
-    const line = this.toggle(block.id, open, open ? title : [...title, ` · ${block.line}`]);
+    const line = this.toggle(block.id, open, open || !block.line ? title : [...title, ` · ${block.line}`]);
     if (!open) return make("section", { class: "ab-turn ab-folded" }, line);
     const story = block.story && make("p", { class: "ab-story" }, block.story);
-    return make("section", { class: "ab-turn" }, line, story, this.grid(block), record && this.panel(record));
+    const calls = block.plain && !this.detailed ? this.list(block) : this.grid(block);
+    return make("section", { class: "ab-turn" }, line, story, calls, record && this.panel(record));
+  }
+
+  // The numbers of a block's columns with their labels; null stands for those that are left out.
+  columns(block) {
+    const [start, end] = block.left_out ?? [Infinity];
+    const columns = block.columns.map(({ label }, at) => [at < start ? at : at + end - start, label]);
+    if (block.left_out) columns.splice(start, 0, [null, `… ${end - start} more …`]);
+    return columns;
+  }
+
+  // Each call once, as it stands, however often the round was paused.
+  list(block) {
+    const newest = new Map();
+    block.rows.forEach(({ chips, seq }, row) => {
+      for (const chip of chips) if (!(chip.seq <= seq) || chip.state === "running") newest.set(chip.column, [chip, row]);
+    });
+    const said = (text, kind) => text && make("li", { class: `ab-mark ab-${kind}` }, text);
+    const item = ([column, label]) => (column === null ? said(label, "more") : newest.get(column) && this.cell(block, ...newest.get(column)));
+    const { mark } = block.rows.at(-1);
+    return make("ul", { class: "ab-plain" }, said(block.rows[0].fence?.text, "closed"), ...this.columns(block).map(item), said(mark?.remark, mark?.kind));
   }
 
   grid(block) {
-    const [start, end] = block.left_out ?? [];
-    const columns = block.columns.map((_, at) => (at < start || !block.left_out ? at : at + end - start));
-    const labels = block.columns.map(({ label }) => this.terms(label));
-    if (block.left_out) {
-      columns.splice(start, 0, null);
-      labels.splice(start, 0, [`… ${end - start} more …`]);
-    }
-    const header = labels.map((label) => make("th", { class: "ab-pos", scope: "col" }, ...label));
+    const columns = this.columns(block);
     const body = make("tbody");
     block.rows.forEach((row, number) => {
       if (row.fence) body.append(this.fence(row.fence, columns.length + 2));
       body.append(this.row(block, row, number, columns));
     });
-    const head = make("thead", {}, make("tr", {}, make("td"), ...header, make("td")));
-    return make("div", { class: "ab-scroll" }, make("table", { class: "ab-grid" }, head, body));
+    return make("table", { class: "ab-grid" }, body);
   }
 
   fence(fence, span) {
@@ -241,30 +267,38 @@ class View {
 
   row(block, row, number, columns) {
     const who = make("th", { class: `ab-who${row.state === "live" ? " ab-live" : ""}`, scope: "row" });
-    who.append(make("b", {}, bdi(row.holder)), make("small", {}, ...this.terms(row.note)));
+    who.append(make("b", {}, bdi(row.holder)), " ", make("small", {}, ...this.terms(row.note)));
     const line = make("tr", {}, who);
     const chips = new Map(row.chips.map((chip) => [chip.column, chip]));
     const end = Math.max(-1, ...chips.keys());
-    const shown = columns.findIndex((column) => column !== null && column > end);
+    const shown = columns.findIndex(([column]) => column !== null && column > end);
     const cells = shown < 0 ? columns : columns.slice(0, shown);
-    for (const column of cells) {
-      line.append(chips.has(column) ? this.cell(block, chips.get(column), number) : make("td"));
+    for (const [column, label] of cells) {
+      const gap = () => make("td", { class: "ab-more" }, column === null ? label : "");
+      line.append(chips.has(column) ? this.cell(block, chips.get(column), number, label) : gap());
     }
-    line.append(this.mark(row.mark, columns.length + 1 - cells.length));
+    if (row.mark) line.append(this.mark(row.mark, columns.length + 1 - cells.length));
     return line;
   }
 
   mark(mark, span) {
-    if (!mark) return make("td", { colspan: span });
     const kind = mark.kind === "fenced" ? "fence-mark" : mark.kind;
     return make("td", { class: `ab-mark ab-${kind}`, colspan: span }, ...this.terms(mark.text));
   }
 
-  cell(block, chip, row) {
+  // A box: in a row, with the label of its column; else an item of a plain round.
+  cell(block, chip, row, label) {
     const word = this.words.states[chip.state] ?? { sign: "", meaning: "" };
     const kind = this.words.kinds[chip.kind] ?? "";
-    const children = [kind, make("b", {}, bdi(chip.name)), chip.declared ? ` ${chip.declared}` : ""];
-    children.push(make("small", {}, `${word.sign} ${chip.note}`));
+    const values = (chip.call ?? "").slice(chip.name.length) + (chip.result ? ` → ${chip.result}` : "");
+    const declared = chip.declared && (this.detailed || this.words.decided.includes(chip.state)) ? ` · ${chip.declared} ` : " ";
+    const since = chip.state === "running" ? (chip.since ?? this.head.since) : undefined;
+    const children = [
+      label && make("span", { class: "ab-pos" }, ...this.terms(label), " "),
+      kind, make("b", {}, bdi(chip.name)), make("wbr"), make("bdi", { class: "ab-value" }, values), declared,
+      make("small", {}, `${word.sign} ${chip.note}`, since && counting(since)),
+      chip.where && make("span", { class: "ab-where" }, chip.where),
+    ];
     const seq = chip.seq === undefined ? "" : `Record ${chip.seq}. `;
     const title = `${seq}${word.meaning}${chip.key ? ` Key: ${chip.key}` : ""}`;
     const button = make(
@@ -278,7 +312,7 @@ class View {
     );
     const where = `${chip.cursor ? " ab-cursor" : ""}${chip.live ? " ab-first" : ""}`;
     const due = this.walks.delay(block, row, chip);
-    const cell = make("td", { class: `ab-chip ab-${chip.state}${where}${due === undefined ? "" : " ab-walked"}` }, button);
+    const cell = make(label ? "td" : "li", { class: `ab-chip ab-${chip.state}${where}${due === undefined ? "" : " ab-walked"}` }, button);
     if (due !== undefined) cell.style.animationDelay = `${Math.round(due)}ms`;
     return cell;
   }
@@ -287,7 +321,7 @@ class View {
     return explained(text, this.words.terms);
   }
 
-  // Records: a chip opens the record it stands for.
+  // Records: a chip opens what its call was given and gave, and from there the record it stands for.
 
   choose(block, chip, row) {
     if (chip.seq === undefined) return;
@@ -333,12 +367,13 @@ class View {
     this.chip(this.record)?.scrollIntoView?.({ block: "nearest", inline: "nearest" });
   }
 
-  fill({ id, record }) {
+  fill({ id, record, call }) {
     if (this.record?.request !== id) return;
     const text = JSON.stringify(record, null, 2);
     const cut = text.length > RECORD_CHARACTERS;
     const rest = cut ? `\n… cut: ${plural(text.length, "character")} in all` : "";
     this.record.text = text.slice(0, RECORD_CHARACTERS) + rest;
+    this.record.call = call;
   }
 
   fail({ id, message }) {
@@ -347,18 +382,29 @@ class View {
   }
 
   panel(record) {
-    const bar = make("div", { class: "ab-bar" }, make("b", {}, `record ${record.seq}`));
-    if (record.other !== undefined) {
+    const call = record.call ?? [];
+    const raw = this.raw || call.length === 0;
+    const name = this.blocks.get(record.block).rows[record.row]?.chips.find(({ column }) => column === record.column)?.name;
+    const title = (!raw && name) || `record ${record.seq}`;
+    const bar = make("div", { class: "ab-bar" }, make("b", {}, bdi(title)));
+    if (call.length > 0) {
+      const onclick = () => {
+        this.raw = !raw;
+        this.draw();
+      };
+      bar.append(make("button", { type: "button", "aria-expanded": String(raw), "data-toggle": "raw", onclick }, "as it is stored"));
+    }
+    if (raw && record.other !== undefined) {
       const onclick = () => {
         this.show({ ...record, seq: record.other, other: record.seq });
         this.draw();
       };
       const word = record.other < record.seq ? "how it was started" : "how it ended";
-      bar.append(make("button", { type: "button", onclick }, `${word}: record ${record.other}`));
+      bar.append(make("button", { type: "button", "data-toggle": "other", onclick }, `${word}: record ${record.other}`));
     }
     bar.append(make("button", { type: "button", onclick: () => this.shut() }, "close"));
-    const attributes = { class: "ab-record", role: "region", "aria-label": `record ${record.seq}` };
-    return make("div", attributes, bar, make("pre", { tabindex: 0 }, record.text));
+    const part = ([label, text]) => [label && make("div", { class: "ab-dim" }, label), make("pre", { tabindex: 0 }, text)];
+    return make("div", { class: "ab-record", role: "group", "aria-label": title }, bar, ...(raw ? [["", record.text]] : call).flatMap(part));
   }
 
   // Keys: arrows walk the chips. Nothing typed here may reach the notebook, whose keys delete cells.
@@ -369,11 +415,8 @@ class View {
     const here = this.focused();
     const step = { ArrowLeft: [0, -1], ArrowRight: [0, 1], ArrowUp: [-1, 0], ArrowDown: [1, 0] }[event.key];
     if (!here || !step) return undefined;
-    const { columns: { length = 0 } = {}, left_out: [start, end] = [0, 0] } = this.blocks.get(here.block) ?? {};
-    const columns = length + end - start;
-    let [row, column] = [here.row + step[0], here.column + step[1]];
-    while (step[1] !== 0 && column >= 0 && column < columns && !this.chip({ ...here, row, column })) column += step[1];
-    const next = this.chip({ block: here.block, row, column });
+    const chips = [...document.activeElement.closest("tr, ul").querySelectorAll(".ab-open")];
+    const next = step[0] ? this.chip({ ...here, row: here.row + step[0] }) : chips[chips.indexOf(document.activeElement) + step[1]];
     if (next) event.preventDefault();
     return next?.focus();
   }

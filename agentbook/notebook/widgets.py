@@ -33,7 +33,7 @@ from agentbook.notebook.widget_sources import module
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import chat_display, dashboard, graph
 from agentbook.views import timeline as views_timeline
-from agentbook.views.chat import Chat
+from agentbook.views.chat import Chat, call_in
 from agentbook.views.chat_display import RULES
 from agentbook.views.crash_laboratory import Experiment
 from agentbook.views.dashboard import Dashboard
@@ -133,7 +133,7 @@ class TimelineWidget(LiveWidget):
             seq = asked.get("seq")
             record = self._live.live.records.get(seq) if isinstance(seq, int) else None
             found = (
-                views_timeline.record(record, request)
+                views_timeline.record(record, request, call_in(record, self._live.live.records))
                 if record
                 else views_timeline.error(request, f"no record {seq} here")
             )

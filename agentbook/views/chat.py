@@ -8,7 +8,7 @@ that is late, lost or sent twice does no harm, and a draft is dropped once its r
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
 from operator import itemgetter
@@ -254,6 +254,25 @@ def written(value: JsonValue) -> str:
     if is_blob(value):
         return words.LARGE_VALUE
     return prose(value if isinstance(value, str) else _json(codec.plain(_without_images(value))))
+
+
+def call_in(record: Record, records: Mapping[int, Record]) -> list[tuple[str, str]]:
+    """What the call of a record was given and what it gave, each with its label; nothing of any other record."""
+    match record:
+        case ToolIntent():
+            return [("called with", details(record.input))]
+        case ToolResult():
+            intent, first = records.get(record.intent), records.get(record.reused or 0)
+            gave = _gave(first if isinstance(first, ToolResult) else record)
+            return [*(call_in(intent, records) if intent else ()), ("came back", gave)]
+        case ModelResponse():
+            return [("came back", details(record.response))]
+        case StepValue():
+            return [("came back", details(record.value))]
+        case StepError() | FailedRequest():
+            return [("came back", _raised(record.error))]
+        case _:
+            return []
 
 
 def _without_images(value: JsonValue) -> JsonValue:

@@ -518,9 +518,9 @@ def _table(gantt: Gantt) -> str:
     """The same as a table, for who cannot see the picture, and where a front end strips it."""
     rows = "".join(
         f"<tr><td>{escape(line.turn)}</td>"
-        f'<td class="ab-text"><bdi>{"&nbsp;" * (3 * line.depth)}{escape(named(line))}</bdi></td>'
-        f'<td class="ab-text">{_cells(line.spans)}</td>'
-        f'<td class="ab-text">{escape(beside(line).removeprefix(" · "))}</td></tr>'
+        f'<td class="ab-left"><bdi>{"&nbsp;" * (3 * line.depth)}{escape(named(line))}</bdi></td>'
+        f'<td class="ab-left">{_cells(line.spans)}</td>'
+        f'<td class="ab-left">{escape(beside(line).removeprefix(" · "))}</td></tr>'
         for line in gantt.lines
     )
     head = "".join(

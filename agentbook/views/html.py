@@ -2,7 +2,7 @@
 
 It is what a reopened notebook, GitHub and nbconvert show: no script, nothing loaded. Everything that a model or a tool
 chose is escaped: it is hostile. Without its style it is still a table whose columns are positions and whose rows are
-holders.
+holders; with it, the boxes of a row wrap. A plain round is a list of its calls.
 
 The style is scoped to one class. Colours come from the front end where it has some: JupyterLab and VS Code say on
 `body` whether their theme is dark, anything else follows the system.
@@ -15,8 +15,8 @@ from collections.abc import Collection, Iterator, Sequence
 from html import escape
 
 from agentbook.views.timeline import Head, Timeline
-from agentbook.views.timeline_types import Block, Chip, Fence, Row, signs
-from agentbook.views.words import KINDS, MARKS, STATES, TERMS, plural
+from agentbook.views.timeline_types import Block, Chip, Fence, Row, own, signs
+from agentbook.views.words import DECIDED_BY_DECLARATION, KINDS, MARKS, STATES, TERMS, plural
 
 _SHOWN_IN_FULL = 3
 _MAX_GRIDS = 24
@@ -44,11 +44,12 @@ _DARK = (
 )
 _RULES = """
 {background:var(--ab-bg);color:var(--ab-fg);border:1px solid var(--ab-line);border-radius:8px;max-width:1180px;
- overflow:hidden;font:13px/1.4 system-ui,-apple-system,"Segoe UI",sans-serif;text-align:left}
+ overflow:hidden;font:13px/1.4 system-ui,-apple-system,"Segoe UI",sans-serif;text-align:left;overflow-wrap:break-word}
  *{box-sizing:border-box}
  abbr[title]{text-decoration:underline dotted;text-decoration-thickness:1px;text-underline-offset:3px;cursor:help}
  .ab-head{display:flex;flex-wrap:wrap;gap:4px 14px;align-items:baseline;padding:9px 14px;background:var(--ab-soft);
  border-bottom:1px solid var(--ab-line)}
+ .ab-head>*{min-width:0}
  .ab-head b{font-size:14px}
  .ab-state{font-weight:600;color:var(--ab-ran)}
  .ab-state.ab-tone-busy{color:var(--ab-rep)}
@@ -57,6 +58,7 @@ _RULES = """
  .ab-state.ab-tone-you{color:var(--ab-int)}
  .ab-push{flex:1}
  .ab-dim,.ab-legend,.ab-words{color:var(--ab-dim)}
+ .ab-head:last-child,.ab-turn:last-child{border-bottom:0}
  .ab-title{margin:0 0 4px;font-size:12.5px;font-weight:600;color:var(--ab-dim)}
  .ab-title em,summary em{font-style:normal;color:var(--ab-fg)}
  p.ab-story{margin:0 0 8px;max-width:860px;font-size:13px;line-height:1.45;color:var(--ab-fg)}
@@ -73,62 +75,63 @@ _RULES = """
  .ab-turn{padding:9px 14px 11px;border-bottom:1px solid var(--ab-line);margin:0}
  .ab-lines{margin:6px 0 0;padding:0 0 0 18px;list-style:none;font-size:12px;color:var(--ab-dim)}
  .ab-scroll{overflow-x:auto}
- table.ab-grid{border-collapse:separate;border-spacing:7px 4px;margin:0 0 0 -7px;border:0;width:auto;
- min-width:calc(100% + 7px);font-size:13px}
- table.ab-grid tbody tr:nth-child(n){background:none}
- table.ab-grid tr>*{text-align:left;vertical-align:top;padding:0;border:0;background:none;font-weight:400;
- max-width:none;white-space:normal;line-height:1.3}
- table.ab-grid th.ab-pos{font-size:11px;color:var(--ab-dim);padding-left:2px;width:160px;min-width:160px}
- table.ab-grid th.ab-who{position:sticky;left:0;background:var(--ab-bg);border-left:3px solid var(--ab-fen);
- padding:5px 8px;width:180px;min-width:180px;z-index:1;overflow-wrap:anywhere}
- table.ab-grid th.ab-who.ab-live{border-left-color:var(--ab-ran)}
+ table.ab-grid,table.ab-grid tbody{display:block;margin:0;border:0;font-size:13px;color:inherit}
+ table.ab-grid tbody tr:nth-child(n){display:grid;grid-template-columns:repeat(auto-fill,minmax(min(200px,100%),1fr));
+ gap:5px 9px;padding:0;background:none}
+ table.ab-grid tr>*{text-align:left;padding:0;border:0;background:none;font-weight:400;max-width:none;min-width:0;
+ white-space:normal;line-height:1.35}
+ table.ab-grid .ab-who{grid-column:1/-1;border-left:3px solid var(--ab-fen);padding:0 8px;margin-top:4px}
+ table.ab-grid .ab-who.ab-live{border-left-color:var(--ab-ran)}
  .ab-who b,.ab-chip b{font-weight:600}
- .ab-who small,.ab-chip small{display:block;font-size:11.5px}
- .ab-who small{color:var(--ab-dim);font-size:11px}
- table.ab-grid td.ab-chip{border:1.5px solid;border-radius:6px;padding:4px 8px;height:42px;
- overflow-wrap:anywhere}
- table.ab-grid td.ab-chip.ab-ran,table.ab-grid td.ab-chip.ab-reran,
- table.ab-grid td.ab-chip.ab-recorded{border-color:var(--ab-ran);background:var(--ab-ran-bg);color:var(--ab-ran)}
- table.ab-grid td.ab-chip.ab-reran{border-style:double;border-width:3px}
- table.ab-grid td.ab-chip.ab-recorded{background:none}
- table.ab-grid td.ab-chip.ab-replayed{border-color:var(--ab-rep);border-style:dashed;color:var(--ab-rep)}
- table.ab-grid td.ab-chip.ab-interrupted{border-color:var(--ab-int);background:var(--ab-int-bg);color:var(--ab-int)}
- table.ab-grid td.ab-chip.ab-unknown,table.ab-grid td.ab-chip.ab-error{border-color:var(--ab-unk);color:var(--ab-unk);
- background:var(--ab-unk-bg)}
- table.ab-grid td.ab-chip.ab-unknown{border-style:dashed}
- table.ab-grid td.ab-chip.ab-running{border-color:var(--ab-rep);color:var(--ab-fg);background:var(--ab-rep-bg)}
- table.ab-grid td.ab-chip.ab-next,table.ab-grid td.ab-chip.ab-waiting,table.ab-grid td.ab-chip.ab-unanswered,
- table.ab-grid td.ab-chip.ab-fenced{border-color:var(--ab-fen);border-style:dotted;color:var(--ab-dim)}
- table.ab-grid td.ab-chip.ab-cursor{box-shadow:0 0 0 3px color-mix(in srgb,var(--ab-rep) 40%,transparent)}
- table.ab-grid td.ab-first{position:relative}
+ .ab-who small,.ab-pos{color:var(--ab-dim);font-size:11.5px}
+ .ab-chip small{font-size:12px}
+ .ab-pos,.ab-where,.ab-grid .ab-chip small{display:block}
+ .ab-value,.ab-where{color:var(--ab-fg)}
+ .ab-where{font:12px/1.5 ui-monospace,monospace}
+ ul.ab-plain{display:flex;flex-wrap:wrap;gap:5px 7px;margin:0;padding:0;list-style:none}
+ .ab-plain small{display:inline-block;max-width:100%}
+ .ab-turn .ab-chip{border:var(--ab-edge,1.5px solid);border-radius:6px;padding:3px 8px;min-width:0;margin:0}
+ .ab-turn .ab-chip.ab-ran,.ab-turn .ab-chip.ab-reran{background:var(--ab-ran-bg);color:var(--ab-ran)}
+ .ab-turn .ab-chip.ab-recorded{color:var(--ab-ran)}
+ .ab-turn .ab-chip.ab-replayed{color:var(--ab-rep)}
+ .ab-turn .ab-chip.ab-interrupted,.ab-turn .ab-chip.ab-waiting{background:var(--ab-int-bg);color:var(--ab-int)}
+ .ab-turn .ab-chip.ab-unknown,.ab-turn .ab-chip.ab-error{color:var(--ab-unk);background:var(--ab-unk-bg)}
+ .ab-turn .ab-chip.ab-running{color:var(--ab-rep);background:var(--ab-rep-bg)}
+ .ab-chip.ab-reran{--ab-edge:3px double}
+ .ab-chip.ab-replayed,.ab-chip.ab-unknown{--ab-edge:1.5px dashed}
+ .ab-chip.ab-next,.ab-chip.ab-waiting,.ab-chip.ab-unanswered,.ab-chip.ab-fenced{--ab-edge:1.5px dotted;
+ color:var(--ab-dim)}
+ td.ab-cursor{box-shadow:0 0 0 3px color-mix(in srgb,var(--ab-rep) 40%,transparent)}
+ td.ab-first{position:relative}
  td.ab-first:before{content:"";position:absolute;left:-8px;top:13px;border:6px solid transparent;
  border-left-color:currentColor;border-right:0}
- table.ab-grid td.ab-mark{min-width:150px;vertical-align:middle;padding-left:4px;font-size:12px;color:var(--ab-dim)}
- table.ab-grid td.ab-mark.ab-commit{color:var(--ab-ran)}
- table.ab-grid td.ab-mark.ab-died,table.ab-grid td.ab-mark.ab-gone,table.ab-grid td.ab-mark.ab-cut,
- table.ab-grid td.ab-mark.ab-failed,table.ab-grid td.ab-mark.ab-fence-mark{color:var(--ab-unk)}
- table.ab-grid td.ab-more{vertical-align:middle;color:var(--ab-dim);font-size:12px}
- table.ab-grid td.ab-fence{color:var(--ab-unk);font-size:12px;padding:7px 0}
+ .ab-mark,.ab-more{align-self:center;min-width:0;font-size:12px;color:var(--ab-dim)}
+ td.ab-mark.ab-commit{color:var(--ab-ran)}
+ .ab-mark.ab-died,.ab-mark.ab-gone,.ab-mark.ab-cut,.ab-mark.ab-failed,.ab-mark.ab-fence-mark{color:var(--ab-unk)}
+ td.ab-paused,td.ab-failed,td.ab-fence{grid-column:1/-1}
+ table.ab-grid td.ab-fence{color:var(--ab-unk);font-size:12px;padding:9px 0 5px}
  table.ab-grid td.ab-fence.ab-closed{color:var(--ab-dim)}
- .ab-fence>span{display:flex;align-items:center;gap:8px;white-space:nowrap}
- .ab-fence>span:before,.ab-fence>span:after{content:"";border-top:1.5px solid currentColor;flex:1 0 24px;
+ .ab-fence>span{display:flex;align-items:center;gap:8px}
+ .ab-fence>span:before,.ab-fence>span:after{content:"";border-top:1.5px solid currentColor;flex:1 0 12px;
  opacity:.55}
- .ab-fence>span:before{flex:0 0 24px}
+ .ab-fence>span:before{flex:0 0 12px}
  .ab-turn.ab-heading{background:var(--ab-soft);padding:6px 14px}
- .ab-heading h4.ab-title{margin:0}
+ .ab-heading .ab-title{margin:0}
  .ab-words{padding:7px 14px;font-size:12px}
  .ab-words dl{margin:6px 0 0;display:grid;grid-template-columns:max-content 1fr;gap:2px 12px}
  .ab-words dt{font-weight:600;color:var(--ab-fg)}
- .ab-words dd{margin:0}
+ .ab-words dt,.ab-words dd{margin:0;padding:0;width:auto;float:none}
 """
 
 
 _LISTS = """
- table.ab-list{border-collapse:collapse;border:0;margin:0 0 10px;font-size:13px;width:auto;background:none}
+ table.ab-list{border-collapse:collapse;border:0;margin:0 0 10px;font-size:13px;width:auto;table-layout:auto}
  table.ab-list tbody tr:nth-child(n){background:none}
  table.ab-list tr>*{padding:3px 14px 3px 0;border:0;border-bottom:1px solid var(--ab-line);text-align:right;
  vertical-align:top;font-weight:400;color:var(--ab-fg);white-space:normal;max-width:none;background:none}
- table.ab-list tr>*:first-child,table.ab-list tr>.ab-text{text-align:left;overflow-wrap:anywhere}
+ table.ab-list tr>*:first-child,table.ab-list tr>.ab-left{text-align:left}
+ .ab-table{container-type:inline-size}
+ table.ab-list bdi{display:inline-block;max-width:var(--ab-widest,30cqw);vertical-align:top}
  table.ab-list thead th{color:var(--ab-dim);font-size:12px}
  table.ab-list tfoot tr>*{font-weight:600;border-bottom:0}
 """
@@ -142,9 +145,7 @@ def render(timeline: Timeline, *, fold: bool | None = None) -> str:
         fold: fold turns without incident; None folds them in a run of more than three turns.
     """
     fold = sum(bool(block.rows) for block in timeline.blocks) > _SHOWN_IN_FULL if fold is None else fold
-    shown = "".join(
-        [heading(timeline.head), legend(signs(timeline.blocks)), *_turns(timeline.blocks, fold), _glossary()]
-    )
+    shown = "".join([heading(timeline.head), *_turns(timeline.blocks, fold), _glossary(timeline.blocks)])
     who = f'<div class="{SCOPE}" role="figure" aria-label="Run {escape(timeline.head.run)}">'
     return f"{who}<style>{stylesheet(of=shown)}</style>{shown}</div>"
 
@@ -170,9 +171,13 @@ def legend(used: Collection[str]) -> str:
     return f'<div class="ab-legend">{items}</div>' if items else ""
 
 
-def _glossary() -> str:
+def _glossary(blocks: Sequence[Block]) -> str:
+    """The signs and the terms, where a round needs them."""
+    if all(block.plain for block in blocks):
+        return ""
     words = "".join(f"<dt>{term}</dt><dd>{escape(meaning)}</dd>" for term, meaning in TERMS.items())
-    return f'<details class="ab-words"><summary>what these words mean</summary><dl>{words}</dl></details>'
+    terms = f'<details class="ab-words"><summary>what these words mean</summary><dl>{words}</dl></details>'
+    return legend(signs(blocks)) + terms
 
 
 def _turns(blocks: Sequence[Block], fold: bool) -> Iterator[str]:
@@ -188,7 +193,7 @@ def _turns(blocks: Sequence[Block], fold: bool) -> Iterator[str]:
         folded.clear()
         title = f"{escape(block.title)} · <em>{explained(block.headline)}</em>"
         kind, grid = ("ab-turn", _story(block) + _grid(block)) if block.rows else ("ab-turn ab-heading", "")
-        yield f'<section class="{kind}"><h4 class="ab-title">{title}</h4>{grid}</section>'
+        yield f'<section class="{kind}"><div class="ab-title">{title}</div>{grid}</section>'
     yield from _folded(folded)
 
 
@@ -200,11 +205,8 @@ def _folded(blocks: Sequence[Block]) -> Iterator[str]:
         summary = f"{escape(first.title)} · <em>{escape(first.headline)}</em> · {escape(first.line)}"
     else:
         quiet = all(block.quiet for block in blocks)
-        how = "each committed without incident" if quiet else "folded; the newest incidents are shown"
-        summary = (
-            f"rounds {first.iteration + 1}–{last.iteration + 1} · <em>{plural(len(blocks), 'round')}</em> {how} · "
-            f"record {first.first}–{last.last}"
-        )
+        how = "without incident" if quiet else "folded; the newest incidents are shown"
+        summary = f"rounds {first.iteration + 1}–{last.iteration + 1} · <em>{plural(len(blocks), 'round')}</em> {how}"
     if len(blocks) <= _SHOWN_IN_FULL:
         body = "".join(
             (f'<p class="ab-title">{escape(b.title)}</p>' if len(blocks) > 1 else "") + _grid(b) for b in blocks
@@ -229,19 +231,23 @@ def _story(block: Block) -> str:
 
 
 def _grid(block: Block) -> str:
+    if block.plain:
+        return _list(block)
     columns = _shown_columns(len(block.columns))
-    hidden = len(block.columns) - len(columns) + 1
-    header = "".join(
-        f'<th class="ab-pos">… {hidden} more …</th>'
-        if column is None
-        else f'<th class="ab-pos" scope="col">{explained(block.columns[column].label)}</th>'
-        for column in columns
-    )
-    rows = "".join(_row(row, columns) for row in block.rows)
-    return (
-        f'<div class="ab-scroll"><table class="ab-grid"><thead><tr><td></td>{header}<td></td></tr></thead>'
-        f"<tbody>{rows}</tbody></table></div>"
-    )
+    return f'<table class="ab-grid"><tbody>{"".join(_row(block, row, columns) for row in block.rows)}</tbody></table>'
+
+
+def _list(block: Block) -> str:
+    """Each call once, as it stands, however often the round was paused."""
+    newest = {chip.column: chip for row in block.rows for chip in row.chips if own(chip, row)}
+    chips = [newest[column] for column in sorted(newest)]
+    more = f'<li class="ab-more">… {len(chips) - _MAX_COLUMNS} more …</li>'
+    items = [more if at is None else _chip(chips[at]) for at in _shown_columns(len(chips))]
+    if (woken := block.rows[0].fence) is not None:
+        items.insert(0, f'<li class="ab-mark">{escape(woken.text)}</li>')
+    if (mark := block.rows[-1].mark) is not None and mark.remark is not None:
+        items.append(f'<li class="ab-mark ab-{mark.kind}">{escape(mark.remark)}</li>')
+    return f'<ul class="ab-plain">{"".join(items)}</ul>'
 
 
 def _shown_columns(count: int) -> list[int | None]:
@@ -252,14 +258,14 @@ def _shown_columns(count: int) -> list[int | None]:
     return [*range(half), None, *range(count - half, count)]
 
 
-def _row(row: Row, columns: Sequence[int | None]) -> str:
+def _row(block: Block, row: Row, columns: Sequence[int | None]) -> str:
     fence = "" if row.fence is None else _fence(row.fence, len(columns) + 2)
     live = " ab-live" if row.state == "live" else ""
     who = f"<b><bdi>{escape(row.holder)}</bdi></b> <small>{explained(row.note)}</small>"
-    return f'{fence}<tr><th class="ab-who{live}" scope="row">{who}</th>{"".join(_cells(row, columns))}</tr>'
+    return f'{fence}<tr><th class="ab-who{live}" scope="row">{who}</th>{"".join(_cells(block, row, columns))}</tr>'
 
 
-def _cells(row: Row, columns: Sequence[int | None]) -> Iterator[str]:
+def _cells(block: Block, row: Row, columns: Sequence[int | None]) -> Iterator[str]:
     chips = {chip.column: chip for chip in row.chips}
     end = max(chips, default=-1)
     for at, column in enumerate(columns):
@@ -271,27 +277,31 @@ def _cells(row: Row, columns: Sequence[int | None]) -> Iterator[str]:
             yield _mark(row, len(columns) + 1 - at)
             return
         else:
-            yield _chip(chips[column]) if column in chips else "<td></td>"
+            yield _chip(chips[column], block.columns[column].label) if column in chips else "<td></td>"
     yield _mark(row, 1)
 
 
 def _mark(row: Row, span: int) -> str:
     if row.mark is None:
-        return f'<td colspan="{span}"></td>'
+        return ""
     kind = "fence-mark" if row.mark.kind == "fenced" else row.mark.kind
     return f'<td class="ab-mark ab-{kind}" colspan="{span}">{explained(row.mark.text)}</td>'
 
 
-def _chip(chip: Chip) -> str:
+def _chip(chip: Chip, place: str | None = None) -> str:
+    """A box: in a row, with the label of its column; else an item of a plain round."""
     word = STATES[chip.state]
-    sign = KINDS.get(chip.kind, "")
-    declared = f" {chip.declared}" if chip.declared else ""
+    tag, label = ("li", "") if place is None else ("td", f'<span class="ab-pos">{explained(place)}</span> ')
+    values = (chip.call or "").removeprefix(chip.name) + (f" → {chip.result}" if chip.result else "")
+    declared = f" · {chip.declared}" if chip.declared and chip.state in DECIDED_BY_DECLARATION else ""
+    where = f' <span class="ab-where">{escape(chip.where)}</span>' if chip.where else ""
     cursor = (" ab-cursor" if chip.cursor else "") + (" ab-first" if chip.live else "")
     record = "" if chip.seq is None else f"Record {chip.seq}. "
     key = "" if chip.key is None else f" Key: {chip.key}"
     return (
-        f'<td class="ab-chip ab-{chip.state}{cursor}" title="{escape(record + word.meaning + key)}">'
-        f"{sign}<b><bdi>{escape(chip.name)}</bdi></b>{declared} <small>{word.sign} {escape(chip.note)}</small></td>"
+        f'<{tag} class="ab-chip ab-{chip.state}{cursor}" title="{escape(record + word.meaning + key)}">{label}'
+        f'{KINDS.get(chip.kind, "")}<b><bdi>{escape(chip.name)}</bdi></b><wbr><bdi class="ab-value">{escape(values)}'
+        f"</bdi>{declared} <small>{word.sign} {escape(chip.note)}</small>{where}</{tag}>"
     )
 
 

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 from html import escape
 
 from agentbook.views.html import SCOPE, stylesheet
 
-_OF_TIMELINES = re.compile(r"[^{}]*ab-(?:grid|who|chip|fence|legend|words|lines|title)[^{}]*\{[^{}]*\}")
+# Where columns have no room, a row is a paragraph in which each value has its column's name before it.
+_LIST = f"div.{SCOPE} .ab-table table.ab-list"
+_NARROW = (
+    f"@container (max-width:700px){{{_LIST},{_LIST}>*{{display:block;--ab-widest:100%}}"
+    f"{_LIST} thead,{_LIST} td:empty{{display:none}}"
+    f"{_LIST} tr{{display:flex;flex-wrap:wrap;gap:0 14px;padding:5px 0;border-bottom:1px solid var(--ab-line)}}"
+    f"{_LIST} tr>*{{padding:0;border:0;min-width:0}}"
+    f'{_LIST} td:before{{content:attr(title) " ";color:var(--ab-dim)}}}}'
+)
 
 Rows = Sequence[Sequence[str]]
 
@@ -30,25 +37,33 @@ def html(label: str, headline: str, columns: Sequence[str], rows: Rows, *, alarm
         alarm: what needs a person, beside it.
         note: what stands below it.
     """
-    head = "".join(f'<th scope="col" class="ab-text">{escape(column)}</th>' for column in columns)
-    body = "".join(f"<tr>{''.join(map(_cell, row))}</tr>" for row in rows)
-    table = f'<table class="ab-list"><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>' if rows else ""
     below = f'<div class="ab-dim">{escape(note)}</div>' if note else ""
-    wrong = f'<span class="ab-state ab-alarm">! {escape(alarm)}</span>' if alarm else ""
-    return (
-        f'<div class="{SCOPE}" role="figure" aria-label="{escape(label)}"><style>{_style()}</style>'
-        f'<div class="ab-head"><b>{escape(label)}</b> <span>{escape(headline)}</span> {wrong}</div>'
-        f'<div class="ab-turn ab-scroll">{table}{below}</div></div>'
-    )
+    return framed(label, headline, table(columns, rows) + below, alarm)
 
 
-def _style() -> str:
-    """What of the style a table needs: it stands in each saved notebook once more for each table."""
-    return _OF_TIMELINES.sub("", stylesheet(lists=True))
+def table(columns: Sequence[str], rows: Rows, *, numbers: bool = False) -> str:
+    """The table alone; empty without rows.
+
+    Args:
+        numbers: all columns but the first hold numbers.
+    """
+    kind = "" if numbers else ' class="ab-left"'
+
+    def cell(column: str, text: str) -> str:
+        return f'<td{kind} title="{escape(column)}"><bdi>{escape(text)}</bdi></td>' if text else "<td></td>"
+
+    head = "".join(f'<th scope="col"{kind}>{escape(column)}</th>' for column in columns)
+    body = "".join(f"<tr>{''.join(map(cell, columns, row))}</tr>" for row in rows)
+    return f'<table class="ab-list"><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>' if rows else ""
 
 
-def _cell(text: str) -> str:
-    return f'<td class="ab-text"><bdi>{escape(text)}</bdi></td>'
+def framed(label: str, headline: str, tables: str, alarm: str = "") -> str:
+    """Tables, as HTML, under a headline. The other arguments as for `html`."""
+    needs = f'<span class="ab-state ab-tone-you">● {escape(alarm)}</span>' if alarm else ""
+    shown = f'<div class="ab-head"><b><bdi>{escape(label)}</bdi></b> <span>{escape(headline)}</span> {needs}</div>'
+    shown += f'<div class="ab-turn ab-table">{tables}</div>' if tables else ""
+    style = stylesheet(lists=True, of=shown) + _NARROW
+    return f'<div class="{SCOPE}" role="figure" aria-label="{escape(label)}"><style>{style}</style>{shown}</div>'
 
 
 def _one_line(text: str) -> str:

@@ -8,7 +8,7 @@ The messages between a timeline and the widget that shows it.
 | from the widget | answer |
 |---|---|
 | ``{type: "snapshot", id}`` when a view opens | ``{type: "snapshot", id, timeline, words, fresh}`` |
-| ``{type: "record", id, seq}`` when a chip is chosen | ``{type: "record", id, seq, record}`` |
+| ``{type: "record", id, seq}`` when a chip is chosen | ``{type: "record", id, seq, record, call}`` |
 | any of them, in vain | ``{type: "error", id, message}`` |
 
 Without being asked, to every view: ``{type: "block", block}`` replaces the block of that id
@@ -429,9 +429,10 @@ def _outside(chips: tuple[Chip, ...], start: int, end: int) -> tuple[Chip, ...]:
     return chips[: bisect_left(chips, start, key=column)] + chips[bisect_left(chips, end, key=column) :]
 
 
-def record(stored: Record, request: str) -> Message:
-    """The answer to a view in which a chip was chosen: the record as it is stored, and its sequence."""
-    return {"type": "record", "id": request, "seq": stored.seq, "record": from_json(stored.encode())}
+def record(stored: Record, request: str, call: Sequence[tuple[str, str]] = ()) -> Message:
+    """The answer to a view in which a chip was chosen: the record as it is stored, and its call as labelled texts."""
+    parts: JsonValue = [[*part] for part in call]
+    return {"type": "record", "id": request, "seq": stored.seq, "record": from_json(stored.encode()), "call": parts}
 
 
 def error(request: str, message: str) -> Message:

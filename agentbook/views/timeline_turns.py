@@ -127,7 +127,7 @@ class TurnBlock:
             columns=self._columns,
             rows=rows,
             story=story(rows),
-            plain=all(row.state != "dead" and (row.fence is None or row.fence.closed) for row in rows),
+            plain=all(_plain(row, found) for row in rows),
         )
 
 
@@ -244,6 +244,10 @@ def _piece(chip: Chip) -> str:
     if chip.state not in _QUIET:
         return f"{STATES[chip.state].sign} {chip.name}"
     return (chip.call or chip.name) + (f" {duration(chip.ms)}" if chip.ms is not None else "")
+
+
+def _plain(row: Row, found: Index) -> bool:
+    return row.state != "dead" and (row.fence is None or row.fence.closed) and row.claim not in found.other_code
 
 
 def _quiet(rows: Sequence[Row]) -> bool:

@@ -158,7 +158,7 @@ class Block:
         story: what was not repeated and why, where another holder took over.
         line: the whole turn in one line.
         quiet: one holder and no incident: it may be folded to its line.
-        plain: no holder was lost or taken over: it can be told as a list of calls, without the journal's terms.
+        plain: no holder was lost, or had other code: it is told as a list of calls, without the journal's terms.
         outcome: how it stands.
         first: its first record.
         last: its last record.

@@ -73,6 +73,9 @@ STATES: dict[State, Word] = {
 }
 """Every state in the order of the legend."""
 
+DECIDED_BY_DECLARATION: tuple[State, ...] = ("reran", "interrupted", "unknown")
+"""The states in which it matters whether a call is safe or unsafe: only there a box says which it is."""
+
 MODEL_SIGN = "◆"
 
 MARKS: dict[str, Word] = {
@@ -112,6 +115,7 @@ def vocabulary() -> dict[str, JsonValue]:
         "states": {state: {**word._asdict()} for state, word in STATES.items()},
         "marks": {mark: {**word._asdict()} for mark, word in MARKS.items()},
         "terms": {**TERMS},
+        "decided": [*DECIDED_BY_DECLARATION],
     }
 
 

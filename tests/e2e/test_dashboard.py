@@ -105,7 +105,7 @@ def test_a_node_of_the_live_graph_selects_its_record_in_the_timeline_and_the_oth
     hold.click()
     timeline = page.widget("--run graphed")
     record = timeline.locator(".ab-record")
-    record.get_by_text('"kind": "tool.result"').wait_for()
+    record.get_by_text("came back").wait_for()
     expect(hold).to_have_class(re.compile("ab-selected"))
     shoot(graph, "08-graph-light")
     page.theme("Dark")

@@ -107,6 +107,7 @@ def test_a_chip_shows_its_record_which_stays_open_when_the_run_ends(open_cells, 
     widget.locator(".ab-running", has_text="hold").wait_for()
     widget.locator(".ab-chip button", has_text="model").click()
     record = widget.locator(".ab-record")
+    record.get_by_role("button", name="as it is stored").click()
     record.get_by_text('"kind": "model"').wait_for()
     shoot(widget, "02-record-light")
     gates.open("chosen")
@@ -125,7 +126,7 @@ def test_hostile_text_of_a_model_and_a_tool_is_text(open_cells, shoot):
     page.await_all()
     widget = page.widget("--run hostile")
     widget.locator(".ab-chip button", has_text="repeat").click()
-    widget.locator(".ab-record pre", has_text="onerror").wait_for()
+    widget.locator(".ab-record pre", has_text="onerror").first.wait_for()
     page.page.locator(".jp-RenderedMermaid svg, .jp-RenderedMermaid img").first.wait_for()
     shoot(widget, "02-hostile-light")
     assert page.page.evaluate("window.hacked") is None

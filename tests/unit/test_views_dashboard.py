@@ -78,7 +78,8 @@ def test_the_static_view_shows_no_age_and_nothing_that_is_markup():
 
 
 def test_a_table_brings_no_more_style_than_it_needs():
-    shown = Dashboard()._repr_mimebundle_()["text/html"]
+    assert "ab-turn" not in Dashboard()._repr_mimebundle_()["text/html"], "an empty strip"
+    shown = Dashboard((line(1),))._repr_mimebundle_()["text/html"]
     assert "table.ab-list" in shown
     assert "ab-grid" not in shown
     assert shown.count("{") == shown.count("}")

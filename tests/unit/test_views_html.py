@@ -9,6 +9,7 @@ import pytest
 import views_stories as stories
 from views_stories import Story
 
+from agentbook.journal.records import ErrorInfo
 from agentbook.views.html import SCOPE, render, stylesheet
 from agentbook.views.run_facts import LiveExecution, RunFacts
 from agentbook.views.timeline import build
@@ -22,7 +23,7 @@ ATTACKS = [
     "&lt;b&gt;",
     "\u202edesrever",
 ]
-VOID = {"br", "img", "hr"}
+VOID = {"br", "img", "hr", "wbr"}
 
 
 class Reader(HTMLParser):
@@ -72,7 +73,7 @@ def test_says_everything_in_words_with_the_style_stripped() -> None:
 def test_is_a_table_whose_columns_are_positions_and_whose_rows_are_holders() -> None:
     html = crash()
     table = html[html.rindex("<table") : html.rindex("</table>")]
-    assert re.findall(r'scope="col">(.*?)</th>', table)[3].endswith("</abbr> 3")
+    assert re.findall(r'"ab-pos">(.*?)</span>', table)[-1].endswith("</abbr> 3")
     assert re.findall(r'scope="row"><b><bdi>(.*?)</bdi>', table) == ["kernel 4121", "kernel 4188"]
 
 
@@ -93,7 +94,7 @@ def test_what_models_and_tools_chose_is_text(attack: str) -> None:
     story.commit("fail", error={"type": attack, "message": attack})
     html = render(build(story.records, RunFacts(agent=attack)))
     reader = Reader(html)
-    clean = Reader(render(build(stories.killed_after_the_result().records)))
+    clean = Reader(crash())
     assert reader.tags <= clean.tags
     assert reader.attributes <= clean.attributes
     assert attack.replace("\u202e", "\\u202e") in reader.text
@@ -113,11 +114,35 @@ def test_theme_of_the_front_end_outranks_the_systems() -> None:
 
 
 def test_terms_that_nobody_understands_have_one_sentence_each() -> None:
-    titles = Reader(crash()).titles
+    titles = Reader(render(build(stories.killed_after_the_result().records))).titles
     for term in ("claim", "record", "commit", "fence", "position"):
         assert TERMS[term] in titles
     checked = render(build(stories.before_the_kill().records, RunFacts(violations=1)))
     assert TERMS["check"] in Reader(checked).titles
+
+
+def test_without_a_takeover_a_call_shows_its_values_and_no_term_of_the_journal() -> None:
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    story.tool(0, "fetch")
+    story.commit("complete")
+    records = [each.model_copy(update={"input": {"url": "<b>.org"}}) for each in story.records]
+    text = "".join(Reader(render(build(records))).words)
+    assert 'fetch("<b>.org") → "ok" ■ ran · 41 ms' in text
+    assert [word for word in (*TERMS, "turn", "safe") if word in text] == ["round"]
+
+
+def test_a_tool_that_failed_is_named_in_the_head_and_its_error_stands_once_with_the_line() -> None:
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    story.error(story.intent(0, "price", "safe"), "NameError", "itm")
+    trace = '  File "<ipython-input-2>", line 4, in price\n    return prices[itm]\n'
+    error = ErrorInfo(type="NameError", message="itm", traceback=trace)
+    story.records[-1] = story.records[-1].model_copy(update={"error": error})
+    story.commit("complete")
+    text = Reader(render(build(story.records))).text
+    assert "● finished · 1 tool failed: price" in text
+    assert text.count("NameError") == text.count("cell [2], line 4, in price: return prices[itm]") == 1
 
 
 def test_thousand_records_stay_under_fifty_kilobytes() -> None:
@@ -165,7 +190,7 @@ def test_a_static_view_carries_the_style_it_uses_and_no_other() -> None:
     stories.quiet_turn(quiet, 0)
     few = render(build(quiet.records))
     many = render(build(stories.killed_in_the_unsafe_tool().records))
-    assert "td.ab-chip.ab-ran" in few
-    assert "td.ab-chip.ab-interrupted" not in few.partition("</style>")[0]
-    assert "td.ab-chip.ab-interrupted" in many.partition("</style>")[0]
+    assert ".ab-chip.ab-ran" in few
+    assert ".ab-chip.ab-interrupted" not in few.partition("</style>")[0]
+    assert ".ab-chip.ab-interrupted" in many.partition("</style>")[0]
     assert len(few.partition("</style>")[0]) < len(stylesheet())

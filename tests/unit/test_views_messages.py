@@ -61,7 +61,7 @@ def test_record_is_shown_as_it_is_stored() -> None:
     intent = stories.before_the_kill().records[-1]
     assert isinstance(intent, ToolIntent)
     assert messages.record(intent, "v1.2") == {
-        "type": "record", "id": "v1.2", "seq": intent.seq, "record": json.loads(intent.encode()),
+        "type": "record", "id": "v1.2", "seq": intent.seq, "record": json.loads(intent.encode()), "call": [],
     }  # fmt: skip
     assert messages.error("v1.2", "gone") == {"type": "error", "id": "v1.2", "message": "gone"}
 

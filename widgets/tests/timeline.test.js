@@ -20,10 +20,10 @@ test("a view asks for a snapshot when it renders and shows it", () => {
   const { model, el } = open(read("crash"));
   assert.equal(model.sent.length, 1);
   assert.deepEqual(chips(el, "1.1", 1), [
-    "◆ model↺ replayed · 0 requests",
-    "get_invoice safe↺ replayed",
-    "refund unsafe⚡ may have happened: not run again",
-    "◆ model⋯ running, first live call",
+    "position 0 ◆ model ↺ replayed · 0 requests",
+    'position 1 get_invoice() → "ok" ↺ replayed',
+    "position 2 refund() · unsafe ⚡ may have happened: not run again",
+    "position 3 ◆ model ⋯ running, first live call",
   ]);
   assert.match(el.querySelector(".ab-head").textContent, /running model · replayed 0–2, now live at position 3/);
   assert.match(el.querySelector(".ab-fence").textContent, /kernel 4121 can write nothing more/);
@@ -53,6 +53,7 @@ test("every state has a sign and a word, and the legend holds those in use", () 
 
 test("terms are explained where they stand, and all of them at the foot", () => {
   const { el } = open(read("crash"));
+  el.querySelector(".ab-last button").click();
   const titles = new Set([...el.querySelectorAll("abbr")].map((term) => term.textContent));
   for (const term of ["claim", "record", "commit", "fence", "position"]) assert.ok(titles.has(term), term);
   assert.ok(el.querySelectorAll(".ab-words dt").length >= 6);
@@ -68,7 +69,7 @@ test("what models and tools chose reaches the page as text only", () => {
       row.holder = row.note = attack;
       if (row.fence) row.fence.text = attack;
       if (row.mark) row.mark.text = attack;
-      for (const chip of row.chips) chip.name = chip.note = chip.key = attack;
+      for (const chip of row.chips) chip.name = chip.note = chip.key = chip.result = chip.where = attack;
     }
   }
   const { model, el } = open(snapshot);
@@ -150,6 +151,36 @@ test("the record that started a call is one step away", () => {
   const other = [...el.querySelectorAll(".ab-bar button")].find((button) => button.textContent.includes("how it was started"));
   other.click();
   assert.equal(model.last("record").seq, 10);
+});
+
+test("a box opens what was called and what came back, and the record from there", async () => {
+  const { model, el } = open(read("crash"));
+  el.querySelector(".ab-open").click();
+  model.tell({ ...model.last("record"), record: { kind: "model" }, call: [["called with", "ada"], ["came back", "42"]] });
+  await drawn();
+  assert.match(el.querySelector(".ab-record").textContent, /called withadacame back42$/);
+  el.querySelector('[data-toggle="raw"]').click();
+  assert.match(el.querySelector("pre").textContent, /"kind": "model"/);
+});
+
+test("without a takeover the terms of the journal come with the details only", () => {
+  const crash = read("crash");
+  crash.timeline.blocks.pop();
+  const { el } = open(crash);
+  const terms = () => new Set(el.querySelector(".ab-body").textContent.match(/kernel|claim|record|position|commit|safe/g)).size;
+  assert.deepEqual([terms(), el.querySelector(".ab-words").hidden], [0, true]);
+  el.querySelector(".ab-last button").click();
+  assert.deepEqual([terms(), el.querySelector(".ab-words").hidden], [6, false]);
+});
+
+test("what runs counts its seconds", async () => {
+  const crash = read("crash");
+  crash.timeline.head.since = new Date(Date.now() - 65_000).toISOString();
+  const box = open(crash).el.querySelector(".ab-running");
+  const first = box.textContent;
+  assert.match(first, / · 1 min \d+ s$/);
+  await new Promise((changed) => new window.MutationObserver(changed).observe(box, { childList: true, subtree: true }));
+  assert.notEqual(box.textContent, first);
 });
 
 test("a huge record is cut, and says so", async () => {
@@ -310,7 +341,7 @@ test("a step has a heading, which stands before its turns and is no turn that op
   const { el, model } = open({ ...crash, timeline: { ...crash.timeline, blocks: [heading(0, "fetch", "running"), heading(1, "tell", "pending, comes after fetch")] } });
   model.tell({ type: "block", block: quiet(0, { id: "fetch.0.1", step: "fetch", place: 0, title: "fetch · round 1" }) });
   await drawn();
-  const titles = [...el.querySelectorAll(".ab-turn")].map((turn) => turn.querySelector("h4, button").textContent);
+  const titles = [...el.querySelectorAll(".ab-turn")].map((turn) => turn.querySelector(".ab-title, button").textContent);
   assert.deepEqual(titles, ["fetch · running", "fetch · round 1 · done", "tell · pending, comes after fetch"]);
   assert.equal(el.querySelectorAll(".ab-heading button, .ab-heading table").length, 0);
 });

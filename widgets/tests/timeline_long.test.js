@@ -35,7 +35,7 @@ test("a very long turn leaves out its middle", () => {
   const { el } = open(wide());
   assert.equal(el.querySelectorAll(".ab-open").length, 64);
   assert.match(el.textContent, /… 236 more …/);
-  const columns = [...el.querySelectorAll("thead th")].map((cell) => cell.textContent);
+  const columns = [...el.querySelectorAll(".ab-pos, .ab-more")].map((cell) => cell.textContent.trim());
   assert.deepEqual(columns.slice(31, 34), ["position 31", "… 236 more …", "position 268"]);
   const [cells] = el.querySelectorAll("tbody tr");
   assert.match(cells.children[34].textContent, /t268/);
