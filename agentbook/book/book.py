@@ -10,6 +10,7 @@ import asyncio
 import atexit
 import contextlib
 import os
+import sys
 import threading
 import warnings
 from abc import abstractmethod
@@ -57,6 +58,7 @@ from agentbook.worker.worker import Worker
 
 if TYPE_CHECKING:
     from agentbook.jetstream.embedded import Lease
+    from agentbook.views.costs import Costs
     from agentbook.views.dashboard import RunLine
 
 _STOP_SECONDS = 5.0
@@ -245,6 +247,11 @@ class Book(InCells, Starting, Showing):
         """
         self._check_open()
         return RunList(self.service.call(listed, self.connection, status, label, limit))
+
+    def costs(self) -> Costs:
+        """What the models of all runs that are kept reported, by model and by run. It reads every journal."""
+        runs = self.runs(limit=sys.maxsize)
+        return views.costs.summed([(info.title or info.id, Run(self, info.id).costs()) for info in runs])
 
     def pending(self) -> WaitingList:
         """What waits for a person, over all runs, the oldest first.

@@ -34,6 +34,7 @@ from agentbook.crashlab.faults import disarm, install
 from agentbook.errors import AgentbookError, ConfigError, RunNotFound
 from agentbook.jetstream import embedded
 from agentbook.notebook.example_agent import clerk
+from agentbook.notebook.journal_table import shown_in_short
 from agentbook.notebook.laboratory import laboratory, place, show_laboratory
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turns import TurnCell, last_run, take_up_own, trail
@@ -682,16 +683,21 @@ class PictureMagics(AgentbookMagics):
     @line_magic
     @errors_in_one_line
     def costs(self, line: str) -> object:
-        """What the models reported, tokens and money: ``%costs [RUN] [-o NAME]``, ``run.costs()``."""
-        run, given = self.run_of(Arguments("%costs", keeps=True), line)
-        return self.kept(run.costs(), given.name)
+        """What the models reported, tokens and money: ``%costs [RUN] [-o NAME]``, ``run.costs()``.
+
+        Alone it sums up all runs: ``agentbook.current().costs()``.
+        """
+        arguments = Arguments("%costs", keeps=True)
+        arguments.add_argument("run", metavar="RUN", nargs="?")
+        given = arguments.read(line)
+        return self.kept((agentbook.current() if given.run is None else self.handle(given.run)).costs(), given.name)
 
     @line_magic
     @errors_in_one_line
     def journal(self, line: str) -> object:
         """The records of a run as a DataFrame: ``%journal [RUN] [-o NAME]``, ``run.frame()``."""
         run, given = self.run_of(Arguments("%journal", keeps=True), line)
-        return self.kept(run.frame(), given.name)
+        return self.kept(shown_in_short(run.frame()), given.name)
 
     @line_magic
     @errors_in_one_line

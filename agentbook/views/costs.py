@@ -8,12 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from html import escape
 
 from agentbook.journal.records import FailedRequest, ModelResponse, Record
 from agentbook.usage import read_usage
+from agentbook.views import tables
 from agentbook.views.graph import children_of
-from agentbook.views.html import SCOPE, stylesheet
 from agentbook.views.timeline import Timeline
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import plural
@@ -68,6 +67,7 @@ class Costs:
         total: all of it.
         by_model: for each model.
         by_turn: for each turn; those of a sub-agent under its name.
+        by_run: in place of that, for each run of `book.costs()`.
 
     Example:
         >>> run.costs().total.output                       # tokens received
@@ -78,10 +78,11 @@ class Costs:
     total: RequestCosts
     by_model: tuple[RequestCosts, ...]
     by_turn: tuple[RequestCosts, ...]
+    by_run: tuple[RequestCosts, ...] = ()
 
     def __str__(self) -> str:
         lines = [f"{self.run} · {_in_words(self.total)}"]
-        for title, spent in (("model", self.by_model), ("round", self.by_turn)):
+        for title, spent in _tables(self):
             table = [_cells(each, self.total) for each in _shortened(spent)]
             lines += ["", *_aligned([[title, *_columns(self.total)], *table])]
         return "\n".join(lines)
@@ -115,6 +116,16 @@ def costs(timeline: Timeline, records: Sequence[Record], child: Child = lambda _
     for spent in models.values():
         total += spent
     return Costs(timeline.head.run, total, tuple(models.values()), tuple(turns.values()))
+
+
+def summed(runs: Sequence[tuple[str, Costs]]) -> Costs:
+    """What several runs cost together, from the title and the costs of each."""
+    models: dict[str, RequestCosts] = {}
+    for _, run in runs:
+        for spent in run.by_model:
+            models[spent.name] = models.get(spent.name, RequestCosts(spent.name)) + spent
+    by_run = tuple(replace(run.total, name=visible(title)) for title, run in runs)
+    return Costs(plural(len(runs), "run"), sum(by_run, RequestCosts("total")), tuple(models.values()), (), by_run)
 
 
 def _entries(
@@ -226,23 +237,14 @@ def _aligned(rows: Sequence[Sequence[str]]) -> Iterator[str]:
 
 
 def _html(found: Costs) -> str:
-    head = "".join(f'<th scope="col">{escape(name)}</th>' for name in _columns(found.total))
-    parts: list[str] = []
-    for title, spent in (("model", found.by_model), ("round", found.by_turn)):
-        body = "".join(_row(each, found.total) for each in _shortened(spent))
-        parts.append(f'<thead><tr><th scope="col">{title}</th>{head}</tr></thead><tbody>{body}</tbody>')
-    foot = f"<tfoot>{_row(found.total, found.total)}</tfoot>"
-    return (
-        f'<div class="{SCOPE}" role="figure" aria-label="What run {escape(found.run)} cost">'
-        f"<style>{stylesheet(lists=True)}</style>"
-        f'<div class="ab-head"><b><bdi>{escape(found.run)}</bdi></b> <span class="ab-dim">'
-        f"{escape(_in_words(found.total))}</span></div>"
-        f'<div class="ab-turn ab-scroll">'
-        + "".join(f'<table class="ab-list">{part}{foot if at else ""}</table>' for at, part in enumerate(parts))
-        + "</div></div>"
-    )
+    def table(title: str, spent: Sequence[RequestCosts]) -> str:
+        rows = [_cells(each, found.total) for each in spent]
+        return tables.table([title, *_columns(found.total)], rows, numbers=True)
+
+    (_, models), (title, parts) = _tables(found)
+    both = table("model", _shortened(models)) + table(title, [*_shortened(parts), found.total]) if parts else ""
+    return tables.framed(found.run, _in_words(found.total), both)
 
 
-def _row(spent: RequestCosts, total: RequestCosts) -> str:
-    name, *cells = _cells(spent, total)
-    return f'<tr><th scope="row"><bdi>{escape(name)}</bdi></th>{"".join(f"<td>{cell}</td>" for cell in cells)}</tr>'
+def _tables(found: Costs) -> list[tuple[str, Sequence[RequestCosts]]]:
+    return [("model", found.by_model), ("run", found.by_run) if found.by_run else ("round", found.by_turn)]

@@ -163,9 +163,9 @@ def test_timeline_shows_a_live_view_with_a_static_one(done):
 
 
 def test_graph_shows_mermaid_text_svg_on_request(done):
-    cell = done.execute("%graph done")
+    cell = done.execute("%graph done --format mermaid")
     assert value_of(cell)
-    assert cell.result["text/vnd.mermaid"].startswith("flowchart TB")
+    assert cell.result["text/vnd.mermaid"].startswith("flowchart LR")
     assert "image/svg+xml" not in cell.result
     svg = done.execute("%graph done --format svg").result
     assert "</svg>" in svg["image/svg+xml"]
@@ -176,6 +176,15 @@ def test_journal_is_a_table_of_the_records(done):
     done.execute("records = %journal done")
     assert done.value("list(records['kind'])[:2]") == "['claim', 'model']"
     assert done.value("len(records) == len(book.get('done').journal())") == "True"
+    shown = done.execute("records").result
+    assert shown["text/html"].count("<th ") == 8
+    assert not [text for text in shown.values() if "NaN" in text or "NA>" in text]
+
+
+def test_costs_alone_sums_up_all_runs(done):
+    done.execute("%costs -o spent")
+    each = done.value("sum(book.get(info.id).costs().total.requests for info in book.runs(limit=1000))")
+    assert done.value("spent.total.requests") == each != "0"
 
 
 def test_check_says_that_the_journal_holds(done):
