@@ -26,12 +26,12 @@ from IPython.display import display
 from agentbook.book import Book, Run
 from agentbook.book.book import RunList
 from agentbook.book.live_facts import selection_of
-from agentbook.errors import AgentbookError, JournalUnavailable, MissingExtra, RunNotFound
+from agentbook.errors import AgentbookError, JournalUnavailable, RunNotFound
 from agentbook.notebook.chat_actions import act
 from agentbook.notebook.live_views import LiveChat, LiveRun, LiveRuns, LiveTimeline, LiveView
 from agentbook.notebook.widget_sources import module
 from agentbook.runs.snapshots import TERMINAL
-from agentbook.views import chat_display, dashboard, graph
+from agentbook.views import chat_display, dashboard, graph, graph_boxes
 from agentbook.views import timeline as views_timeline
 from agentbook.views.chat import Chat, call_in
 from agentbook.views.chat_display import RULES
@@ -342,7 +342,7 @@ class GraphWidget(LiveWidget):
     """The live graph of a run. Drawing is done in a thread: the service loop has better to do."""
 
     def __init__(self, handle: Run, live: LiveTimeline) -> None:
-        super().__init__(handle, "graph")
+        super().__init__(handle, "graph", graph_boxes.RULES)
         self._run = handle
         self._live = live
         self._selection = selection_of(handle.book, handle.id)
@@ -395,15 +395,8 @@ class GraphWidget(LiveWidget):
 
     async def _drawn(self) -> dict[str, Any]:
         timeline = self._live.timeline
-        drawn, svg = await asyncio.to_thread(self._draw, timeline)
-        return graph.graph(drawn, svg, timeline)
-
-    def _draw(self, timeline: Timeline) -> tuple[RunGraph, str | None]:
-        drawn = with_children(draw(timeline), timeline, self._graph_of)
-        try:
-            return drawn, drawn.to_svg()
-        except MissingExtra:
-            return drawn, None
+        drawn = await asyncio.to_thread(lambda: with_children(draw(timeline), timeline, self._graph_of))
+        return graph.graph(drawn, timeline)
 
     def _graph_of(self, child: str) -> RunGraph | None:
         if child in self._ended:

@@ -1,4 +1,4 @@
-"""The graph of a run: what happened in it, as nodes and edges, drawn as Mermaid text or by Graphviz.
+"""The graph of a run: what happened in it, as nodes and edges, for `graph_boxes.py`, Mermaid or Graphviz.
 
 Turns are clusters, and calls are nodes in the order in which they happened. A holder that was lost, the fence and the
 takeover that followed are nodes and edges too. Labels hold no times, process ids or record numbers, so that the same
@@ -13,9 +13,9 @@ The messages between a live graph and the widget that shows it.
 | ``{type: "select", id, seq}`` when a node is chosen | none: the other views of the run are told |
 | any of them, in vain | ``{type: "error", id, message}`` |
 
-Without being asked, to every view: ``{type: "graph", head, nodes, svg, text}``, all of it, whenever the graph has
+Without being asked, to every view: ``{type: "graph", head, nodes, boxes}``, all of it, whenever the graph has
 changed, and ``{type: "select", seq}``, the record that is chosen. A node is ``{id, kind, state, label, seqs}``: `seqs`
-are the records it stands for, first the one that is chosen with it. `svg` is left out where nothing draws.
+are the records it stands for, first the one that is chosen with it.
 """
 
 from __future__ import annotations
@@ -32,6 +32,7 @@ from typing import Literal, NamedTuple, Protocol, cast
 from pydantic import JsonValue
 
 from agentbook.errors import MissingExtra
+from agentbook.views import graph_boxes
 from agentbook.views.timeline import Head, Message, Timeline
 from agentbook.views.timeline_types import Block, Chip, ChipKind, Mark, Row, own, to_json
 from agentbook.views.untrusted_text import visible
@@ -119,8 +120,7 @@ class Cluster:
 class RunGraph:
     """What a run did, as nodes and edges.
 
-    In a notebook it shows itself: as Mermaid while that is quick to draw, else as SVG, and
-    always as text.
+    In a notebook it shows itself as a box for each round, and as text. Mermaid and SVG are for export.
 
     Example:
         >>> run.graph()                     # the picture, in a notebook
@@ -175,7 +175,9 @@ class RunGraph:
         """One picture and text. Never two pictures: JupyterLab would pick Mermaid, which freezes on large ones."""
 
         bundle = {"text/plain": str(self)}
-        if self.picture == "mermaid" or (self.picture == "auto" and len(self.nodes) <= MERMAID_NODES):
+        if self.picture == "auto":
+            return bundle | {"text/html": graph_boxes.render(self)}
+        if self.picture == "mermaid":
             return bundle | {"text/vnd.mermaid": self.to_mermaid()}
         try:
             svg = self.to_svg()
@@ -482,7 +484,7 @@ class _Canvas(Protocol):
 
 
 def to_dot(graph: RunGraph) -> str:
-    """Graphviz source of a run's graph, top to bottom.
+    """Graphviz source of a run's graph, left to right.
 
     Raises:
         MissingExtra: the ``graphviz`` package is not installed.
@@ -511,7 +513,7 @@ def to_dot(graph: RunGraph) -> str:
         )  # fmt: skip
 
     inside = {name for cluster in graph.clusters for name in cluster.nodes}
-    whole = canvas("run", rankdir="TB", ranksep="0.35", bgcolor="transparent", fontname=_FONT, fontsize="11")
+    whole = canvas("run", rankdir="LR", ranksep="0.35", bgcolor="transparent", fontname=_FONT, fontsize="11")
     for name in by_id:
         if name not in inside:
             draw(whole, name)
@@ -555,15 +557,16 @@ def renderer() -> str | None:
 
 
 def to_mermaid(graph: RunGraph) -> str:
-    """A Mermaid flowchart of a run, top to bottom."""
+    """A Mermaid flowchart of a run, left to right."""
     by_id = {node.id: node for node in graph.nodes}
     inside = {node for cluster in graph.clusters for node in cluster.nodes}
-    lines = ["flowchart TB", *(f"  {_node(node)}" for node in graph.nodes if node.id not in inside)]
+    lines = ["flowchart LR", *(f"  {_node(node)}" for node in graph.nodes if node.id not in inside)]
     for cluster in graph.clusters:
         lines.append(f'  subgraph {cluster.id}["{escaped(cluster.label)}"]')
         lines += [f"    {_node(by_id[node])}" for node in cluster.nodes]
-        lines.append("  end")
+        lines += ["  end", f"  class {cluster.id} round"]
     lines += [f"  {_edge(edge)}" for edge in graph.edges]
+    lines.append(f"  classDef round fill:none,stroke:{_GREY}")
     painted: dict[str, list[str]] = {}
     for node in graph.nodes:
         painted.setdefault(paint(node).name, []).append(node.id)
@@ -679,17 +682,16 @@ def with_children(graph: RunGraph, timeline: Timeline, graph_of: Callable[[str],
     return replace(graph, nodes=tuple(nodes), edges=tuple(edges), clusters=tuple(clusters))
 
 
-def graph(drawn: RunGraph, svg: str | None, timeline: Timeline) -> Message:
+def graph(drawn: RunGraph, timeline: Timeline) -> Message:
     """Everything a view needs to show a graph."""
     began = {chip.seq: chip.began for block in timeline.blocks for row in block.rows for chip in row.chips}
     nodes: list[JsonValue] = []
     for node in drawn.nodes:
         found = () if node.seq is None else (node.seq, began.get(node.seq))
         seqs: list[JsonValue] = [seq for seq in found if seq is not None]
-        label = " · ".join(node.lines)
-        nodes.append({"id": node.id, "kind": node.kind, "state": node.state, "label": label, "seqs": seqs})
-    message: Message = {"type": "graph", **head(timeline.head), "nodes": nodes, "text": str(drawn)}
-    return message if svg is None else {**message, "svg": svg}
+        label, state = " · ".join(node.lines), graph_boxes.state_of(node)
+        nodes.append({"id": node.id, "kind": node.kind, "state": state, "label": label, "seqs": seqs})
+    return {"type": "graph", **head(timeline.head), "nodes": nodes, "boxes": to_json(graph_boxes.boxes(drawn))}
 
 
 def head(told: Head) -> Message:

@@ -127,7 +127,7 @@ def test_hostile_text_of_a_model_and_a_tool_is_text(open_cells, shoot):
     widget = page.widget("--run hostile")
     widget.locator(".ab-chip button", has_text="repeat").click()
     widget.locator(".ab-record pre", has_text="onerror").first.wait_for()
-    page.page.locator(".jp-RenderedMermaid svg, .jp-RenderedMermaid img").first.wait_for()
+    page.page.locator(".ab-flow").first.wait_for()
     shoot(widget, "02-hostile-light")
     assert page.page.evaluate("window.hacked") is None
     assert page.page.locator(".agentbook-run img, .agentbook-run script").count() == 0

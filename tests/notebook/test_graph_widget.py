@@ -34,7 +34,7 @@ def test_the_graph_of_a_run_under_way_grows_until_it_ends(kernel):
     cell = kernel.execute("%graph grows")
     assert not cell.errors, cell.errors[0]
     first = kernel.until(lambda: drawn(kernel, cell.graph, "hold"))
-    assert "</svg>" in first["svg"]
+    assert first["boxes"][-1]["incident"] == "running"
     before = len(told(kernel, cell.graph, "graph"))
     kernel.open_gate("grows")
     last = kernel.until(lambda: completed(kernel, cell.graph, before))
@@ -95,7 +95,7 @@ def test_a_run_that_ended_is_a_static_picture_unless_it_is_asked_for_live(kernel
     kernel.execute("%%turn holder --run still --wait\nstill")
     cell = kernel.execute("%graph still")
     assert cell.displays == []
-    assert cell.result["text/vnd.mermaid"]
+    assert "round 1" in cell.result["text/html"]
 
 
 PROCESSES = """

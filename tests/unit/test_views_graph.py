@@ -232,9 +232,9 @@ def test_svg_shows_every_name_as_it_is_and_nothing_else() -> None:
     assert tags <= {"svg", "g", "title", "polygon", "path", "text", "ellipse", "polyline"}
 
 
-def test_graphviz_source_runs_from_top_to_bottom_with_turns_as_clusters() -> None:
+def test_graphviz_source_runs_from_left_to_right_with_turns_as_clusters() -> None:
     source = graph(stories.killed_after_the_result()).to_dot()
-    assert "rankdir=TB" in source
+    assert "rankdir=LR" in source
     assert "subgraph cluster_c0" in source
 
 
@@ -271,10 +271,14 @@ def test_bundle_holds_one_picture_never_two() -> None:
     small = graph(stories.killed_after_the_result())
     large = graph(different(70))
     assert len(large.nodes) > 60
-    assert set(small._repr_mimebundle_()) == {"text/plain", "text/vnd.mermaid"}
-    assert set(large._repr_mimebundle_()) == {"text/plain", "image/svg+xml"}
+    assert set(small._repr_mimebundle_()) == set(large._repr_mimebundle_()) == {"text/plain", "text/html"}
     assert set(small.shown_as("svg")._repr_mimebundle_()) == {"text/plain", "image/svg+xml"}
     assert set(large.shown_as("mermaid")._repr_mimebundle_()) == {"text/plain", "text/vnd.mermaid"}
+
+
+def test_a_notebook_shows_a_box_for_each_round_which_is_open_after_an_incident() -> None:
+    shown = graph(stories.killed_in_the_unsafe_tool())._repr_mimebundle_()["text/html"]
+    assert re.findall(r"( open)?><summary><b>(.*?)</b>", shown) == [("", "round 1"), (" open", "round 2")]
 
 
 def test_text_of_a_graph_is_a_line_for_each_turn() -> None:

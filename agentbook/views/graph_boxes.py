@@ -1,0 +1,106 @@
+"""The graph of a run as a notebook shows it: a box for each round, left to right, which opens to its calls.
+
+It is HTML and no picture, so that it wraps in a narrow window and has the colours of the theme.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass
+from html import escape
+from itertools import groupby
+from typing import TYPE_CHECKING
+
+from agentbook.views.html import SCOPE, stylesheet
+from agentbook.views.words import State, counted
+
+if TYPE_CHECKING:
+    from agentbook.views.graph import Node, RunGraph
+
+_INCIDENTS: tuple[State, ...] = ("running", "interrupted", "error", "unknown")
+"""The states that open a box and give it their colour, the strongest first."""
+
+RULES = """
+ .ab-flow{display:flex;flex-wrap:wrap;gap:8px 6px;align-items:center}
+ .ab-stage{display:flex;gap:6px;align-items:center;min-width:0}
+ .ab-beside{display:grid;gap:4px;min-width:0}
+ .ab-flow summary{color:var(--ab-fg);padding:2px 0}
+ .ab-flow details>.ab-flow{margin:5px 0}
+ .ab-turn .ab-flow details.ab-chip[open]{background:none}
+ .ab-branch{flex-basis:100%;font-size:12px;color:var(--ab-dim)}
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class GraphBox:
+    """A round, or a node that belongs to none.
+
+    Attributes:
+        title: of the round; empty for a single node.
+        calls: what was called in it, in short.
+        after: the boxes that it comes after, in words; empty if that is just the one before it.
+        incident: how the most remarkable of its nodes stands; None if all went as usual.
+        stages: the ids of its nodes in order, those together that ran beside each other.
+    """
+
+    title: str
+    calls: str
+    after: str
+    incident: State | None
+    stages: tuple[tuple[str, ...], ...]
+
+
+def state_of(node: Node) -> State:
+    """The state of the timeline whose colour a node has."""
+    return "error" if node.kind == "lost" else node.state or "next"
+
+
+def boxes(graph: RunGraph) -> tuple[GraphBox, ...]:
+    """The boxes of a graph, in order."""
+    rounds = {node: cluster for cluster in graph.clusters for node in cluster.nodes}
+    names = {node.id: rounds[node.id].label if node.id in rounds else node.lines[0] for node in graph.nodes}
+    sources = defaultdict[str, list[str]](list)
+    for edge in graph.edges:
+        sources[edge.target].append(edge.source)
+    found: list[GraphBox] = []
+    before = set[str]()
+    for _, group in groupby(graph.nodes, lambda node: rounds.get(node.id, node).id):
+        nodes = list(group)
+        first, states = nodes[0].id, set(map(state_of, nodes))
+        after = ", ".join(dict.fromkeys(names[source] for source in sources[first]))
+        found.append(
+            GraphBox(
+                title=names[first] if first in rounds else "",
+                calls=counted({node.lines[0]: 1 for node in nodes if node.state and node.kind != "pause"}.keys()),
+                after="" if before.issuperset(sources[first]) else f"from {after}:",
+                incident=next((state for state in _INCIDENTS if state in states), None),
+                stages=tuple(tuple(ids) for _, ids in groupby((node.id for node in nodes), sources.get)),
+            )
+        )
+        before = {node.id for node in nodes}
+    return tuple(found)
+
+
+def render(graph: RunGraph) -> str:
+    """The graph as one self-contained HTML fragment."""
+    nodes = {
+        node.id: f'<div class="ab-chip ab-{state_of(node)}"><bdi>{escape(" · ".join(node.lines))}</bdi></div>'
+        for node in graph.nodes
+    }
+    parts: list[str] = []
+    for box in boxes(graph):
+        inside = "".join(_stage("".join(nodes[node] for node in ids), at) for at, ids in enumerate(box.stages))
+        if box.title:
+            inside = (
+                f'<details class="ab-chip ab-{box.incident or "ran"}"{" open" if box.incident else ""}><summary>'
+                f'<b>{escape(box.title)}</b> {escape(box.calls)}</summary><div class="ab-flow">{inside}</div></details>'
+            )
+        branch = f'<div class="ab-branch">{escape(box.after)}</div>' if box.after else ""
+        parts.append(branch + _stage(inside, len(parts)))
+    shown = f'<div class="ab-turn"><div class="ab-flow">{"".join(parts)}</div></div>'
+    style = stylesheet(more=RULES, of=shown)
+    return f'<div class="{SCOPE}" role="figure" aria-label="What happened"><style>{style}</style>{shown}</div>'
+
+
+def _stage(inside: str, at: int) -> str:
+    return f'<div class="ab-stage">{"→" if at else ""}<div class="ab-beside">{inside}</div></div>'
