@@ -27,7 +27,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows test notebooks notebooks-update docs e2e crash programs chaos races leaks two-notebooks guards bench bench-quick bench-quick-ratios bench-peers demo lab
+.PHONY: setup lint types arrows test notebooks notebooks-update docs e2e pictures crash programs chaos races leaks two-notebooks guards bench bench-quick bench-quick-ratios bench-peers demo lab
 
 setup: $(INSTALLED)
 
@@ -69,6 +69,11 @@ docs: setup
 # With the kernels of older ipykernels too, which are fetched for it.
 e2e: setup
 	AGENTBOOK_KERNELS=$${AGENTBOOK_KERNELS:-6.31 7.3} $(PYTEST) $(ARGS) tests/e2e tests/notebook/test_handles.py
+
+# The card in each state, width and theme, as contact sheets in SHOTS; and the README's pictures, in .github.
+SHOTS ?= build/pictures
+pictures: setup
+	AGENTBOOK_SHOTS=$(SHOTS) $(BIN)/python -m pytest $(ARGS) tests/e2e/card_pictures.py
 
 crash: setup
 	$(PYTEST) $(ARGS) tests/crash

@@ -15,6 +15,7 @@ import urllib.request
 from pathlib import Path
 
 import nbformat
+import pytest
 from playwright.sync_api import Locator, Page
 from processes import wait_until
 
@@ -25,6 +26,7 @@ ARGUMENTS = [
     "--disable-component-update", "--disable-sync",
 ]  # fmt: skip
 
+_AXE = ROOT / "widgets/node_modules/axe-core/axe.min.js"
 _KERNEL = "window.jupyterapp?.shell?.currentWidget?.sessionContext?.session?.kernel"
 _SETTINGS = {
     "@jupyterlab/apputils-extension:notification": {
@@ -202,6 +204,15 @@ class NotebookPage:
         self.command("apputils:change-theme", theme=f"JupyterLab {name}")
         light = str(name == "Light").lower()
         self.page.wait_for_function(f"document.body.dataset.jpThemeLight === '{light}'")
+
+    def violations(self, view: Locator) -> list[str]:
+        """What axe-core finds wrong with the accessibility of a view."""
+        if not _AXE.exists():
+            pytest.skip("no node: run `npm ci` in widgets/")
+        if not self.page.evaluate("'axe' in window"):
+            self.page.add_script_tag(path=_AXE)
+        found = view.evaluate("async (view) => (await axe.run(view, { resultTypes: ['violations'] })).violations")
+        return [f"{each['id']}: {node['html']} {node['failureSummary']}" for each in found for node in each["nodes"]]
 
     @property
     def cells(self) -> Locator:

@@ -144,17 +144,17 @@ class Kernel:
 
     def send(self, comm: str, content: dict) -> None:
         """What a view of a widget sends."""
-        data = {"method": "custom", "content": content}
+        comm, _, part = comm.partition("/")
+        data = {"method": "custom", "content": {**content, "part": part} if part else content}
         self._session.send(self._shell, "comm_msg", {"comm_id": comm, "data": data})
 
     def told(self, comm: str) -> list[dict]:
         """What the views of a widget were sent so far."""
         mine = [each.content for each in list(self.heard) if each.kind == "comm_msg"]
-        return [
-            each["data"]["content"]
-            for each in mine
-            if each["comm_id"] == comm and each["data"].get("method") == "custom"
-        ]
+        comm, _, part = comm.partition("/")
+        sent = [each["data"] for each in mine if each["comm_id"] == comm]
+        told = [dict(data["content"]) for data in sent if data.get("method") == "custom"]
+        return [each for each in told if each.pop("part", "") == part]
 
     def outputs(self, cell: str) -> list[Heard]:
         """What came out in a cell so far."""
@@ -252,8 +252,9 @@ class Cell:
 
     @property
     def widget(self) -> str:
-        """The comm of the timeline that it shows."""
-        return self._comm("<Run ")
+        """The comm of the timeline that it shows; in a card, with its part."""
+        in_card = any(each["data"]["text/plain"] == "<live card>" for each in self.displays)
+        return f"{self.chat}/timeline" if in_card else self._comm("<Run ")
 
     @property
     def dashboard(self) -> str:
@@ -268,7 +269,7 @@ class Cell:
     @property
     def chat(self) -> str:
         """The comm of the chat that it shows."""
-        return self._comm("<chat ")
+        return self._comm("<live card>")
 
     def _comm(self, begins: str) -> str:
         widgets = [each["data"] for each in self.displays if WIDGET in each["data"]]

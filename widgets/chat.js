@@ -1,12 +1,17 @@
-// The live chat of a run. `agentbook/views/chat_display.py` describes the messages. What models, tools and people
-// wrote is hostile: it reaches the page as text only.
+// The live card of a run: its chat, and under it its timeline. `agentbook/views/chat_display.py` describes the
+// messages. What models, tools and people wrote is hostile: it reaches the page as text only.
 
+import { age } from "./age.js";
 import { Asks } from "./chat_asks.js";
 import { Box, Queue } from "./chat_box.js";
-import { Transcript } from "./chat_entries.js";
-import { bdi, make, standing, viewName } from "./dom.js";
+import { Transcript, copyButton } from "./chat_entries.js";
+import { bdi, counting, make, viewName } from "./dom.js";
+import { rendering } from "./shell.js";
+import { View } from "./timeline.js";
 
 const BUSY = 500; // milliseconds after which a kernel that does not answer is said to be busy
+const SILENT = 10_000; // a kernel says more often than this that it lives, while its run is at work
+const AGES = 30_000;
 
 const KEPT = 2000; // messages that are kept for a view that opens later; then it must ask
 
@@ -17,7 +22,7 @@ function keep(model) {
   const key = model.get("key");
   const messages = [];
   const hear = (message) => {
-    if (message.id !== undefined) return;
+    if (message.id !== undefined || message.part || message.type === "alive") return;
     if (message.type === "snapshot") messages.length = 0;
     messages.push(message);
     if (messages.length > KEPT) forget();
@@ -31,7 +36,7 @@ function keep(model) {
   return forget;
 }
 
-class Chat {
+class Card {
   constructor(model, el) {
     this.model = model;
     this.id = viewName();
@@ -39,22 +44,31 @@ class Chat {
     this.pending = new Map(); // request -> { timer, late, done }
     this.waiting = []; // what came before the snapshot did
     const send = (message, done) => this.send(message, done);
-    const run = model.get?.("run") ?? "";
-    this.top = make("div", { class: "ab-head" }, "asking for the chat…");
+    this.title = make("b", {}, "asking for the run…");
+    this.state = make("span", { class: "ab-state", role: "status" });
+    this.stop = this.action("Stop", "stop", "Ends the run for good. What it has done stays done.");
+    this.anew = this.action("Begin anew", "anew", "Begins another run: the model is asked again, and the tools run again.");
+    this.told = make("span", { role: "status" });
+    this.news = make("div", { class: "ab-news", hidden: true }, this.told, " ", this.anew);
+    this.wrong = make("div", { class: "ab-wrong", role: "alert", hidden: true });
     this.log = new Transcript((before) => send({ type: "earlier", before }));
     this.asks = new Asks(send);
-    this.box = new Box(run, send);
+    this.box = new Box(send);
     this.queue = new Queue(send);
     this.busy = make("div", { class: "ab-busy", role: "status", hidden: true });
-    const talk = make("div", { class: "ab-talk" }, this.log.root, this.asks.root, this.box.root, this.busy);
-    this.columns = make("div", { class: "ab-columns" }, talk, this.queue.root);
-    this.root = make("div", { class: "agentbook-run agentbook-chat", role: "figure" }, this.top, this.columns);
+    this.summary = make("summary");
+    this.below = make("div");
+    this.foot = make("details", { class: "ab-foot", hidden: true }, this.summary, this.below);
+    const top = make("div", { class: "ab-top" }, this.title, this.state, this.stop);
+    const talk = make("div", { class: "ab-talk" }, this.wrong, this.log.root, this.queue.root, this.asks.root, this.box.root, this.busy);
+    this.root = make("div", { class: "agentbook-run agentbook-chat ab-card", role: "group" }, top, this.news, talk, this.foot);
     for (const name of ["keydown", "keyup", "keypress"]) this.root.addEventListener(name, keepFromNotebook);
     el.append(this.root);
 
+    this.ageing = window.setInterval(() => this.frame?.recorded && this.showState(), AGES);
     this.receive = (message) => this.on(message);
     model.on("msg:custom", this.receive);
-    (kept.get(model.get?.("key")) ?? []).forEach((message) => this.on(message));
+    (kept.get(model.get("key")) ?? []).forEach((message) => this.on(message));
     // Asked only if it was not told yet: a question waits behind a cell that runs, what is told unasked does not.
     if (!this.ready) this.send({ type: "snapshot" });
   }
@@ -62,7 +76,31 @@ class Chat {
   close() {
     this.model.off("msg:custom", this.receive);
     for (const { timer } of this.pending.values()) clearTimeout(timer);
+    window.clearInterval(this.ageing);
+    window.clearTimeout(this.silence);
+    this.timeline?.close();
     this.root.remove();
+  }
+
+  lose(why) {
+    this.lost = true;
+    for (const id of [...this.pending.keys()]) this.settle(id, `${why} Run this cell again, then send this.`);
+    this.listen();
+    if (this.frame?.ended) return "Run this cell again to use the card; what is finished is not repeated.";
+    return "Run this cell again to go on. What has finished is not repeated, and an unsafe call that was under way is not started twice.";
+  }
+
+  action(label, type, title) {
+    let sent = false;
+    const onclick = () => {
+      if (sent) return;
+      sent = true;
+      this.send({ type }, (wrong) => {
+        sent = false;
+        this.showWrong(wrong);
+      });
+    };
+    return make("button", { type: "button", class: `ab-${type}`, title, hidden: true, onclick }, label);
   }
 
   // A message to the kernel. Until it says that it has heard it, a cell may be running there, and the view says so.
@@ -92,31 +130,63 @@ class Chat {
     held?.done(wrong);
   }
 
+  // Not every front end says that its kernel is gone. Silence does, while the run is at work.
+  listen(silent = false) {
+    this.silent = silent;
+    window.clearTimeout(this.silence);
+    if (!silent && !this.lost && this.frame?.tone === "busy") this.silence = window.setTimeout(() => this.listen(true), SILENT);
+    this.showBusy();
+  }
+
   showBusy() {
     const late = [...this.pending.values()].some((held) => held.late);
-    this.busy.hidden = !late;
-    this.busy.textContent = late ? "⋯ waiting: a cell is running in the kernel. It hears this when the cell ends; what the run does is still shown here." : "";
+    const cell = !this.silent && this.model.widget_manager?.kernel?.status === "busy";
+    const text = cell
+      ? "⋯ waiting: a cell is running in the kernel. It hears this when the cell ends; what the run does is still shown here."
+      : "⋯ The kernel does not answer. If a cell is running, wait for its end. If the kernel was restarted, run this cell again.";
+    this.busy.hidden = !late && !this.silent;
+    if (this.busy.hidden || this.busy.textContent !== text) this.busy.textContent = this.busy.hidden ? "" : text;
+  }
+
+  showWrong(wrong) {
+    this.wrong.hidden = !wrong;
+    this.wrong.textContent = wrong ? `✗ ${wrong}` : "";
   }
 
   on(message) {
-    const mine = message.id === undefined || String(message.id).startsWith(`${this.id}.`);
-    if (!mine) return;
+    if (message.part) return this.toTimeline?.(message);
+    if (message.id !== undefined && !String(message.id).startsWith(`${this.id}.`)) return undefined;
+    const focused = this.root.getRootNode().activeElement;
+    const here = this.root.contains(focused);
     if (message.type === "heard") this.heard(message.id);
     else if (message.type === "snapshot") this.open(message);
     else if (message.type === "done") this.settle(message.id);
     else if (message.type === "error") this.fail(message);
     else if (!this.ready) this.waiting.push(message);
     else this.log.follow(() => this.change(message));
+    if (here) this.keepFocus(focused);
+    return this.listen();
+  }
+
+  // When what had the focus is gone, it goes to the next question, else to the box. A question itself takes it, not
+  // its button: a key that was meant for the question before must not approve this one.
+  keepFocus(focused) {
+    const shown = (node) => this.root.contains(node) && !node.closest("[hidden]");
+    if (shown(focused) && (focused !== this.parked || focused.value)) return;
+    const ask = this.asks.root.firstChild;
+    const next = [ask?.querySelector("input") ?? ask, this.box.field, this.log.root].find(shown);
+    this.parked = ask ? undefined : next;
+    next.focus();
   }
 
   open({ id, chat, hidden, drafts, words }) {
     this.ready = true;
-    this.words = words;
     this.settle(id);
-    this.head(chat.head);
+    if (this.run !== chat.head.run) this.showRun(chat.head);
+    this.showFrame(chat.frame);
     this.log.open(chat.entries, hidden, drafts, words);
     this.asks.show(chat.asks);
-    this.queue.show(chat.queue, words.terms);
+    this.queue.show(chat.queue);
     this.box.show(chat.box);
     this.waiting.splice(0).forEach((message) => this.change(message));
   }
@@ -126,30 +196,62 @@ class Chat {
     else if (message.type === "draft") this.log.draft(message.draft, message.at);
     else if (message.type === "drafts") this.log.keepDrafts(message.ids);
     else if (message.type === "asks") this.asks.show(message.asks);
-    else if (message.type === "queue") this.queue.show(message.queue, this.words.terms);
+    else if (message.type === "queue") this.queue.show(message.queue);
     else if (message.type === "box") this.box.show(message.box);
-    else if (message.type === "head") this.head(message.head);
+    else if (message.type === "frame") this.showFrame(message.frame);
     else if (message.type === "earlier") {
       this.log.earlier(message.entries, message.hidden);
       this.settle(message.id);
     }
   }
 
-  head(head) {
-    this.log.agent = head.agent;
-    this.root.setAttribute("aria-label", `Chat of run ${head.run}`);
-    this.top.replaceChildren(
-      make("b", {}, bdi(head.run)),
-      head.agent ? make("span", { class: "ab-dim" }, bdi(head.agent)) : "",
-      standing(head, this.words),
-      make("span", { class: "ab-push" }),
-      make("span", { class: "ab-dim" }, head.detail),
-    );
+  showRun({ run, agent }) {
+    this.run = run;
+    this.frame = undefined;
+    this.log.agent = agent;
+    this.asks.run = run;
+    this.box.of(run);
+    this.timeline?.close();
+    this.foot.open = false;
+    this.foot.hidden = false;
+    this.below.replaceChildren();
+    const timeline = {
+      on: (_, listener) => (this.toTimeline = listener),
+      off: () => (this.toTimeline = undefined),
+      send: (message) => this.model.send({ ...message, part: "timeline" }),
+    };
+    this.timeline = new View(timeline, this.below);
+    this.below.append(make("div", { class: "ab-id" }, "run ", bdi(run), " ", copyButton("the run's id", () => run)));
+  }
+
+  showFrame(frame) {
+    const before = this.frame ?? {};
+    const changed = (...names) => names.some((name) => frame[name] !== before[name]);
+    this.frame = frame;
+    this.root.setAttribute("aria-label", `Run: ${frame.title}`);
+    this.title.replaceChildren(bdi(frame.title));
+    // Only what has changed is written: a screen reader says it each time.
+    if (changed("state", "tone", "since", "recorded")) this.showState();
+    if (changed("lead", "news")) this.told.replaceChildren(make("b", {}, frame.lead), ` ${frame.news}`);
+    this.stop.hidden = !frame.stop;
+    this.anew.hidden = !frame.anew;
+    this.news.hidden = !(frame.lead || frame.news || frame.anew);
+    this.summary.textContent = frame.summary;
+    if (frame.unfolded && changed("unfolded")) this.foot.open = true;
+  }
+
+  showState() {
+    const { state, tone, since, recorded, ended } = this.frame;
+    const [first, ...more] = state.split(" · ");
+    const ago = recorded && (Date.now() - Date.parse(ended) < 60_000 ? "just now" : `${age(ended, Date.now())} ago`);
+    this.state.className = `ab-state ab-tone-${tone}`;
+    this.state.setAttribute("aria-live", recorded ? "off" : "polite");
+    this.state.replaceChildren(`● ${[ago ? `${first} ${ago}` : first, ...more].join(" · ")}`, since ? counting(since) : "");
   }
 
   fail({ id, message }) {
     this.settle(id, message);
-    if (!this.ready) this.top.replaceChildren(make("span", { class: "ab-state ab-alarm" }, `✗ ${message}`));
+    if (!this.ready) this.showWrong(message);
   }
 }
 
@@ -159,12 +261,4 @@ function keepFromNotebook(event) {
   if (!command || event.key === "Enter") event.stopPropagation();
 }
 
-export default {
-  initialize({ model }) {
-    return keep(model);
-  },
-  render({ model, el }) {
-    const view = new Chat(model, el);
-    return () => view.close();
-  },
-};
+export default { initialize: ({ model }) => keep(model), render: rendering(Card) };

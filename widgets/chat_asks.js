@@ -1,6 +1,6 @@
 // What waits for a person: an unknown outcome, an approval, a question, a bound, a parked run. Each is a card with its answers.
 
-import { make } from "./dom.js";
+import { make, unsent } from "./dom.js";
 
 const HAPPENED = {
   label: "It happened…", ask: "what it returned: JSON, or plain text; empty for nothing", go: "Record that it happened",
@@ -51,7 +51,7 @@ export class Asks {
     const title = make("b", { class: "ab-text" }, ask.title);
     const detail = ask.detail ? make("div", { class: "ab-text" }, ask.detail) : undefined;
     const answers = make("div", { class: "ab-answers" });
-    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", "aria-label": ask.title }, title, detail, answers);
+    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": ask.title }, title, detail, answers);
     this.choices(ask, answers);
     return card;
   }
@@ -69,13 +69,28 @@ export class Asks {
     } else if (ask.choices.length > 0) {
       answers.replaceChildren(...ask.choices.map(([label, value]) => now(label, { type: "answer", value })));
     } else {
-      const wanted = ask.wanted ? ` It takes: ${ask.wanted}.` : "";
-      answers.replaceChildren(make("span", { class: "ab-dim" }, `Write the answer in the box below.${wanted}`));
+      const field = this.field(ask, `Your answer${ask.wanted ? ` (${ask.wanted})` : ""}`);
+      const act = () => this.go(ask, answers, { type: "answer", text: field.value });
+      field.addEventListener("keydown", (event) => event.key === "Enter" && !event.isComposing && act());
+      answers.replaceChildren(field, make("button", { type: "button", onclick: act }, "Answer"));
     }
+    // Of a call that nobody saw end, no answer is the likely one.
+    if (ask.kind !== "halt") answers.querySelector("button").classList.add("ab-main");
+  }
+
+  key(ask) {
+    return `${this.run} ${ask.subject} ${ask.title}`;
+  }
+
+  field(ask, label) {
+    const field = make("input", { type: "text", class: "ab-field", placeholder: label, "aria-label": label });
+    field.value = unsent().get(this.key(ask))?.[label] ?? "";
+    field.addEventListener("input", () => unsent().set(this.key(ask), { [label]: field.value }));
+    return field;
   }
 
   form(ask, answers, { ask: label, said, go, message }) {
-    const field = label ? make("input", { type: "text", class: "ab-field", placeholder: label, "aria-label": label }) : undefined;
+    const field = label ? this.field(ask, label) : undefined;
     const act = () => this.go(ask, answers, message(field?.value ?? ""));
     const back = () => {
       this.choices(ask, answers);
@@ -91,12 +106,15 @@ export class Asks {
   }
 
   go(ask, answers, message) {
-    const controls = answers.querySelectorAll("button, input");
-    controls.forEach((each) => (each.disabled = true));
+    if (answers.querySelector('[aria-disabled="true"]')) return;
+    // Not `disabled`, which would take the focus away.
+    const wait = (waits) => answers.querySelectorAll("button").forEach((each) => each.setAttribute("aria-disabled", waits));
+    wait(true);
     answers.querySelector(".ab-wrong")?.remove();
     this.send({ subject: ask.subject, ...message }, (wrong) => {
-      controls.forEach((each) => (each.disabled = false));
+      wait(false);
       if (wrong) answers.append(make("div", { class: "ab-wrong", role: "alert" }, `✗ ${wrong}`));
+      else unsent().delete(this.key(ask));
     });
   }
 }

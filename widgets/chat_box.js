@@ -1,43 +1,45 @@
-// The box in which a person writes, and the inputs that were written, each with its fate.
+// The box in which a person writes, and the messages that nobody has read.
 
-import { bdi, explained, make } from "./dom.js";
-
-const SAY = {
-  answer: { label: "Answer", title: "Answers the open question." },
-  steer: { label: "Steer now", title: "Joins the conversation after the tools that run now: the next model call reads it." },
-  follow_up: { label: "Follow up", title: "Is read after the next final answer, and begins another turn." },
-};
+import { bdi, make, unsent } from "./dom.js";
 
 const newRequest = () => `chat-${Date.now().toString(36)}-${Math.random().toString(36).slice(2, 12)}`;
 
 export class Box {
-  constructor(run, send) {
+  constructor(send) {
     this.send = send;
-    this.field = make("textarea", { class: "ab-field", rows: 1, "aria-label": `message to run ${run}` });
-    this.buttons = make("div", { class: "ab-answers" });
+    this.field = make("textarea", { class: "ab-field", rows: 1, "aria-label": "message to the run" });
+    this.first = make("button", { type: "button", onclick: () => this.say(this.box.mode) });
+    this.later = make("button", { type: "button", onclick: () => this.say("follow_up") }, "Send when it is done");
+    this.line = make("div", { class: "ab-say" }, this.field, this.first, this.later);
+    this.over = make("div", { class: "ab-fate" });
     this.wrong = make("div", { class: "ab-wrong", role: "alert", hidden: true });
-    this.root = make("div", { class: "ab-box" }, make("div", { class: "ab-line" }, this.field, this.buttons), this.wrong);
+    this.root = make("div", { class: "ab-box", hidden: true }, this.line, this.over, this.wrong);
     this.field.addEventListener("keydown", (event) => this.key(event));
     this.field.addEventListener("input", () => {
-      this.request = undefined; // another text is another message
+      // Another text is another message.
+      unsent().set(this.run, (this.typed = { text: this.field.value }));
       this.grow();
     });
   }
 
+  of(run) {
+    this.run = run;
+    this.typed = unsent().get(run) ?? { text: this.field.value };
+    this.field.value = this.typed.text;
+  }
+
+  // A box in which something is written stays, whatever becomes of the run.
   show(box) {
     this.box = box;
+    const steers = box.mode === "steer";
     this.field.placeholder = box.hint;
-    this.field.disabled = box.mode === undefined;
-    this.root.classList.toggle("ab-over", box.mode === undefined);
-    const modes = box.mode === undefined ? [] : box.mode === "answer" ? ["answer", "steer", "follow_up"] : ["steer", "follow_up"];
-    this.buttons.replaceChildren(
-      ...modes.map((mode) => {
-        const { label, title } = SAY[mode];
-        const main = mode === box.mode;
-        const shown = main ? `${title} Enter does it, too.` : title;
-        return make("button", { type: "button", class: main ? "ab-main" : undefined, title: shown, onclick: () => this.say(mode) }, label);
-      }),
-    );
+    this.first.textContent = steers ? "Send now" : "Send";
+    this.first.classList.toggle("ab-main", steers && !box.second);
+    this.first.hidden = !box.mode;
+    this.later.hidden = !steers;
+    this.line.hidden = !box.mode && !this.field.value;
+    this.over.textContent = box.mode ? "" : box.hint;
+    this.root.hidden = this.line.hidden && !box.hint;
   }
 
   key(event) {
@@ -51,15 +53,15 @@ export class Box {
   say(mode) {
     const text = this.field.value;
     if (!text.trim() || this.saying) return;
-    this.request ??= newRequest();
+    this.typed.request ??= newRequest();
     this.saying = true;
     this.fail();
-    const message = mode === "answer" ? { type: "answer", subject: this.box.subject, text } : { type: "say", mode, text, request: this.request };
-    this.send(message, (wrong) => {
+    this.send({ type: "say", mode, text, request: this.typed.request }, (wrong) => {
       this.saying = false;
       if (wrong) return this.fail(wrong);
       if (this.field.value === text) this.field.value = "";
-      this.request = undefined;
+      unsent().set(this.run, (this.typed = { text: this.field.value }));
+      this.show(this.box);
       return this.grow();
     });
   }
@@ -71,39 +73,32 @@ export class Box {
 
   grow() {
     this.field.style.height = "auto";
-    this.field.style.height = `${Math.min(this.field.scrollHeight + 2, 160)}px`;
+    if (this.field.value) this.field.style.height = `${Math.min(this.field.scrollHeight + 2, 160)}px`;
   }
 }
 
 export class Queue {
   constructor(send) {
     this.send = send;
-    this.cards = make("div");
-    this.root = make("div", { class: "ab-side", hidden: true }, make("h4", { class: "ab-title" }, "Inputs"), this.cards);
+    this.root = make("div");
   }
 
-  show(queue, terms) {
-    this.root.hidden = queue.length === 0;
-    this.cards.replaceChildren(...queue.map((said) => this.card(said, terms)));
+  show(queue) {
+    this.root.replaceChildren(...queue.filter((said) => said.unread).map((said) => this.message(said)));
   }
 
-  card(said, terms) {
-    const by = said.by ? [" · ", bdi(said.by)] : [];
-    const quote = make("span", { class: "ab-quote" }, said.text);
-    const what = make("div", {}, make("b", {}, said.mode.replace("_", "-")), ...by, " “", quote, "”");
-    const fate = make("div", { class: `ab-fate ab-fate-${said.state}` }, `${said.sign} `, ...explained(said.fate, terms));
-    const card = make("div", { class: "ab-said" }, what, make("div", { class: "ab-line" }, fate, said.open ? this.withdraw(said) : ""));
-    return card;
+  message(said) {
+    const by = make("div", { class: said.by ? "ab-by" : "ab-spoken" }, bdi(said.by ?? "you"), ":");
+    const fate = make("div", { class: "ab-fate" }, `${said.fate} `, said.open ? this.withdraw(said) : "");
+    return make("div", { class: "ab-entry ab-person ab-said" }, by, make("div", { class: "ab-text" }, said.text), fate);
   }
 
   withdraw(said) {
     const title = "Takes it back, if nobody has read it yet.";
     const label = `withdraw “${said.text.slice(0, 40)}”`;
-    const button = make("button", { type: "button", title, "aria-label": label }, "withdraw");
+    const button = make("button", { type: "button", class: "ab-withdraw", title, "aria-label": label }, "withdraw");
     button.addEventListener("click", () => {
-      button.disabled = true;
       this.send({ type: "withdraw", request: said.id, step: said.step }, (wrong) => {
-        button.disabled = false;
         if (wrong) button.after(make("div", { class: "ab-wrong", role: "alert" }, `✗ ${wrong}`));
       });
     });

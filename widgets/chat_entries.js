@@ -1,19 +1,48 @@
 // The transcript of the chat: one node for each entry, made anew only when the entry changed.
 
-import { bdi, explained, make, plural } from "./dom.js";
+import { bdi, make, plural } from "./dom.js";
 
 const STUCK = 24; // so many pixels from the end, the reader follows it
+
+const MARKDOWN = new Set("a blockquote br code div em hr li ol p pre s strong table tbody td th thead tr ul".split(" "));
+
+export function copyButton(what, text) {
+  const onclick = async () => {
+    try {
+      await navigator.clipboard.writeText(text());
+      button.textContent = "Copied";
+    } catch {
+      button.textContent = "No clipboard here: select it";
+    }
+  };
+  const button = make("button", { type: "button", class: "ab-copy", "aria-label": `Copy ${what}`, onclick }, "Copy");
+  return button;
+}
+
+// The kernel has escaped the text and rendered its Markdown. Still only what Markdown needs is taken over from it.
+const formatted = (html) => [...new DOMParser().parseFromString(html, "text/html").body.childNodes].map(harmless);
+
+function harmless(node) {
+  const tag = node.localName;
+  if (!MARKDOWN.has(tag)) return node.textContent;
+  const copy = make(tag, { class: node.className.match(/^ab-md-\w+$/)?.[0] }, ...[...node.childNodes].map(harmless));
+  const href = node.getAttribute("href");
+  if (tag === "a" && /^(https?:|mailto:)/i.test(href)) Object.assign(copy, { href, title: href, target: "_blank", rel: "noopener noreferrer" });
+  if (tag === "ol") copy.start = node.start;
+  if (tag === "div") copy.tabIndex = 0; // around a table, which may be too wide
+  return tag === "pre" ? make("div", { class: "ab-code" }, copyButton("the code", () => copy.textContent), copy) : copy;
+}
 
 export class Transcript {
   constructor(askEarlier) {
     this.entries = new Map(); // id -> { entry, node }
-    this.drafts = new Map(); // id -> { node, text }
+    this.drafts = new Map(); // id -> { node, text, html }
     this.opened = new Set(); // calls whose details the reader opened
     this.words = { states: {}, terms: {}, kinds: {} };
     this.more = make("button", { type: "button", class: "ab-earlier", hidden: true, onclick: () => askEarlier(this.oldest()) });
-    this.list = make("div", { class: "ab-entries" });
+    this.list = make("div", { class: "ab-entries", role: "log" });
     this.live = make("div", { class: "ab-drafts" });
-    const attributes = { class: "ab-log", tabindex: 0, role: "log", "aria-label": "transcript", "aria-live": "off" };
+    const attributes = { class: "ab-log", tabindex: 0, role: "group", "aria-label": "conversation" };
     this.root = make("div", attributes, this.more, this.list, this.live);
   }
 
@@ -57,6 +86,8 @@ export class Transcript {
     const held = this.entries.get(entry.id);
     const node = this.node(entry);
     node.dataset.entry = entry.id;
+    node.hidden = Boolean(entry.asked);
+    const focused = held?.node.contains(document.activeElement);
     if (held) held.node.replaceWith(node);
     else {
       let after = this.list.lastChild;
@@ -65,33 +96,27 @@ export class Transcript {
       else this.list.prepend(node);
     }
     this.entries.set(entry.id, { entry, node });
+    if (focused) node.querySelector("summary")?.focus();
   }
 
   node(entry) {
     if (entry.kind === "call") return this.call(entry);
     const kind = `ab-entry ab-${entry.kind}${entry.past ? " ab-past" : ""}`;
-    if (entry.kind === "note") {
-      const text = make("span", {}, this.sign(entry), ...this.terms(entry.text));
-      return make("div", { class: kind, title: entry.note || undefined }, text);
-    }
-    const fate = entry.note ? make("div", { class: "ab-fate" }, "✓ ", ...this.terms(entry.note)) : undefined;
-    return make("div", { class: kind }, this.by(entry), make("div", { class: "ab-text" }, entry.text), fate);
+    if (entry.kind === "note") return make("div", { class: `${kind} ab-is-${entry.state}` }, this.sign(entry), entry.text);
+    const text = entry.html ? make("div", { class: "ab-md" }, ...formatted(entry.html)) : make("div", { class: "ab-text" }, entry.text);
+    return make("div", { class: kind }, this.by(entry.by ?? entry.who, entry.by), text);
   }
 
-  by(entry) {
-    const where = entry.where ? [" · ", ...this.terms(entry.where)] : [];
-    return make("div", { class: "ab-by" }, make("b", {}, bdi(entry.who)), ...where, this.past(entry));
-  }
-
-  past(entry) {
-    return entry.past ? make("span", { class: "ab-dim" }, " · of an attempt that failed") : "";
+  // Who speaks is seen by where it stands, unless there is more to say. A screen reader is always told.
+  by(who, seen) {
+    return make("div", { class: seen ? "ab-by" : "ab-spoken" }, bdi(who), ":");
   }
 
   call(entry) {
     const meaning = this.words.states[entry.state]?.meaning;
-    const how = make("span", { class: `ab-how ab-is-${entry.state}`, title: meaning }, this.sign(entry), entry.note);
-    const declared = entry.declared ? ` ${entry.declared} ` : " ";
-    const line = make("summary", {}, make("b", {}, bdi(entry.who)), declared, how, this.past(entry));
+    const how = make("span", { class: `ab-how ab-is-${entry.state}`, title: meaning }, entry.how);
+    const error = entry.error && make("span", { class: "ab-raised" }, entry.error);
+    const line = make("summary", {}, make("bdi", { class: "ab-called" }, entry.call), " ", how, error);
     const details = make("details", { class: `ab-entry ab-call${entry.past ? " ab-past" : ""}` }, line);
     const parts = [["called with", entry.given], ["came back", entry.gave]];
     for (const [label, text] of parts) {
@@ -108,28 +133,23 @@ export class Transcript {
     return sign ? `${sign} ` : "";
   }
 
-  terms(text) {
-    return explained(text, this.words.terms);
-  }
-
   // A draft is text on its way: it is shown as it comes, and goes when what was recorded takes its place.
 
   draft(draft, at) {
     let held = this.drafts.get(draft.id);
     if (held?.where !== draft.where) {
       held?.node.remove();
-      const text = document.createTextNode("");
-      const cursor = make("span", { class: "ab-caret", "aria-hidden": "true" }, "▍");
-      const by = make("div", { class: "ab-by" }, make("b", {}, bdi(this.agent ?? "agent")), ` · ${draft.where}`);
-      const node = make("div", { class: "ab-entry ab-agent ab-draft" }, by, make("div", { class: "ab-text" }, text, cursor));
-      held = { node, text, where: draft.where };
+      const text = make("div", { class: "ab-md" });
+      const node = make("div", { class: "ab-entry ab-agent ab-draft" }, this.by(this.agent ?? "agent"), text);
+      held = { node, text, html: "", where: draft.where };
       this.drafts.set(draft.id, held);
       this.live.append(node);
     }
-    const kept = held.text.data.length;
     // What comes before is kept; where a piece is missing, it says so.
-    if (at === kept) held.text.appendData(draft.text);
-    else held.text.data = `${held.text.data.slice(0, at)}${at > kept ? "…" : ""}${draft.text}`;
+    held.html = `${held.html.slice(0, at)}${at > held.html.length ? "…" : ""}${draft.text}`;
+    held.text.replaceChildren(...formatted(held.html));
+    const end = [...held.text.querySelectorAll("p, li, td, pre")].at(-1) ?? held.text;
+    end.append(make("span", { class: "ab-caret", "aria-hidden": "true" }, "▍"));
   }
 
   keepDrafts(ids) {

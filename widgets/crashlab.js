@@ -2,6 +2,7 @@
 // which is a widget of its own. `agentbook/notebook/laboratory.py` says what is told.
 
 import { bdi, make, viewName } from "./dom.js";
+import { rendering } from "./shell.js";
 
 const HOW = { crash: "kill it (SIGKILL)", stall: "let it stand still (SIGSTOP)" };
 const NEXT = { take_over: "Have another process take over", wake: "Wake the first process" };
@@ -150,9 +151,4 @@ class Laboratory {
   }
 }
 
-export default {
-  render({ model, el }) {
-    const view = new Laboratory(model, el);
-    return () => view.close();
-  },
-};
+export default { render: rendering(Laboratory) };

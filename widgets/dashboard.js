@@ -3,6 +3,7 @@
 
 import { age } from "./age.js";
 import { bdi, make, plural, viewName } from "./dom.js";
+import { rendering } from "./shell.js";
 
 const TICK = 5_000; // ages are told this often: a table that counts seconds is not calm
 const COLUMNS = [
@@ -222,9 +223,4 @@ class Dashboard {
   }
 }
 
-export default {
-  render({ model, el }) {
-    const view = new Dashboard(model, el);
-    return () => view.close();
-  },
-};
+export default { render: rendering(Dashboard) };

@@ -49,3 +49,6 @@ export function standing({ headline, tone, check, since }, { terms }) {
 // A name that no other view of the same widget has: its answers are told from theirs by it.
 let views = 0;
 export const viewName = () => `v${(views += 1)}-${Math.random().toString(36).slice(2)}`;
+
+// What was typed and not sent. The page keeps it, so that it outlives a view whose cell is run again.
+export const unsent = () => (window[Symbol.for("agentbook.unsent")] ??= new Map());

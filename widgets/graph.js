@@ -2,6 +2,7 @@
 // run's timeline too, and the other way round.
 
 import { bdi, make, standing, viewName } from "./dom.js";
+import { rendering } from "./shell.js";
 
 const stage = (beside, at) => make("div", { class: "ab-stage" }, at ? "→" : "", make("div", { class: "ab-beside" }, ...beside));
 
@@ -121,9 +122,4 @@ class Graph {
   }
 }
 
-export default {
-  render({ model, el }) {
-    const view = new Graph(model, el);
-    return () => view.close();
-  },
-};
+export default { render: rendering(Graph) };

@@ -2,6 +2,7 @@
 // there too. What models and tools chose is hostile: it reaches the page as text only.
 
 import { bdi, counting, explained, make, plural, standing, viewName } from "./dom.js";
+import { rendering } from "./shell.js";
 import { Walks } from "./walk.js";
 
 const FULL = 3; // a run of so few turns is shown unfolded
@@ -9,7 +10,7 @@ const INCIDENTS = 30; // older incidents are folded to their headline
 const GROUP = 12; // so many folded turns in a row become one line
 const RECORD_CHARACTERS = 100_000;
 
-class View {
+export class View {
   constructor(model, el) {
     this.model = model;
     this.id = viewName();
@@ -431,9 +432,4 @@ class View {
   }
 }
 
-export default {
-  render({ model, el }) {
-    const view = new View(model, el);
-    return () => view.close();
-  },
-};
+export default { render: rendering(View) };

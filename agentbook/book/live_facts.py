@@ -131,6 +131,7 @@ def _said(given: StoredInput, text: str) -> Said:
         fate=input_note(given.mode, given.state, given.iteration, given.position),
         by=None if given.by is None else visible(given.by, 60),
         open=given.state == "queued",
+        unread=given.state in ("queued", "claimed") or (given.state == "unanswered" and given.iteration is None),
     )
 
 
@@ -228,6 +229,10 @@ class Selection:
     def listen(self, key: int, chosen: Chosen) -> None:
         """Tell a view what is chosen from now on."""
         self._listeners[key] = chosen
+
+    def forget(self, key: int) -> None:
+        """Tell a view no more."""
+        self._listeners.pop(key, None)
 
     def choose(self, seq: int, by: int | None = None) -> None:
         """Choose a record.

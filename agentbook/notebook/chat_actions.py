@@ -47,6 +47,8 @@ async def act(run: Run, asked: Mapping[str, object]) -> bool:
         case "resume":
             await asyncio.to_thread(run.book.renew, run.id, resumed=True)
             await control.resume(connection, run.id)
+        case "stop":
+            await control.cancel(connection, run.id, "stopped in the notebook")
         case "retry":
             await asyncio.to_thread(run.book.renew, run.id, resumed=True)
             await control.retry(connection, run.id)

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-import uuid
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
@@ -20,7 +19,7 @@ from agentbook.crashlab import Fault, HolderProcess, TwoHolders, failpoints, hol
 from agentbook.crashlab.processes import begin
 from agentbook.errors import AgentbookError, RunNotFound, UsageError
 from agentbook.ids import new_run_id
-from agentbook.notebook.widgets import LiveWidget, _saved, display_bundle, display_widget, timeline_widget
+from agentbook.notebook.widgets import LiveWidget, timeline_widget
 from agentbook.runs import storage
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views.crash_laboratory import RULES, Experiment, Process
@@ -204,7 +203,6 @@ class LaboratoryWidget(LiveWidget):
         self._woken = False
         self._shown = Experiment()
         self._looking: asyncio.Task[None] | None = None
-        self._place = uuid.uuid4().hex
 
     def __repr__(self) -> str:
         return "<crash laboratory>"
@@ -214,8 +212,7 @@ class LaboratoryWidget(LiveWidget):
 
     def show(self) -> None:
         """Display it here, and below it what it came to, for a saved notebook."""
-        display_widget(self)
-        display_bundle(_saved(self._shown), self._place)
+        self.display(self._shown._repr_mimebundle_())
 
     async def _answer(self, asked: dict[str, object]) -> None:
         match asked.get("type"):
@@ -292,7 +289,7 @@ class LaboratoryWidget(LiveWidget):
             shown = self._shown
             timeline = await asyncio.to_thread(lambda run: run.timeline, self._pair.run)
             kept = Experiment(shown.run, shown.headline, shown.first, shown.second, (), timeline)
-            display_bundle(_saved(kept), self._place, update=True)
+            self.save(kept._repr_mimebundle_())
 
     def _fenced(self, pair: TwoHolders) -> bool:
         return self._woken and bool(self._book.refusals.of(pair.run.id))

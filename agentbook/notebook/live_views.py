@@ -11,7 +11,7 @@ import logging
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -30,7 +30,7 @@ from agentbook.journal.records import FailedRequest, ModelResponse, Record, deco
 from agentbook.runs import storage
 from agentbook.runs.previews import Preview
 from agentbook.runs.snapshots import RunSnapshot
-from agentbook.views import chat_display
+from agentbook.views import chat_display, markdown
 from agentbook.views import timeline as views_timeline
 from agentbook.views.chat import Ask, Box, Chat, Draft, Drafts, Said, Transcript, chat_of
 from agentbook.views.costs import tokens
@@ -47,6 +47,7 @@ _LOOK_SECONDS = 1.0
 _SAVED_SECONDS = 0.1  # for so long after a save was announced it is looked for: it is stored a moment later
 _ANSWER_SECONDS = 0.01
 _CONNECTION_SECONDS = 0.25
+_ALIVE_SECONDS = 3.0
 _AT_WORK = ("running", "rolling_back")
 
 Changed = Callable[[list[Told]], None]
@@ -91,10 +92,6 @@ class LiveRun:
         self._asking: asyncio.Task[AtWork] | None = None
         book.refusals.listen(run, self._refused)
 
-    def shows(self, view: LiveView) -> bool:
-        """True if a view is kept up to date."""
-        return view in self._views
-
     def show(self, view: LiveView) -> None:
         """Keep a view up to date from now on."""
         if view not in self._views:
@@ -108,6 +105,17 @@ class LiveRun:
         """Wait until a view shows the run as it stands."""
         self.show(view)
         await self._views[view].wait()
+
+    async def read_now(self, views: Sequence[LiveView]) -> None:
+        """Wait until views show the run as it stands now; also those that were built before, and may lag behind."""
+        await self._catch_up()
+        self._snapshot = None
+        for view in views:
+            self.show(view)
+            self._views[view].clear()
+        self._changed.set()
+        for view in views:
+            await self._views[view].wait()
 
     async def on_still(self, tell: Callable[[], None]) -> None:
         """Call `tell` each time the run comes to stand still: it waits, is halted, has ended or lost its holder.
@@ -211,6 +219,8 @@ class LiveRun:
                 self.happens()
 
     def _take(self, stored: Stored) -> None:
+        if stored.seq in self.records:
+            return
         record = self.records[stored.seq] = decode(stored.data, stored.seq)
         self._growing.add(record)
         for view in self._views:
@@ -333,6 +343,10 @@ class LiveView(ABC):
         self._listeners[key] = changed
         self.live.show(self)
 
+    def forget(self, key: int) -> None:
+        """Tell a listener no more."""
+        self._listeners.pop(key, None)
+
     def tell(self, messages: list[Told]) -> None:
         """Tell every listener."""
         for listener in list(self._listeners.values()) if messages else ():
@@ -411,7 +425,7 @@ class LiveChat(LiveView):
         self._large: deque[Record] = deque()
         self._drafts = Drafts()
         self._shown: tuple[Draft, ...] = ()
-        self._flushed = 0.0
+        self._flushed = self._rendering = self._alive = 0.0
         self._flushing: asyncio.TimerHandle | None = None
         self._moved = True
         self._looked = 0.0
@@ -422,6 +436,16 @@ class LiveChat(LiveView):
     def chat(self) -> Chat:
         """The chat as it was built last."""
         return self._chat
+
+    def connection_changed(self, gone: bool) -> list[Told]:
+        if not gone:
+            return []
+        return self._say(replace(self._chat, frame=replace(self._chat.frame, state=GONE, tone="bad", since=None)))
+
+    def _say(self, chat: Chat) -> list[Told]:
+        changed = chat_display.changes(self._chat, chat)
+        self._chat = chat
+        return changed
 
     async def snapshot(self, request: str | None = None) -> Told:
         """All that a view needs that opens, or every view if none has asked; the first call reads the journal."""
@@ -451,7 +475,7 @@ class LiveChat(LiveView):
 
     def _flush_soon(self) -> None:
         if self._flushing is None:
-            wait = max(0.0, self._flushed + FLUSH_SECONDS - time.monotonic())
+            wait = max(0.0, self._flushed + max(FLUSH_SECONDS, _SHARE * self._rendering) - time.monotonic())
             self._flushing = asyncio.get_running_loop().call_later(wait, self._flush)
 
     def _flush(self) -> None:
@@ -459,10 +483,14 @@ class LiveChat(LiveView):
             self._flushing.cancel()
         self._flushing = None
         self._flushed = time.monotonic()
-        shown = self._drafts.shown()
+        shown = self._rendered()
+        self._rendering = time.monotonic() - self._flushed
         # What is recorded meanwhile goes when its record is shown, not before: the reader must not see it vanish.
         there = {draft.id for draft in shown}
         self.tell(self._drafted((*shown, *(draft for draft in self._shown if draft.id not in there))))
+
+    def _rendered(self) -> tuple[Draft, ...]:
+        return tuple(replace(draft, text=markdown.render(draft.text)) for draft in self._drafts.shown())
 
     def _drafted(self, shown: tuple[Draft, ...]) -> list[Told]:
         changed = chat_display.drafted(self._shown, shown)
@@ -471,10 +499,11 @@ class LiveChat(LiveView):
 
     def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[Told]:
         facts = replace(facts, input=self._input or facts.input)
-        chat = chat_of(self._transcript, timeline, facts, *self._beside)
-        changed = chat_display.changes(self._chat, chat)
-        self._chat = chat
-        return [*changed, *self._drafted(self._drafts.shown())]
+        changed = self._say(chat_of(self._transcript, timeline, facts, *self._beside))
+        if self._chat.frame.tone == "busy" and time.monotonic() > self._alive + _ALIVE_SECONDS:
+            self._alive = time.monotonic()
+            changed.append({"type": "alive"})
+        return [*changed, *self._drafted(self._rendered())]
 
     async def look(self, run: RunSnapshot) -> None:
         await self._look_beside(run)

@@ -38,7 +38,7 @@ from agentbook.notebook.journal_table import shown_in_short
 from agentbook.notebook.laboratory import laboratory, place, show_laboratory
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turns import TurnCell, last_run, take_up_own, trail
-from agentbook.notebook.widgets import RunCard, settle, show_chat, show_graph, show_timeline
+from agentbook.notebook.widgets import RunCard, settle, show_graph, show_timeline
 from agentbook.recordings.recording import Models
 from agentbook.runs import storage
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, STEP_BOUNDS, bounds_in
@@ -655,7 +655,7 @@ class PictureMagics(AgentbookMagics):
         What is written there steers the run or follows up, answers its question, or says how a call ended.
         """
         run, _ = self.run_of(Arguments("%chat"), line)
-        show_chat(run)
+        RunCard(run).show()
 
     @line_magic
     @errors_in_one_line
@@ -669,9 +669,11 @@ class PictureMagics(AgentbookMagics):
         arguments.add_argument("--format", choices=["auto", "mermaid", "svg"], default="auto")
         arguments.add_argument("--live", action="store_true")
         run, given = self.run_of(arguments, line)
+        drawn = run.graph().shown_as(given.format)
+        kept = self.kept(drawn, given.name)
         if given.live or (given.format == "auto" and given.name is None and run.status not in TERMINAL):
-            show_graph(run)
-        return self.kept(run.graph().shown_as(given.format), given.name)
+            return show_graph(run, drawn)
+        return kept
 
     @line_magic
     @errors_in_one_line

@@ -39,7 +39,7 @@ def _with_imports(name: str, above: list[str]) -> dict[str, str]:
             raise ConfigError(f"front-end modules import each other in a circle: {' → '.join([*above, name, wanted])}")
         found |= _with_imports(wanted, [*above, name])
     text = _IMPORT.sub("", text)
-    return {**found, name: _EXPORT.sub("", text) if above else text}
+    return {**found, name: _EXPORT.sub("", text).replace("\nexport default ", "\nvoid ") if above else text}
 
 
 def _text(name: str) -> str:

@@ -11,12 +11,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import uuid
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, replace
+from datetime import UTC, datetime
 from itertools import count
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 import anywidget
@@ -24,22 +25,22 @@ import traitlets
 from IPython.display import display
 
 from agentbook.book import Book, Run
-from agentbook.book.book import RunList
 from agentbook.book.live_facts import selection_of
 from agentbook.errors import AgentbookError, JournalUnavailable, RunNotFound
+from agentbook.journal.records import timestamp
 from agentbook.notebook.chat_actions import act
 from agentbook.notebook.live_views import LiveChat, LiveRun, LiveRuns, LiveTimeline, LiveView
 from agentbook.notebook.widget_sources import module
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import chat_display, dashboard, graph, graph_boxes
 from agentbook.views import timeline as views_timeline
-from agentbook.views.chat import Chat, call_in
+from agentbook.views.card import Found, Frame, as_found
+from agentbook.views.chat import call_in
 from agentbook.views.chat_display import RULES
-from agentbook.views.crash_laboratory import Experiment
 from agentbook.views.dashboard import Dashboard
 from agentbook.views.graph import RunGraph, children_of, draw, with_children
 from agentbook.views.html import stylesheet
-from agentbook.views.timeline import Timeline
+from agentbook.views.timeline_types import to_json
 
 log = logging.getLogger(__name__)
 
@@ -47,9 +48,11 @@ _keys = count()
 
 _SAVED = "agentbook-saved"
 _OUTPUT = ".jp-OutputArea-child"
-_ONE_OF_THE_TWO = (
-    f"{_OUTPUT}:has(.agentbook-run):not(:has(.{_SAVED})) + {_OUTPUT}:has(.{_SAVED}),"
+# A live view hides its saved copy itself (widgets/shell.js). This hides JupyterLab's "Loading widget…" where there is
+# none, and gives the copy the width of the live view.
+_IN_JUPYTERLAB = (
     f"{_OUTPUT}:not(:has(.agentbook-run)):has(+ {_OUTPUT} .{_SAVED}){{display:none}}"
+    ".jp-RenderedHTMLCommon:has(.agentbook-run){padding-right:0}"
 )
 
 _CALM_SECONDS = 0.4
@@ -69,19 +72,22 @@ class LiveWidget(anywidget.AnyWidget):
         handle: what is shown, a run or a book.
         name: of its front-end module, for example ``timeline``.
         style: rules that it adds to those of every view.
+        beside: the style sheets of the views that stand in it.
     """
 
     run = traitlets.Unicode().tag(sync=True)
+    key = traitlets.Unicode().tag(sync=True)
     # Declared here: anywidget drops a `_css` that is only passed to it.
     _esm = traitlets.Unicode().tag(sync=True)
     _css = traitlets.Unicode().tag(sync=True)
 
-    def __init__(self, handle: Run | Book, name: str, style: str = "") -> None:
-        css = stylesheet(more=style) + module(f"{name}.css")
-        super().__init__(_esm=module(f"{name}.js"), _css=css, run=handle.id)
+    def __init__(self, handle: Run | Book, name: str, style: str = "", beside: Sequence[str] = ()) -> None:
+        css = stylesheet(more=style) + "".join(map(module, ["shell.css", *beside, f"{name}.css"]))
+        super().__init__(_esm=module(f"{name}.js"), _css=css, run=handle.id, key=uuid.uuid4().hex)
         self._handle = handle
         self._service = handle.service if isinstance(handle, Book) else handle.book.service
         self._key = next(_keys)
+        self._cell = copy_context()
         self.on_msg(self._heard)
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, object]:
@@ -93,6 +99,25 @@ class LiveWidget(anywidget.AnyWidget):
         """What stands for it where no widget can."""
         return repr(self._handle)
 
+    def display(self, saved: Mapping[str, object]) -> None:
+        """Display it here, and below it a copy for a saved notebook, which is hidden while the widget is there.
+
+        Args:
+            saved: the view as it stands, as ``text/html`` and ``text/plain``.
+        """
+        display(self)
+        display(self._marked(saved), raw=True, display_id=self.key)
+        # An output belongs to the cell that its context names. What follows the run may have begun in an earlier cell.
+        self._cell = copy_context()
+
+    def save(self, saved: Mapping[str, object]) -> None:
+        """Replace the copy that `display` has shown."""
+        self._cell.run(display, self._marked(saved), raw=True, display_id=self.key, update=True)
+
+    def _marked(self, saved: Mapping[str, object]) -> dict[str, object]:
+        inside = f"<style>{_IN_JUPYTERLAB}</style>{saved['text/html']}"
+        return {**saved, "text/html": f'<div class="{_SAVED} agentbook-of-{self.key}">{inside}</div>'}
+
     def _heard(self, _: object, message: dict[str, object], __: object) -> None:
         # The kernel calls this on whichever thread it likes: only hand the message over.
         future = self._service.submit(self._answer(message))
@@ -102,13 +127,10 @@ class LiveWidget(anywidget.AnyWidget):
         """Answer a message of the front end. Runs on the service loop."""
         raise NotImplementedError
 
-    def _tell(self, changes: list[views_timeline.Message]) -> None:
-        for change in changes:
-            self.send(change)
-
     def _failed(self, asked: dict[str, object], done) -> None:
         if not done.cancelled() and (error := done.exception()) is not None:
-            self.send(views_timeline.error(str(asked.get("id")), f"{type(error).__name__}: {error}"))
+            part = {"part": asked["part"]} if "part" in asked else {}
+            self.send({**views_timeline.error(str(asked.get("id")), f"{type(error).__name__}: {error}"), **part})
 
 
 class TimelineWidget(LiveWidget):
@@ -116,81 +138,128 @@ class TimelineWidget(LiveWidget):
 
     def __init__(self, handle: Run, live: LiveTimeline) -> None:
         super().__init__(handle, "timeline")
-        self._selection = selection_of(handle.book, handle.id)
         self._live = live
 
     def __repr__(self) -> str:
         return f"<timeline of {self._handle.id}>"
 
     async def _answer(self, asked: dict[str, object]) -> None:
-        request = str(asked.get("id"))
-        if asked.get("type") == "snapshot":
-            timeline = await self._live.snapshot()
-            self._live.listen(self._key, self._tell)
-            self._selection.listen(self._key, lambda seq: self.send(graph.select(seq)))
-            self.send(views_timeline.snapshot(timeline, request, self._live.fresh()))
-        elif asked.get("type") == "record":
-            seq = asked.get("seq")
-            record = self._live.live.records.get(seq) if isinstance(seq, int) else None
-            found = (
-                views_timeline.record(record, request, call_in(record, self._live.live.records))
-                if record
-                else views_timeline.error(request, f"no record {seq} here")
-            )
-            self.send(found)
-            if record is not None:
-                self._selection.choose(record.seq, self._key)
+        await _answer_timeline(self._live, self._key, self.send, asked)
 
 
-class ChatWidget(LiveWidget):
-    """The live chat of a run: what a person writes or presses there goes to the service loop.
+async def _answer_timeline(
+    live: LiveTimeline, key: int, send: Callable[[views_timeline.Message], None], asked: dict[str, object]
+) -> None:
+    def tell(changes: list[views_timeline.Message]) -> None:
+        for change in changes:
+            send(change)
+
+    selection = selection_of(live.live.book, live.live.run)
+    request = str(asked.get("id"))
+    if asked.get("type") == "snapshot":
+        timeline = await live.snapshot()
+        live.listen(key, tell)
+        selection.listen(key, lambda seq: send(graph.select(seq)))
+        send(views_timeline.snapshot(timeline, request, live.fresh()))
+    elif asked.get("type") == "record":
+        seq = asked.get("seq")
+        record = live.live.records.get(seq) if isinstance(seq, int) else None
+        found = (
+            views_timeline.record(record, request, call_in(record, live.live.records))
+            if record
+            else views_timeline.error(request, f"no record {seq} here")
+        )
+        send(found)
+        if record is not None:
+            selection.choose(record.seq, key)
+
+
+class CardWidget(LiveWidget):
+    """The live card of a run: what a person writes or presses there goes to the service loop.
 
     It is told unasked too, from the beginning: what a view asks may wait behind a cell that runs.
     """
 
-    key = traitlets.Unicode().tag(sync=True)
-
-    def __init__(self, handle: Run, live: LiveChat) -> None:
-        super().__init__(handle, "chat", RULES)
-        self._spoken_to = handle
-        self.key = self.model_id
-        self._live = live
-        future = handle.book.service.submit(self._begin())
-        future.add_done_callback(lambda done: self._failed({}, done))
-
-    async def _begin(self) -> None:
-        opened = await self._live.snapshot()
-        self._live.listen(self._key, self._tell)
-        self.send(opened)
+    def __init__(self, card: RunCard) -> None:
+        super().__init__(card.run, "chat", RULES, beside=["timeline.css"])
+        self._card = card
+        self._views = _views_of(card.run)
+        self._made = timestamp(datetime.now(UTC))
+        self._displayed = False
+        self._service.submit(self._open()).add_done_callback(lambda done: self._failed({}, done))
 
     def __repr__(self) -> str:
-        return f"<chat of {self._handle.id}>"
+        return "<live card>"
 
     def _plain(self) -> str:
         return repr(self)
 
+    def show(self) -> Future[None]:
+        """Display it here, as `RunCard.show` does."""
+        run = self._card.run
+        self._service.call(_read, run, self._views.timeline, self._views.chat)
+        self.display(self._static())
+        self._displayed = True
+        return self._keep_saved()
+
+    def _keep_saved(self) -> Future[None]:
+        return _submit(self._card.run, self._views.chat.on_still(lambda: self.save(self._static())))
+
+    def _static(self) -> dict[str, object]:
+        chat, timeline = replace(self._views.chat.chat, frame=self._frame()), self._views.timeline.timeline
+        text = f"{chat}\n\n{timeline}" if chat.frame.unfolded else str(chat)
+        return {"text/html": chat_display.render_html(chat, timeline), "text/plain": text}
+
+    def _frame(self) -> Frame:
+        card, frame = self._card, self._views.chat.chat.frame
+        return as_found(frame, card.found, self._made, timeline=card.timeline, anew=card.anew is not None)
+
+    async def _open(self, request: str | None = None) -> None:
+        opened: dict[str, Any] = await self._views.chat.snapshot(request)
+        self._views.chat.listen(self._key, self._tell)
+        opened["chat"]["frame"] = to_json(self._frame())
+        self.send(opened)
+
+    def _tell(self, changes: list[views_timeline.Message]) -> None:
+        for change in changes:
+            self.send({**change, "frame": to_json(self._frame())} if "frame" in change else change)
+
     async def _answer(self, asked: dict[str, object]) -> None:
+        if part := asked.get("part"):
+            await _answer_timeline(
+                self._views.timeline, self._key, lambda told: self.send({**told, "part": part}), asked
+            )
+            return
         request = str(asked.get("id"))
         # A front end that waits for this says that a cell is running in the kernel.
         self.send(chat_display.heard(request))
         if asked.get("type") == "snapshot":
-            opened = await self._live.snapshot(request)
-            self._live.listen(self._key, self._tell)
-            self.send(opened)
+            await self._open(request)
         elif asked.get("type") == "earlier":
-            self.send(chat_display.earlier(self._live.chat, str(asked.get("before")), request))
-        elif await act(self._spoken_to, asked):
+            self.send(chat_display.earlier(self._views.chat.chat, str(asked.get("before")), request))
+        elif asked.get("type") == "anew":
+            await self._begin_anew()
+            self.send(chat_display.done(request))
+        elif await act(self._card.run, asked):
             self.send(chat_display.done(request))
 
-
-def display_bundle(bundle: dict[str, object], place: str, *, update: bool = False) -> None:
-    """Display a bundle, or replace the one displayed under that place. Callable from any thread."""
-    display(bundle, raw=True, display_id=place, update=update)
-
-
-def display_widget(widget: LiveWidget) -> None:
-    """Display a live view here."""
-    display(widget)
+    async def _begin_anew(self) -> None:
+        card = self._card
+        if card.anew is None or not self._frame().anew:
+            return  # another view of the card was faster
+        self._card = replace(card, anew=None)
+        try:
+            run = await asyncio.to_thread(card.anew)
+        finally:
+            self._card = card
+        for told_by in (self._views.chat, self._views.timeline, selection_of(card.run.book, card.run.id)):
+            told_by.forget(self._key)
+        self._card, self._views = replace(card, run=run, found="new"), _views_of(run)
+        await _read(run, self._views.timeline, self._views.chat)
+        await self._open()
+        if self._displayed:
+            self.save(self._static())
+            self._keep_saved()
 
 
 class _Views(NamedTuple):
@@ -217,41 +286,38 @@ class RunCard:
 
     run: Run
     _: KW_ONLY
-    found: Literal["new", "taken_up", "finished"] | None = None
+    found: Found | None = None
     timeline: bool = False
     anew: Callable[[], Run] | None = None
 
     def show(self) -> Future[None]:
         """Display the card here. The future is done once its static part shows the run as it stands still."""
-        return show(self.run)
+        return self.widget().show()
+
+    def widget(self) -> CardWidget:
+        """Return the card as an anywidget, without a copy for saved notebooks."""
+        return CardWidget(self)
 
     def _ipython_display_(self) -> None:
         self.show()
 
+    def _display_(self) -> CardWidget:
+        """What marimo shows."""
+        return self.widget()
+
 
 def show(run: Run) -> Future[None]:
-    """Display a run here as it goes on: its timeline and, of an agent or a workflow, its chat.
-
-    Of a conversation the chat comes first: that is where it goes on.
-
-    Returns:
-        A future that is done once the static part shows the run as it stands still.
-    """
-    snapshot = run._snapshot()  # pyright: ignore[reportPrivateUsage] - of one package
-    if snapshot.what not in ("agent", "workflow"):
-        return show_timeline(run)
-    parts = [_show_chat, _show_timeline] if snapshot.conversation else [_show_timeline, _show_chat]
-    return _submit(run, *(part(run) for part in parts))
+    """Display the card of a run here. Returns as `RunCard.show`."""
+    return RunCard(run).show()
 
 
 def show_timeline(run: Run) -> Future[None]:
     """Display a live timeline of a run here. Returns as `show`."""
-    return _submit(run, _show_timeline(run))
-
-
-def show_chat(run: Run) -> Future[None]:
-    """Display a live chat of a run here. Returns as `show`."""
-    return _submit(run, _show_chat(run))
+    view = live_timeline(run)
+    widget = TimelineWidget(run, view)
+    run.book.service.call(_read, run, view)
+    widget.display(view.timeline._repr_mimebundle_())
+    return _submit(run, view.on_still(lambda: widget.save(view.timeline._repr_mimebundle_())))
 
 
 def settle(run: Run) -> Future[None]:
@@ -260,41 +326,10 @@ def settle(run: Run) -> Future[None]:
     return _submit(run, *([] if shown is None else [shown.live.over()]))
 
 
-def _show_timeline(run: Run) -> Coroutine[Any, Any, None]:
-    view = live_timeline(run)
-    begun = view.live.shows(view)
-    display_widget(TimelineWidget(run, view))
-    return _kept_in_step(run, view, lambda: view.timeline, run.timeline if begun else None)
-
-
-def _show_chat(run: Run) -> Coroutine[Any, Any, None]:
-    view = _views_of(run).chat
-    begun = view.live.shows(view)
-    display_widget(ChatWidget(run, view))
-    return _kept_in_step(run, view, lambda: view.chat, run.chat if begun else None)
-
-
-def _kept_in_step(
-    run: Run, view: LiveView, then: Callable[[], Timeline | Chat], now: Timeline | Chat | None
-) -> Coroutine[Any, Any, None]:
-    """Display a view as it stands, which is replaced each time the run stands still.
-
-    Args:
-        now: what is shown first; None if the view is to read the run for it.
-    """
-    place = uuid.uuid4().hex
-    if now is None:
-        run.book.service.call(_read, run, view)
-    display_bundle(_saved(then() if now is None else now), place)
-    # An output belongs to the cell that its context names. What follows the run may have begun in an earlier cell.
-    cell = copy_context()
-    return view.on_still(lambda: cell.run(display_bundle, _saved(then()), place, update=True))
-
-
-async def _read(run: Run, view: LiveView) -> None:
+async def _read(run: Run, *views: LiveView) -> None:
     try:
         async with asyncio.timeout(run.book.settings.append_deadline):
-            await view.ready()
+            await views[0].live.read_now(views)
     except TimeoutError:
         raise JournalUnavailable(f"run {run.id} cannot be shown yet: the server does not answer") from None
 
@@ -306,13 +341,6 @@ def _submit(run: Run, *parts: Coroutine[Any, Any, None]) -> Future[None]:
     shown = run.book.service.submit(both())
     shown.add_done_callback(_report)
     return shown
-
-
-def _saved(view: Timeline | Chat | RunList | Experiment) -> dict[str, object]:
-    """A view as it stands, which hides while the widget before it is there, and hides that where it is not."""
-    bundle = view._repr_mimebundle_()  # pyright: ignore[reportPrivateUsage] - IPython's name for it
-    html = f'<div class="{_SAVED}"><style>{_ONE_OF_THE_TWO}</style>{bundle["text/html"]}</div>'
-    return {**bundle, "text/html": html}
 
 
 def timeline_widget(run: Run) -> TimelineWidget:
@@ -413,9 +441,9 @@ class GraphWidget(LiveWidget):
         return drawn
 
 
-def show_graph(run: Run) -> None:
-    """Display the live graph of a run here."""
-    display_widget(GraphWidget(run, live_timeline(run)))
+def show_graph(run: Run, drawn: RunGraph) -> None:
+    """Display the live graph of a run here, and for a saved notebook the graph as it was drawn."""
+    GraphWidget(run, live_timeline(run)).display(drawn.shown_as("auto")._repr_mimebundle_())
 
 
 def _report_graph(task: asyncio.Task[None]) -> None:
@@ -467,5 +495,4 @@ class DashboardWidget(LiveWidget):
 def show_book(book: Book) -> None:
     """Display the live dashboard of a book here, and below it the runs as they stand, for a saved notebook."""
     live = _live.setdefault(book, LiveRuns(book))
-    display_widget(DashboardWidget(book, live))
-    display_bundle(_saved(book.runs(limit=_LINES)), uuid.uuid4().hex)
+    DashboardWidget(book, live).display(book.runs(limit=_LINES)._repr_mimebundle_())

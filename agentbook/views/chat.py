@@ -47,6 +47,7 @@ from agentbook.models.messages import FINAL_ANSWER
 from agentbook.runs.previews import Listener, Preview
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
+from agentbook.views.card import Frame, frame_of
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import Head, Timeline
 from agentbook.views.timeline import build as timeline_of
@@ -56,7 +57,7 @@ from agentbook.views.words import State, plural
 
 EntryKind = Literal["person", "agent", "call", "question", "note"]
 AskKind = Literal["halt", "question", "approval", "budget", "bound", "parked"]
-Mode = Literal["steer", "follow_up", "answer"]
+Mode = Literal["steer", "follow_up"]
 
 YOU = "you"
 _DETAILS = 4_000
@@ -90,6 +91,10 @@ class Entry:
         gave: what it returned or raised.
         child: the run of a sub-agent, which has a chat of its own.
         past: it belongs to an attempt that failed, of which the models of later ones know nothing.
+        call: of a call, what was called with what and what came back, on one line.
+        ms: how long it ran.
+        error: what it raised, and in which line of the user's code.
+        asked: it waits for a person, and the `Ask` says the same.
     """
 
     id: str
@@ -105,6 +110,10 @@ class Entry:
     gave: str | None = None
     child: str | None = None
     past: bool = False
+    call: str | None = None
+    ms: float | None = None
+    error: str | None = None
+    asked: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +128,7 @@ class Said:
         sign: stands before the fate.
         fate: what became of it, in words.
         open: nobody has read it yet, so that it can be withdrawn.
+        unread: the transcript does not have it, and it was not withdrawn.
     """
 
     id: str
@@ -130,6 +140,7 @@ class Said:
     fate: str
     by: str | None = None
     open: bool = False
+    unread: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,14 +173,14 @@ class Box:
     """What becomes of what a person types.
 
     Attributes:
-        mode: what Enter does; None if the run takes nothing more.
+        mode: what Enter does; None if there is no box.
         hint: the same in words.
-        subject: the question that it answers.
+        second: something else is to be done first.
     """
 
     mode: Mode | None
     hint: str
-    subject: str | None = None
+    second: bool = False
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -181,6 +192,7 @@ class Chat:
     queue: tuple[Said, ...] = ()
     asks: tuple[Ask, ...] = ()
     box: Box = Box(None, "")
+    frame: Frame = field(default_factory=Frame)
 
     def to_json(self) -> dict[str, JsonValue]:
         """The whole chat as JSON."""
@@ -230,22 +242,41 @@ def chat_of(
     Args:
         timeline: that of the records which the transcript has been told.
     """
-    head = replace(timeline.head, detail="chat")
-    return Chat(head, transcript.entries(timeline, facts), tuple(inputs), tuple(asks), box(facts, asks))
+    entries = transcript.entries(timeline, facts)
+    explained = bool(entries) and (entries[-1].kind, entries[-1].state) == ("note", "error")
+    frame = frame_of(timeline, facts, asks=bool(asks), explained=explained, last=transcript.last)
+    return Chat(timeline.head, _asked_once(entries, asks), tuple(inputs), tuple(asks), box(facts, asks), frame)
+
+
+def _asked_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry, ...]:
+    """Mark the entries that say what an ask says: an open question, and the note of a halt."""
+    if not asks:
+        return entries
+    marked, titles = list(entries), [ask.title for ask in asks]
+    halts = any(ask.kind not in ("question", "approval") for ask in asks)
+    for at in reversed(range(len(entries))):
+        entry = entries[at]
+        if entry.kind == "question" and entry.text in titles:
+            titles.remove(entry.text)
+            marked[at] = replace(entry, asked=True)
+        elif halts and entry is entries[-1] and entry.kind == "note" and entry.state in ("waiting", "unknown"):
+            marked[at] = replace(entry, asked=True)
+    return tuple(marked)
 
 
 def box(facts: RunFacts, asks: Sequence[Ask] = ()) -> Box:
-    """What becomes of what a person types now (SCENARIOS H7: while a question is open, it answers that)."""
+    """What becomes of what a person types now. There is no box beside a question: that has its own answers."""
     status = facts.status
-    if status is None or status in TERMINAL:
-        return Box(None, words.box_over(status) if status else words.BOX_RECORDED)
-    asked = next((ask for ask in asks if ask.kind == "question"), None)
-    if asked is not None:
-        return Box("answer", words.box_answer(asked.title), asked.subject)
-    if status == "waiting" and facts.conversation:
+    if status is None or not facts.listens or any(ask.kind in ("question", "approval", "halt") for ask in asks):
+        return Box(None, "")
+    if facts.finished and facts.conversation:
+        return Box("follow_up", words.BOX_FINISHED)
+    if status in TERMINAL:
+        return Box(None, words.BOX_OVER)
+    if words.status(status, (step.wait for step in facts.steps.values())) == words.YOUR_TURN:
         return Box("follow_up", words.BOX_CONVERSATION)
     if status == "halted":
-        return Box("steer", words.BOX_HALTED)
+        return Box("steer", words.BOX_HALTED, second=True)
     return Box("steer", words.BOX_STEER)
 
 
@@ -321,6 +352,11 @@ class Transcript:
         self._steps: dict[tuple[str, str], list[StepAttempt | StepValue | StepError]] = {}
         self._names: dict[int, str] = {}
         self._said: dict[str, list[tuple[int, str]]] = {}
+
+    @property
+    def last(self) -> str:
+        """The instant of the newest record; empty before the first."""
+        return self._records[next(reversed(self._records))].at if self._records else ""
 
     def add(self, record: Record) -> None:
         """One more record, which comes after all others; or an earlier one again, now with its large values."""
@@ -485,7 +521,7 @@ class Transcript:
 
     def _call(self, record: ToolIntent | ToolResult, intent: ToolIntent | None, ended: ToolResult | None) -> Entry:
         chip = self._chip(record)
-        return replace(
+        entry = replace(
             self._entry(record, "call", visible(self._names.get(record.seq) or (intent.name if intent else "tool"))),
             state=chip.state if chip is not None else "unknown",
             note=chip.note if chip is not None else "",
@@ -494,11 +530,15 @@ class Transcript:
             given=None if intent is None else details(intent.input),
             gave=None if ended is None else _gave(ended),
         )
+        call = entry.who if intent is None else words.call(intent.name, intent.input)
+        if ended is not None and ended.error is None and ended.interrupted is None:
+            call += f" → {words.brief(_without_images(ended.output))}"
+        return _with_line(entry, call, chip, None if ended is None else ended.error)
 
     def _step(self, record: StepAttempt | StepValue | StepError) -> Entry:
         chip, same = self._chip(record), self._steps[record.step, record.name]
         ended = next((each for each in reversed(same) if not isinstance(each, StepAttempt)), None)
-        return replace(
+        entry = replace(
             self._entry(record, "call", f"step {visible(record.name)}"),
             state=chip.state if chip is not None else "recorded",
             note=chip.note if chip is not None else "",
@@ -506,6 +546,8 @@ class Transcript:
             child=chip.child if chip is not None else None,
             gave=details(ended.value) if isinstance(ended, StepValue) else _raised(ended.error) if ended else None,
         )
+        call = visible(record.name) + (f" → {words.brief(ended.value)}" if isinstance(ended, StepValue) else "")
+        return _with_line(entry, call, chip, ended.error if isinstance(ended, StepError) else None)
 
     def _answer(self, record: Answer) -> Entry:
         who = YOU if record.by is None else visible(record.by, 60)
@@ -552,6 +594,11 @@ class Transcript:
         parts = (record.step if self._several else "", f"round {record.iteration + 1}", attempt, how)
         where = " · ".join(part for part in parts if part)
         return Entry(str(record.seq), record.seq, kind, who, where, text, note=note)
+
+
+def _with_line(entry: Entry, call: str, chip: Chip | None, error: ErrorInfo | None) -> Entry:
+    said = (error and sentence(f"{error.type}: {error.message}", 300), error and chip and chip.where)
+    return replace(entry, call=call, ms=chip.ms if chip else None, error="\n".join(filter(None, said)) or None)
 
 
 def _chips(block: Block, start: int) -> dict[_ChipId, Chip]:

@@ -1,4 +1,4 @@
-"""How a chat is displayed: as static HTML, as text, and in its widget.
+"""How a chat is displayed, as the card of its run: as static HTML, as text, and in its widget.
 
 The HTML has no script and loads nothing. Everything that a model, a tool or a person wrote is escaped.
 
@@ -13,15 +13,18 @@ The messages between a chat and the widget that shows it.
 | ``{type: "answer", id, subject, text}`` or with ``value``, JSON | ``{type: "done", id}`` |
 | ``{type: "approve", id, subject}``, ``{type: "deny", id, subject, text}`` | ``{type: "done", id}`` |
 | ``{type: "resolve", id, subject, outcome, text}`` | ``{type: "done", id}`` |
-| ``{type: "resume", id}``, ``{type: "retry", id}`` | ``{type: "done", id}`` |
+| ``{type: "resume", id}``, ``{type: "retry", id}``, ``{type: "stop", id}`` | ``{type: "done", id}`` |
+| ``{type: "anew", id}``: every view then gets a snapshot of the new run | ``{type: "done", id}`` |
 | any of them, at once | ``{type: "heard", id}``: until it comes, the kernel is busy with a cell |
 | any of them, in vain | ``{type: "error", id, message}`` |
 
 Without being asked, to every view: a snapshot without an id, once it begins; ``{type: "entry", entry}`` replaces the
-entry of that id or adds it in the order of its record; ``{type: "head"}``, ``{type: "queue"}``, ``{type: "asks"}`` and
-``{type: "box"}`` replace that part; ``{type: "draft", draft, at}`` is a draft from its character `at` on, in UTF-16
-units, with what comes before kept; ``{type: "drafts", ids}`` names those that there still are. All say what *is*,
-never what changed.
+entry of that id or adds it in the order of its record; ``head``, ``frame``, ``queue``, ``asks`` and ``box`` replace
+that part; ``{type: "draft", draft, at}`` is the HTML of a draft from its character `at` on, in UTF-16 units, with what
+comes before kept; ``{type: "drafts", ids}`` names those that there still are; ``{type: "alive"}`` comes every few
+seconds while the run is at work. All say what *is*, never what changed.
+
+The messages of the timeline under the chat (`views/timeline.py`) have ``part: "timeline"``, both ways.
 """
 
 from __future__ import annotations
@@ -29,10 +32,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from html import escape
+from os.path import commonprefix
+from typing import cast
 
-from agentbook.views.chat import Ask, Chat, Draft, Entry, Said
-from agentbook.views.html import SCOPE, explained, heading, stylesheet
-from agentbook.views.timeline import Message
+from agentbook.views import html, markdown, words
+from agentbook.views.chat import YOU, Ask, Chat, Draft, Entry, Said
+from agentbook.views.html import SCOPE, stylesheet
+from agentbook.views.timeline import Message, Timeline
 from agentbook.views.timeline_types import kept, to_json
 from agentbook.views.words import STATES, plural, vocabulary
 
@@ -41,61 +47,92 @@ _SHOWN = 200
 _INLINE = 100
 
 RULES = """
- .ab-columns{display:flex;flex-wrap:wrap;align-items:stretch}
- .ab-talk{flex:3 1 420px;min-width:0;padding:10px 14px 12px}
- .ab-side{flex:1 1 220px;min-width:0;padding:10px 14px 12px;border-left:1px solid var(--ab-line)}
- .ab-entry{margin:0 0 10px;max-width:78ch}
- .ab-by{font-size:12px;color:var(--ab-dim);margin:0 0 1px}
- .ab-by b{color:var(--ab-fg);font-weight:600}
- .ab-text{white-space:pre-wrap;overflow-wrap:anywhere;unicode-bidi:plaintext;font-size:13.5px}
- .ab-entry.ab-person{background:var(--ab-rep-bg);border-left:3px solid var(--ab-rep);border-radius:0 6px 6px 0;
- padding:5px 10px 6px}
- .ab-entry.ab-question{border-left:3px solid var(--ab-int);padding:2px 10px}
- .ab-fate{font-size:12px;color:var(--ab-ran);margin-top:2px}
- .ab-fate.ab-fate-queued,.ab-fate.ab-fate-claimed,.ab-fate.ab-fate-withdrawn{color:var(--ab-dim)}
- .ab-fate.ab-fate-unanswered{color:var(--ab-unk)}
- .ab-entry.ab-call{font-size:12.5px;margin:0 0 6px}
- .ab-entry.ab-call+.ab-agent,.ab-entry.ab-call+.ab-person,.ab-entry.ab-call+.ab-note{margin-top:10px}
- .ab-call summary{color:var(--ab-dim);overflow-wrap:anywhere}
- .ab-call summary b{color:var(--ab-fg);font-weight:600}
- .ab-how{color:var(--ab-fen)}
- .ab-how.ab-is-ran,.ab-how.ab-is-reran,.ab-how.ab-is-recorded{color:var(--ab-ran)}
- .ab-how.ab-is-replayed,.ab-how.ab-is-running{color:var(--ab-rep)}
- .ab-how.ab-is-interrupted{color:var(--ab-int);font-weight:600}
- .ab-how.ab-is-unknown,.ab-how.ab-is-error{color:var(--ab-unk);font-weight:600}
- .ab-label{font-size:11.5px;color:var(--ab-dim);margin:4px 0 1px 18px}
- .ab-talk pre{margin:0 0 4px 18px;padding:5px 8px;background:var(--ab-soft);color:inherit;border-radius:5px;
- font:12px/1.4 var(--jp-code-font-family,monospace);white-space:pre-wrap;overflow-wrap:anywhere;
- max-height:260px;overflow:auto}
- .ab-entry.ab-note{display:flex;align-items:center;gap:8px;font-size:12px;color:var(--ab-dim);max-width:none}
- .ab-note:before,.ab-note:after{content:"";border-top:1px solid var(--ab-line);flex:1 0 16px}
- .ab-note>span{overflow-wrap:anywhere}
- .ab-past{opacity:.62}
- .ab-ask{border:1.5px solid var(--ab-rep);border-radius:6px;padding:8px 12px 10px;margin:4px 0 12px;max-width:84ch}
- .ab-ask b.ab-text{display:block;color:var(--ab-rep)}
- .ab-ask.ab-ask-halt{border-color:var(--ab-unk)}
- .ab-ask.ab-ask-halt b.ab-text{color:var(--ab-unk)}
- .ab-talk .ab-ask pre{margin-left:0}
- .ab-said{border:1px solid var(--ab-line);border-radius:6px;padding:6px 9px;margin:0 0 7px;font-size:12.5px}
- .ab-quote{overflow-wrap:anywhere;unicode-bidi:isolate}
+ .ab-top{display:flex;flex-wrap:wrap;gap:2px 10px;align-items:baseline;padding:8px 14px;font-size:14px;
+ line-height:1.5;border-bottom:1px solid var(--ab-line)}
+ .ab-top>b{flex:1 1 auto;min-width:0;font-weight:600;overflow-wrap:break-word}
+ .ab-news{padding:7px 14px;font-size:14px;line-height:1.5;border-bottom:1px solid var(--ab-line);
+ background:color-mix(in srgb,var(--ab-fg) 5%,var(--ab-bg));overflow-wrap:break-word}
+ .ab-talk{padding:12px 14px 3px;font-size:14px;line-height:1.5;overflow-wrap:break-word}
+ .ab-entry{position:relative;margin:0 0 9px}
+ .ab-by,.ab-fate{font-size:12px;color:var(--ab-dim)}
+ .ab-spoken{position:absolute;width:1px;height:1px;overflow:hidden;clip-path:inset(50%);white-space:nowrap}
+ .ab-entry .ab-text,.ab-ask .ab-text{white-space:pre-wrap;overflow-wrap:break-word;unicode-bidi:plaintext}
+ .ab-entry.ab-person{width:fit-content;max-width:85%;margin-left:auto;padding:6px 12px;background:var(--ab-rep-bg);
+ border-radius:12px 12px 2px 12px}
+ .ab-entry.ab-question{border-left:3px solid var(--ab-line);padding:0 10px}
+ .ab-entry.ab-call>summary{display:flex;flex-wrap:wrap;gap:0 8px;align-items:baseline;padding:2px 0 2px 16px}
+ .ab-entry.ab-call>summary:before{content:"›"/"";position:absolute;left:2px}
+ .ab-entry.ab-call[open]>summary:before{rotate:90deg}
+ .ab-talk .ab-called,.ab-raised{min-width:0;color:var(--ab-fg);font-family:var(--jp-code-font-family,monospace)}
+ .ab-talk .ab-raised{flex-basis:100%;color:var(--ab-unk);white-space:pre-wrap}
+ .ab-talk .ab-how{margin-left:auto}
+ .ab-entry.ab-note{font-size:12.5px;color:var(--ab-dim)}
+ .ab-how.ab-is-running{color:var(--ab-rep)}
+ .ab-how.ab-is-interrupted,.ab-how.ab-is-unknown{color:var(--ab-int);font-weight:600}
+ .ab-how.ab-is-error,.ab-entry.ab-note.ab-is-error{color:var(--ab-unk)}
+ .ab-talk .ab-label{font-size:12px;color:var(--ab-dim);margin:4px 0 1px}
+ .ab-talk pre{margin:0 0 6px;padding:6px 9px;background:color-mix(in srgb,var(--ab-fg) 6%,var(--ab-bg));color:inherit;
+ border-radius:5px;font:12.5px/1.5 var(--jp-code-font-family,monospace);white-space:pre-wrap;word-break:normal}
+ .ab-entry.ab-call pre{max-height:260px;overflow:auto}
+ .ab-past{color:var(--ab-dim)}
+ .ab-md p,.ab-md ul,.ab-md ol{margin:0 0 6px;unicode-bidi:plaintext;max-width:90ch}
+ .ab-md ul,.ab-md ol{padding-left:24px}
+ .ab-md-heading{font-weight:700}
+ .ab-md a{color:var(--ab-rep);text-decoration:underline}
+ .ab-md code{font:12.5px/1.5 var(--jp-code-font-family,monospace);color:inherit;background:none;padding:0}
+ .ab-md blockquote{margin:0 0 6px;padding:0 10px;border-left:3px solid var(--ab-line)}
+ .ab-md-table{overflow-x:auto;margin:4px 0 8px}
+ .ab-md-table table{border-collapse:collapse;margin:0;font-size:inherit;color:inherit;table-layout:auto}
+ .ab-md-table tbody tr:nth-child(n){background:none}
+ .ab-md-table tr>*{border:1px solid var(--ab-line);padding:2px 10px;text-align:left}
+ .ab-md-table tr>.ab-md-right{text-align:right}
+ .ab-md-table tr>.ab-md-center{text-align:center}
+ .ab-ask{border:1px solid var(--ab-int);border-radius:8px;padding:9px 12px;margin:0 0 9px}
+ .ab-ask b.ab-text{display:block}
  .ab-earlier{margin:0 0 10px}
+ .ab-foot{border-top:1px solid var(--ab-line)}
+ .ab-foot>summary{display:list-item;padding:7px 14px}
+ .ab-foot>summary:focus-visible,.ab-entry>summary:focus-visible{outline-offset:-2px}
+ .ab-foot div.agentbook-run{border-width:1px 0 0;border-radius:0}
 """
 
 SHOWN = 200
 """Entries that a view gets when it opens, and that it gets more of when it asks."""
 
 
-def render_html(chat: Chat) -> str:
-    """The chat as one self-contained HTML fragment."""
-    hidden = len(chat.entries) - _SHOWN
-    more = f'<p class="ab-dim ab-earlier">… {plural(hidden, "earlier message")} …</p>' if hidden > 0 else ""
-    talk = more + "".join(_html_entry(entry) for entry in chat.entries[-_SHOWN:]) + "".join(map(_html_ask, chat.asks))
-    side = "".join(map(_said, chat.queue))
-    inputs = f'<div class="ab-side"><h4 class="ab-title">Inputs</h4>{side}</div>' if side else ""
-    talk = f'<div class="ab-talk">{talk or _nothing()}</div>'
-    shown = f'{heading(chat.head)}<div class="ab-columns">{talk}{inputs}</div>'
-    who = f'<div class="{SCOPE} agentbook-chat" role="figure" aria-label="Chat of run {escape(chat.head.run)}">'
-    return f"{who}<style>{stylesheet(more=RULES, of=shown)}</style>{shown}</div>"
+def render_html(chat: Chat, timeline: Timeline | None = None) -> str:
+    """The chat as one self-contained HTML fragment. Of a long one it has all that was said, and the newest calls.
+
+    Args:
+        timeline: stands folded under it, as in the saved copy of a live card.
+    """
+    frame = chat.frame
+    entries = [entry for entry in chat.entries[:-_SHOWN] if entry.kind not in ("call", "note")]
+    entries += chat.entries[-_SHOWN:]
+    hidden = len(chat.entries) - len(entries)
+    talk = [
+        f'<p class="ab-dim ab-earlier">… without {plural(hidden, "earlier call")} …</p>' if hidden else "",
+        *(_html_entry(entry) for entry in entries if not entry.asked),
+        *(_said(said) for said in chat.queue if said.unread),
+        *map(_html_ask, chat.asks),
+    ]
+    saved = words.AS_SAVED if timeline is not None and frame.ended is None and frame.tone != "ok" else ""
+    news = " ".join(filter(None, (frame.lead and f"<b>{escape(frame.lead)}</b>", escape(frame.news), saved)))
+    shown = (
+        f'<div class="ab-top"><b><bdi>{escape(frame.title)}</bdi></b> '
+        f'<span class="ab-state ab-tone-{frame.tone}">● {escape(frame.state)}</span></div>'
+        + (news and f'<div class="ab-news">{news}</div>')
+        + f'<div class="ab-talk">{"".join(talk) or _nothing()}</div>'
+    )
+    style = stylesheet(more=RULES, of=f"{shown} ab-foot")
+    if timeline is not None:
+        below = f"<summary>{escape(frame.summary)}</summary>{html.render(timeline, head=False)}"
+        shown += f'<details class="ab-foot"{" open" if frame.unfolded else ""}>{below}</details>'
+    # Between two prices in dollars there is no formula.
+    kind = f"{SCOPE} agentbook-chat ab-card tex2jax_ignore mathjax_ignore"
+    return (
+        f'<div class="{kind}" role="group" aria-label="Run: {escape(frame.title)}"><style>{style}</style>{shown}</div>'
+    )
 
 
 def _nothing() -> str:
@@ -103,26 +140,49 @@ def _nothing() -> str:
 
 
 def _html_entry(entry: Entry) -> str:
-    past = ' <span class="ab-dim">· of an attempt that failed</span>' if entry.past else ""
     kind = f"ab-entry ab-{entry.kind}{' ab-past' if entry.past else ''}"
     if entry.kind == "call":
-        return f'<details class="{kind}"><summary>{_called(entry)}{past}</summary>{"".join(_details(entry))}</details>'
+        return f'<details class="{kind}"><summary>{_called(entry)}</summary>{"".join(_details(entry))}</details>'
     if entry.kind == "note":
-        return f'<div class="{kind}"{_title(entry.note)}><span>{_sign(entry)}{explained(entry.text)}</span></div>'
-    where = f" · {explained(entry.where)}" if entry.where else ""
-    note = f'<div class="ab-fate">✓ {explained(entry.note)}</div>' if entry.note else ""
-    return (
-        f'<div class="{kind}"><div class="ab-by"><b><bdi>{escape(entry.who)}</bdi></b>{where}{past}</div>'
-        f'<div class="ab-text">{escape(entry.text)}</div>{note}</div>'
-    )
+        return f'<div class="{kind} ab-is-{entry.state}">{_sign(entry)}{escape(entry.text)}</div>'
+    text = f'<div class="ab-md">{markdown.render(entry.text)}</div>' if entry.kind == "agent" else _lines(entry.text)
+    return f'<div class="{kind}">{_speaker(entry.who, _by(entry))}{text}</div>'
+
+
+def _lines(text: str) -> str:
+    """A text that keeps its lines where styles are taken out, too."""
+    return f'<div class="ab-text">{"<br>".join(escape(text).splitlines())}</div>'
+
+
+def _speaker(who: str, by: str | None) -> str:
+    return f'<div class="{"ab-by" if by else "ab-spoken"}"><b><bdi>{escape(by or who)}</bdi>:</b></div>'
+
+
+def _by(entry: Entry) -> str | None:
+    """What stands above a message; None if its side says all."""
+    more = ["cut off"] * entry.id.endswith(".cut") + [words.OF_A_FAILED_ATTEMPT] * entry.past
+    return " · ".join([entry.who, *more]) if more or (entry.kind == "person" and entry.who != YOU) else None
+
+
+def _how(entry: Entry) -> str:
+    """What stands beside a call: as little as says how its value was obtained."""
+    if entry.state == "ran":
+        how = "ran" if entry.ms is None else words.duration(entry.ms)
+    elif entry.state == "replayed":
+        how = words.NOT_REPEATED
+    elif entry.state == "error" and entry.error and entry.note.startswith("failed"):
+        how = f"{_sign(entry)}failed"
+    else:
+        how = _sign(entry) + entry.note
+    return f"{how} · {words.OF_A_FAILED_ATTEMPT}" if entry.past else how
 
 
 def _called(entry: Entry) -> str:
-    declared = f" {entry.declared}" if entry.declared else ""
     meaning = STATES[entry.state].meaning if entry.state is not None else ""
+    error = f' <span class="ab-raised">{escape(entry.error)}</span>' if entry.error else ""
     return (
-        f"<b><bdi>{escape(entry.who)}</bdi></b>{declared} "
-        f'<span class="ab-how ab-is-{entry.state}"{_title(meaning)}>{_sign(entry)}{escape(entry.note)}</span>'
+        f'<bdi class="ab-called">{escape(entry.call or entry.who)}</bdi><span class="ab-spoken"> · </span>'
+        f'<span class="ab-how ab-is-{entry.state}"{_title(meaning)}>{escape(_how(entry))}</span>{error}'
     )
 
 
@@ -137,19 +197,14 @@ def _sign(entry: Entry) -> str:
 
 
 def _html_ask(ask: Ask) -> str:
-    detail = f'<div class="ab-text">{escape(ask.detail)}</div>' if ask.detail else ""
-    do = f"<pre>{escape(ask.do)}</pre>" if ask.do else ""
-    title = f'<b class="ab-text">{escape(ask.title)}</b>'
-    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{detail}{do}</div>'
+    choices = " · ".join(label for label, _ in ask.choices)
+    more = "".join(map(_lines, filter(None, (ask.detail, choices))))
+    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group"><b class="ab-text">{escape(ask.title)}</b>{more}</div>'
 
 
 def _said(said: Said) -> str:
-    by = f" · {escape(said.by)}" if said.by else ""
-    mode = said.mode.replace("_", "-")
-    return (
-        f'<div class="ab-said"><div><b>{mode}</b>{by} “<span class="ab-quote">{escape(said.text)}</span>”</div>'
-        f'<div class="ab-fate ab-fate-{said.state}">{said.sign} {explained(said.fate)}</div></div>'
-    )
+    fate = f'<div class="ab-fate">{escape(said.fate)}</div>'
+    return f'<div class="ab-entry ab-person ab-said">{_speaker(YOU, said.by)}{_lines(said.text)}{fate}</div>'
 
 
 def _title(text: str) -> str:
@@ -159,7 +214,8 @@ def _title(text: str) -> str:
 def render_text(chat: Chat) -> str:
     """The chat as text: the newest entries, then what waits for a person, then what was said and is not read yet."""
     head = chat.head
-    lines = [" · ".join(part for part in (head.run, head.agent, head.headline, head.check) if part)]
+    lines = [" · ".join(part for part in (chat.frame.title, head.agent, head.headline, head.check) if part)]
+    lines += filter(None, [f"{chat.frame.lead} {chat.frame.news}".strip()])
     hidden = len(chat.entries) - _SHOWN
     if hidden > 0:
         lines += ["", f"… {plural(hidden, 'earlier message')} …"]
@@ -211,12 +267,22 @@ def _one_line(text: str) -> str:
 
 def snapshot(chat: Chat, drafts: Sequence[Draft], request: str | None = None) -> Message:
     """The answer to a view that opens, with the newest entries; for every view if none has asked."""
-    newest = replace(chat, entries=chat.entries[-SHOWN:])
+    newest: Message = {**replace(chat, entries=()).to_json(), "entries": [*map(_sent, chat.entries[-SHOWN:])]}
     asked: Message = {} if request is None else {"id": request}
     return {
-        "type": "snapshot", **asked, "chat": newest.to_json(), "hidden": max(0, len(chat.entries) - SHOWN),
+        "type": "snapshot", **asked, "chat": newest, "hidden": max(0, len(chat.entries) - SHOWN),
         "drafts": [to_json(draft) for draft in drafts], "words": vocabulary(),
     }  # fmt: skip
+
+
+def _sent(entry: Entry) -> Message:
+    """An entry with what the static card shows of it."""
+    more = {
+        "html": entry.kind == "agent" and markdown.render(entry.text),
+        "how": entry.kind == "call" and _how(entry),
+        "by": _by(entry),
+    }
+    return cast("Message", to_json(entry)) | {name: value for name, value in more.items() if value}
 
 
 def earlier(chat: Chat, before: str, request: str) -> Message:
@@ -225,7 +291,7 @@ def earlier(chat: Chat, before: str, request: str) -> Message:
     end = ids.index(before) if before in ids else 0
     entries = chat.entries[max(0, end - SHOWN) : end]
     hidden = max(0, end - SHOWN)
-    return {"type": "earlier", "id": request, "entries": [to_json(entry) for entry in entries], "hidden": hidden}
+    return {"type": "earlier", "id": request, "entries": [_sent(entry) for entry in entries], "hidden": hidden}
 
 
 def heard(request: str) -> Message:
@@ -243,16 +309,11 @@ def changes(old: Chat, new: Chat) -> list[Message]:
     same = kept(old.entries, new.entries)
     known = {entry.id: entry for entry in old.entries[same:]}
     found: list[Message] = [
-        {"type": "entry", "entry": to_json(entry)} for entry in new.entries[same:] if known.get(entry.id) != entry
+        {"type": "entry", "entry": _sent(entry)} for entry in new.entries[same:] if known.get(entry.id) != entry
     ]
-    if old.head != new.head:
-        found.append({"type": "head", "head": to_json(new.head)})
-    if old.queue != new.queue:
-        found.append({"type": "queue", "queue": to_json(new.queue)})
-    if old.asks != new.asks:
-        found.append({"type": "asks", "asks": to_json(new.asks)})
-    if old.box != new.box:
-        found.append({"type": "box", "box": to_json(new.box)})
+    for part in ("head", "frame", "queue", "asks", "box"):
+        if getattr(old, part) != getattr(new, part):
+            found.append({"type": part, part: to_json(getattr(new, part))})
     return found
 
 
@@ -269,8 +330,8 @@ def _grown(known: dict[str, Draft], new: Sequence[Draft]) -> Iterator[Message]:
         before = known.get(draft.id)
         if before == draft:
             continue
-        same = before is not None and before.where == draft.where and draft.text.startswith(before.text)
-        kept = before.text if same and before is not None else ""
+        old = before.text if before is not None and before.where == draft.where else ""
+        kept = commonprefix([old, draft.text])  # noqa: RUF071 - they are no paths
         # A front end counts UTF-16 units.
         at = len(kept.encode("utf-16-le", "surrogatepass")) // 2
         yield {"type": "draft", "draft": to_json(replace(draft, text=draft.text[len(kept) :])), "at": at}

@@ -137,15 +137,17 @@ _LISTS = """
 """
 
 
-def render(timeline: Timeline, *, fold: bool | None = None) -> str:
+def render(timeline: Timeline, *, fold: bool | None = None, head: bool = True) -> str:
     """The timeline as one self-contained HTML fragment.
 
     Args:
         timeline: what `timeline.build` returned.
         fold: fold turns without incident; None folds them in a run of more than three turns.
+        head: with the line that says how the run stands.
     """
     fold = sum(bool(block.rows) for block in timeline.blocks) > _SHOWN_IN_FULL if fold is None else fold
-    shown = "".join([heading(timeline.head), *_turns(timeline.blocks, fold), _glossary(timeline.blocks)])
+    top = heading(timeline.head) if head else ""
+    shown = "".join([top, *_turns(timeline.blocks, fold), _glossary(timeline.blocks)])
     who = f'<div class="{SCOPE}" role="figure" aria-label="Run {escape(timeline.head.run)}">'
     return f"{who}<style>{stylesheet(of=shown)}</style>{shown}</div>"
 

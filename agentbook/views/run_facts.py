@@ -106,6 +106,7 @@ class RunFacts:
         saga: it is rolled back if it fails.
         cause: why it failed, was cancelled or is rolled back; empty if it did not, or nobody said.
         input: what it was started with, as it is stored.
+        listens: its code can read messages, as an agent's does and a workflow's does not.
         conversation: it waits for a follow-up after each answer.
         finished: it is completed; if it is a `conversation` too, a message takes it up again.
         title: what it is called, as `RunInfo.title`.
@@ -124,6 +125,7 @@ class RunFacts:
     saga: bool = False
     cause: str = ""
     input: JsonValue = None
+    listens: bool = True
     conversation: bool = False
     finished: bool = False
     title: str = ""
@@ -152,6 +154,7 @@ def facts_of(
         saga=run.undoes,
         cause=_cause(run),
         input=run.input,
+        listens=run.what in ("agent", "handler"),
         conversation=run.conversation,
         finished=run.finished,
         title=run.shown_title,

@@ -552,10 +552,20 @@ _QUEUED = {
     "answer": "waiting · the run takes it up when it goes on",
 }
 
-BOX_CONVERSATION = "say something: it begins the next turn"
-BOX_HALTED = "say something: it is read once the run goes on"
-BOX_STEER = "say something: the next model call reads it"
-BOX_RECORDED = "nothing can be said to a recorded run"
+BOX_CONVERSATION = "Your message…"
+BOX_FINISHED = "Ask something else…"
+BOX_HALTED = "Tell it something for when it goes on…"
+BOX_STEER = "Tell it something while it works…"
+BOX_OVER = "This run has ended. To ask something else, begin another."
+
+NEEDS_YOU = "needs you"
+HOW_IT_WENT = "how it went"
+NOT_REPEATED = "not repeated"
+OF_A_FAILED_ATTEMPT = "of an attempt that failed"
+NOTHING_RAN = "Nothing ran now, and nothing was paid: this is what was recorded."
+TAKEN_UP = "Taken up again."
+BEGUN_BEFORE = "This run was begun earlier: what had finished is not repeated."
+AS_SAVED = "This is a saved copy, from before the run's end. Run the cell again to go on."
 
 ASKS = "asks"
 ASKS_APPROVAL = "asks for an approval"
@@ -564,14 +574,33 @@ LARGE_INPUT = "(a large message: it stands above)"
 LARGE_VALUE = "(a large value: run.journal() refers to it)"
 
 
-def box_over(status: str) -> str:
-    """Below the chat of a run that has ended."""
-    return f"the run is {status}: it takes no more messages"
+def went_on_in(holder: str, *, paid_once: bool) -> str:
+    """Of a run that was taken over.
+
+    Args:
+        paid_once: the journal shows that no tool and no request to a model was started a second time.
+    """
+    return f"Went on in {holder}." + (" Not paid twice." if paid_once else "")
 
 
-def box_answer(question: str) -> str:
-    """Below the chat while a question is open."""
-    return f"answer: {question}"
+def since_the_crash(done: str, unsure: str, anew: str, again: str, unseen: str) -> str:
+    """What became of the calls of a run that was taken over.
+
+    Args:
+        done: calls that had finished.
+        unsure: unsafe calls that were cut.
+        anew: later calls of the same names.
+        again: calls that were cut, and started once more.
+        unseen: calls of which no record says whether they were under way.
+    """
+    parts = (
+        unsure and f"May have happened, and was not started again: {unsure}.",
+        anew and f"But later the run made another call of {anew}.",
+        done and f"Not repeated: {done}.",
+        again and f"Run again: {again}.",
+        unseen and f"Asked for again, if it was under way: {unseen}.",
+    )
+    return " ".join(filter(None, parts))
 
 
 def approval(answer: Answer) -> str:

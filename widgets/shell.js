@@ -1,0 +1,82 @@
+// What stands around every view: it hides the copy that a saved notebook shows, and says when its kernel is gone.
+
+import { make } from "./dom.js";
+
+const LOOK_AT_KERNEL = 1000; // milliseconds
+
+class Shell {
+  constructor(View, model, el) {
+    this.model = model;
+    this.listeners = new Set();
+    // By a class of our own, since each front end wraps outputs in other elements.
+    this.hiding = make("style", {}, `.agentbook-of-${model.get?.("key")} { display: none; }`);
+    document.head.append(this.hiding);
+    this.tell = (message) => [...this.listeners].forEach((listener) => listener(message));
+    this.restarted = () => this.lose("The kernel was restarted.");
+    model.on("msg:custom", this.tell);
+    model.on("comm_live_update", this.restarted);
+    // No event tells of a kernel that was shut down or exchanged; some front ends let it be looked at.
+    const kernel = model.widget_manager?.kernel;
+    const look = () => (kernel.isDisposed || kernel.status === "dead") && this.lose("The kernel was shut down.");
+    if (kernel) this.looking = window.setInterval(look, LOOK_AT_KERNEL);
+    this.view = new View(this.forView(), el);
+  }
+
+  forView() {
+    return {
+      widget_manager: this.model.widget_manager,
+      get: (name) => this.model.get?.(name),
+      on: (_, listener) => this.listeners.add(listener),
+      off: (_, listener) => this.listeners.delete(listener),
+      send: (message) => this.send(message),
+    };
+  }
+
+  send(message) {
+    try {
+      if (!this.gone) return this.model.send(message);
+    } catch (error) {
+      queueMicrotask(() => this.lose(`The kernel cannot be reached (${error.message}).`));
+    }
+    const { id, part } = message;
+    return queueMicrotask(() => this.tell({ type: "error", id, part, message: `${this.gone} Run this cell again, then send this.` }));
+  }
+
+  lose(why) {
+    if (this.gone) return;
+    this.gone = why;
+    const { root } = this.view;
+    const next = this.view.lose?.(why) ?? "This is what it showed last. Run this cell again to see how things stand.";
+    const notice = make("div", { class: "ab-kernel-gone", role: "alert" }, make("b", {}, why), ` ${next}`);
+    // A view that stands in another one leaves the sentence to that.
+    if (!root.parentElement?.closest(".agentbook-run")) root.firstChild.after(notice);
+    root.classList.add("ab-stale");
+    this.redrawn = new window.MutationObserver(() => standStill(root));
+    this.redrawn.observe(root, { childList: true, subtree: true });
+    standStill(root);
+  }
+
+  close() {
+    this.model.off("msg:custom", this.tell);
+    this.model.off("comm_live_update", this.restarted);
+    window.clearInterval(this.looking);
+    this.redrawn?.disconnect();
+    this.hiding.remove();
+    this.view.close();
+  }
+}
+
+// Nothing says any more that it runs, and no button is offered that needs the kernel. What was typed stays.
+function standStill(root) {
+  root.querySelectorAll(".ab-counting, .ab-caret").forEach((node) => node.remove());
+  root.querySelectorAll("button:not([aria-expanded], .ab-copy)").forEach((button) => (button.disabled = true));
+  const say = (node, text) => node.textContent !== text && node.replaceChildren(text);
+  root.querySelectorAll(".ab-tone-busy").forEach((node) => say(node, "○ was running"));
+  root.querySelectorAll(".ab-running small, .ab-how.ab-is-running").forEach((node) => say(node, "was running"));
+}
+
+// The `render` of a widget. A view has `root` and `close()`, and may have `lose(why)`, which returns what to do next.
+export const rendering = (View) => ({ model, el }) => {
+  const shell = new Shell(View, model, el);
+  return () => shell.close();
+};
