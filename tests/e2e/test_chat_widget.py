@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import os
+import signal
+from io import BytesIO
 from pathlib import Path
 
 import pytest
+from nbconvert import HTMLExporter
 from playwright.sync_api import expect
 from processes import wait_until
+from pypdf import PdfReader
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
 
@@ -77,7 +82,7 @@ def ended(request):
 
 async def spoken(request):
     await gate(f"{{first(request)}}-begin")
-    for word in ("I could not ", "confirm the refund, ", "so I am checking "):
+    for word in ("I could not ", "confirm the **refund**, ", "so I am checking "):
         yield word
     await gate(first(request))
     yield "with the bank."
@@ -95,7 +100,10 @@ def scripted(*replies):
 holder = Agent("holder", model=scripted(looks, heard, heard, heard), tools=[hold])
 speaker = Agent("speaker", model=scripted(spoken))
 refunds = ToolCall("refund", {{"order": 42, "cents": 5900}})
-payer = Agent("billing", model=scripted(refunds, looks, heard), tools=[refund, hold])
+asks = ToolCall("charge", {{"cents": 5}}), ToolCall("choose", {{}})
+payer = Agent("billing", model=scripted(refunds, looks, *asks, heard), tools=[refund, hold, charge, choose])
+TABLE = "From $5 to $6:\\n\\n| item | price |\\n|---|---|\\n| oolong | 590 |"
+lister = Agent("lister", model=scripted(looks, TABLE, heard), tools=[hold])
 wirer = Agent("wirer", model=scripted(ToolCall("wire", {{"cents": 5900}}), ended), tools=[wire])
 charger = Agent("charger", model=scripted(ToolCall("charge", {{"cents": 5900}}), ended), tools=[charge])
 asker = Agent("asker", model=scripted(ToolCall("choose", {{}}), ended), tools=[choose])
@@ -133,11 +141,11 @@ def open_cells(open_cells):
 
 
 def say(chat, text, button=None):
-    chat.get_by_role("textbox", name="message to run").fill(text)
+    chat.get_by_role("textbox", name="message to the run").fill(text)
     if button:
         chat.get_by_role("button", name=button).click()
     else:
-        chat.get_by_role("textbox", name="message to run").press("Enter")
+        chat.get_by_role("textbox", name="message to the run").press("Enter")
 
 
 @pytest.mark.parametrize(("gate", "more"), [("returned", ""), ("awaiting", "--wait")])
@@ -148,16 +156,17 @@ def test_a_person_steers_and_follows_up_while_a_turn_runs(open_cells, gates, sho
     chat = page.chat(f"--run {gate}")
     say(chat, "be brief")
     chat.locator(".ab-said", has_text="be brief").get_by_text("waiting · the next model call reads it").wait_for()
-    say(chat, "and email me", "Follow up")
-    chat.locator(".ab-said", has_text="and email me").get_by_text("it begins a turn after").wait_for()
-    say(chat, "never mind", "Follow up")
+    say(chat, "and email me", "Send when it is done")
+    chat.locator(".ab-said", has_text="and email me").get_by_text("it begins a round after").wait_for()
+    say(chat, "never mind", "Send when it is done")
     chat.get_by_role("button", name="withdraw “never mind”").click()
-    chat.locator(".ab-said", has_text="never mind").get_by_text("withdrawn: nobody reads it").wait_for()
+    chat.locator(".ab-said", has_text="never mind").wait_for(state="detached")
     shoot(chat, f"08-chat-steered-{gate}-light")
     gates.open(gate)
-    chat.locator(".ab-state", has_text="finished").wait_for()
+    chat.locator(".ab-top", has_text="finished").wait_for()
     chat.locator(".ab-entry", has_text="I was told: be brief, and email me.").wait_for()
-    expect(chat.get_by_role("textbox", name="message to run")).to_be_disabled()
+    expect(chat.locator(".ab-person", has_text="be brief")).to_have_count(1)
+    expect(chat.get_by_placeholder("Ask something else…")).to_be_visible()
     page.theme("Dark")
     shoot(page.cell(f"--run {gate}"), f"08-chat-ended-{gate}-dark")
 
@@ -172,11 +181,9 @@ def test_a_blocking_cell_that_delays_a_message_is_said_to_do_so(open_cells, gate
     chat.get_by_text("waiting: a cell is running in the kernel").wait_for()
     shoot(chat, "08-chat-blocked-light")
     gates.open("blocked")
-    # The view goes on all the while, and the message is heard when the cell has ended.
-    chat.locator(".ab-state", has_text="finished").wait_for()
-    chat.get_by_text("it takes no more inputs").wait_for()
+    # The message is heard when the cell has ended.
+    chat.locator(".ab-agent", has_text="I was told: be brief.").wait_for()
     expect(chat.get_by_text("waiting: a cell is running")).to_be_hidden()
-    assert chat.get_by_role("textbox", name="message to run").input_value() == "be brief"
 
 
 def test_text_streams_and_gives_way_to_the_recorded_answer(open_cells, gates, shoot):
@@ -188,7 +195,7 @@ def test_text_streams_and_gives_way_to_the_recorded_answer(open_cells, gates, sh
     gates.open("streamed-begin")
     draft = chat.locator(".ab-draft")
     expect(draft).to_contain_text("I could not confirm the refund, so I am checking")
-    expect(draft).to_contain_text("round 1 · live")
+    expect(draft.locator("strong")).to_have_text("refund")
     shoot(page.cell("--run streamed"), "08-chat-streaming-light")
     page.theme("Dark")
     shoot(page.cell("--run streamed"), "08-chat-streaming-dark")
@@ -203,7 +210,7 @@ def test_keys_typed_in_the_chat_change_no_cell(open_cells, gates):
     gates.await_begun("typed")
     page.await_all()
     chat = page.chat("--run typed")
-    box = chat.get_by_role("textbox", name="message to run")
+    box = chat.get_by_role("textbox", name="message to the run")
     before = page.cells.count()
     texts = page.page.locator(".jp-InputArea-editor").all_inner_texts()
     prompts = page.page.locator(".jp-InputPrompt").all_inner_texts()
@@ -216,7 +223,7 @@ def test_keys_typed_in_the_chat_change_no_cell(open_cells, gates):
     assert page.page.locator(".jp-InputArea-editor").all_inner_texts() == texts
     assert page.page.locator(".jp-InputPrompt").all_inner_texts() == prompts
     assert page.page.locator(".jp-MarkdownCell, .jp-RawCell").count() == 0
-    for name in ("Steer now", "Follow up", "withdraw “"):
+    for name in ("Send now", "Send when it is done", "withdraw “"):
         chat.get_by_role("button", name=name).first.focus()
         for key in ("a", "b", "m", "d", "d", "x", "0", "0", "Escape"):
             page.page.keyboard.press(key)
@@ -230,7 +237,7 @@ def test_a_hostile_answer_shows_as_text(open_cells, shoot):
     page.run_all()
     page.await_all()
     chat = page.chat("--run hostile-chat")
-    expect(chat.locator(".ab-agent .ab-text")).to_have_text(HOSTILE)
+    expect(chat.locator(".ab-agent .ab-md")).to_have_text(HOSTILE)
     assert page.page.evaluate("window.hacked") is None
     assert page.page.locator(".agentbook-run img, .agentbook-run script").count() == 0
 
@@ -243,13 +250,12 @@ def test_questions_approvals_and_unknown_outcomes_are_settled_in_the_chat(open_c
     page.await_all()
     asked, charged, wired = (page.chat(f"--run {name}") for name in ("asked", "charged", "wired"))
     asked.locator(".ab-ask", has_text="Which address").wait_for()
-    expect(asked.get_by_role("textbox", name="message to run")).to_have_attribute(
-        "placeholder", "answer: Which address is the right one?"
-    )
+    expect(asked.get_by_text("Which address").locator("visible=true")).to_have_count(1)
     shoot(asked, "08-chat-question-light")
-    say(asked, "the second one")
+    asked.get_by_role("textbox").fill("the second one")
+    asked.get_by_role("button", name="Answer").click()
     asked.locator(".ab-agent", has_text="the second one").wait_for()
-    charged.get_by_text("May charge(cents=5900) run?").first.wait_for()
+    charged.get_by_role("group", name="May charge(cents=5900) run?").wait_for()
     shoot(charged, "08-chat-approval-light")
     charged.get_by_role("button", name="Deny…").click()
     charged.get_by_role("textbox", name="why").fill("too much")
@@ -257,6 +263,7 @@ def test_questions_approvals_and_unknown_outcomes_are_settled_in_the_chat(open_c
     charged.locator(".ab-agent", has_text="too much").wait_for()
     wired.get_by_text("wire may or may not have happened.").wait_for()
     shoot(wired, "08-chat-unknown-light")
+    assert page.violations(wired) == []
     page.theme("Dark")
     shoot(wired, "08-chat-unknown-dark")
     wired.get_by_role("button", name="It happened…").click()
@@ -267,38 +274,108 @@ def test_questions_approvals_and_unknown_outcomes_are_settled_in_the_chat(open_c
     shoot(wired, "08-chat-resolved-dark")
 
 
-def test_a_kernel_that_is_killed_in_a_turn_finds_its_chat_again(open_cells, gates, lab, shoot):
-    page = open_cells("%%turn payer --run restarted\nrestarted", "import os\nos.getpid()")
-    page.run_all()
-    gates.await_begun("restarted")
-    chat = page.chat("--run restarted")
-    say(chat, "be brief")
-    chat.locator(".ab-said", has_text="be brief").wait_for()
-    page.restart()
-    for cell in ("import asyncio, os", "--run restarted"):
-        page.run_cell(cell)
-    chat = page.chat("--run restarted")
-    chat.locator(".ab-note", has_text="taken over by").wait_for()
-    # What it had said, called and been told is back, from the journal; the refund was not given twice.
-    expect(chat.locator(".ab-person").first).to_contain_text("restarted")
-    chat.locator(".ab-said", has_text="be brief").wait_for()
-    shoot(page.cell("--run restarted"), "08-chat-restarted-light")
-    gates.open("restarted")
-    chat.locator(".ab-agent", has_text="I was told: be brief.").wait_for()
-    assert (gates.folder / "refunds").read_text() == "42\n"
-    shoot(page.cell("--run restarted"), "08-chat-after-restart-light")
+def tab_to(page, control):
+    """Go to a control by keys alone."""
+    control.wait_for()
+    for _ in range(30):
+        if control.evaluate("(control) => control === document.activeElement"):
+            return
+        page.page.keyboard.press("Tab")
+    pytest.fail(f"Tab does not come to {control}")
 
 
-def test_a_notebook_opened_again_without_its_kernel_shows_the_chat(open_cells, gates, open_notebook, shoot):
-    gates.open("reopened")
-    page = open_cells("%%turn holder --run reopened --wait\nreopened")
+def test_views_say_that_their_kernel_was_killed_and_keys_alone_go_on_with_what_was_typed(open_cells, gates, shoot):
+    views = ["%timeline", "%graph", "display(book)"]
+    page = open_cells("%%turn payer\nrestarted", *views, "(gates / 'pid').write_text(str(os.getpid()))")
+    keys = page.page.keyboard
     page.run_all()
     page.await_all()
+    gates.await_begun("restarted")
+    chat = page.chat("%%turn")
+    box = chat.get_by_role("textbox", name="message to the run")
+    page.widget("%timeline").locator(".ab-running", has_text="hold").wait_for()
+    box.fill("be brief")
+    os.kill(int((gates.folder / "pid").read_text()), signal.SIGKILL)
+    page.page.locator(".jp-Dialog").wait_for()
+    keys.press("Enter")
+    page.page.locator(".jp-Dialog").wait_for(state="detached")
+    for cell in ("%%turn", *views):
+        expect(page.cell(cell).get_by_role("alert")).to_contain_text("The kernel was restarted.")
+        expect(page.cell(cell).get_by_text("● running").locator("visible=true")).to_have_count(0)
+        shoot(page.cell(cell), f"08-gone-{cell.strip('%')}")
+    expect(chat.get_by_role("button", name="Send now")).to_be_disabled()
+    box.press("Enter")
+    expect(chat).to_contain_text("Run this cell again, then send this.")
+
+    page.cells.first.focus()
+    keys.press("Shift+Enter")
+    keys.press("Control+Enter")
+    chat.get_by_text("Not repeated: refund, 2 answers of the model. Run again: hold.").wait_for()
+    expect(box).to_have_value("be brief")
+    tab_to(page, box)
+    keys.press("Enter")
+    expect(box).to_have_value("")
+    gates.open("restarted")
+    expect(chat.get_by_role("group", name="May charge")).to_be_focused()
+    assert page.violations(chat) == []
+    keys.press("Tab")
+    keys.press("Enter")
+    expect(chat.get_by_role("textbox", name="Your answer")).to_be_focused()
+    keys.type("the second\n")
+    chat.locator(".ab-top", has_text="finished").wait_for()
+    expect(box).to_be_focused()
+    read = chat.aria_snapshot()
+    said = ["finished", "Went on in kernel", "you: restarted", "refund(order=42", "the second", "I was told: be brief."]
+    places = [read.index(text) for text in [*said, "message to the run", "how it went"]]
+    assert places == sorted(places), read
+    assert (gates.folder / "refunds").read_text() == "42\n"
+    shoot(chat, "08-chat-after-restart-light")
+
+
+def test_what_was_said_stands_once_live_reopened_as_html_as_pdf_and_without_styles(
+    open_cells, gates, lab, browser, open_notebook, shoot
+):
+    def once(text):
+        said = ("I look the order up first.", "From $5 to $6", "oolong", "I was told: and green tea?")
+        assert [" ".join(text.replace("ﬁ", "fi").split()).count(each) for each in said] == [1] * len(said), text
+
+    gates.open("reopened")
+    page = open_cells("%%turn lister\nreopened")
+    page.run_all()
+    chat = page.chat("%%turn")
+    chat.locator(".ab-top", has_text="finished").wait_for()
+    first = chat.locator(".ab-id").text_content()
+    page.run_cell("%%turn")
+    chat.get_by_role("button", name="Begin anew").click()
+    expect(chat.locator(".ab-id")).not_to_have_text(first)
+    expect(chat.locator(".ab-news")).to_be_hidden()
+    chat.get_by_placeholder("Ask something else…").wait_for()
+    say(chat, "and green tea?")
+    expect(page.saved_chat("%%turn")).to_contain_text("I was told")
+    # As in a front end that has none of JupyterLab's classes.
+    outputs = page.cell("%%turn").locator(".jp-OutputArea")
+    outputs.locator("[class*=jp-]").evaluate_all("(all) => all.forEach((each) => (each.className = ''))")
+    once(outputs.inner_text())
     page.save()
     page.shut_down()
+    expect(chat.get_by_role("alert")).to_contain_text("The kernel was shut down.")
     page.page.close()
+
     page = open_notebook(page.name)
-    shown = page.saved_chat("--run reopened")
-    expect(shown.locator(".ab-agent").last).to_contain_text("I was told")
-    expect(page.page.get_by_text("Loading widget").locator("visible=true")).to_have_count(0)
+    page.saved_chat("%%turn").get_by_text("how it went").click()
+    expect(page.saved("%%turn").locator(".ab-ran", has_text="hold")).to_be_visible()
+    expect(page.cell("%%turn").get_by_text("widget").locator("visible=true")).to_have_count(0)
+    assert page.violations(page.saved_chat("%%turn")) == []
     shoot(page.page, "08-chat-reopened-light")
+    once(page.saved_chat("%%turn").locator(".ab-talk").inner_text())
+
+    html, _ = HTMLExporter(exclude_input=True).from_filename(str(lab.notebooks / page.name))
+    with browser.new_context(offline=True) as context:
+        shown = context.new_page()
+        shown.set_content(html, wait_until="domcontentloaded")
+        once(shown.inner_text("body"))
+        shoot(shown, "08-chat-html")
+        once(" ".join(each.extract_text() for each in PdfReader(BytesIO(shown.pdf())).pages))
+        shown.locator("style, script").evaluate_all("(all) => all.forEach((each) => each.remove())")
+        once(shown.inner_text("body"))
+        shoot(shown, "08-chat-without-styles")

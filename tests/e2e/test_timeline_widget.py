@@ -87,7 +87,7 @@ def test_the_stop_button_frees_a_waiting_cell_and_the_run_goes_on(open_cells, ga
 
 
 def test_a_run_ends_in_its_widget_with_no_further_cell_executed(open_cells, gates, shoot):
-    page = open_cells("%%turn holder --run alone\nalone")
+    page = open_cells("%%turn holder --run alone --timeline\nalone")
     page.run_all()
     page.await_all()
     widget = page.widget("alone")
@@ -95,13 +95,13 @@ def test_a_run_ends_in_its_widget_with_no_further_cell_executed(open_cells, gate
     expect(page.saved("alone")).not_to_be_visible()
     shoot(widget, "02-running-light")
     gates.open("alone")
-    widget.locator(".ab-state", has_text="finished").wait_for()
+    page.chat("alone").locator(".ab-top", has_text="finished").wait_for()
     expect(widget.locator(".ab-ran", has_text="hold")).to_have_count(1)
     expect(widget.locator(".ab-running")).to_have_count(0)
 
 
 def test_a_chip_shows_its_record_which_stays_open_when_the_run_ends(open_cells, gates, shoot):
-    page = open_cells("%%turn holder --run chosen\nchosen")
+    page = open_cells("%%turn holder --run chosen --timeline\nchosen")
     page.run_all()
     widget = page.widget("chosen")
     widget.locator(".ab-running", has_text="hold").wait_for()
@@ -111,8 +111,8 @@ def test_a_chip_shows_its_record_which_stays_open_when_the_run_ends(open_cells, 
     record.get_by_text('"kind": "model"').wait_for()
     shoot(widget, "02-record-light")
     gates.open("chosen")
-    widget.locator(".ab-state", has_text="finished").wait_for()
-    expect(page.saved("chosen").locator(".ab-state")).to_contain_text("finished")
+    page.chat("chosen").locator(".ab-top", has_text="finished").wait_for()
+    expect(page.saved_chat("chosen").locator(".ab-state")).to_contain_text("finished")
     assert '"kind": "model"' in record.inner_text()
     record.get_by_role("button", name="close").click()
     record.wait_for(state="detached")
@@ -120,7 +120,7 @@ def test_a_chip_shows_its_record_which_stays_open_when_the_run_ends(open_cells, 
 
 def test_hostile_text_of_a_model_and_a_tool_is_text(open_cells, shoot):
     page = open_cells(
-        "%%turn echo --run hostile --wait\nhi", "book.get('hostile').timeline", "%graph hostile", "%journal hostile"
+        "%%turn echo --run hostile --timeline --wait\nhi", "book.get('hostile').timeline", "%graph hostile", "%journal hostile"
     )
     page.run_all()
     page.await_all()
@@ -135,7 +135,7 @@ def test_hostile_text_of_a_model_and_a_tool_is_text(open_cells, shoot):
 
 def test_keys_typed_in_the_widget_do_not_reach_the_notebook(open_cells, gates):
     gates.open("keys")
-    page = open_cells("%%turn holder --run keys --wait\nkeys", "'the last one'")
+    page = open_cells("%%turn holder --run keys --timeline --wait\nkeys", "'the last one'")
     page.run_all()
     page.await_all()
     before = page.cells.count()
@@ -149,19 +149,3 @@ def test_keys_typed_in_the_widget_do_not_reach_the_notebook(open_cells, gates):
     assert page.page.locator(".jp-MarkdownCell, .jp-RawCell").count() == 0
     # The arrow has walked to the next chip.
     assert page.page.evaluate("document.activeElement.dataset.column") == "1"
-
-
-def test_a_notebook_that_is_opened_again_without_its_kernel_shows_the_run(open_cells, gates, open_notebook, shoot):
-    gates.open("again")
-    page = open_cells("%%turn holder --run again --wait\nagain")
-    page.run_all()
-    page.await_all()
-    page.save()
-    page.shut_down()
-    page.page.close()
-    page = open_notebook(page.name)
-    shown = page.saved("--run again")
-    shown.locator(".ab-state", has_text="finished").wait_for()
-    expect(shown.locator(".ab-ran", has_text="hold")).to_be_visible()
-    expect(page.page.get_by_text("Loading widget").locator("visible=true")).to_have_count(0)
-    shoot(page.page, "02-reopened-light")

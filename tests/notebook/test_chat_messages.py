@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import reduce
 from itertools import count
 
 import pytest
@@ -145,7 +146,15 @@ def test_what_is_written_while_it_works_is_read_by_the_next_model_call(talk):
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert ended["queue"][0]["fate"] == "read by the model of round 3, position 0"
     assert "be brief" in texts(ended)
-    assert ended["box"].get("mode") is None
+    assert ended["box"] == {"mode": "follow_up", "hint": "Ask something else…"}
+
+
+def test_stop_ends_a_run_which_then_takes_no_message(talk):
+    comm = start(talk, "holder", "stopped")
+    assert chat(talk, comm)["frame"]["stop"]
+    assert ask(talk, comm, type="stop")["type"] == "done"
+    ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "cancelled")
+    assert ended["box"].get("mode") is ended["frame"].get("stop") is None
     refused = ask(talk, comm, type="say", mode="steer", text="too late", request="chat-2")
     assert refused["type"] == "error"
     assert "takes no more inputs" in refused["message"]
@@ -176,7 +185,7 @@ def test_the_text_of_a_model_comes_within_200_ms_and_gives_way_to_what_is_record
     comm = start(talk, "speaker", "spoken")
     chat(talk, comm)
     talk.open_gate("spoken-begin")
-    talk.until(lambda: "".join(piece(each) for each in drafts(talk, comm)) == "one two three ")
+    talk.until(lambda: reduce(with_piece, drafts(talk, comm), "") == "<p>one two three</p>\n")
     began = [float(line) for line in (talk.gates / "said").read_text().split()]
     # The best of three: one of them may meet a busy machine.
     assert min(heard.at - at for heard, at in zip(drafts(talk, comm), began, strict=True)) < 0.2
@@ -200,8 +209,9 @@ def drafts(kernel, comm):
     return [each for each in custom if each.content["data"]["content"]["type"] == "draft"]
 
 
-def piece(heard):
-    return heard.content["data"]["content"]["draft"]["text"]
+def with_piece(shown, heard):
+    told = heard.content["data"]["content"]
+    return shown[: told["at"]] + told["draft"]["text"]
 
 
 def test_a_call_is_approved_or_denied_in_the_chat(talk):
@@ -241,8 +251,8 @@ def test_a_person_says_in_the_chat_how_a_call_ended(talk, answer, state, said):
 def test_what_is_written_while_a_question_is_open_answers_it(talk):
     comm = start(talk, "asker", "asked")
     open_question = until_chat(talk, comm, lambda now: now["asks"])
-    assert open_question["box"]["mode"] == "answer"
-    subject = open_question["box"]["subject"]
+    assert "mode" not in open_question["box"]
+    subject = open_question["asks"][0]["subject"]
     assert ask(talk, comm, type="answer", subject=subject, text="blue")["type"] == "done"
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert texts(ended)[-3:] == ["Which colour?", "blue", "blue"]
@@ -250,7 +260,7 @@ def test_what_is_written_while_a_question_is_open_answers_it(talk):
 
 def test_a_wrong_answer_is_refused_in_the_chat_and_the_question_stays_open(talk):
     comm = start(talk, "counter", "counted")
-    subject = until_chat(talk, comm, lambda now: now["asks"])["box"]["subject"]
+    subject = until_chat(talk, comm, lambda now: now["asks"])["asks"][0]["subject"]
     refused = ask(talk, comm, type="answer", subject=subject, text="many")
     assert refused["type"] == "error"
     assert refused["message"].startswith("WrongAnswer: ")
@@ -289,7 +299,7 @@ def test_a_message_that_waits_behind_a_blocking_cell_is_heard_when_it_ends(talk)
 def test_a_chat_is_told_from_the_beginning_though_a_cell_blocks_the_kernel(talk):
     """What a view asks waits for the cell, so that it need not ask."""
     cell = talk.begin("run = book.start(holder, 'unasked-chat', run_id='unasked-chat')\ndisplay(run)\nrun.wait()")
-    comm = talk.until(lambda: len(cell.displays) == 4 and cell.chat)
+    comm = talk.until(lambda: len(cell.displays) == 2 and cell.chat)
     opened = talk.until(lambda: [each for each in talk.told(comm) if each["type"] == "snapshot"])[0]
     assert "id" not in opened
     talk.until(lambda: any("'who': 'hold'" in str(each) for each in talk.told(comm)))
@@ -313,18 +323,18 @@ def test_chat_of_a_run_shows_a_live_view_with_a_static_one(talk):
     start(talk, "greeter", "static-chat")
     talk.value("await book.get('static-chat')")
     live, saved = talk.execute("%chat static-chat").displays
-    assert live["data"]["text/plain"] == "<chat of static-chat>"
+    assert live["data"]["text/plain"] == "<live card>"
     assert set(saved["data"]) == {"text/html", "text/plain"}
     for text in saved["data"].values():
         assert "You said: static-chat" in text
         assert "<script" not in text
 
 
-def test_a_conversation_shows_its_chat_first(talk):
+def test_a_run_is_one_card(talk):
     cell = talk.execute("%%turn talker --run first --conversation --wait\nfirst")
     plain = [each["data"]["text/plain"] for each in cell.displays]
-    assert plain[0] == "<chat of first>"
-    assert plain[2] == "<Run first>"
+    assert plain[0] == "<live card>"
+    assert len(plain) == 2
     # In this cell still the static part has what was answered.
     updates = [each.content["data"]["text/plain"] for each in cell.outputs if each.kind == "update_display_data"]
     assert any("heard first" in text for text in updates)

@@ -181,8 +181,7 @@ def test_a_run_ends_with_no_further_cell_executed(kernel):
     executed = [each for each in kernel.heard if each.kind == "execute_input"]
     kernel.open_gate("alone")
     places = [each["transient"]["display_id"] for each in cell.displays[1::2]]
-    # The timeline's and the chat's static part, each in its place.
-    found = kernel.until(lambda: len(ends := ended(kernel, "alone")) == 2 and ends)
+    found = kernel.until(lambda: len(ends := ended(kernel, "alone")) == 1 and ends)
     assert executed == [each for each in kernel.heard if each.kind == "execute_input"]
     assert sorted(end.content["transient"]["display_id"] for end in found) == sorted(places)
 

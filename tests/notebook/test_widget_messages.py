@@ -50,7 +50,7 @@ def test_a_widget_brings_its_code_and_its_whole_style(kernel):
     (state,) = [
         each.content["data"]["state"]
         for each in kernel.heard
-        if each.kind == "comm_open" and each.content["comm_id"] == cell.widget
+        if each.kind == "comm_open" and each.content["comm_id"] == cell.chat
     ]
     assert "export default" in state["_esm"]
     for part in ("ab-chip", "ab-open", "ab-toggle"):
@@ -147,7 +147,7 @@ def test_a_display_is_followed_by_what_shows_where_no_kernel_runs(kernel):
     cell = start(kernel, "static")
     widget, saved, *_ = cell.displays
     assert set(widget["data"]) == {"application/vnd.jupyter.widget-view+json", "text/plain"}
-    assert widget["data"]["text/plain"] == "<Run static>"
+    assert widget["data"]["text/plain"] == "<live card>"
     assert set(saved["data"]) == {"text/html", "text/plain"}
     for text in saved["data"].values():
         assert "static" in text

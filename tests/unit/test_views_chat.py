@@ -10,8 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from views_stories import (
     Story,
+    before_the_kill,
     given_up,
     halted,
+    killed_after_the_result,
     killed_in_the_unsafe_tool,
     many_turns,
     quiet_turn,
@@ -20,10 +22,11 @@ from views_stories import (
 )
 
 from agentbook import Image, codec
-from agentbook.journal.records import Answer, Question
-from agentbook.views import chat_display
+from agentbook.journal.records import Answer, Question, Wait
+from agentbook.views import chat_display, markdown
+from agentbook.views.card import as_found
 from agentbook.views.chat import SIGNS, Ask, Chat, Said, build, written
-from agentbook.views.run_facts import LiveExecution, RunFacts
+from agentbook.views.run_facts import LiveExecution, RunFacts, StepFacts
 from agentbook.views.words import input_note
 
 HOSTILE = "<img src=x onerror=alert(1)></div><script>"
@@ -147,19 +150,22 @@ def test_an_output_that_nobody_has_said_yet_is_said() -> None:
 
 
 QUESTION = Ask("question", "q", "Which one?")
+LISTENS = {"agent": StepFacts(status="waiting", wait=Wait(modes=["steer", "follow_up"]))}
 BOXES = [
-    ("running", False, (), "steer", "say something: the next model call reads it"),
-    ("waiting", True, (), "follow_up", "say something: it begins the next turn"),
-    ("waiting", False, (QUESTION,), "answer", "answer: Which one?"),
-    ("halted", False, (), "steer", "say something: it is read once the run goes on"),
-    ("completed", False, (), None, "the run is completed: it takes no more messages"),
-    (None, False, (), None, "nothing can be said to a recorded run"),
+    ("running", {}, (), "steer", "Tell it something while it works…"),
+    ("running", {"listens": False}, (), None, ""),
+    ("waiting", {"steps": LISTENS}, (), "follow_up", "Your message…"),
+    ("waiting", {}, (QUESTION,), None, ""),
+    ("halted", {}, (), "steer", "Tell it something for when it goes on…"),
+    ("completed", {"finished": True, "conversation": True}, (), "follow_up", "Ask something else…"),
+    ("completed", {"finished": True}, (), None, "This run has ended. To ask something else, begin another."),
+    (None, {}, (), None, ""),
 ]
 
 
-@pytest.mark.parametrize(("status", "conversation", "asks", "mode", "hint"), BOXES)
-def test_the_box_says_what_becomes_of_what_is_typed(status, conversation, asks, mode, hint) -> None:
-    facts = replace(FACTS, status=status, conversation=conversation)
+@pytest.mark.parametrize(("status", "more", "asks", "mode", "hint"), BOXES)
+def test_the_box_says_what_becomes_of_what_is_typed(status, more, asks, mode, hint) -> None:
+    facts = replace(FACTS, status=status, **more)
     box = build([], facts, asks=asks).box
     assert (box.mode, box.hint) == (mode, hint)
 
@@ -189,7 +195,7 @@ def hostile_chat() -> Chat:
     spoken(story, 0, HOSTILE)
     story.result(story.intent(1, HOSTILE, value={HOSTILE: HOSTILE}), HOSTILE)
     story.claim(HOSTILE, "bbbb")
-    said = Said("r", "agent", "steer", HOSTILE, "queued", "⋯", HOSTILE, by=HOSTILE, open=True)
+    said = Said("r", "agent", "steer", HOSTILE, "queued", "⋯", HOSTILE, by=HOSTILE, open=True, unread=True)
     ask = Ask("halt", HOSTILE, HOSTILE, HOSTILE, do=HOSTILE)
     return build(story.records, replace(FACTS, agent=HOSTILE, input=HOSTILE), [said], [ask])
 
@@ -263,8 +269,8 @@ def test_each_part_that_changed_is_sent_whole() -> None:
     old, said = build([], FACTS), Said("r", "agent", "steer", "be brief", "queued", "⋯", "waiting", open=True)
     new = build([], replace(FACTS, status="waiting"), [said], [QUESTION])
     told = {message["type"]: message for message in chat_display.changes(old, new)}
-    assert set(told) == {"head", "queue", "asks", "box"}
-    assert told["box"]["box"] == {"mode": "answer", "hint": "answer: Which one?", "subject": "q"}
+    assert set(told) == {"head", "frame", "queue", "asks", "box"}
+    assert told["box"]["box"] == {"hint": ""}
     assert told["queue"]["queue"][0]["text"] == "be brief"
 
 
@@ -302,3 +308,63 @@ def test_the_repr_is_short() -> None:
 def test_an_image_is_named_and_not_spelled_out():
     said = codec.encode(["What is it?", Image(url="data:image/png;base64,AAAA"), Image(url="https://x.example/a.png")])
     assert written(said) == '["What is it?","(image)","(image https://x.example/a.png)"]'
+
+
+def called_anew() -> Story:
+    story = killed_in_the_unsafe_tool()
+    story.model(3)
+    story.tool(4, "refund", "unsafe")
+    return story
+
+
+def not_decided_yet() -> Story:
+    story = before_the_kill()
+    story.claim("kernel 4188", "b20c")
+    return story
+
+
+@pytest.mark.parametrize(
+    ("story", "lead", "news"),
+    [
+        (killed_in_the_unsafe_tool, "Went on in kernel 4188. Not paid twice.", "was not started again: refund."),
+        (not_decided_yet, "Went on in kernel 4188.", "Not repeated: search_orders, get_invoice, 2 answers"),
+        (called_anew, "Went on in kernel 4188.", "But later the run made another call of refund."),
+        (three_holders, "Went on in kernel 3.", "Run again: search."),
+        (killed_after_the_result, "Went on in kernel 2.", "if it was under way: 1 answer of the model."),
+    ],
+)
+def test_not_paid_twice_is_said_only_where_the_journal_shows_it(story, lead, news) -> None:
+    frame = build(story().records, FACTS).frame
+    assert (frame.lead, frame.unfolded) == (lead, True)
+    assert news in frame.news
+
+
+def test_nothing_ran_now_is_said_only_until_something_runs() -> None:
+    def news(status, cell_ran):
+        frame = build(many_turns(1).records, replace(FACTS, status=status)).frame
+        return as_found(frame, "finished", cell_ran, timeline=False, anew=True).news
+
+    assert news("completed", "2027-01-01T00:00:00Z").startswith("Nothing ran now")
+    assert news("running", "2027-01-01T00:00:00Z") == news("completed", "2025-01-01T00:00:00Z") == ""
+
+
+def test_an_open_question_stands_once_and_without_a_command() -> None:
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    story.add(Question.model_validate({"id": "q", "prompt": "Which one?", "schema": {}}))
+    html = chat_display.render_html(build(story.records, FACTS, asks=[replace(QUESTION, do="run.answer")]))
+    assert html.count("Which one?") == 1
+    assert "● needs you" in html
+    assert "run.answer" not in html
+
+
+def test_the_saved_copy_of_a_long_run_has_all_that_was_said() -> None:
+    assert "refund order 42" in chat_display.render_html(build(many_turns(300).records, FACTS))
+
+
+def test_markdown_loads_and_runs_nothing_wherever_it_is_cut() -> None:
+    text = f'**b** ![i](https://x.example/i) [j](javascript:go()) [k](/api) &#x202e;\n\n{HOSTILE}\n\n```"><img\nc\n```'
+    html = "".join(markdown.render(text[:end]) for end in range(len(text) + 1))
+    tags = {"p", "ul", "li", "em", "strong", "pre", "code", 'a href="https://x.example/i"'}
+    assert set(re.findall("<([^/][^>]*)>", html)) == tags
+    assert "\u202e" not in html

@@ -42,13 +42,13 @@ const entry = (seq, text, more = {}) => ({ id: String(seq), seq, kind: "agent", 
 
 test("a view asks for a snapshot when it renders, and shows what was said, called and how it was obtained", () => {
   const { model, el } = open();
-  assert.deepEqual(model.sent.map(({ type }) => type), ["snapshot"]);
+  assert.deepEqual(model.sent.map(({ type, part }) => [type, part]), [["snapshot", undefined], ["snapshot", "timeline"]]);
   assert.match(el.querySelector(".ab-person").textContent, /you.*refund order 42/);
   const calls = [...el.querySelectorAll(".ab-call summary")].map((one) => one.textContent);
   assert.deepEqual(calls, [
-    "search_orders safe ■ ran · 41 ms",
-    "get_invoice safe ↺ replayed",
-    "refund unsafe ⚡ may have happened: not run again",
+    'search_orders() → "ok" 41 ms',
+    'get_invoice() → "ok" not repeated',
+    "refund(order=42, cents=5900) ⚡ may have happened: not run again",
   ]);
   assert.match(el.querySelector(".ab-note").textContent, /taken over by kernel 4188/);
   assert.match(el.querySelector(".ab-call:nth-of-type(4) .ab-how, .ab-is-interrupted").title, /not started a second time/);
@@ -56,12 +56,12 @@ test("a view asks for a snapshot when it renders, and shows what was said, calle
 
 test("what a model, a tool or a person wrote is text", () => {
   const asks = [{ ...halt, title: HOSTILE, detail: HOSTILE }];
-  const queue = [{ id: "r", step: "agent", mode: "steer", text: HOSTILE, state: "queued", sign: "⋯", fate: HOSTILE, by: HOSTILE, open: true }];
-  const entries = [entry(1, HOSTILE), entry(2, "", { kind: "call", who: HOSTILE, state: "ran", given: HOSTILE, gave: HOSTILE })];
+  const queue = [{ id: "r", step: "agent", mode: "steer", text: HOSTILE, state: "queued", sign: "⋯", fate: HOSTILE, by: HOSTILE, open: true, unread: true }];
+  const entries = [entry(1, HOSTILE), entry(3, "", { html: `${HOSTILE}<a href="javascript:go()" onclick="go()">a</a>` }), entry(2, "", { kind: "call", call: HOSTILE, how: HOSTILE, error: HOSTILE, state: "ran", given: HOSTILE, gave: HOSTILE })];
   const { model, el } = open({ asks, queue, entries, box: { mode: "steer", hint: HOSTILE } });
   model.tell({ type: "draft", draft: { id: "agent", where: HOSTILE, text: HOSTILE }, at: 0 });
-  model.tell({ type: "head", head: { run: HOSTILE, agent: HOSTILE, status: "running", headline: HOSTILE, detail: "" } });
-  assert.equal(el.querySelectorAll("img").length, 0);
+  model.tell({ type: "frame", frame: { title: HOSTILE, state: HOSTILE, lead: HOSTILE, news: HOSTILE, summary: HOSTILE } });
+  assert.equal(el.querySelectorAll("img, [href], [onclick]").length, 0);
   assert.equal(dom.window.hacked, undefined);
   assert.ok(el.textContent.includes(HOSTILE));
 });
@@ -86,7 +86,7 @@ test("a call that the reader opened stays open when it changes", () => {
 test("text that comes is put together, said twice does no harm, and a gap is shown", () => {
   const { model, el } = open();
   const piece = (text, at) => model.tell({ type: "draft", draft: { id: "agent", where: "round 2 · live", text }, at });
-  const shown = () => el.querySelector(".ab-draft .ab-text").firstChild.data;
+  const shown = () => el.querySelector(".ab-draft .ab-md").firstChild.data;
   piece("I could ", 0);
   piece("not 🙂 ", 8);
   piece("not 🙂 ", 8);
@@ -105,7 +105,7 @@ test("the draft of a later call takes the place of the one before", () => {
   const { model, el } = open();
   model.tell({ type: "draft", draft: { id: "agent", where: "round 2 · live", text: "old" }, at: 0 });
   model.tell({ type: "draft", draft: { id: "agent", where: "round 3 · live", text: "new" }, at: 0 });
-  assert.deepEqual([...el.querySelectorAll(".ab-draft")].map((one) => one.textContent), ["billing · round 3 · livenew▍"]);
+  assert.deepEqual([...el.querySelectorAll(".ab-draft")].map((one) => one.textContent), ["billing:new▍"]);
 });
 
 test("what comes before the snapshot is shown after it", () => {
@@ -128,10 +128,10 @@ test("what every view was told before a view opens is shown in it, with no quest
   const el = document.createElement("div");
   chat.render({ model, el });
   assert.deepEqual([...el.querySelectorAll(".ab-text")].map((one) => one.textContent), ["one", "two"]);
-  assert.deepEqual(model.sent, []);
+  assert.equal(model.last("snapshot"), undefined);
   forget();
   chat.render({ model, el });
-  assert.equal(model.sent.length, 1);
+  assert.ok(model.last("snapshot"));
 });
 
 test("of what was told too long ago nothing is kept: a view asks", () => {
@@ -169,7 +169,7 @@ test("a text that was refused stays, with why, and is the same message when it i
   assert.notEqual(model.last("say").id, first.id);
   model.tell({ type: "done", id: model.last("say").id });
   write(el, "something else");
-  button(el, "Follow up").click();
+  button(el, "Send when it is done").click();
   assert.notEqual(model.last("say").request, first.request);
   assert.equal(model.last("say").mode, "follow_up");
 });
@@ -190,11 +190,11 @@ test("shift enter and a word that is being composed send nothing", () => {
   assert.equal(model.last("say"), undefined);
 });
 
-test("h7: while a question is open, what is typed answers it", () => {
+test("a question has a field of its own, and no box beside it", () => {
   const asks = [{ kind: "question", subject: "q", title: "Which one?", detail: "", choices: [], wanted: "string", do: "" }];
-  const { model, el } = open({ asks, box: { mode: "answer", hint: "answer: Which one?", subject: "q" } });
-  assert.equal(el.querySelector("textarea").placeholder, "answer: Which one?");
-  press(write(el, "the second"), "Enter");
+  const { model, el } = open({ asks, box: { hint: "" } });
+  assert.equal(el.querySelector(".ab-box").hidden, true);
+  press(Object.assign(el.querySelector(".ab-ask input"), { value: "the second" }), "Enter");
   assert.deepEqual((({ type, subject, text }) => [type, subject, text])(model.last("answer")), ["answer", "q", "the second"]);
   assert.equal(button(el, "Answer").className, "ab-main");
 });
@@ -255,33 +255,31 @@ test("a card in which somebody writes stays when another one comes", () => {
   assert.equal(el.querySelector(".ab-ask"), null);
 });
 
-test("each input has its fate, and one that nobody has read can be withdrawn", () => {
+test("a message that nobody has read can be withdrawn", () => {
   const queue = [
     { id: "a", step: "agent", mode: "steer", text: "be brief", state: "done", sign: "✓", fate: "read by the model of round 2, position 0" },
-    { id: "b", step: "agent", mode: "follow_up", text: "and email me", state: "queued", sign: "⋯", fate: "waiting", open: true },
+    { id: "b", step: "agent", mode: "follow_up", text: "and email me", state: "queued", sign: "⋯", fate: "waiting", open: true, unread: true },
   ];
   const { model, el } = open({ queue });
   const cards = [...el.querySelectorAll(".ab-said")];
-  assert.match(cards[0].textContent, /steer “be brief”✓ read by the model of round 2, position 0/);
-  assert.equal(cards[0].querySelector("button"), null);
-  assert.equal(cards[0].querySelector("abbr").title, read("chat").words.terms.round);
-  cards[1].querySelector("button").click();
+  assert.deepEqual(cards.map((one) => one.textContent), ["you:and email mewaiting withdraw"]);
+  cards[0].querySelector("button").click();
   assert.deepEqual([model.last("withdraw").request, model.last("withdraw").step], ["b", "agent"]);
   model.tell({ type: "error", id: model.last("withdraw").id, message: "UsageError: too late" });
   assert.match(el.querySelector(".ab-said .ab-wrong").textContent, /too late/);
 });
 
 test("a run that has ended takes no more, and says so", () => {
-  const { model, el } = open({ box: { hint: "the run is completed: it takes no more messages" } });
-  const field = el.querySelector("textarea");
-  assert.equal(field.disabled, true);
-  assert.equal(field.placeholder, "the run is completed: it takes no more messages");
+  const { model, el } = open({ box: { hint: "This run has ended." } });
+  assert.equal(el.querySelector(".ab-say").hidden, true);
+  assert.equal(el.querySelector(".ab-box .ab-fate").textContent, "This run has ended.");
   press(write(el, "x"), "Enter");
   assert.equal(model.last("say"), undefined);
 });
 
 test("a kernel that does not hear within half a second is said to be busy with a cell", async () => {
   const { model, el } = open();
+  model.widget_manager.kernel = { status: "busy" };
   const busy = el.querySelector(".ab-busy");
   press(write(el, "be brief"), "Enter");
   await pause(100);
@@ -338,7 +336,7 @@ test("two views of one widget do not take each other's answers", () => {
 });
 
 test("every control has a name", () => {
-  const queue = [{ id: "b", step: "agent", mode: "steer", text: "x", state: "queued", sign: "⋯", fate: "waiting", open: true }];
+  const queue = [{ id: "b", step: "agent", mode: "steer", text: "x", state: "queued", sign: "⋯", fate: "waiting", open: true, unread: true }];
   const { el } = open({ asks: [halt], queue });
   for (const control of el.querySelectorAll("button, textarea, input")) {
     assert.ok(control.getAttribute("aria-label") || control.textContent, control.outerHTML);
@@ -352,4 +350,24 @@ test("a view that is closed listens no more and leaves nothing", async () => {
   assert.equal(model.heard.size, 0);
   assert.equal(el.childElementCount, 0);
   await pause(600);
+});
+
+test("what was sent to a kernel that is gone is in the next card of the run, as the same message", () => {
+  const { model, el, close } = open();
+  press(write(el, "be brief"), "Enter");
+  model.others.get("comm_live_update")();
+  assert.equal(el.querySelector(".ab-box .ab-wrong").textContent, "✗ The kernel was restarted. Run this cell again, then send this.");
+  close();
+  const next = open();
+  press(next.el.querySelector("textarea"), "Enter");
+  assert.deepEqual({ ...next.model.last("say"), id: 0 }, { ...model.last("say"), id: 0 });
+});
+
+test("where no front end tells, a kernel's silence is said while its run is at work", (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const { model, el } = open();
+  t.mock.timers.tick(10_000);
+  assert.match(el.querySelector(".ab-busy").textContent, /The kernel does not answer/);
+  model.tell({ type: "alive" });
+  assert.equal(el.querySelector(".ab-busy").hidden, true);
 });

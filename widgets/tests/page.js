@@ -24,11 +24,12 @@ export class Model {
       return { el, remove: () => (this.removed += 1) };
     },
   };
-  on = (event, callback) => this.heard.add(callback);
+  others = new Map();
+  on = (event, callback) => (event === "msg:custom" ? this.heard.add(callback) : this.others.set(event, callback));
   off = (event, callback) => this.heard.delete(callback);
   send = (message) => this.sent.push(message);
   tell = (message) => [...this.heard].forEach((callback) => callback(structuredClone(message)));
-  last = (type) => this.sent.filter((message) => message.type === type).at(-1);
+  last = (type, part) => this.sent.filter((message) => message.type === type && message.part === part).at(-1);
 }
 
 // Renders a widget, and answers its question with a snapshot if there is one.
