@@ -53,7 +53,8 @@ def lags(folder: Path, records: int, rate: int) -> dict[str, float]:
     try:
         _execute(kernel, SETUP.format(url=server.target.url))
         with _heard(server.target.url) as heard:
-            widget = _execute(kernel, f"book.start(ticking, [{records}, {rate}], run_id='live')").widget
+            begin = f"book.start(ticking, [{records}, {rate}], run_id='live')"
+            widget = _execute(kernel, f"{begin}\n%timeline live").widget
             kernel.send(widget, {"type": "snapshot", "id": "view.1"})
             with _undisturbed():
                 kernel.until(_completed(kernel, widget), records / rate + 60)

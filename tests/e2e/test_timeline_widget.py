@@ -119,9 +119,8 @@ def test_a_chip_shows_its_record_which_stays_open_when_the_run_ends(open_cells, 
 
 
 def test_hostile_text_of_a_model_and_a_tool_is_text(open_cells, shoot):
-    page = open_cells(
-        "%%turn echo --run hostile --timeline --wait\nhi", "book.get('hostile').timeline", "%graph hostile", "%journal hostile"
-    )
+    others = "book.get('hostile').timeline", "%graph hostile", "%journal hostile"
+    page = open_cells("%%turn echo --run hostile --timeline --wait\nhi", *others)
     page.run_all()
     page.await_all()
     widget = page.widget("--run hostile")
