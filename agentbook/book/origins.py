@@ -8,10 +8,10 @@ import logging
 import os
 import socket
 import sys
+import threading
 import warnings
 from collections.abc import Generator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Literal
 
@@ -23,13 +23,20 @@ log = logging.getLogger(__name__)
 
 _SERVER_SECONDS = 2.0
 
-_given: ContextVar[Origin | None] = ContextVar("origin", default=None)
+
+class _Given(threading.local):
+    """Of one thread, not of a context: the tools of a run would inherit that, and start their runs as the cell's."""
+
+    origin: Origin | None = None
+
+
+_given = _Given()
 
 
 def here() -> Origin | None:
     """Return the notebook and the cell that are being run; None outside of a kernel."""
-    if _given.get() is not None or process_kind() != "kernel":
-        return _given.get()
+    if _given.origin is not None or process_kind() != "kernel":
+        return _given.origin
     shell = sys.modules["IPython"].get_ipython()
     request = shell.get_parent()
     said = request.get("metadata", {})
@@ -48,11 +55,11 @@ def here() -> Origin | None:
 @contextmanager
 def acting_for(origin: Origin | None) -> Generator[None]:
     """Have `here` return this within the block: a button or a child process acts for a cell."""
-    token = _given.set(origin)
+    before, _given.origin = _given.origin, origin
     try:
         yield
     finally:
-        _given.reset(token)
+        _given.origin = before
 
 
 @functools.lru_cache(maxsize=1)

@@ -472,6 +472,7 @@ class Run(Readable, Approving, Selecting):
         await rule(self.book.connection, self.id, ruling, redactor=self.book.redactor)
 
     def _submit(self, mode: str, content: object, request_id: str | None, step: str | None, by: str | None) -> Input:
+        self.book._take_up_finished(self.id)  # pyright: ignore[reportPrivateUsage] - of one package
         identity = request_id if request_id is not None else new_run_id()
         given, dropped = self.book.service.call(self._submitted, mode, content, identity, step, by)
         if dropped:

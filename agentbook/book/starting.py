@@ -91,6 +91,17 @@ class Serving:
         elif resumed and whose(run.origin, here()) != "other":
             book.service.call(storage.change, book.connection, run.run, _for_any_code)
 
+    def _take_up_finished(self, run_id: str) -> None:
+        """Have this kernel answer what is said to a finished ``%%turn`` of its notebook that no process has."""
+        book = self._open_book()
+        if run_id in book.worker.known.runs or (now := here()) is None:
+            return
+        current = book.service.call(storage.load, book.connection, run_id)
+        if current is None or not (run := current.snapshot).finished or whose(run.origin, now) != "own":
+            return
+        if book.service.call(ask_owner, book.connection, run) == "gone" and (what := self._defined(run, True)):
+            self._adopt(run_id, what)
+
     def _mended(self, started: Started, resumed: bool) -> Startable | None:
         """Return what has taken the place of an object. One that was made for another run has not."""
         old, registered = started.what, self._open_book().worker.known.registered

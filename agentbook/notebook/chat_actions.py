@@ -59,6 +59,7 @@ async def act(run: Run, asked: Mapping[str, object]) -> bool:
 
 async def _say(run: Run, request: str, mode: str, text: str) -> None:
     connection, redactor = run.book.connection, run.book.redactor
+    await asyncio.to_thread(run.book._take_up_finished, run.id)  # pyright: ignore[reportPrivateUsage] - of one package
     stored, created = await inputs.submit(
         connection, run.id, None, request_id=request, mode=mode, content=text, redactor=redactor
     )

@@ -28,7 +28,7 @@ from agentbook.authoring import Agent
 from agentbook.book import Book, Input, Run
 from agentbook.book.answers import answer_in_words, json_or_text, what_next
 from agentbook.book.loop_thread import detached, interrupted
-from agentbook.book.origins import here
+from agentbook.book.origins import here, whose
 from agentbook.crashlab import failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install
 from agentbook.errors import AgentbookError, ConfigError, RunNotFound
@@ -37,12 +37,13 @@ from agentbook.notebook.example_agent import clerk
 from agentbook.notebook.journal_table import shown_in_short
 from agentbook.notebook.laboratory import laboratory, place, show_laboratory
 from agentbook.notebook.tool_output import printed
-from agentbook.notebook.turns import TurnCell, last_run, take_up_own, trail
+from agentbook.notebook.turns import TurnCell, last_run, trail
 from agentbook.notebook.widgets import RunCard, settle, show_graph, show_timeline
 from agentbook.recordings.recording import Models
 from agentbook.runs import storage
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, STEP_BOUNDS, bounds_in
 from agentbook.runs.snapshots import TERMINAL, Origin
+from agentbook.worker.ownership import ask_owner
 
 _RESUMED = {
     "dispatched": "dispatched: the next free worker that knows its agent goes on",
@@ -174,6 +175,17 @@ async def shown_until_it_ends(run: Run, card: RunCard | None = None, *, waits: b
             await asyncio.wait([asyncio.wrap_future(settle(run))], timeout=_SHOWN_SECONDS)
 
 
+class _ShownRun(Run):
+    """The value of a ``%%turn`` cell: its run, displayed as the cell has found it."""
+
+    def __init__(self, card: RunCard) -> None:
+        super().__init__(card.run.book, card.run.id)
+        self._card = card
+
+    def _ipython_display_(self) -> None:
+        self._card.show()
+
+
 class Arguments(argparse.ArgumentParser):
     """A parser whose errors are what IPython shows as one line.
 
@@ -255,7 +267,7 @@ class TurnMagics(AgentbookMagics):
         self.kept(run, given.name)
         anew = None if given.run else lambda: self.kept(turn.anew(self.agent_of(given.agent)), given.name)
         card = RunCard(run, found=found, timeline=given.timeline, anew=anew)
-        return shown_until_it_ends(run, card, waits=found is not None) if given.wait else card
+        return shown_until_it_ends(run, card, waits=found is not None) if given.wait else _ShownRun(card)
 
     @line_magic
     @no_var_expand
@@ -300,9 +312,7 @@ class TurnMagics(AgentbookMagics):
             raise UsageError(
                 f"there is no run {word!r} in this book: %runs lists them. If it is text, name a run before it"
             )
-        run = run or self.handle(None)
-        take_up_own(run)
-        return run, text
+        return run or self.handle(None), text
 
 
 def _looks_like_an_id(word: str) -> bool:
@@ -416,9 +426,14 @@ def _taking(magic: str) -> Arguments:
 
 
 def _say_who_is_missing(run: Run) -> None:
-    kind = run.info.type
-    if kind not in run.book.worker.types and run.status == "running":
-        print(f"waiting for a worker that knows {kind}: run the cell that defines it, then this one again")  # noqa: T201
+    book, snapshot = run.book, run._snapshot()  # pyright: ignore[reportPrivateUsage] - of one package
+    if snapshot.status != "running" or snapshot.driver != "worker" or run.id in book.worker.known.runs:
+        return
+    if book.service.call(ask_owner, book.connection, snapshot) != "gone":
+        if snapshot.origin is not None and whose(snapshot.origin, here()) == "other":
+            _say(f"Run {run.id} stays with {snapshot.origin.name}, whose kernel is running.")
+    elif snapshot.type not in book.worker.known.registered:
+        _say(f"waiting for a worker that knows {snapshot.type}: run the cell that defines it, then %resume {run.id}")
 
 
 @magics_class
@@ -473,6 +488,7 @@ class PeopleMagics(AgentbookMagics):
     def _answered(self, run: Run, answer: Input) -> Input:
         for line in what_next(run, "%"):
             _say(line)
+        _say_who_is_missing(run)
         return answer
 
     @line_magic

@@ -50,13 +50,6 @@ def last_run(book: Book) -> Run:
     raise UsageError("This notebook has no run yet. Begin one with %%turn, or name one: %runs lists them.")
 
 
-def take_up_own(run: Run) -> None:
-    """Have this kernel answer what is said to a finished ``%%turn`` of its notebook, with the agent as it is now."""
-    snapshot = run._snapshot()  # pyright: ignore[reportPrivateUsage] - of one package
-    if snapshot.finishes and snapshot.finished and whose(snapshot.origin, here()) == "own":
-        run.book.renew(run.id, resumed=True, begin=True)
-
-
 @dataclass(slots=True)
 class TurnCell:
     """One execution of a ``%%turn`` cell.

@@ -335,7 +335,9 @@ def row_note(lane: Lane, found: Index, facts: RunFacts) -> str:
         fares = "cut off"
     if any(refused.claim == lane.claim for refused in facts.refused):
         fares = "stalled"
-    code = f" · {words.other_code(facts.agent)}" if lane.claim in found.other_code else ""
+    code = ""
+    if lane.claim in found.other_code:
+        code = f" · {words.other_code(facts.agent, facts.taken_by.get(found.claims[lane.claim].code or ''))}"
     return f"claim {short(lane.claim)} · record {lane.seq}{code}" + (f" · {fares}" if fares else "")
 
 

@@ -400,8 +400,10 @@ def fence(claim: str, seq: int, older: str) -> str:
     return f"fence · claim {claim} at record {seq}: {older} can write nothing more to this run, even if it wakes up"
 
 
-def other_code(agent: str | None) -> str:
+def other_code(agent: str | None, notebook: str | None = None) -> str:
     """Of a holder whose code differs from that of the holder before it."""
+    if notebook is not None:
+        return f"by {visible(notebook, 80)}, whose `{visible(agent or 'agent')}` is other code"
     return f"its {visible(agent or 'agent')} is other code"
 
 

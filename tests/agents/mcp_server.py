@@ -70,4 +70,5 @@ if __name__ == "__main__":
     if len(sys.argv) > 1:
         server.run("streamable-http", host="127.0.0.1", port=int(sys.argv[1]))
     else:
+        print("the shop is open", flush=True)
         server.run()

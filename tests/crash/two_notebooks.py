@@ -46,9 +46,9 @@ book.register(billing)
 '''
 
 
-def _notebook(folder: Path, name: str, runs: int, kills: int, chance: random.Random) -> list[str]:
+def _notebook(folder: Path, name: str, runs: int, kills: int, seed: int) -> list[str]:
     """Run All, until it comes to its end. Return the ids of the cells' runs."""
-    path = folder / f"{name}.ipynb"
+    path, chance = folder / f"{name}.ipynb", random.Random(f"{seed}{name}")
     path.touch()
     # A short ack wait has the task of a killed kernel come to the other one before the restart is over.
     kernel = Kernel(folder, JPY_SESSION_NAME=str(path), AGENTBOOK_ACK_WAIT="2", AGENTBOOK_SERVER_GRACE="60")
@@ -74,7 +74,7 @@ def storm(folder: Path, runs: int, kills: int, seed: int) -> str:
     """Check that each call was made by its run's own notebook, and no refund twice. Return what was counted."""
     try:
         with ThreadPoolExecutor() as pool:
-            both = {name: pool.submit(_notebook, folder, name, runs, kills, random.Random(f"{seed}{name}")) for name in "ab"}
+            both = {name: pool.submit(_notebook, folder, name, runs, kills, seed) for name in "ab"}
         owners = {run: name for name, ids in both.items() for run in ids.result()}
     finally:
         embedded.down(Settings(dir=folder / "store"), force=True)
@@ -83,7 +83,7 @@ def storm(folder: Path, runs: int, kills: int, seed: int) -> str:
     assert [call for call in calls if owners.get(call[2]) != call[0]] == []
     refunds = Counter(run for _, tool, run in calls if tool == "refund")
     assert max(refunds.values()) == 1
-    return f"{len(owners)} runs, {2 * kills} kills, {len(calls)} calls, {len(refunds)} refunds: each by its own notebook"
+    return f"{len(owners)} runs, {2 * kills} kills, {len(calls)} calls, {len(refunds)} refunds: each by its notebook"
 
 
 if __name__ == "__main__":

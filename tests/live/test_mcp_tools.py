@@ -171,3 +171,8 @@ def test_a_late_call_is_cancelled_at_the_server_which_ends_with_the_book(shop, t
     assert alive(process_of(who))
     shop.close()
     until(lambda: not alive(process_of(who)))
+
+
+def test_a_line_that_a_server_prints_is_no_error(caplog):
+    assert mcp_tools(COMMAND)
+    assert [record.message for record in caplog.records if record.exc_info] == []

@@ -123,8 +123,6 @@ def test_an_interrupt_frees_the_waiting_cell_and_the_run_goes_on(kernel, code, g
     cell = interrupted(kernel, f"print('waiting')\n{code}")
     (text,) = cell.errors
     assert f"Run {gate} goes on without this cell. End it: %cancel {gate}" == text
-    for way in ("`await run`", "`run`", "`run.cancel()`"):
-        assert way in text
     assert status(kernel, gate) == "'running'"
     kernel.open_gate(gate)
     assert kernel.value(code) == "'done'"
@@ -132,7 +130,7 @@ def test_an_interrupt_frees_the_waiting_cell_and_the_run_goes_on(kernel, code, g
 
 def test_an_interrupt_frees_a_turn_that_waits(kernel):
     cell = interrupted(kernel, "%%turn holder --run cut-turn --wait\ncut-turn")
-    assert "which goes on" in cell.errors[0]
+    assert cell.errors == ["Run cut-turn goes on without this cell. End it: %cancel cut-turn"]
     kernel.open_gate("cut-turn")
     again = kernel.execute("%%turn holder --run cut-turn --wait\ncut-turn")
     assert again.result["text/plain"] == "'done'"

@@ -206,7 +206,7 @@ def test_attach_says_which_cell_is_missing(kernel):
         "elsewhere = [stranger]\ndel stranger"
     )
     cell = kernel.execute("run = %attach strange\nrun")
-    assert cell.text == "waiting for a worker that knows stranger: run the cell that defines it, then this one again\n"
+    assert cell.text == "waiting for a worker that knows stranger: run the cell that defines it, then %resume strange\n"
     assert not kernel.execute("(stranger,) = elsewhere\nrun = %attach strange").text
     assert value_of(kernel.execute("await run")) == "'done'"
 

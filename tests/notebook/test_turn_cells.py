@@ -90,7 +90,7 @@ def test_a_moved_notebook_keeps_its_runs_though_another_takes_its_name_and_a_cop
 
 def test_an_id_of_another_notebook_is_never_used_without_saying_whose_it_is(kernel):
     turn(kernel, "hello", "--run ada", cellId="a")
-    plain = ["await book.start(talker, 'x', run_id='ben')", "async with book.run('carla'):\n    pass"]
+    plain = ["book.start(talker, 'x', run_id='ben')", "async with book.run('carla') as r:\n    await r.complete(1)"]
     assert [ran(kernel, code, cellId="a").text for code in plain * 2] == [""] * 4
     opened(kernel, "other.ipynb", "b")
     assert "Run ada belongs to first.ipynb" in ran(kernel, "%%turn talker --run ada\nother", cellId="b").text
@@ -109,7 +109,7 @@ def test_another_notebook_gets_a_run_only_when_its_kernel_is_gone_and_says_so(ke
     second.stop()
     cell = ran(kernel, "%resume theirs --wait")
     assert "begun by talk.ipynb. It goes on with this notebook's `clerk`" in cell.text
-    assert "by first.ipynb, whose `clerk` is other code" in " ".join(kernel.value("book.get('theirs').timeline").split())
+    assert "by first.ipynb, whose `clerk` is other code" in kernel.value("book.get('theirs').timeline")
 
 
 def test_an_answered_turn_is_finished_everywhere_until_it_is_asked_something_else(kernel):
@@ -121,6 +121,7 @@ def test_an_answered_turn_is_finished_everywhere_until_it_is_asked_something_els
         "bool([each async for each in run.stream()])", "bool(run.check())",
     ):  # fmt: skip
         assert kernel.value(true) == "True", true
+    ran(kernel, "book.unregister(talker)")  # as after a restart
     ran(kernel, "%followup And carla?")
     assert kernel.value("await run").endswith("ben? | And carla?'")
     assert kernel.value(f"book.purge({name!r}) or run.status") == "'purged'"
@@ -162,5 +163,6 @@ def test_a_child_that_cannot_begin_says_why(kernel):
 
 
 @pytest.mark.crash
+@pytest.mark.timeout(180)
 def test_no_run_meets_the_code_of_another_notebook_however_kernels_are_killed(tmp_path):
     storm(tmp_path, runs=6, kills=1, seed=1)
