@@ -9,9 +9,6 @@ BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 SUITE := $(wildcard tests notebooks)
 
-# nbval takes part only where there is a notebook; cells run on the venv's own kernel.
-NBVAL := $(if $(wildcard notebooks/*.ipynb),--nbval --nbval-current-env --nbval-cell-timeout 60 \
-	$(addprefix --nbval-sanitize-with ,$(wildcard notebooks/nbval.cfg)))
 LEFT_OUT := --ExecutePreprocessor.store_widget_state=False --ExecutePreprocessor.record_timing=False \
 	--ClearMetadataPreprocessor.enabled=True --ClearMetadataPreprocessor.clear_cell_metadata=False \
 	--ClearMetadataPreprocessor.preserve_nb_metadata_mask=kernelspec
@@ -49,10 +46,10 @@ arrows: setup
 # pytest comes last, so that its closing line is the one to read.
 test: setup lint types arrows
 	@$(NODE_TESTS)
-	$(PYTEST) $(NBVAL) $(ARGS) $(SUITE)
+	$(PYTEST) $(ARGS) $(SUITE)
 
 notebooks: setup
-	$(PYTEST) $(NBVAL) $(ARGS) notebooks
+	$(PYTEST) $(ARGS) notebooks
 
 # Written back with their outputs; what differs from run to run for no reason is left out, and the widgets' state,
 # with which nbconvert would show widgets instead of what stands for them.

@@ -5,6 +5,7 @@ import { bdi, make, viewName } from "./dom.js";
 import { rendering } from "./shell.js";
 
 const HOW = { crash: "kill it (SIGKILL)", stall: "let it stand still (SIGSTOP)" };
+const BEGIN = { crash: "Begin, and kill it there", stall: "Begin, and stop it there" };
 const NEXT = { take_over: "Have another process take over", wake: "Wake the first process" };
 
 class Laboratory {
@@ -74,7 +75,8 @@ class Laboratory {
     const ways = Object.entries(HOW).map(([name, word]) =>
       make("label", {}, make("input", { type: "radio", name: `${this.id}-how`, value: name, checked: name === "crash" }), ` ${word}`),
     );
-    this.start = make("button", { class: "ab-main", type: "submit" }, "Begin");
+    this.start = make("button", { class: "ab-main", type: "submit" }, BEGIN.crash);
+    for (const way of ways) way.addEventListener("change", ({ target }) => (this.start.textContent = BEGIN[target.value]));
     const line = (...children) => make("div", { class: "ab-line" }, ...children);
     this.form.replaceChildren(
       line(this.agent.parentNode, make("label", { class: "ab-grow" }, "message ", this.text)),

@@ -22,10 +22,11 @@ is what ``%crash FAILPOINT --kernel`` does.
 from __future__ import annotations
 
 from agentbook.crashlab.faults import Fault, crash, failpoints, parse_fault, stall
-from agentbook.crashlab.processes import HolderProcess, TwoHolders, holder, two_holders
+from agentbook.crashlab.processes import HolderProcess, TwoHolders, empty_book, holder, two_holders
 
 __all__ = [
-    "Fault", "HolderProcess", "TwoHolders", "crash", "failpoints", "holder", "parse_fault", "stall", "two_holders",
+    "Fault", "HolderProcess", "TwoHolders", "crash", "empty_book", "failpoints", "holder", "parse_fault", "stall",
+    "two_holders",
 ]  # fmt: skip
 
 

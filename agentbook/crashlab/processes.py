@@ -2,10 +2,12 @@
 
 `holder` starts one. `two_holders` starts a run in a process that stands still in the middle of it, so that a second
 process can take the run over: the first one still believes that it holds the run, and the fence refuses what it writes.
+`empty_book` is a place for such experiments.
 """
 
 from __future__ import annotations
 
+import atexit
 import base64
 import json
 import logging
@@ -17,18 +19,22 @@ import sys
 import tempfile
 import time
 import weakref
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal, Self
 from urllib.parse import quote
 
 from agentbook.book import Book, Run, current
+from agentbook.book import open as open_book
 from agentbook.book.origins import here
 from agentbook.book.starting import Startable, check_startable
+from agentbook.clock import Clock
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import Forked, fork
 from agentbook.errors import ConfigError, MissingExtra, UsageError
 from agentbook.ids import check_run_id, new_run_id
+from agentbook.jetstream import embedded
 from agentbook.jetstream.messages import Target
 from agentbook.models.model import answers_are
 from agentbook.settings import Settings
@@ -38,6 +44,35 @@ log = logging.getLogger(__name__)
 _REFUSED_SECONDS = 10.0
 
 ProcessState = Literal["running", "stalled", "killed", "ended"]
+
+_experiment = ExitStack()
+"""What `empty_book` has made."""
+
+
+def empty_book(*, clock: Clock | None = None) -> Book:
+    """Open a new, empty book in a temporary folder, so that an experiment goes the same way each time.
+
+    It is closed and deleted, with all in its folder ``book.settings.dir``, at the next call, by ``%agentbook up``, and
+    when this process ends. For runs that are to be kept, use `agentbook.open`.
+
+    Args:
+        clock: as for `agentbook.open`.
+
+    Raises:
+        ServerError: the server cannot be started.
+    """
+    discard_empty_book()
+    folder = _experiment.enter_context(tempfile.TemporaryDirectory(prefix="agentbook-", ignore_cleanup_errors=True))
+    settings = replace(Settings.from_environment(), dir=Path(folder), durability="process")
+    _experiment.callback(embedded.down, settings, force=True)
+    book = _experiment.enter_context(open_book(settings=settings, clock=clock))
+    atexit.register(discard_empty_book)
+    return book
+
+
+def discard_empty_book() -> None:
+    """Close and delete the book of `empty_book`, if there is one."""
+    _experiment.close()
 
 
 @dataclass(frozen=True, slots=True)

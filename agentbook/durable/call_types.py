@@ -340,7 +340,7 @@ def happened(value: object = None) -> Verdict:
     Example:
         >>> def look_up(input, key):
         ...     receipt = bank.receipt(key)
-        ...     return happened(receipt) if receipt else did_not_happen
+        ...     return happened(receipt) if receipt else unknown  # it may still be on its way
     """
     return Verdict("happened", value)
 

@@ -31,6 +31,7 @@ from agentbook.book.loop_thread import detached, interrupted
 from agentbook.book.origins import here, whose
 from agentbook.crashlab import failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install
+from agentbook.crashlab.processes import discard_empty_book
 from agentbook.errors import AgentbookError, ConfigError, RunNotFound
 from agentbook.jetstream import embedded
 from agentbook.notebook.example_agent import clerk
@@ -618,6 +619,7 @@ class BookMagics(AgentbookMagics):
                 f"%agentbook {given.action} takes no URL; to use a server of yours: %agentbook connect URL"
             )
         if given.action == "up":
+            discard_empty_book()  # else it would be taken for the book that is kept
             book = _open_book()
             if book is None:
                 return agentbook.open(dir=given.dir, durability=given.durability)

@@ -1,0 +1,55 @@
+"""The examples as a reader meets them: in one folder, in their order, after README's own code, and Run All twice."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import nbformat
+import pytest
+
+from agentbook.jetstream import embedded
+from agentbook.settings import Settings
+
+HERE = Path(__file__).parent
+NBVAL = ["--nbval", "--nbval-current-env", "--nbval-cell-timeout=60", f"--nbval-sanitize-with={HERE / 'nbval.cfg'}"]
+
+pytestmark = [pytest.mark.live, pytest.mark.timeout(240)]
+
+
+def python(folder: Path, *arguments: str) -> None:
+    environment = {
+        **{name: value for name, value in os.environ.items() if not name.startswith(("AGENTBOOK_", "PYTEST_"))},
+        # nbval ends kernels with SIGKILL: what they leave behind ends by itself soon after.
+        "AGENTBOOK_SERVER_GRACE": "2",
+        # On a busy machine a process that stands still for a while must not meet its fence by a heartbeat first.
+        "AGENTBOOK_ACK_WAIT": "120",
+        "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    }
+    done = subprocess.run([sys.executable, *arguments], cwd=folder, env=environment, capture_output=True, text=True)
+    if done.returncode:
+        pytest.fail(done.stdout + done.stderr, pytrace=False)
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    """What ``agentbook lab`` makes, after README's script has run in it."""
+    folder = tmp_path_factory.mktemp("examples")
+    for source in [*HERE.glob("*.ipynb"), *HERE.glob("*.jsonl")]:
+        shutil.copy(source, folder)
+    snippets = re.findall(r"```python\n(.*?)```", (HERE.parent / "README.md").read_text("utf-8"), re.DOTALL)
+    python(folder, "-c", next(each for each in snippets if "agentbook.open()" in each))
+    yield folder
+    embedded.down(Settings(dir=folder / ".agentbook"), force=True)
+
+
+@pytest.mark.parametrize("name", sorted(path.name for path in HERE.glob("*.ipynb")))
+def test_run_all_shows_what_is_saved_the_first_and_the_second_time(folder, name):
+    notebook = nbformat.read(folder / name, as_version=4)
+    notebook.cells += [nbformat.from_dict({**cell, "id": f"again-{cell.id}"}) for cell in notebook.cells]
+    nbformat.write(notebook, folder / f"twice-{name}")
+    python(folder, "-m", "pytest", "-qx", "--color=no", "-p", "nbval.plugin", *NBVAL, f"twice-{name}")
