@@ -7,6 +7,7 @@ recorded (journal/README.md, Replay rules).
 from __future__ import annotations
 
 import asyncio
+import inspect
 import time
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
@@ -27,7 +28,6 @@ from agentbook.durable.call_types import (
     PreparedCall,
     Reconcile,
     ToolCall,
-    ToolFunction,
     ToolOutcome,
     no_answers,
     pause_of,
@@ -245,8 +245,8 @@ class Journal:
 
     @library
     async def tool(
-        self, call: ToolCall, replay: Replay, run: ToolFunction, *, on_unknown: OnUnknown = "tell_model",
-        approve: Approve = False, reconcile: Reconcile | None = None,
+        self, call: ToolCall, replay: Replay, run: Callable[[ToolCall], object], *,
+        on_unknown: OnUnknown = "tell_model", approve: Approve = False, reconcile: Reconcile | None = None,
     ) -> ToolOutcome:  # fmt: skip
         """Run one tool call durably: its intent before, its result after.
 
@@ -256,7 +256,7 @@ class Journal:
         Args:
             call: the tool's name and input.
             replay: ``safe`` if running it twice is harmless, else ``unsafe``.
-            run: runs the tool; it is handed the call with its key.
+            run: runs the tool, on the event loop, async or not; it is handed the call with its key.
             on_unknown: ``halt`` if a person is to say how it ended when its outcome is unknown.
             approve: whether a person must say first that it may run: True, or a function of its input that tells.
             reconcile: finds out how it ended, before a person is asked: ``reconcile(input, key)``.
@@ -266,7 +266,12 @@ class Journal:
             Fenced: a newer claim has the journal.
             Paused: it cannot go on now, and nobody keeps the code that called it.
         """
-        execution = PreparedCall(call, replay, run, on_unknown, approve=approve, reconcile=reconcile)
+
+        async def awaited(bound: ToolCall) -> object:
+            result = run(bound)
+            return await result if inspect.isawaitable(result) else result
+
+        execution = PreparedCall(call, replay, awaited, on_unknown, approve=approve, reconcile=reconcile)
         return (await self.tools([execution]))[0]
 
     @library

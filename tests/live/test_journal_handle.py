@@ -51,6 +51,11 @@ def effects():
     return Effects()
 
 
+async def test_a_plain_function_is_a_tool_too(step):
+    done = await (await step.open()).tool(ToolCall("count"), "unsafe", lambda call: "3 orders")
+    assert (done.output, done.error) == ("3 orders", None)
+
+
 async def test_a_fenced_holder_does_not_spend_a_model_call(step, effects):
     old = await step.open()
     await step.open(worker="kernel 2")
