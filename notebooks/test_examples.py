@@ -28,6 +28,8 @@ def python(folder: Path, *arguments: str) -> None:
         "AGENTBOOK_SERVER_GRACE": "2",
         # On a busy machine a process that stands still for a while must not meet its fence by a heartbeat first.
         "AGENTBOOK_ACK_WAIT": "120",
+        # They must say the same without Graphviz's program.
+        "PATH": os.pathsep.join(each for each in os.get_exec_path() if not shutil.which("dot", path=each)),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
     }
     done = subprocess.run([sys.executable, *arguments], cwd=folder, env=environment, capture_output=True, text=True)

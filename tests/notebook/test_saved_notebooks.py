@@ -1,9 +1,8 @@
-"""The committed notebooks away from a kernel, and run again and again."""
+"""The committed notebooks away from a kernel."""
 
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -11,35 +10,6 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-
-
-def path_without_dot():
-    """PATH without the folders that hold Graphviz's `dot`."""
-    folders = os.environ["PATH"].split(os.pathsep)
-    return os.pathsep.join(folder for folder in folders if shutil.which("dot", path=folder) is None)
-
-
-NOTEBOOKS = ["notebooks/01_first_agent.ipynb", "notebooks/11_reading_a_journal.ipynb"]
-"""Those that draw the most: the suite runs each of the others once."""
-
-
-def nbval():
-    """Run notebooks and compare what they show with what is committed."""
-    command = [
-        sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--nbval", "--nbval-current-env",
-        "--nbval-cell-timeout", "60", "--nbval-sanitize-with", "notebooks/nbval.cfg", *NOTEBOOKS,
-    ]  # fmt: skip
-    environment = {**os.environ, "PATH": path_without_dot(), "PYTHONPATH": str(ROOT)}
-    return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
-
-
-@pytest.mark.live
-@pytest.mark.timeout(300)
-def test_notebooks_say_the_same_twice_in_a_row_without_dot():
-    for _ in range(2):
-        done = nbval()
-        assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-1000:]
-        assert "passed" in done.stdout
 
 
 @pytest.mark.live

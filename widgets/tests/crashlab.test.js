@@ -39,7 +39,7 @@ test("a failpoint, a tool and a way are picked, and only a press begins somethin
   assert.match(el.querySelector(".ab-meaning").textContent, /the tool's effect has happened/);
   assert.deepEqual(model.sent.map(({ type }) => type), ["snapshot"]);
   el.querySelector('[value="stall"]').click();
-  button(el, "Begin").click();
+  el.querySelector("[type=submit]").click();
   const { id, ...begun } = model.sent.at(-1);
   assert.deepEqual(begun, { type: "begin", agent: "billing", text: "refund my order", failpoint: "inside_tool", tool: "refund", how: "stall" });
   // At a failpoint that no tool comes to, none is asked for.
@@ -72,8 +72,8 @@ test("keys typed in it stay in it, and an error is shown where it happened", () 
     el.querySelector(".ab-field").dispatchEvent(new dom.window.KeyboardEvent("keydown", { key, bubbles: true }));
   }
   assert.equal(heard, 0);
-  button(el, "Begin").click();
+  el.querySelector("[type=submit]").click();
   model.tell({ type: "error", id: model.sent.at(-1).id, message: "ConfigError: it cannot travel" });
   assert.equal(el.querySelector('[role="alert"]').textContent, "✗ ConfigError: it cannot travel");
-  assert.ok(!button(el, "Begin").disabled);
+  assert.ok(!el.querySelector("[type=submit]").disabled);
 });
