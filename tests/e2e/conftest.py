@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 from pathlib import Path
 
 import pytest
-from jupyter_lab import ARGUMENTS, CHROMIUM, Lab, NotebookPage
+from jupyter_lab import ARGUMENTS, CHROMIUM, ROOT, Lab, NotebookPage
 from playwright.sync_api import sync_playwright
 from processes import wait_until
 
@@ -16,11 +17,13 @@ from agentbook.settings import Settings
 
 
 @pytest.fixture(scope="module")
-def lab(tmp_path_factory):
-    """``agentbook lab`` on an empty folder; at the end nothing of it is left."""
+def lab(tmp_path_factory, request):
+    """``agentbook lab`` on an empty folder, or the examples if the module says `EXAMPLES`; nothing of it is left."""
     if CHROMIUM is None:
         pytest.skip("no browser: install chromium")
     lab = Lab(tmp_path_factory.mktemp("lab"), GATES=str(tmp_path_factory.mktemp("gates")))
+    if getattr(request.module, "EXAMPLES", False):
+        shutil.copytree(ROOT / "notebooks", lab.notebooks, dirs_exist_ok=True, ignore=shutil.ignore_patterns(".*"))
     lab.start()
     yield lab
     lab.stop()

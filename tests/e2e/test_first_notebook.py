@@ -1,105 +1,95 @@
-"""Notebook 01 in JupyterLab: run, restarted in the middle of a turn, run again; nothing is repeated."""
+"""A reader's first half hour in JupyterLab, in one folder: the index, README's cells, then the first notebooks."""
 
 from __future__ import annotations
 
 import re
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
 from jupyter_lab import ROOT
 from playwright.sync_api import expect
-from processes import wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
+
+EXAMPLES = True
+"""The lab's folder holds the example notebooks."""
 
 NAME = "01_first_agent.ipynb"
-FIRST, SECOND = "--run order-41", "--run order-42"
+TURN, RESUME = "%%turn billing", "%resume"
 
 
-@pytest.fixture
-def notebook(lab):
-    """Notebook 01, but its last tool waits for a gate, so that a restart surely falls inside a turn."""
-    text = (ROOT / "notebooks" / NAME).read_text("utf-8")
-    line = r'"    note(\"notify\")\n",'
-    assert text.count(line) == 1
-    waits = r'"    import asyncio, os\n",' + r'"    while not Path(os.environ[\"GATES\"], \"open\").exists():\n",'
-    waits += r'"        await asyncio.sleep(0.01)\n",'
-    (lab.notebooks / NAME).write_text(text.replace(line, line + waits), "utf-8")
-    return NAME
+def test_the_lab_opens_the_index(lab, browser):
+    with browser.new_page() as page:
+        page.goto(lab.url(""))
+        page.get_by_role("heading", name="agentbook: start here").wait_for(timeout=60_000)
 
 
-class Ledger:
-    """What really started, as the notebook's tools wrote it down outside of the journal."""
-
-    def __init__(self, lab):
-        self.path = lab.store / "what-really-started.txt"
-        self.gate = Path(lab.environment["GATES"], "open")
-
-    def count(self, name):
-        return self.path.read_text().split().count(name) if self.path.exists() else 0
-
-    def counts(self):
-        return {name: self.count(name) for name in ("search_orders", "refund", "notify", "model")}
+def test_the_folder_of_the_lab_is_no_part_of_a_clone(tmp_path):
+    shutil.copy(ROOT / ".gitignore", tmp_path)
+    subprocess.run(["git", "init", "--quiet"], cwd=tmp_path, check=True)
+    for made in (f"agentbook-notebooks/{NAME}", "venv/pyvenv.cfg"):
+        assert subprocess.run(["git", "check-ignore", "--quiet", made], cwd=tmp_path).returncode == 0
 
 
-def kernels(widget):
-    """The holders that a timeline names, in order."""
-    return re.findall(r"kernel \d+", "\n".join(widget.locator(".ab-who b").all_inner_texts()))
+def kill_in_the_laboratory(page):
+    laboratory = page.cell("%crash")
+    laboratory.get_by_role("button", name="Begin, and kill it there").click()
+    laboratory.get_by_role("button", name="Have another process take over").click()
+    laboratory.get_by_text("finished the run").locator("visible=true").wait_for()
+    expect(laboratory.locator(".ab-interrupted:visible")).to_contain_text("refund")
 
 
-def test_before_anything_runs_it_shows_what_it_showed_its_authors(lab, open_notebook, shoot):
-    shutil.copy(ROOT / "notebooks" / NAME, lab.notebooks / f"shipped-{NAME}")
-    page = open_notebook(f"shipped-{NAME}")
-    saved = page.saved(SECOND)
-    saved.scroll_into_view_if_needed()
-    shoot(page.page, "04-shipped-light")
-    expect(saved.locator(".ab-interrupted")).to_be_visible()
-    expect(page.page.get_by_text("Loading widget").locator("visible=true")).to_have_count(0)
-
-
-def test_run_all_restart_mid_turn_run_all_again_repeats_nothing(lab, notebook, open_notebook, shoot):
-    ledger = Ledger(lab)
-    page = open_notebook(notebook)
-    page.run_all()
-    wait_until(lambda: ledger.count("notify") == 1, 60)
-    widget = page.widget(FIRST)
-    widget.locator(".ab-running", has_text="notify").wait_for()
-    before = ledger.counts()
-    assert before == {"search_orders": 1, "refund": 1, "notify": 1, "model": 3}
-    widget.scroll_into_view_if_needed()
-    shoot(page.page, "01-running")
-
-    # The tool waits for the gate: whatever the restart hits, the turn is not over.
+def test_readmes_cells_survive_a_restart_and_pay_once(lab, open_notebook, shoot):
+    first, agent, turn, *_ = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text("utf-8"), re.DOTALL)
+    gate = Path(lab.environment["GATES"], "receipt")
+    waits = f"while not __import__('os').path.exists({str(gate)!r}): time.sleep(0.01)"
+    lab.write("Untitled.ipynb", [first, agent.replace("time.sleep(20)", waits), turn])
+    page = open_notebook("Untitled.ipynb")
+    page.run_cell("%crash")
+    kill_in_the_laboratory(page)
+    shoot(page.page, "readme-laboratory")
+    page.run_cell("import time")
+    page.run_cell(TURN)
+    card = page.chat(TURN)
+    card.get_by_text("running write_receipt").first.wait_for()
     page.restart()
-    assert not ledger.gate.exists()
-    assert ledger.counts() == before
-    ledger.gate.touch()
+    gate.touch()
+    page.run_all()
+    card.get_by_role("button", name="letter", exact=True).wait_for()
+    shoot(card, "readme-asks")
+    card.get_by_role("button", name="letter", exact=True).click()
+    card.get_by_text("Your order is refunded.").first.wait_for()
+    expect(card).to_contain_text(re.compile("not repeated", re.IGNORECASE))
+    expect(page.widget(TURN).locator(".ab-replayed", has_text="model")).to_have_count(1)
+    expect(page.widget(TURN).locator(".ab-reran", has_text="write_receipt")).to_have_count(1)
+    expect(page.widget(TURN).locator(".ab-fence")).to_contain_text(re.compile(r"kernel \d+ can write nothing more"))
+    shoot(card, "readme-finished")
+    page.run_cell(TURN)
+    card.get_by_role("button", name="Begin anew").wait_for()
+    assert (lab.notebooks / "paid.txt").read_text() == "order 42\n"
+
+
+def run_all(page):
+    """Run All, to the end of the last cell: an error would stop it before."""
+    page.command("notebook:clear-all-cell-outputs")
     page.run_all()
     page.await_all()
+    expect(page.cell("assert book.get")).to_contain_text("refunds of this run: 1")
 
-    # Two runs in all. The finished calls of the first one were not repeated; the tool that was cut is safe.
-    assert ledger.counts() == {"search_orders": 2, "refund": 2, "notify": 3, "model": 8}
-    assert page.page.locator(".jp-OutputArea-output[data-mime-type='application/vnd.jupyter.error']").count() == 0
 
-    widget = page.widget(FIRST)
-    widget.locator(".ab-state", has_text="completed").wait_for()
-    expect(widget.locator(".ab-replayed", has_text="model")).to_have_count(1)
-    expect(widget.locator(".ab-reran", has_text="notify")).to_have_count(1)
-    widget.locator(".ab-toggle", has_text="turn 1").click()
-    expect(widget.locator(".ab-ran", has_text="refund")).to_have_count(1)
-    first, *_, last = kernels(widget)
-    assert first != last
-    assert widget.locator(".ab-who small", has_text="claim").count() >= 4
-    expect(widget.locator(".ab-fence")).to_contain_text(f"{first} can write nothing more to this run")
-
-    widget = page.widget(SECOND)
-    expect(widget.locator(".ab-interrupted", has_text="refund")).to_have_count(1)
-    expect(widget.locator(".ab-replayed", has_text="model")).to_have_count(1)
-    expect(widget.locator(".ab-fence")).to_have_count(1)
-    for theme in ("Light", "Dark"):
-        page.theme(theme)
-        for name, begins in (("first", FIRST), ("second", SECOND)):
-            page.widget(begins).scroll_into_view_if_needed()
-            shoot(page.widget(begins), f"01-{name}-{theme.lower()}")
-        shoot(page.page, f"01-page-{theme.lower()}")
+def test_notebook_01_shows_what_is_saved_and_runs_twice_beside_readmes_agent_of_its_name(lab, open_notebook, shoot):
+    page = open_notebook(NAME)
+    expect(page.saved(RESUME).locator(".ab-interrupted")).to_be_visible()
+    expect(page.page.get_by_text("Loading widget").locator("visible=true")).to_have_count(0)
+    run_all(page)
+    kill_in_the_laboratory(page)
+    page.restart()
+    run_all(page)
+    expect(page.chat(TURN)).to_contain_text(re.compile("nothing ran now", re.IGNORECASE))
+    expect(page.widget(RESUME).locator(".ab-interrupted", has_text="refund")).to_have_count(1)
+    shoot(page.cell(RESUME), "01-taken-over")
+    # The cell's run, the laboratory's, and the killed one of each Run All.
+    started = (lab.store / "what-really-started.txt").read_text().split()
+    assert [started.count(name) for name in ("search_orders", "refund", "notify")] == [4, 4, 4]
