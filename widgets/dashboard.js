@@ -1,16 +1,19 @@
-// The dashboard of a book: its runs, live. `agentbook/views/dashboard.py` describes the messages. A run that is
-// chosen opens its timeline below its line, which is a widget of its own.
+// The dashboard of a book: what needs a person, and its runs. `agentbook/views/dashboard.py` describes the messages.
+// A run that is chosen opens its timeline below its line, which is a widget of its own.
 
 import { age } from "./age.js";
+import { Asks } from "./chat_asks.js";
+import { copyButton } from "./chat_entries.js";
 import { bdi, make, plural, viewName } from "./dom.js";
 import { rendering } from "./shell.js";
 
 const TICK = 5_000; // ages are told this often: a table that counts seconds is not calm
+const SLOW = 1_500; // milliseconds after which an answer that was not taken is said to wait
+// Each with what the kernel sorts it by.
 const COLUMNS = [
-  ["run", ""], ["agent", ""], ["status", ""], ["age", "since it was started"], ["turns", "turns that ended"],
-  ["tokens", "what its models and those of its sub-agents reported"], ["waits for, or why", ""],
+  ["run", "name"], ["agent", "agent"], ["status", "word"], ["asked", "asked"], ["answer"], ["age", "created"], ["rounds", "turns"], ["tokens", "tokens"],
 ];
-const NUMBERS = new Set(["age", "turns", "tokens"]);
+const NUMBERS = new Set(["age", "rounds", "tokens"]);
 
 class Dashboard {
   constructor(model, el) {
@@ -21,16 +24,23 @@ class Dashboard {
     this.rows = new Map(); // run -> { line, row, below, cells }
     this.order = [];
     this.open = new Map(); // run -> { request, view }: the timelines that are open
+    this.needy = new Map(); // run -> { node, asks }
+    this.awaited = new Map(); // request -> what is called once it is done or has failed
+    this.query = { text: "", by: "", descending: false };
 
-    this.top = make("div", { class: "ab-head" });
+    this.top = make("div", { class: "ab-head", tabindex: -1 });
     this.head("asking for the runs…");
     this.table = make("table", { class: "ab-runs", hidden: true });
-    const label = ([name, title]) => make("th", { scope: "col", title, class: NUMBERS.has(name) ? "ab-number" : "" }, name);
+    this.needs = make("div", { class: "agentbook-run agentbook-chat ab-needs" });
+    const hint = "Filter by name, status or question";
+    this.filter = make("input", { class: "ab-filter", type: "search", placeholder: hint, "aria-label": hint, hidden: true });
+    this.filter.addEventListener("input", () => this.find({ text: this.filter.value }));
+    this.none = make("div", { class: "ab-none", role: "status" });
     this.body = make("tbody");
-    this.table.append(make("thead", {}, make("tr", {}, ...COLUMNS.map(label))), this.body);
+    this.table.append(make("thead", {}, make("tr", {}, ...COLUMNS.map((column) => this.column(...column)))), this.body);
     this.more = make("button", { class: "ab-more-runs", type: "button", hidden: true, onclick: () => this.ask("more") });
     this.root = make("div", { class: "agentbook-run ab-dashboard", role: "figure", "aria-label": "runs of the book" });
-    this.root.append(this.top, make("div", { class: "ab-scroll" }, this.table), this.more);
+    this.root.append(this.top, this.needs, this.filter, this.table, this.none, this.more);
     this.root.addEventListener("keydown", (event) => this.key(event));
     el.append(this.root);
 
@@ -49,8 +59,24 @@ class Dashboard {
   }
 
   head(text, alarm = "") {
-    const wrong = alarm === "" ? "" : make("b", { class: "ab-state ab-alarm" }, `! ${alarm}`);
-    this.top.replaceChildren(make("b", {}, "runs"), make("span", { role: "status" }, text, " ", wrong));
+    const wrong = alarm === "" ? "" : make("b", { class: "ab-state ab-tone-you" }, `● ${alarm}`);
+    this.top.replaceChildren(make("b", {}, this.pending ? "pending" : "runs"), make("span", { role: "status" }, text, " ", wrong));
+  }
+
+  column(name, by) {
+    const cell = make("th", { scope: "col", class: `ab-of-${name}${NUMBERS.has(name) ? " ab-number" : ""}` });
+    const onclick = () => {
+      const descending = this.query.by === by ? !this.query.descending : NUMBERS.has(name);
+      this.table.querySelector("[aria-sort]")?.removeAttribute("aria-sort");
+      cell.setAttribute("aria-sort", descending === (name === "age") ? "ascending" : "descending");
+      this.find({ by, descending });
+    };
+    cell.append(by ? make("button", { type: "button", title: `Sort by ${name === "rounds" ? "the rounds that have ended" : name}`, onclick }, name) : name);
+    return cell;
+  }
+
+  find(change) {
+    this.ask("find", Object.assign(this.query, change));
   }
 
   ask(type, more = {}) {
@@ -64,9 +90,11 @@ class Dashboard {
     if (message.type === "snapshot") {
       const { lines } = message.dashboard;
       this.ready = true;
+      this.pending = message.dashboard.pending;
       this.lines.clear();
       this.take({ ...message.dashboard, order: lines.map(({ run }) => run) });
     } else if (message.type === "runs" && this.ready) this.take(message);
+    else if (this.awaited.has(message.id)) this.awaited.get(message.id)(message.message);
     else if (message.type === "opened") this.opened(message);
     else if (message.type === "error") this.fail(message);
   }
@@ -88,7 +116,10 @@ class Dashboard {
     const { headline, alarm, more } = this.told;
     if (this.drawn !== headline + alarm) this.head(headline, alarm);
     this.drawn = headline + alarm;
-    this.table.hidden = this.order.length === 0;
+    this.table.hidden = this.pending || this.order.length === 0;
+    if (!this.table.hidden) this.filter.hidden = false;
+    this.none.textContent = this.order.length === 0 && this.query.text ? "No run matches." : "";
+    this.drawNeeds();
     this.more.hidden = more === 0;
     this.more.textContent = `show more: ${plural(more, "run")} not shown`;
     const focus = this.focused();
@@ -112,19 +143,55 @@ class Dashboard {
     if (focus !== undefined) this.button(focus)?.focus();
   }
 
+  // What needs a person. What stays is not made anew: somebody may be writing in it.
+  drawNeeds() {
+    const here = () => this.needs.contains(this.root.getRootNode().activeElement);
+    const answered = here();
+    const lines = this.order.map((run) => this.lines.get(run)).filter(({ asks }) => asks.length > 0);
+    for (const [run, { node }] of this.needy) {
+      if (lines.some((line) => line.run === run)) continue;
+      node.remove();
+      this.needy.delete(run);
+    }
+    for (const line of lines) (this.needy.get(line.run) ?? this.need(line)).asks.show(line.asks);
+    // The next question takes the focus, not its button: a second Enter must approve nothing.
+    if (answered && !here()) (this.needs.querySelector(".ab-ask") ?? this.top).focus();
+  }
+
+  need({ run, title = run, agent }) {
+    const waits = make("span", { class: "ab-busy", role: "status" });
+    const asks = new Asks((message, ended) => {
+      const id = this.ask(message.type, { ...message, run });
+      const slow = window.setTimeout(() => (waits.textContent = " · sent: a cell that runs may hold it up"), SLOW);
+      this.awaited.set(id, (wrong) => {
+        this.awaited.delete(id);
+        window.clearTimeout(slow);
+        waits.textContent = "";
+        ended(wrong);
+      });
+    });
+    asks.run = run;
+    const whose = make("div", { class: "ab-whose" }, make("b", {}, bdi(title)), " · ", bdi(agent), waits);
+    const node = this.needs.appendChild(make("div", { role: "group", "aria-label": title }, whose, asks.root));
+    return this.needy.set(run, { node, asks }).get(run);
+  }
+
   row(line) {
     const open = this.open.has(line.run);
     const attributes = { class: "ab-run", type: "button", "aria-expanded": String(open), "data-run": line.run };
-    const name = make("button", { ...attributes, onclick: () => this.choose(line.run) }, bdi(line.run));
-    const title = line.title === undefined ? "" : make("small", {}, bdi(line.title));
+    const name = make("button", { ...attributes, onclick: () => this.choose(line.run) }, bdi(line.title ?? line.run));
+    const id = line.title && make("small", {}, make("bdi", { title: line.run }, line.run), copyButton("the run's id", () => line.run));
+    const number = (name, value) => make("td", { class: `ab-number ab-of-${name}`, "data-name": name }, value?.toLocaleString("en"));
+    const told = line.asks.length > 0 ? "" : line.told; // else it stands above
     const cells = [
-      make("th", { scope: "row" }, name, title),
+      make("th", { scope: "row" }, name, id),
       make("td", {}, bdi(line.agent)),
-      make("td", { class: `ab-status ab-is-${line.status}` }, line.standing),
-      make("td", { class: "ab-number", title: line.created }, age(line.created, Date.now())),
-      make("td", { class: "ab-number" }, line.turns.toLocaleString("en")),
-      make("td", { class: "ab-number" }, line.tokens === undefined ? "" : line.tokens.toLocaleString("en")),
-      make("td", { class: line.person ? "ab-told ab-needs" : "ab-told" }, bdi(line.told)),
+      make("td", { class: `ab-is-${line.status}` }, make("span", { class: `ab-state ab-tone-${line.tone}` }, line.standing)),
+      make("td", { class: `ab-prose${line.asked === line.title ? " ab-twice" : ""}`, "data-name": "asked" }, line.asked && bdi(line.asked)),
+      make("td", { class: "ab-prose", "data-name": line.answer && "answer" }, line.answer && bdi(line.answer), told && make("div", { class: "ab-dim" }, bdi(told))),
+      number("age", age(line.created, Date.now())),
+      number("rounds", line.turns),
+      number("tokens", line.tokens),
     ];
     return make("tr", { class: `ab-line${open ? " ab-opened" : ""}` }, ...cells);
   }
@@ -135,7 +202,7 @@ class Dashboard {
 
   tick() {
     for (const { row, line } of this.rows.values()) {
-      const cell = row.children[3];
+      const cell = row.querySelector(".ab-of-age");
       const text = age(line.created, Date.now());
       if (cell.textContent !== text) cell.textContent = text;
     }

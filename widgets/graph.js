@@ -44,7 +44,7 @@ class Graph {
   draw({ head, nodes, boxes }) {
     this.root.setAttribute("aria-label", `Graph of run ${head.run}`);
     const state = standing(head, { terms: {} });
-    this.top.replaceChildren(make("b", {}, bdi(head.run)), head.agent ? make("span", { class: "ab-dim" }, bdi(head.agent)) : "", state);
+    this.top.replaceChildren(make("b", {}, bdi(head.title || head.run)), head.agent ? make("span", { class: "ab-dim" }, bdi(head.agent)) : "", state);
     if (this.drawn === JSON.stringify([nodes, boxes])) return;
     this.drawn = JSON.stringify([nodes, boxes]);
     const focus = this.focused();

@@ -132,7 +132,7 @@ export class View {
       this.drawnHead = head;
       this.root.setAttribute("aria-label", `Run ${head.run}`);
       this.top.replaceChildren(
-        make("b", {}, bdi(head.run)),
+        make("b", {}, bdi(head.title || head.run)),
         head.agent ? make("span", { class: "ab-dim" }, bdi(head.agent)) : "",
         standing(head, this.words),
         make("span", { class: "ab-push" }),
@@ -362,6 +362,7 @@ export class View {
   }
 
   reveal(where) {
+    this.root.closest("details")?.setAttribute("open", ""); // it may stand folded under a card
     this.toggled.set(where.block, true);
     this.show(where);
     this.draw();

@@ -534,7 +534,7 @@ class WaitingList(list[Waiting]):
         headline = (
             f"{len(self):,} {'waits' if len(self) == 1 else 'wait'} for a person"
             if self
-            else "nothing waits for a person"
+            else views.dashboard.NOTHING_PENDING
         )
         rows = [_cells(each) for each in self]
         text = f"{headline}\n{views.tables.text(_COLUMNS, rows)}" if rows else headline
@@ -548,7 +548,7 @@ def _line(info: RunInfo) -> RunLine:
     return views.dashboard.RunLine(
         run=info.id, agent=visible(info.type), status=info.status, created=info.created, turns=info.turns,
         ended=info.ended, title=visible(info.title) if info.title != info.id else None,
-        told=gist(told, 160) if told else "",
+        told=gist(told, 160) if told else "", said=info.standing,
     )  # fmt: skip
 
 

@@ -38,11 +38,11 @@ from agentbook.runs.effects import halts_of, raise_at_bound
 from agentbook.runs.inputs import queued
 from agentbook.runs.pending import Waiting, asked_by, questions_of, waiting_in
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
-from agentbook.runs.storage import output_of, output_of_run
+from agentbook.runs.storage import Read, output_of, output_of_run
 from agentbook.usage import amounts
 from agentbook.views.timeline import left_to_check
 from agentbook.views.untrusted_text import gist
-from agentbook.views.words import waiting
+from agentbook.views.words import status, waiting
 
 if TYPE_CHECKING:
     from agentbook.views.timeline import Timeline
@@ -70,6 +70,7 @@ class RunInfo:
         ended: RFC 3339 time at which it ended, or None.
         check: what a person should look at though it is completed, or None: ``look whether refund happened``.
         where: the innermost place in the user's code that raised what failed it, or None.
+        standing: its status as views say it: ``finished``, ``needs your answer``, ``your turn``.
     """
 
     id: str
@@ -84,6 +85,7 @@ class RunInfo:
     ended: str | None = None
     check: str | None = None
     where: str | None = None
+    standing: str = ""
 
     @property
     def finished(self) -> bool:
@@ -133,6 +135,7 @@ def info_of(snapshot: RunSnapshot) -> RunInfo:
         cause=halt or (f"{error.type}: {error.message}" if error else final.reason if final else None),
         waits="; ".join(told) or None,
         ended=final.at if final is not None and snapshot.ended else None,
+        standing=status(snapshot.status, (step.wait for step in steps)),
         check=left_to_check(snapshot),
         where=place_in_user_code(error) if error else None,
     )
@@ -267,10 +270,10 @@ async def until_over(connection: Connection, run: str) -> None:
         await until(connection, run, lambda now, seen=seen: now != seen)
 
 
-async def newest_answer(connection: Connection, run: RunSnapshot) -> object:
-    """What the agent answered last."""
+async def newest_answer(connection: Connection, run: RunSnapshot, read: Read = codec.decode) -> object:
+    """What the agent answered last; a typed answer decoded by `read`."""
     name, step = next(iter(run.steps.items()))
-    typed = await output_of(connection, run, name)
+    typed = await output_of(connection, run, name, read)
     if typed is not None:
         return typed
     fold = await read_fold(connection, run.run, name, step.head, FoldCache())

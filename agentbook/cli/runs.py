@@ -291,10 +291,10 @@ def table(found: list[RunInfo], width: int | None) -> list[str]:
 
     Args:
         found: the runs.
-        width: the terminal's; None for no terminal: nothing is cut.
+        width: the terminal's; None for no terminal: nothing is cut, and a status is the value that scripts know.
     """
     now = datetime.now(UTC)
-    rows = [("RUN", "AGENT", "STATUS", "ROUNDS", "AGE"), *(_who(info, now) for info in found)]
+    rows = [("RUN", "AGENT", "STATUS", "ROUNDS", "AGE"), *(_who(info, now, raw=width is None) for info in found)]
     tails = [("WAITS", "CAUSE"), *((_line(info.waits), _line(info.cause or info.check)) for info in found)]
     widths = [max(cell_len(row[column]) for row in rows) for column in range(5)]
     waits = max(cell_len(tail[0]) for tail in tails)
@@ -312,9 +312,9 @@ def table(found: list[RunInfo], width: int | None) -> list[str]:
     return lines
 
 
-def _who(info: RunInfo, now: datetime) -> tuple[str, ...]:
+def _who(info: RunInfo, now: datetime, *, raw: bool) -> tuple[str, ...]:
     age = short_duration(now - datetime.fromisoformat(info.created))
-    return info.id, info.type, info.status, str(info.turns), age
+    return info.id, info.type, info.status if raw else info.standing or info.status, str(info.turns), age
 
 
 def _line(text: str | None) -> str:

@@ -15,11 +15,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from typing import cast
 
 from pydantic import JsonValue
 
 from agentbook.book import Book
 from agentbook.book.live_facts import AtWork, asks_of, at_work, facts, inputs_of
+from agentbook.book.outcome import newest_answer, resting
 from agentbook.errors import AgentbookError, FormatVersion, JournalError, RunNotFound
 from agentbook.ids import root_of
 from agentbook.jetstream.messages import Message
@@ -34,7 +36,7 @@ from agentbook.views import chat_display, markdown
 from agentbook.views import timeline as views_timeline
 from agentbook.views.chat import Ask, Box, Chat, Draft, Drafts, Said, Transcript, chat_of
 from agentbook.views.costs import tokens
-from agentbook.views.dashboard import GONE, Dashboard, RunLine, dashboard, line_of
+from agentbook.views.dashboard import GONE, Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import Growing, Head, Timeline
 from agentbook.views.timeline import Message as Told
@@ -60,6 +62,8 @@ FLUSH_SECONDS = 0.05
 
 _RUNS_BATCH_SECONDS = 0.1
 _RUNS_LOOK_SECONDS = 0.25
+_ASKS_SECONDS = 2.0
+_ASKS_SHARE = 20  # reading again what waits for a person takes at most one part of so many
 
 RunsChanged = Callable[[], None]
 
@@ -542,6 +546,10 @@ class LiveRuns:
     def __init__(self, book: Book) -> None:
         self._book = book
         self._lines: dict[str, RunLine] = {}
+        self._runs: dict[str, RunSnapshot] = {}
+        self._asks_read: set[str] = set()
+        self._answers_read: set[str] = set()
+        self._asks_took = 0.0
         self._stored: dict[str, int] = {}  # run, of sub-agents too -> the sequence of its snapshot
         self._counted: dict[str, tuple[int, int, int | None]] = {}  # run -> snapshot, last record, tokens so far
         self._children: dict[str, list[str]] = {}  # root -> the runs of its sub-agents
@@ -553,17 +561,26 @@ class LiveRuns:
         self._ready = asyncio.Event()
         self._following: asyncio.Task[None] | None = None
 
-    async def dashboard(self, limit: int) -> Dashboard:
+    async def dashboard(self, limit: int, query: RunQuery) -> Dashboard:
         """The runs as they stand; the first call reads them."""
         self._follow()
         await self._ready.wait()
-        return self.now(limit)
+        return self.now(limit, query)
 
-    def now(self, limit: int) -> Dashboard:
+    def now(self, limit: int, query: RunQuery) -> Dashboard:
         """The runs as they were read last."""
-        shown = dashboard(list(self._lines.values()), limit, gone=self._gone)
-        self._shown.update(dict.fromkeys(line.run for line in shown.lines))
+        shown = dashboard(list(self._lines.values()), limit, query, gone=self._gone)
+        # To be sorted by their tokens, all must be counted.
+        wanted = dict.fromkeys(self._lines if query.by == "tokens" else (line.run for line in shown.lines))
+        if not wanted.keys() <= self._shown.keys():
+            self._shown.update(wanted)
+            self._changed.set()
         return shown
+
+    def settled(self, run: str) -> None:
+        """Read again what a run asks: a person has settled some of it."""
+        self._asks_read.discard(run)
+        self._changed.set()
 
     async def knows(self, run: str) -> bool:
         """True if there is such a run."""
@@ -585,11 +602,14 @@ class LiveRuns:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._read())
             group.create_task(self._look_at_connection())
+            group.create_task(self._ask_again())
             await self._ready.wait()
             while True:
                 self._changed.clear()
                 for changed in list(self._listeners.values()):
                     changed()
+                await self._read_asks()
+                await self._read_answers()
                 await self._count()
                 await self._changed.wait()
                 await asyncio.sleep(_RUNS_BATCH_SECONDS)
@@ -626,9 +646,61 @@ class LiveRuns:
                 siblings.append(run)
         elif snapshot.status == "purged":
             self._lines.pop(run, None)
+            self._runs.pop(run, None)
         else:
-            self._lines[run] = line_of(snapshot, self._total(run))
+            asks = self._lines[run].asks if run in self._lines else ()
+            self._runs[run], self._lines[run] = snapshot, line_of(snapshot, self._total(run))
+            if asks and self._may_ask(run):  # until they are read again: a person may be writing an answer
+                self._update(run, asks=asks, person=True)
+            self._asks_read.discard(run)
+            self._answers_read.discard(run)
         self._stored[run] = stored.seq
+
+    def _update(self, run: str, **fields: object) -> None:
+        if (line := replace(self._lines[run], **fields)) != self._lines[run]:
+            self._lines[run] = line
+            self._changed.set()
+
+    def _may_ask(self, run: str) -> bool:
+        snapshot = self._runs[run]
+        return not snapshot.ended and (snapshot.driver == "cell" or (self._lines[run].person and run in self._shown))
+
+    async def _ask_again(self) -> None:
+        """No snapshot moves when the run of a cell asks, or when one of several halts is settled elsewhere."""
+        while True:
+            took, self._asks_took = self._asks_took, 0.0
+            await asyncio.sleep(max(_ASKS_SECONDS, _ASKS_SHARE * took))
+            if self._asks_read:
+                self._asks_read.clear()
+                self._changed.set()
+
+    async def _read_asks(self) -> None:
+        began = time.monotonic()
+        for snapshot in [each for run, each in self._runs.items() if run not in self._asks_read and self._may_ask(run)]:
+            if self._runs.get(run := snapshot.run) is not snapshot:
+                continue
+            self._asks_read.add(run)
+            try:
+                asks = tuple(await asks_of(self._book.connection, snapshot))
+            except AgentbookError as error:
+                log.debug("run %s: what it asks is read with the next look: %s", run, error)
+                continue
+            if self._runs.get(run) is snapshot:
+                self._update(run, asks=asks, person=bool(asks) or line_of(snapshot).person)
+        self._asks_took += time.monotonic() - began
+
+    async def _read_answers(self) -> None:
+        for run in self._shown.keys() - self._answers_read:
+            self._answers_read.add(run)
+            if (snapshot := self._runs.get(run)) is None or not (resting(snapshot) or snapshot.status == "completed"):
+                continue
+            read = newest_answer if resting(snapshot) else storage.output_of_run
+            try:
+                answer = cast("JsonValue", await read(self._book.connection, snapshot, lambda stored: stored))
+            except AgentbookError as error:
+                answer = f"(not read: {error})"
+            if self._runs.get(run) is snapshot:
+                self._update(run, answer=in_one_line(answer))
 
     async def _look_at_connection(self) -> None:
         while True:
@@ -651,10 +723,8 @@ class LiveRuns:
                     except JournalError as error:
                         log.debug("run %s: tokens not counted: %s", each, error)
                         return
-            line = self._lines.get(run)
-            if line is not None and line.tokens != (total := self._total(run)):
-                self._lines[run] = replace(line, tokens=total)
-                self._changed.set()
+            if run in self._lines:
+                self._update(run, tokens=self._total(run))
 
     async def _count_run(self, run: str, stored: int) -> None:
         _, last, total = self._counted.get(run, (0, 0, None))

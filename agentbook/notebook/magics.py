@@ -39,7 +39,7 @@ from agentbook.notebook.journal_table import shown_in_short
 from agentbook.notebook.laboratory import laboratory, place, show_laboratory
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turns import TurnCell, last_run, trail
-from agentbook.notebook.widgets import RunCard, settle, show_graph, show_timeline
+from agentbook.notebook.widgets import LivePending, RunCard, settle, show_graph, show_timeline
 from agentbook.recordings.recording import Models
 from agentbook.runs import storage
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, STEP_BOUNDS, bounds_in
@@ -456,7 +456,7 @@ class PeopleMagics(AgentbookMagics):
 
     def _pending(self, magic: str, line: str) -> object:
         given = Arguments(magic, keeps=True).read(line)
-        return self.kept(agentbook.current().pending(), given.name)
+        return self.kept(LivePending(agentbook.current()), given.name)
 
     @line_magic
     @no_var_expand

@@ -25,6 +25,7 @@ import traitlets
 from IPython.display import display
 
 from agentbook.book import Book, Run
+from agentbook.book.book import WaitingList
 from agentbook.book.live_facts import selection_of
 from agentbook.errors import AgentbookError, JournalUnavailable, RunNotFound
 from agentbook.journal.records import timestamp
@@ -37,7 +38,7 @@ from agentbook.views import timeline as views_timeline
 from agentbook.views.card import Found, Frame, as_found
 from agentbook.views.chat import call_in
 from agentbook.views.chat_display import RULES
-from agentbook.views.dashboard import Dashboard
+from agentbook.views.dashboard import Dashboard, RunQuery
 from agentbook.views.graph import RunGraph, children_of, draw, with_children
 from agentbook.views.html import stylesheet
 from agentbook.views.timeline_types import to_json
@@ -452,12 +453,13 @@ def _report_graph(task: asyncio.Task[None]) -> None:
 
 
 class DashboardWidget(LiveWidget):
-    """The live dashboard of a book."""
+    """The live dashboard of a book; with `pending` only what waits for a person."""
 
-    def __init__(self, book: Book, live: LiveRuns) -> None:
-        super().__init__(book, "dashboard")
+    def __init__(self, book: Book, *, pending: bool = False) -> None:
+        super().__init__(book, "dashboard", RULES, beside=["chat.css"])
         self._book = book
-        self._live = live
+        self._live = _live.setdefault(book, LiveRuns(book))
+        self._query = RunQuery(pending=pending)
         self._limit = _LINES
         self._sent = Dashboard()
         self._opened: dict[str, str] = {}  # run -> the model of its timeline
@@ -468,7 +470,8 @@ class DashboardWidget(LiveWidget):
     async def _answer(self, asked: dict[str, object]) -> None:
         request = str(asked.get("id"))
         if asked.get("type") == "snapshot":
-            self._sent = await self._live.dashboard(self._limit)
+            self._query = RunQuery(pending=self._query.pending)  # a view opens with an empty filter
+            self._sent = await self._live.dashboard(self._limit, self._query)
             self._live.listen(self._key, self._look)
             self.send(dashboard.snapshot(self._sent, request))
         elif asked.get("type") == "more":
@@ -476,6 +479,13 @@ class DashboardWidget(LiveWidget):
             self._look()
         elif asked.get("type") == "open":
             self.send(dashboard.opened(request, await self._open(str(asked.get("run")))))
+        elif asked.get("type") == "find":
+            text, by, descending = str(asked.get("text", "")), str(asked.get("by", "")), bool(asked.get("descending"))
+            self._query = replace(self._query, text=text, by=by, descending=descending)
+            self._look()
+        elif await act(run := Run(self._book, str(asked.get("run"))), asked):
+            self._live.settled(run.id)
+            self.send(chat_display.done(request))
 
     async def _open(self, run: str) -> str:
         """The model of a run's timeline: one for each run, however often it is opened."""
@@ -486,7 +496,7 @@ class DashboardWidget(LiveWidget):
         return self._opened[run]
 
     def _look(self) -> None:
-        new = self._live.now(self._limit)
+        new = self._live.now(self._limit, self._query)
         if (change := dashboard.change(self._sent, new)) is not None:
             self._sent = new
             self.send(change)
@@ -494,5 +504,15 @@ class DashboardWidget(LiveWidget):
 
 def show_book(book: Book) -> None:
     """Display the live dashboard of a book here, and below it the runs as they stand, for a saved notebook."""
-    live = _live.setdefault(book, LiveRuns(book))
-    DashboardWidget(book, live).display(book.runs(limit=_LINES)._repr_mimebundle_())
+    DashboardWidget(book).display(book.runs(limit=_LINES)._repr_mimebundle_())
+
+
+class LivePending(WaitingList):
+    """`book.pending()`, which shows itself live, with the buttons that settle it."""
+
+    def __init__(self, book: Book) -> None:
+        super().__init__(book.pending())
+        self._book = book
+
+    def _ipython_display_(self) -> None:
+        DashboardWidget(self._book, pending=True).display(self._repr_mimebundle_())

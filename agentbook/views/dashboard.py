@@ -9,6 +9,8 @@ The messages between a dashboard and the widget that shows it.
 | ``{type: "snapshot", id}`` when a view opens | ``{type: "snapshot", id, dashboard}`` |
 | ``{type: "more", id}`` to see more runs | none of its own: a change follows |
 | ``{type: "open", id, run}`` when a run is chosen | ``{type: "opened", id, model}``: the model of its timeline |
+| ``{type: "find", id, text, by, descending}`` to filter and sort | none of its own: a change follows |
+| what a chat sends to settle something (`chat_display.py`), with ``run`` | ``{type: "done", id}`` |
 | any of them, in vain | ``{type: "error", id, message}`` |
 
 Without being asked, to every view: ``{type: "runs", lines, order, more, headline, alarm}``: `lines` replace
@@ -25,15 +27,18 @@ from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
 from agentbook.runs.snapshots import TERMINAL, RunSnapshot
-from agentbook.views import tables
+from agentbook.views import tables, words
+from agentbook.views.chat import Ask
 from agentbook.views.timeline import Message, left_to_check
 from agentbook.views.untrusted_text import sentence, visible
-from agentbook.views.words import instant, plural, waiting
+from agentbook.views.words import Tone, instant, plural, waiting
 
 GONE = "the server is gone, trying again"
 """What every view says while there is no connection."""
 
 NO_RUNS = "no runs yet · %%turn AGENT in a cell begins one"
+
+NOTHING_PENDING = "nothing waits for a person"
 
 SIGNS: dict[str, str] = {
     "running": "●", "waiting": "◌", "halted": "!", "rolling_back": "↩",
@@ -42,7 +47,7 @@ SIGNS: dict[str, str] = {
 """A sign for each status, so that none is told by its colour alone."""
 
 _COLUMNS = ("RUN", "AGENT", "STATUS", "STARTED", "ROUNDS", "TOKENS", "WAITS FOR, OR WHY")
-_WORDS = {"rolling_back": "rolling back"}
+_SORTED_BY = ("name", "agent", "word", "asked", "created", "turns", "tokens")
 _LONGEST = 160
 
 
@@ -57,6 +62,10 @@ class RunLine:
         tokens: what its models and those of its sub-agents reported so far; None if nothing, or not counted yet.
         told: what it waits for, why it stands or failed, or what to check; empty if there is nothing to say.
         person: it waits for a person: an answer, an approval, the outcome of a call.
+        said: its status in words, if it is known what it waits for.
+        asked: what it was started with, in short.
+        answer: what it answered last, in short; empty until that is read.
+        asks: what a person can settle; empty until that is read.
     """
 
     run: str
@@ -69,11 +78,55 @@ class RunLine:
     tokens: int | None = None
     told: str = ""
     person: bool = False
+    said: str = ""
+    asked: str = ""
+    answer: str = ""
+    asks: tuple[Ask, ...] = ()
+
+    @property
+    def name(self) -> str:
+        """What it is called."""
+        return self.title or self.run
+
+    @property
+    def word(self) -> str:
+        """Its status, for people."""
+        if self.asks and self.status == "running":  # the run of a cell waits in place
+            return words.NEEDS_ANSWER
+        return self.said or words.status(self.status)
 
     @property
     def standing(self) -> str:
-        """Its sign and status, for people."""
-        return f"{SIGNS.get(self.status, '·')} {_WORDS.get(self.status, self.status)}"
+        """The same with its sign."""
+        return f"{SIGNS.get(self.status, '·')} {self.word}"
+
+    @property
+    def tone(self) -> Tone:
+        """The colour of that."""
+        unsure = self.status == "completed" and self.told
+        return "you" if self.person or unsure else words.TONES.get(self.word, "quiet")
+
+
+@dataclass(frozen=True, slots=True)
+class RunQuery:
+    """Which runs a dashboard shows, and in which order.
+
+    Attributes:
+        text: words that a run's name, agent, status, question or cause must hold.
+        by: the attribute of `RunLine` that sorts them; empty for the newest first.
+        pending: only those that wait for a person.
+    """
+
+    text: str = ""
+    by: str = ""
+    descending: bool = False
+    pending: bool = False
+
+    def finds(self, line: RunLine) -> bool:
+        """Return whether a run is among them."""
+        asks = (ask.title for ask in line.asks)
+        said = " ".join((line.run, line.name, line.agent, line.word, line.asked, line.told, *asks)).casefold()
+        return (line.person or not self.pending) and all(word in said for word in self.text.casefold().split())
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +134,12 @@ class Dashboard:
     """What a book's runs look like now.
 
     Attributes:
-        lines: the newest runs, the newest first.
+        lines: the runs that are shown, first those that wait for a person.
         more: runs that are not among them.
         counts: how many runs have each status.
         people: how many of them wait for a person.
         gone: there is no connection to the server.
+        pending: it shows only what waits for a person.
     """
 
     lines: tuple[RunLine, ...] = ()
@@ -93,11 +147,14 @@ class Dashboard:
     counts: dict[str, int] = field(default_factory=dict[str, int])
     people: int = 0
     gone: bool = False
+    pending: bool = False
 
     @property
     def headline(self) -> str:
         """How many runs stand how."""
-        parts = [f"{count:,} {_WORDS.get(status, status)}" for status in SIGNS if (count := self.counts.get(status))]
+        if self.pending:
+            return "" if self.people else NOTHING_PENDING
+        parts = [f"{count:,} {words.status(status)}" for status in SIGNS if (count := self.counts.get(status))]
         return " · ".join(parts) if parts else NO_RUNS
 
     @property
@@ -105,14 +162,13 @@ class Dashboard:
         """What is to be done, or is wrong; empty if nothing is."""
         if self.gone:
             return GONE
-        waits = "waits" if self.people == 1 else "wait"
-        return f"{self.people:,} {waits} for a person: %pending" if self.people else ""
+        return f"{self.people:,} {'needs' if self.people == 1 else 'need'} you" if self.people else ""
 
     def to_json(self) -> dict[str, JsonValue]:
         """Everything a front end needs to show it."""
         return {
             "lines": [line_to_json(each) for each in self.lines], "more": self.more, "headline": self.headline,
-            "alarm": self.alarm,
+            "alarm": self.alarm, "pending": self.pending,
         }  # fmt: skip
 
     def __str__(self) -> str:
@@ -133,7 +189,10 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
     """One run of a dashboard, from its snapshot."""
     run = run.shown
     steps = run.steps
-    waits = {name: waiting(step) for name, step in steps.items() if step.status == "waiting"}
+    said = words.status(run.status, (step.wait for step in steps.values()))
+    # Whom it waits for, its status says already.
+    timed = {name: step for name, step in steps.items() if said == run.status or (step.wait and step.wait.until)}
+    waits = {name: waiting(step) for name, step in timed.items() if step.status == "waiting"}
     halts = [step.halt.partition("\n")[0] for step in steps.values() if step.status == "halted" and step.halt]
     final = run.final
     why = f"{final.error.type}: {final.error.message}" if final and final.error else (final and final.reason) or ""
@@ -147,35 +206,52 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
         created=run.created,
         turns=sum(step.turns for step in steps.values()),
         ended=final.at if final is not None and run.ended else None,
-        title=visible(run.title, 80) if run.title else None,
+        title=visible(run.shown_title, 80) if run.shown_title != run.run else None,
         tokens=tokens,
         told=sentence(told, _LONGEST) if told else "",
-        person=not run.ended and (run.status == "halted" or asks),
+        person=not run.ended and (run.status == "halted" or bool(halts) or asks),
+        said=said,
+        asked=in_one_line(run.input),
     )
 
 
-def dashboard(runs: Sequence[RunLine], limit: int, *, gone: bool = False) -> Dashboard:
+def in_one_line(value: JsonValue) -> str:
+    """The beginning of a question or an answer."""
+    if not isinstance(value, str):
+        return "" if value is None else words.brief(value, _LONGEST // 2)
+    return sentence(" ".join(value.split()), _LONGEST // 2) if value.strip() else ""
+
+
+def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None, *, gone: bool = False) -> Dashboard:
     """What is shown of these runs.
 
     Args:
         runs: all of them, in any order.
         limit: how many are shown: those that wait for a person first, then those under way, then the newest.
+        query: what the reader looks for.
         gone: there is no connection.
     """
-    shown = sorted(runs, key=lambda line: line.created, reverse=True)
-    if len(shown) > limit:
-        # The newest come first, but what needs somebody is never hidden behind them.
-        first = sorted(shown, key=_urgency)[:limit]
-        shown = sorted(first, key=lambda line: line.created, reverse=True)
-    counts = Counter(line.status for line in runs)
-    people = sum(line.person for line in runs)
-    return Dashboard(tuple(shown), max(len(runs) - limit, 0), dict(counts), people, gone)
+    query = query or RunQuery()
+    found = sorted(filter(query.finds, runs), key=lambda line: line.created, reverse=True)
+    # The oldest first, so that a new question does not push another one's button away from under the pointer.
+    needy, others = [line for line in reversed(found) if line.person], [line for line in found if not line.person]
+    if query.by in _SORTED_BY:
+        others.sort(key=lambda line: _sort_key(getattr(line, query.by)), reverse=query.descending)
+    else:
+        kept = sorted(others, key=lambda line: line.status in TERMINAL)[: max(limit - len(needy), 0)]
+        others = sorted(kept, key=lambda line: line.created, reverse=True)
+    counts, people = Counter(line.status for line in runs), sum(line.person for line in runs)
+    return Dashboard((*needy, *others)[:limit], max(len(found) - limit, 0), dict(counts), people, gone, query.pending)
 
 
 def line_to_json(line: RunLine) -> dict[str, JsonValue]:
     """A run, for the front end."""
     fields: dict[str, JsonValue] = to_jsonable_python(line)
-    return {"standing": line.standing, **{name: value for name, value in fields.items() if value is not None}}
+    return {
+        "standing": line.standing,
+        "tone": line.tone,
+        **{name: value for name, value in fields.items() if value is not None},
+    }
 
 
 def changed(old: Dashboard, new: Dashboard) -> list[RunLine]:
@@ -189,12 +265,12 @@ def order(shown: Dashboard) -> list[str]:
     return [line.run for line in shown.lines]
 
 
-def _urgency(line: RunLine) -> int:
-    return 0 if line.person else 2 if line.status in TERMINAL else 1
+def _sort_key(value: str | int | None) -> str | int:
+    return value.casefold() if isinstance(value, str) else value or 0
 
 
 def _cells(line: RunLine) -> tuple[str, ...]:
-    name = f"{line.run} ({line.title})" if line.title else line.run
+    name = f"{line.title} ({line.run})" if line.title else line.run
     tokens = "" if line.tokens is None else f"{line.tokens:,}"
     return name, line.agent, line.standing, instant(line.created), str(line.turns), tokens, line.told
 

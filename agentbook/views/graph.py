@@ -272,7 +272,7 @@ class _Drawing:
         self.step: str | None = None
         self.after = dict(timeline.after)
         self.ends: dict[str, list[str]] = {}
-        self.add("start", " · ".join(part for part in (head.run, head.agent) if part) or "run")
+        self.add("start", " · ".join(part for part in (head.title or head.run, head.agent) if part) or "run")
 
     def finish(self, segments: Sequence[Segment]) -> RunGraph:
         for segment in segments:

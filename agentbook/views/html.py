@@ -31,14 +31,14 @@ _CLASS = re.compile(r"\bab-[\w-]+")
 _LIGHT = (
     "--ab-bg:var(--jp-layout-color0,#fff);--ab-fg:var(--jp-ui-font-color0,#1b1f24);"
     "--ab-dim:color-mix(in srgb,var(--ab-fg) 70%,var(--ab-bg));--ab-line:var(--jp-border-color2,#d7dce2);"
-    "--ab-soft:var(--jp-layout-color2,#f3f5f7);"
+    "--ab-soft:color-mix(in srgb,var(--ab-fg) 5%,var(--ab-bg));"
     "--ab-ran:#0b6e4f;--ab-ran-bg:#e3f4ec;--ab-rep:#2557a7;--ab-rep-bg:#e7eefb;--ab-int:#8f5200;--ab-int-bg:#fff1dc;"
     "--ab-unk:#9a1f4d;--ab-unk-bg:#fde8f0;--ab-fen:#666d76"
 )
 _DARK = (
     "--ab-bg:var(--jp-layout-color0,#15181c);--ab-fg:var(--jp-ui-font-color0,#e8eaed);"
     "--ab-dim:color-mix(in srgb,var(--ab-fg) 70%,var(--ab-bg));--ab-line:var(--jp-border-color2,#343a42);"
-    "--ab-soft:var(--jp-layout-color2,#1d2126);"
+    "--ab-soft:color-mix(in srgb,var(--ab-fg) 8%,var(--ab-bg));"
     "--ab-ran:#5fd3a4;--ab-ran-bg:#173328;--ab-rep:#8db4ff;--ab-rep-bg:#1b2a45;--ab-int:#f2b25c;--ab-int-bg:#3a2a12;"
     "--ab-unk:#ff8fb5;--ab-unk-bg:#3d1a29;--ab-fen:#9aa1aa"
 )
@@ -76,7 +76,7 @@ _RULES = """
  .ab-lines{margin:6px 0 0;padding:0 0 0 18px;list-style:none;font-size:12px;color:var(--ab-dim)}
  .ab-scroll{overflow-x:auto}
  table.ab-grid,table.ab-grid tbody{display:block;margin:0;border:0;font-size:13px;color:inherit}
- table.ab-grid tbody tr:nth-child(n){display:grid;grid-template-columns:repeat(auto-fill,minmax(min(200px,100%),1fr));
+ table.ab-grid tbody tr:nth-child(n){display:grid;grid-template-columns:repeat(auto-fill,minmax(min(230px,100%),1fr));
  gap:5px 9px;padding:0;background:none}
  table.ab-grid tr>*{text-align:left;padding:0;border:0;background:none;font-weight:400;max-width:none;min-width:0;
  white-space:normal;line-height:1.35}
@@ -88,7 +88,7 @@ _RULES = """
  .ab-pos,.ab-where,.ab-grid .ab-chip small{display:block}
  .ab-value,.ab-where{color:var(--ab-fg)}
  .ab-where{font:12px/1.5 ui-monospace,monospace}
- ul.ab-plain{display:flex;flex-wrap:wrap;gap:5px 7px;margin:0;padding:0;list-style:none}
+ ul.ab-plain{display:flex;flex-wrap:wrap;align-items:flex-start;gap:5px 7px;margin:0;padding:0;list-style:none}
  .ab-plain small{display:inline-block;max-width:100%}
  .ab-turn .ab-chip{border:var(--ab-edge,1.5px solid);border-radius:6px;padding:3px 8px;min-width:0;margin:0}
  .ab-turn .ab-chip.ab-ran,.ab-turn .ab-chip.ab-reran{background:var(--ab-ran-bg);color:var(--ab-ran)}
@@ -157,7 +157,7 @@ def heading(head: Head) -> str:
     agent = "" if head.agent is None else f'<span class="ab-dim"><bdi>{escape(head.agent)}</bdi></span> '
     check = f" · {escape(head.check)}" if head.check else ""
     return (
-        f'<div class="ab-head"><b><bdi>{escape(head.run)}</bdi></b> {agent}'
+        f'<div class="ab-head"><b><bdi>{escape(head.title or head.run)}</bdi></b> {agent}'
         f'<span class="ab-state ab-tone-{head.tone}">● {explained(head.headline)}{check}</span>'
         f'<span class="ab-push"></span> <span class="ab-dim">{explained(head.detail)}</span></div>'
     )

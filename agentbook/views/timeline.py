@@ -67,6 +67,7 @@ class Head:
         check: of a run that has answered, the calls that may have happened or have failed; None if there are none.
         since: since when it does what the headline says (RFC 3339); None unless it is at work.
         journal: how many records there are, and whether they were checked.
+        title: what the run is called; empty if its id is all that is known.
     """
 
     run: str
@@ -79,6 +80,7 @@ class Head:
     tone: Tone = "quiet"
     since: str | None = None
     journal: str = ""
+    title: str = ""
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -278,6 +280,7 @@ def _head(records: Sequence[Record], blocks: Sequence[Block], work: _Work, purge
         tone="bad" if facts.violations else "you" if left or check else words.TONES.get(said, "quiet"),
         since=since,
         journal=" · ".join(journal),
+        title=facts.title and visible(facts.title, 600),
     )
 
 

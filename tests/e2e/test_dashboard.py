@@ -63,8 +63,8 @@ def test_a_run_in_the_dashboard_is_followed_and_opens_its_timeline_by_the_enter_
     board = page.page.locator(".ab-dashboard")
     line = board.locator(".ab-line", has_text="board-holder")
     line.locator(".ab-is-running").wait_for()
-    board.locator(".ab-line", has_text="board-payer").get_by_text("for an answer").wait_for()
-    board.locator(".ab-line", has_text="board-broken").get_by_text("ZeroDivisionError").wait_for()
+    board.locator(".ab-line", has_text="board-payer").get_by_text("needs your answer").wait_for()
+    board.get_by_role("group", name="board-broken").get_by_text("raised a ZeroDivisionError in cell [1]").wait_for()
     board.locator(".ab-line", has_text="board-lead").locator(".ab-is-completed").wait_for()
     shoot(board, "08-dashboard-light")
     before = page.cells.count()
@@ -118,3 +118,58 @@ def test_a_node_of_the_live_graph_selects_its_record_in_the_timeline_and_the_oth
     for key in ("a", "b", "d", "d", "x", "ArrowDown", "Enter", "Escape"):
         page.page.keyboard.press(key)
     assert page.cells.count() == before
+
+
+NEEDY = '''
+from agentbook import OutcomeUnknown
+
+
+@tool(replay="unsafe", on_unknown="halt")
+async def send() -> str:
+    """Never hear how it ended."""
+    raise OutcomeUnknown("no answer")
+
+
+async def in_a_cell():
+    async with book.run("needs-answer") as run:
+        await run.complete(await run.ask("size", "Which size?", str))
+
+
+needy = {
+    "approval": payer,
+    "denial": payer,
+    "outcome": Agent("sender", model=ScriptedModel([ToolCall("send", {}), "done"]), tools=[send]),
+    "bound": Agent("brief", model=ScriptedModel([ToolCall("nothing", {}), "done"]), max_iterations=1),
+    "code": Agent("mended", model=ScriptedModel([lambda r: (gates / "mended").read_text()])),
+}
+for name, agent in needy.items():
+    book.start(agent, "Refund order 42, and tell the customer.", run_id=f"needs-{name}")
+asking = asyncio.ensure_future(in_a_cell())
+'''
+
+
+def test_all_that_needs_a_person_is_settled_from_pending_by_keyboard(open_cells, gates):
+    page = open_cells(NEEDY, "%pending", "%agentbook")
+    page.run_all()
+    page.await_all()
+    pending, board = (page.page.locator(".ab-dashboard").nth(at) for at in (0, 1))
+    board.get_by_role("searchbox").fill("needs-")
+    expect(board.locator(".ab-ask")).to_have_count(6, timeout=30_000)
+    assert page.violations(board) == []
+    (gates / "mended").write_text("done")
+    # From the question itself, Tab leads to its first button or its field.
+    typed = {
+        "approval": "Enter", "denial": "Tab Enter n o Enter", "outcome": "Enter 1 Enter", "bound": "Enter 5 Enter",
+        "code": "Enter", "answer": "X L Enter",
+    }  # fmt: skip
+    for name, keys in typed.items():
+        ask = pending.get_by_role("group", name=f"needs-{name}", exact=True).locator(".ab-ask")
+        ask.focus()
+        for key in ["Tab", *keys.split()]:
+            page.page.keyboard.press(key)
+        ask.wait_for(state="detached")
+        expect(pending.locator(".ab-ask:focus, .ab-head:focus")).to_have_count(1)
+        board.locator(".ab-line", has_text=f"needs-{name}").locator(".ab-is-completed").wait_for()
+    expect(board.locator(".ab-line", has_text="needs-approval")).to_contain_text("paid")
+    page.page.set_viewport_size({"width": 700, "height": 900})
+    assert board.evaluate("(view) => view.scrollWidth <= view.clientWidth")

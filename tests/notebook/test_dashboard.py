@@ -57,9 +57,10 @@ def test_runs_appear_and_change_by_deltas(kernel, shown):
     kernel.open_gate("dash")
     ended = kernel.until(lambda: standing(kernel, shown.dashboard, "dash", "completed"))
     assert ended["turns"] == 3
-    assert ended["standing"] == "✓ completed"
+    assert ended["standing"] == "✓ finished"
+    kernel.until(lambda: line(kernel, shown.dashboard, "dash")["answer"])
     snapshot = ask(kernel, shown.dashboard, type="snapshot")["dashboard"]
-    assert [each for each in snapshot["lines"] if each["run"] == "dash"] == [ended]
+    assert [each for each in snapshot["lines"] if each["run"] == "dash"] == [line(kernel, shown.dashboard, "dash")]
 
 
 def test_tokens_are_those_that_the_models_reported_of_sub_agents_too(kernel, shown):

@@ -152,7 +152,7 @@ def halted(kernel, run):
 
 def test_a_halted_call_is_listed_and_resolved_and_the_run_goes_on(asking, ledger, name):
     call = halted(asking, name)
-    assert call in value_of(asking.execute("%pending -o found"))
+    assert call in asking.execute("%pending -o found").displays[-1]["data"]["text/plain"]
     assert asking.value("found[0].kind") == "'halt'"
     for line, said in {
         f"%resolve {name} {call}": "say exactly one thing",

@@ -12,7 +12,7 @@ from agentbook.journal.records import ErrorInfo, Wait
 from agentbook.runs.pending import Waiting
 from agentbook.runs.snapshots import Final, RunSnapshot, StepSnapshot
 from agentbook.views import dashboard as messages
-from agentbook.views.dashboard import GONE, NO_RUNS, Dashboard, RunLine, dashboard, line_of, order
+from agentbook.views.dashboard import GONE, NO_RUNS, Dashboard, RunLine, RunQuery, dashboard, line_of, order
 
 HOSTILE = '<img src=x onerror="alert(1)">\x1b[31m'
 
@@ -34,10 +34,16 @@ def test_the_newest_run_comes_first():
 def test_what_waits_for_a_person_is_never_hidden_behind_newer_runs_and_what_is_under_way_neither():
     old = [line(0, "halted", person=True), line(1, "running")]
     shown = dashboard([*old, *(line(at) for at in range(2, 1000))], 25)
-    assert order(shown)[-2:] == ["r1", "r0"]
+    assert (order(shown)[0], order(shown)[-1]) == ("r0", "r1")
     assert (len(shown.lines), shown.more) == (25, 975)
-    assert shown.headline == "1 running · 1 halted · 998 completed"
-    assert shown.alarm == "1 waits for a person: %pending"
+    assert shown.headline == "1 running · 1 halted · 998 finished"
+    assert shown.alarm == "1 needs you"
+
+
+def test_filter_and_order_are_of_all_runs_not_of_those_that_were_shown():
+    runs = [line(at, asked=f"Refund order {at}.", tokens=100 - at) for at in range(100)]
+    assert order(dashboard(runs, 2, RunQuery("refund r3 3."))) == ["r33", "r3"]
+    assert order(dashboard(runs, 2, RunQuery(by="tokens", descending=True))) == ["r0", "r1"]
 
 
 def test_an_empty_book_says_how_to_begin_and_a_dead_server_that_it_is_gone():
@@ -55,7 +61,7 @@ def test_the_front_end_is_not_sent_what_there_is_not():
 
 def test_a_run_says_what_it_waits_for_or_why_it_stands():
     asks = line_of(snapshot(StepSnapshot(status="waiting", wait=Wait(questions=["q"])), status="waiting"))
-    assert (asks.told, asks.person) == ("for an answer", True)
+    assert (asks.word, asks.tone, asks.person) == ("needs your answer", "you", True)
     until = Wait(until="2026-01-02T00:00:00Z")
     sleeps = line_of(snapshot(StepSnapshot(status="waiting", wait=until), status="waiting"))
     assert (sleeps.told, sleeps.person) == ("until 2026-01-02 00:00:00 UTC", False)

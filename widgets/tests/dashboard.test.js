@@ -20,7 +20,7 @@ afterEach(() => {
 
 const settled = () => new Promise((resolve) => setTimeout(resolve, 0));
 const line = (run, more = {}) => ({
-  run, agent: "billing", status: "running", standing: "● running", created: new Date().toISOString(), turns: 1, told: "", person: false, ...more,
+  run, agent: "billing", status: "running", standing: "● running", created: new Date().toISOString(), turns: 1, told: "", person: false, asks: [], ...more,
 });
 const runs = (lines, more = {}) => ({ type: "runs", lines, order: lines.map((one) => one.run), more: 0, headline: "1 running", alarm: "", ...more });
 
@@ -34,12 +34,12 @@ async function open(lines, more = {}, model = new Model()) {
   return { model, el };
 }
 
-const shown = (el) => [...el.querySelectorAll(".ab-line button")].map((button) => button.textContent);
+const shown = (el) => [...el.querySelectorAll(".ab-run")].map((button) => button.textContent);
 
 test("a view asks for a snapshot and shows a line for each run", async () => {
   const { el } = await open([line("a", { turns: 1200, tokens: 34567, told: "until noon" }), line("b")]);
   assert.deepEqual(shown(el), ["a", "b"]);
-  assert.match(el.querySelector(".ab-line").textContent, /billing● runningnow1,20034,567until noon/);
+  assert.match(el.querySelector(".ab-line").textContent, /billing● runninguntil noonnow1,20034,567/);
 });
 
 test("a change makes that line anew and no other, and keeps the focus", async () => {
@@ -88,9 +88,9 @@ test("choosing a run opens its timeline below its line and again shuts it", asyn
 
 test("a timeline that comes after its run was shut is not shown", async () => {
   const { model, el } = await open([line("a")]);
-  el.querySelector("button").click();
+  el.querySelector(".ab-run").click();
   const { id } = model.last("open");
-  el.querySelector("button").click();
+  el.querySelector(".ab-run").click();
   model.tell({ type: "opened", id, model: "m1" });
   await settled();
   assert.equal(el.querySelectorAll(".ab-below:not([hidden])").length, 0);
@@ -100,7 +100,7 @@ test("where no timeline can be shown the line says which magic shows it", async 
   const model = new Model();
   model.widget_manager = undefined;
   const { el } = await open([line("a")], {}, model);
-  el.querySelector("button").click();
+  el.querySelector(".ab-run").click();
   model.tell({ type: "opened", id: model.last("open").id, model: "m1" });
   await settled();
   assert.match(el.querySelector(".ab-below").textContent, /write %timeline a in a cell/);
@@ -108,7 +108,7 @@ test("where no timeline can be shown the line says which magic shows it", async 
 
 test("an error is said where it belongs", async () => {
   const { model, el } = await open([line("a")]);
-  el.querySelector("button").click();
+  el.querySelector(".ab-run").click();
   model.tell({ type: "error", id: model.last("open").id, message: "there is no run" });
   assert.match(el.querySelector(".ab-below").textContent, /there is no run/);
   model.tell({ type: "error", id: model.last("snapshot").id, message: "no book" });
@@ -117,7 +117,7 @@ test("an error is said where it belongs", async () => {
 
 test("what people and models chose reaches the page as text only", async () => {
   const attack = '<img src=x onerror="alert(1)"><script>1</script>';
-  const { el } = await open([line(attack, { agent: attack, title: attack, told: attack })], { headline: attack });
+  const { el } = await open([line(attack, { agent: attack, title: attack, told: attack, asked: attack, answer: attack })], { headline: attack });
   assert.equal(el.querySelectorAll("img, script").length, 0);
   assert.equal(shown(el)[0], attack);
 });
@@ -126,11 +126,26 @@ test("arrows walk the runs and no key reaches the notebook", async () => {
   const { el } = await open([line("a"), line("b")]);
   let reached = 0;
   el.addEventListener("keydown", () => (reached += 1));
-  el.querySelector("button").focus();
+  el.querySelector(".ab-run").focus();
   press(document.activeElement, "ArrowDown");
   assert.equal(document.activeElement.dataset.run, "b");
   for (const key of ["d", "d", "a", "Escape", "Enter"]) press(document.activeElement, key);
   assert.equal(reached, 0);
+});
+
+test("an answer goes to its run, and what was typed outlives a change and a refusal", async () => {
+  const asks = [{ kind: "question", subject: "size", title: "Which size?", choices: [] }];
+  const { model, el } = await open([line("a", { asks }), line("b", { asks })]);
+  const field = el.querySelectorAll(".ab-field")[1];
+  field.value = "XL";
+  model.tell(runs([line("b", { asks, tokens: 5 })]));
+  await drawn();
+  press(field, "Enter");
+  const { id, run, text } = model.last("answer");
+  assert.deepEqual([run, text], ["b", "XL"]);
+  model.tell({ type: "error", id, message: "too late" });
+  assert.match(el.querySelector(".ab-ask [role=alert]").textContent, /too late/);
+  assert.deepEqual([...el.querySelectorAll(".ab-field")], [field]);
 });
 
 test("ages are in their largest unit and do not count single seconds", () => {
