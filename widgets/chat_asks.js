@@ -65,7 +65,7 @@ export class Asks {
     else if (ask.kind === "bound") answers.replaceChildren(later({ ...RAISE, ask: `the new ${ask.subject}` }));
     else if (ask.kind === "parked") {
       const resume = now("Resume, with the code as it is now", { type: "resume" });
-      answers.replaceChildren(resume, now("Begin the turn again, as a new attempt", { type: "retry" }));
+      answers.replaceChildren(resume, now("Begin the round again, as a new attempt", { type: "retry" }));
     } else if (ask.choices.length > 0) {
       answers.replaceChildren(...ask.choices.map(([label, value]) => now(label, { type: "answer", value })));
     } else {
