@@ -46,6 +46,7 @@ log = logging.getLogger(__name__)
 _BATCH_SECONDS = 0.025  # from one look at a run to the next: what comes meanwhile is shown together
 _SHARE = 5  # a look computes for at most one part of so many: a long run must not keep its own loop busy
 _LOOK_SECONDS = 1.0
+_FINISHED_SECONDS = 20.0  # a notebook has many finished runs, and what takes one up again is announced
 _SAVED_SECONDS = 0.1  # for so long after a save was announced it is looked for: it is stored a moment later
 _ANSWER_SECONDS = 0.01
 _CONNECTION_SECONDS = 0.25
@@ -131,7 +132,10 @@ class LiveRun:
 
     async def over(self) -> None:
         """Wait until those have been told that it waits, is halted or has ended; not just that it lost its holder."""
-        while self._stood is None or self._stood[0] in _AT_WORK:
+        self._snapshot = None
+        final = (await self._load()).shown.final
+        last = (final and final.journal_seq) or 0  # it may have stood still before, at an earlier answer
+        while self._stood is None or self._stood[0] in _AT_WORK or self._stood[1] < last:
             await self._told()
 
     async def _told(self) -> None:
@@ -198,8 +202,10 @@ class LiveRun:
     async def _rest(self) -> None:
         """Wait until something has happened, and in any case as long as the last look asks for."""
         rested = self._began + max(_BATCH_SECONDS, min(_SHARE * min(self._took), _LOOK_SECONDS))
+        idle = self._snapshot is not None and self._snapshot.finished and self._began > self._happened + _LOOK_SECONDS
+        pause = _FINISHED_SECONDS if idle else _LOOK_SECONDS
         with suppress(TimeoutError):
-            async with asyncio.timeout(_BATCH_SECONDS if self._is_saved() else _LOOK_SECONDS):
+            async with asyncio.timeout(_BATCH_SECONDS if self._is_saved() else pause):
                 await self._changed.wait()
         await asyncio.sleep(rested - time.monotonic())
 
@@ -260,13 +266,13 @@ class LiveRun:
             await view.look(run)
         if not self.book.connection.connected:
             return True  # what was read before must not take the place of the line that says so
-        complete, begun = self._caught_up(run), time.thread_time()
+        complete, begun = self._caught_up(run.shown), time.thread_time()
         timeline = self._growing.build(known)
         for view in views:
             view.tell(view.rebuild(known, timeline))
         # Of the last two: one may have met the collection of garbage.
         self._took = (self._took[1], time.thread_time() - begun)
-        if complete or not run.ended:
+        if complete or not run.shown.ended:
             for view in views:
                 self._views[view].set()
             # Nobody works on it, and nothing has happened for a while: it may well stay like that.

@@ -109,6 +109,7 @@ class RunFacts:
         listens: its code can read messages, as an agent's does and a workflow's does not.
         conversation: it waits for a follow-up after each answer.
         finished: it is completed; if it is a `conversation` too, a message takes it up again.
+        finishes: it counts as finished after each answer.
         title: what it is called, as `RunInfo.title`.
         taken_by: other notebooks to which a person has given it, by the digest of their code.
     """
@@ -128,6 +129,7 @@ class RunFacts:
     listens: bool = True
     conversation: bool = False
     finished: bool = False
+    finishes: bool = False
     title: str = ""
     taken_by: Mapping[str, str] = field(default_factory=dict[str, str])
 
@@ -157,6 +159,7 @@ def facts_of(
         listens=run.what in ("agent", "handler"),
         conversation=run.conversation,
         finished=run.finished,
+        finishes=run.finishes,
         title=run.shown_title,
         taken_by=run.taken_by,
     )

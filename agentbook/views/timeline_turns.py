@@ -346,6 +346,8 @@ def mark(lane: Lane, chips: Sequence[Chip], found: Index, facts: RunFacts) -> Ma
     column = chips[-1].column + 1 if chips else 0
     match lane.ending:
         case Commit() as commit:
+            if facts.finishes and commit.wait is not None:
+                commit = commit.model_copy(update={"action": "complete", "wait": None})
             kind = "failed" if commit.action == "fail" else "commit"
             waits = words.waits_for_what(commit.wait) or None
             return Mark(column, kind, words.committed(commit), commit.seq, waits, words.remark(commit))

@@ -79,7 +79,7 @@ def test_the_stop_button_frees_the_cell_and_the_step_goes_on(kernel, ledger, set
     kernel.until(lambda: any(entry.key == "later" for entry in ledger.entries()))
     kernel.interrupt()
     cell.wait()
-    assert "KeyboardInterrupt" in cell.errors[0]
+    assert cell.errors[0].startswith("this cell no longer waits")
     assert "goes on and is recorded" in cell.errors[0]
     kernel.open_gate("later")
     assert kernel.execute(begin).text == "later\n"

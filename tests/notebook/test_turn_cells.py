@@ -118,7 +118,7 @@ def test_an_answered_turn_is_finished_everywhere_until_it_is_asked_something_els
     for true in (
         "run.info.finished", "run.id in [each.id for each in book.runs('completed')]", "run.loaded().info.finished",
         "run.id in book.prune(0, dry_run=True)", "run.resume() == 'ended'", "run.cancel() or run.info.finished",
-        "bool([each async for each in run.stream()])", "bool(run.check())",
+        "bool([each async for each in run.stream()])", "bool(run.check())", "'waits' not in str(run.timeline)",
     ):  # fmt: skip
         assert kernel.value(true) == "True", true
     ran(kernel, "book.unregister(talker)")  # as after a restart
@@ -128,10 +128,12 @@ def test_an_answered_turn_is_finished_everywhere_until_it_is_asked_something_els
 
 
 def test_no_clock_runs_while_a_turn_is_finished(kernel):
-    ran(kernel, "talker = Agent('talker', model=echo, max_duration=1.5)")
+    ran(kernel, "talker = Agent('talker', model=echo, max_duration=3)")
     turn(kernel, "one", "--run timed")
-    ran(kernel, "await asyncio.sleep(1.6)")
-    turn(kernel, "two", "--run timed")
+    ran(kernel, "await asyncio.sleep(3.1)")
+    cell = ran(kernel, "%%turn talker --run timed --wait\ntwo")
+    saved = [each for each in cell.outputs if each.kind.endswith("display_data")][-1]
+    assert "one | two" in saved.content["data"]["text/plain"]
     assert kernel.value("await run") == "'one | two'"
 
 
@@ -154,6 +156,17 @@ def test_a_crashed_cell_goes_on_when_it_is_run_again_and_leaves_a_later_cells_me
     assert "Run that cell to go on" in ran(kernel, "%%turn talker --run both --wait\nearly", cellId="a").text
     ran(kernel, later)
     assert ran(kernel, "%resume --wait").result["text/plain"] == "'early | late'"
+
+
+def test_a_cell_whose_agent_has_lost_a_called_tool_halts_its_run(kernel):
+    ran(kernel, "mailer = Agent('mailer', model=ScriptedModel([ToolCall('hold', {'gate': '.'}), 'ok']), tools=[hold])")
+    cell = "%%turn mailer --wait\nmail"
+    ran(kernel, "%crash after_intent")
+    ran(kernel, cell, cellId="a")
+    ran(kernel, "whole, mailer = [mailer], Agent('mailer', model=mailer.model)")
+    assert "does not have now" in ran(kernel, cell, cellId="a").text
+    ran(kernel, "(mailer,) = whole")
+    assert ran(kernel, cell, cellId="a").result["text/plain"] == "'ok'"
 
 
 def test_a_child_that_cannot_begin_says_why(kernel):
