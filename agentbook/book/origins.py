@@ -24,13 +24,13 @@ log = logging.getLogger(__name__)
 _SERVER_SECONDS = 2.0
 
 
-class _Given(threading.local):
+class _ActedFor(threading.local):
     """Of one thread, not of a context: the tools of a run would inherit that, and start their runs as the cell's."""
 
     origin: Origin | None = None
 
 
-_given = _Given()
+_given = _ActedFor()
 
 
 def here() -> Origin | None:

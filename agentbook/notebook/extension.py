@@ -22,7 +22,8 @@ def load(shell: InteractiveShell) -> None:
     except ImportError:
         raise MissingExtra("%load_ext agentbook", "notebook") from None
     from agentbook.notebook.completion import begin_to_complete
-    from agentbook.notebook.magics import MAGICS, await_magics, keep_question_marks
+    from agentbook.notebook.magic_lines import await_magics, keep_question_marks
+    from agentbook.notebook.magics import MAGICS
     from agentbook.notebook.tool_output import capture
     from agentbook.notebook.turns import note_cell, trail
     from agentbook.notebook.widgets import show, show_book
@@ -44,7 +45,8 @@ def load(shell: InteractiveShell) -> None:
 def unload(shell: InteractiveShell) -> None:
     """Take away what `load` brought."""
     from agentbook.notebook.completion import stop_to_complete
-    from agentbook.notebook.magics import MAGICS, await_magics, keep_question_marks
+    from agentbook.notebook.magic_lines import await_magics, keep_question_marks
+    from agentbook.notebook.magics import MAGICS
     from agentbook.notebook.tool_output import release
 
     shell.input_transformers_post[:] = [each for each in shell.input_transformers_post if each is not await_magics]

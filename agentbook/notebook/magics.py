@@ -1,13 +1,10 @@
 """The magics of a notebook, by theme. Each is one Python call, which its help names.
 
-First comes what they share: how errors are shown, how a line is read, how runs and agents are found by their names.
-At the end stands `await_magics`, which makes ``--wait`` work.
+First comes what they share: how errors are shown, how runs and agents are found by their names.
 """
 
 from __future__ import annotations
 
-import argparse
-import ast
 import asyncio
 import functools
 import re
@@ -18,7 +15,7 @@ from collections.abc import Callable
 from difflib import get_close_matches
 from io import StringIO
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar, cast
+from typing import Any, TypeVar, cast
 
 from IPython.core.error import UsageError
 from IPython.core.magic import Magics, cell_magic, line_magic, magics_class, no_var_expand
@@ -37,6 +34,7 @@ from agentbook.jetstream import embedded
 from agentbook.notebook.example_agent import clerk
 from agentbook.notebook.journal_table import shown_in_short
 from agentbook.notebook.laboratory import laboratory, place, show_laboratory
+from agentbook.notebook.magic_lines import Arguments
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turns import TurnCell, last_run, trail
 from agentbook.notebook.widgets import LivePending, RunCard, settle, show_graph, show_timeline
@@ -58,11 +56,8 @@ _TICK_SECONDS = 0.1
 
 _FAILPOINTS = "\n".join(f"        {name:<20} {meaning}" for name, meaning in failpoints().items())
 
-_QUESTION = re.compile(r"(\s*(?:\w+\s*=\s*)?)%(steer|followup|answer|deny|cancel|fail|resolve) +(\S.*\?)\s*")
 
 _ACTIONS = ("up", "down", "status", "connect", "record")
-
-_WAITING = {"run_cell_magic": ("turn",), "run_line_magic": ("attach", "resume", "retry")}
 
 
 T = TypeVar("T")
@@ -185,45 +180,6 @@ class _ShownRun(Run):
 
     def _ipython_display_(self) -> None:
         self._card.show()
-
-
-class Arguments(argparse.ArgumentParser):
-    """A parser whose errors are what IPython shows as one line.
-
-    Args:
-        magic: its name.
-        hint: one more sentence for an error.
-        keeps: it has ``-o NAME``.
-        waits: it has ``--wait``.
-    """
-
-    def __init__(self, magic: str, *, hint: str = "", keeps: bool = False, waits: bool = False) -> None:
-        # `-h` would end the kernel's cell by SystemExit; `%magic?` is the help.
-        super().__init__(prog="magic", add_help=False, allow_abbrev=False, exit_on_error=False)
-        self.magic = magic  # not as `prog`: argparse takes its % for a format
-        self.usage_hint = hint
-        if waits:
-            self.add_argument("--wait", action="store_true")
-        if keeps:
-            self.add_argument("-o", dest="name", metavar="NAME")
-
-    def read(self, line: str) -> argparse.Namespace:
-        """Read a magic's line.
-
-        Raises:
-            UsageError: an option is unknown, or an argument is missing.
-        """
-        try:
-            return self.parse_intermixed_args(shlex.split(line))
-        except ValueError as error:
-            # An open quote; shlex says so in one line.
-            self.error(str(error))
-        except argparse.ArgumentError as error:
-            self.error(str(error))
-
-    def error(self, message: str) -> NoReturn:
-        usage = " ".join([self.magic, *self.format_usage().split()[2:]])
-        raise UsageError(f"{message}. Write: {usage}{f'. {self.usage_hint}' if self.usage_hint else ''}")
 
 
 @magics_class
@@ -801,53 +757,6 @@ def _check_failpoint(text: str) -> None:
 
 def _say(text: str) -> None:
     print(text)  # noqa: T201 - it is what the magic is for
-
-
-def keep_question_marks(lines: list[str]) -> list[str]:
-    """Make a call of a magic whose text ends in a question mark: IPython would show help on its last word instead."""
-    if lines and lines[0].startswith("%%"):
-        return lines
-    kept: list[str] = []
-    for line in lines:
-        asked = _QUESTION.fullmatch(line)
-        if asked and not any("".join(kept).count(quotes) % 2 for quotes in ('"""', "'''")):
-            kept.append(f"{asked[1]}get_ipython().run_line_magic({asked[2]!r}, {asked[3]!r})\n")
-        else:
-            kept.append(line)
-    return kept
-
-
-def await_magics(lines: list[str]) -> list[str]:
-    """Put ``await`` before the call of a magic with ``--wait``, so that the kernel stays free for widgets meanwhile.
-
-    ``await %%turn …`` is a syntax error in IPython, so a person cannot write it. IPython has already made the magic a
-    call when it comes here. Only statements of the cell itself are rewritten, not those in a function or a text.
-    """
-    if not any("--wait" in line for line in lines):
-        return lines
-    try:
-        cell = compile("".join(lines), "<cell>", "exec", ast.PyCF_ONLY_AST | ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-    except (SyntaxError, ValueError):
-        return lines
-    assert isinstance(cell, ast.Module)
-    rewritten = list(lines)
-    for statement in cell.body:
-        call = statement.value if isinstance(statement, ast.Expr | ast.Assign) else None
-        if isinstance(call, ast.Call) and _waits(call):
-            line = rewritten[call.lineno - 1].encode()
-            rewritten[call.lineno - 1] = (line[: call.col_offset] + b"await " + line[call.col_offset :]).decode()
-    return rewritten
-
-
-def _waits(call: ast.Call) -> bool:
-    """True for ``get_ipython().run_line_magic('resume', '… --wait …')`` and its like."""
-    if not isinstance(call.func, ast.Attribute) or ast.unparse(call.func.value) != "get_ipython()":
-        return False
-    match call.args:
-        case [ast.Constant(value=name), ast.Constant(value=str(line)), *_]:
-            return name in _WAITING.get(call.func.attr, ()) and "--wait" in line.split()
-        case _:
-            return False
 
 
 MAGICS: tuple[type[AgentbookMagics], ...] = (
