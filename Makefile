@@ -9,9 +9,6 @@ BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 SUITE := $(wildcard tests notebooks)
 
-# nbval takes part only where there is a notebook; cells run on the venv's own kernel.
-NBVAL := $(if $(wildcard notebooks/*.ipynb),--nbval --nbval-current-env --nbval-cell-timeout 60 \
-	$(addprefix --nbval-sanitize-with ,$(wildcard notebooks/nbval.cfg)))
 LEFT_OUT := --ExecutePreprocessor.store_widget_state=False --ExecutePreprocessor.record_timing=False \
 	--ClearMetadataPreprocessor.enabled=True --ClearMetadataPreprocessor.clear_cell_metadata=False \
 	--ClearMetadataPreprocessor.preserve_nb_metadata_mask=kernelspec
@@ -27,7 +24,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows test notebooks notebooks-update docs e2e crash programs chaos races leaks guards bench bench-quick bench-quick-ratios bench-peers demo lab
+.PHONY: setup lint types arrows test notebooks notebooks-update docs e2e pictures crash programs chaos races leaks two-notebooks guards bench bench-quick bench-quick-ratios bench-peers demo lab
 
 setup: $(INSTALLED)
 
@@ -49,10 +46,10 @@ arrows: setup
 # pytest comes last, so that its closing line is the one to read.
 test: setup lint types arrows
 	@$(NODE_TESTS)
-	$(PYTEST) $(NBVAL) $(ARGS) $(SUITE)
+	$(PYTEST) $(ARGS) $(SUITE)
 
 notebooks: setup
-	$(PYTEST) $(NBVAL) $(ARGS) notebooks
+	$(PYTEST) $(ARGS) notebooks
 
 # Written back with their outputs; what differs from run to run for no reason is left out, and the widgets' state,
 # with which nbconvert would show widgets instead of what stands for them.
@@ -69,6 +66,11 @@ docs: setup
 # With the kernels of older ipykernels too, which are fetched for it.
 e2e: setup
 	AGENTBOOK_KERNELS=$${AGENTBOOK_KERNELS:-6.31 7.3} $(PYTEST) $(ARGS) tests/e2e tests/notebook/test_handles.py
+
+# The card in each state, width and theme, as contact sheets in SHOTS; and the README's pictures, in .github.
+SHOTS ?= build/pictures
+pictures: setup
+	AGENTBOOK_SHOTS=$(SHOTS) $(BIN)/python -m pytest $(ARGS) tests/e2e/card_pictures.py
 
 crash: setup
 	$(PYTEST) $(ARGS) tests/crash
@@ -95,6 +97,9 @@ races: setup
 # What 2,000 runs leave in one book: memory, threads, files, consumers, subscriptions.
 leaks: setup
 	cd tests && ../$(BIN)/python -m crash.leaks $(ARGS)
+
+two-notebooks: setup
+	cd tests && ../$(BIN)/python -m crash.two_notebooks $(ARGS)
 
 # Takes each guard out of a copy of the package and runs the test that must miss it; ARGS are words of their names.
 guards: setup

@@ -43,7 +43,8 @@ class Kernel:
         heard: every message on IOPub so far.
     """
 
-    def __init__(self, folder: Path, **environment: str) -> None:
+    def __init__(self, folder: Path, python: str = sys.executable, **environment: str) -> None:
+        self._python = python
         self.folder = folder
         self.heard: list[Heard] = []
         self.gates = folder / "gates"
@@ -72,7 +73,7 @@ class Kernel:
         # A session of its own, as Jupyter starts it: an interrupt goes to the whole group.
         with (self.folder / "kernel.log").open("ab") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "ipykernel_launcher", "-f", file, "--colors=nocolor"],
+                [self._python, "-m", "ipykernel_launcher", "-f", file, "--colors=nocolor"],
                 cwd=self.folder, env=self._environment, start_new_session=True, stdout=log, stderr=log,
             )  # fmt: skip
         self._session = Session(key=key)
@@ -98,17 +99,18 @@ class Kernel:
         assert self._process is not None
         return self._process.pid
 
-    def begin(self, code: str) -> Cell:
+    def begin(self, code: str, **metadata: object) -> Cell:
         """Hand a cell to the kernel, and do not wait for it."""
         request = {
             "code": code, "silent": False, "store_history": True, "user_expressions": {},
             "allow_stdin": False, "stop_on_error": False,
         }  # fmt: skip
-        return Cell(self, self._session.send(self._shell, "execute_request", request)["header"]["msg_id"])
+        sent = self._session.send(self._shell, "execute_request", request, metadata=metadata)
+        return Cell(self, sent["header"]["msg_id"])
 
-    def execute(self, code: str, seconds: float = 30.0) -> Cell:
+    def execute(self, code: str, seconds: float = 30.0, **metadata: object) -> Cell:
         """Execute a cell to its end."""
-        return self.begin(code).wait(seconds)
+        return self.begin(code, **metadata).wait(seconds)
 
     def value(self, expression: str) -> str:
         """What an expression's value is shown as."""
@@ -142,17 +144,17 @@ class Kernel:
 
     def send(self, comm: str, content: dict) -> None:
         """What a view of a widget sends."""
-        data = {"method": "custom", "content": content}
+        comm, _, part = comm.partition("/")
+        data = {"method": "custom", "content": {**content, "part": part} if part else content}
         self._session.send(self._shell, "comm_msg", {"comm_id": comm, "data": data})
 
     def told(self, comm: str) -> list[dict]:
         """What the views of a widget were sent so far."""
         mine = [each.content for each in list(self.heard) if each.kind == "comm_msg"]
-        return [
-            each["data"]["content"]
-            for each in mine
-            if each["comm_id"] == comm and each["data"].get("method") == "custom"
-        ]
+        comm, _, part = comm.partition("/")
+        sent = [each["data"] for each in mine if each["comm_id"] == comm]
+        told = [dict(data["content"]) for data in sent if data.get("method") == "custom"]
+        return [each for each in told if each.pop("part", "") == part]
 
     def outputs(self, cell: str) -> list[Heard]:
         """What came out in a cell so far."""
@@ -250,8 +252,9 @@ class Cell:
 
     @property
     def widget(self) -> str:
-        """The comm of the timeline that it shows."""
-        return self._comm("<Run ")
+        """The comm of the timeline that it shows; in a card, with its part."""
+        in_card = any(each["data"]["text/plain"] == "<live card>" for each in self.displays)
+        return f"{self.chat}/timeline" if in_card else self._comm("<Run ")
 
     @property
     def dashboard(self) -> str:
@@ -266,7 +269,7 @@ class Cell:
     @property
     def chat(self) -> str:
         """The comm of the chat that it shows."""
-        return self._comm("<chat ")
+        return self._comm("<live card>")
 
     def _comm(self, begins: str) -> str:
         widgets = [each["data"] for each in self.displays if WIDGET in each["data"]]

@@ -2,8 +2,10 @@
 // which is a widget of its own. `agentbook/notebook/laboratory.py` says what is told.
 
 import { bdi, make, viewName } from "./dom.js";
+import { rendering } from "./shell.js";
 
 const HOW = { crash: "kill it (SIGKILL)", stall: "let it stand still (SIGSTOP)" };
+const BEGIN = { crash: "Begin, and kill it there", stall: "Begin, and stop it there" };
 const NEXT = { take_over: "Have another process take over", wake: "Wake the first process" };
 
 class Laboratory {
@@ -69,11 +71,12 @@ class Laboratory {
       input.addEventListener("change", () => this.pick(name, meaning));
       return make("label", { title: meaning }, input, make("span", {}, name.replace("_", " ")));
     };
-    const track = make("fieldset", { class: "ab-track" }, make("legend", {}, "where in the turn"), ...failpoints.map(point));
+    const track = make("fieldset", { class: "ab-track" }, make("legend", {}, "where in the round"), ...failpoints.map(point));
     const ways = Object.entries(HOW).map(([name, word]) =>
       make("label", {}, make("input", { type: "radio", name: `${this.id}-how`, value: name, checked: name === "crash" }), ` ${word}`),
     );
-    this.start = make("button", { class: "ab-main", type: "submit" }, "Begin");
+    this.start = make("button", { class: "ab-main", type: "submit" }, BEGIN.crash);
+    for (const way of ways) way.addEventListener("change", ({ target }) => (this.start.textContent = BEGIN[target.value]));
     const line = (...children) => make("div", { class: "ab-line" }, ...children);
     this.form.replaceChildren(
       line(this.agent.parentNode, make("label", { class: "ab-grow" }, "message ", this.text)),
@@ -150,9 +153,4 @@ class Laboratory {
   }
 }
 
-export default {
-  render({ model, el }) {
-    const view = new Laboratory(model, el);
-    return () => view.close();
-  },
-};
+export default { render: rendering(Laboratory) };

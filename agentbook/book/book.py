@@ -10,6 +10,7 @@ import asyncio
 import atexit
 import contextlib
 import os
+import sys
 import threading
 import warnings
 from abc import abstractmethod
@@ -57,6 +58,7 @@ from agentbook.worker.worker import Worker
 
 if TYPE_CHECKING:
     from agentbook.jetstream.embedded import Lease
+    from agentbook.views.costs import Costs
     from agentbook.views.dashboard import RunLine
 
 _STOP_SECONDS = 5.0
@@ -245,6 +247,11 @@ class Book(InCells, Starting, Showing):
         """
         self._check_open()
         return RunList(self.service.call(listed, self.connection, status, label, limit))
+
+    def costs(self) -> Costs:
+        """What the models of all runs that are kept reported, by model and by run. It reads every journal."""
+        runs = self.runs(limit=sys.maxsize)
+        return views.costs.summed([(info.title or info.id, Run(self, info.id).costs()) for info in runs])
 
     def pending(self) -> WaitingList:
         """What waits for a person, over all runs, the oldest first.
@@ -445,7 +452,7 @@ def _working(worker: Worker) -> dict[str, object]:
         "worker": "healthy" if worker.healthy else f"not healthy: {worker.errors}",
         "types": worker.types,
         "holding": worker.holding,
-        "models": answers_are(),
+        "models": answers_are().said,
     }
 
 
@@ -497,7 +504,7 @@ async def listed(connection: Connection, status: str | None, label: str | None, 
     async for snapshot in storage.every(connection):
         if snapshot.parent is not None:
             continue  # a sub-agent's: it is part of its root
-        wanted = snapshot.status == status if status is not None else snapshot.status != "purged"
+        wanted = snapshot.shown.status == status if status is not None else snapshot.status != "purged"
         if wanted and _labelled(snapshot, label):
             found.append(snapshot)
     found.sort(key=lambda snapshot: snapshot.created, reverse=True)
@@ -527,7 +534,7 @@ class WaitingList(list[Waiting]):
         headline = (
             f"{len(self):,} {'waits' if len(self) == 1 else 'wait'} for a person"
             if self
-            else "nothing waits for a person"
+            else views.dashboard.NOTHING_PENDING
         )
         rows = [_cells(each) for each in self]
         text = f"{headline}\n{views.tables.text(_COLUMNS, rows)}" if rows else headline
@@ -540,8 +547,8 @@ def _line(info: RunInfo) -> RunLine:
     told = info.cause or info.waits or info.check
     return views.dashboard.RunLine(
         run=info.id, agent=visible(info.type), status=info.status, created=info.created, turns=info.turns,
-        ended=info.ended, title=visible(info.title) if info.title else None,
-        told=gist(told, 160) if told else "",
+        ended=info.ended, title=visible(info.title) if info.title != info.id else None,
+        told=gist(told, 160) if told else "", said=info.standing,
     )  # fmt: skip
 
 

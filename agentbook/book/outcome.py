@@ -28,21 +28,21 @@ from agentbook.errors import (
 )
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.check import CheckReport
+from agentbook.journal.error_places import place_in_user_code
 from agentbook.journal.reader import FoldCache, audit, read_fold, read_journal
 from agentbook.journal.records import FailedRequest, ModelResponse, Record
 from agentbook.journal.rollback import RollbackSummary, summarize
-from agentbook.journal.tool_results import place_in_user_code
 from agentbook.runs import storage
 from agentbook.runs.children import children_in
 from agentbook.runs.effects import halts_of, raise_at_bound
 from agentbook.runs.inputs import queued
 from agentbook.runs.pending import Waiting, asked_by, questions_of, waiting_in
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
-from agentbook.runs.storage import output_of, output_of_run
+from agentbook.runs.storage import Read, output_of, output_of_run
 from agentbook.usage import amounts
 from agentbook.views.timeline import left_to_check
 from agentbook.views.untrusted_text import gist
-from agentbook.views.words import waiting
+from agentbook.views.words import status, waiting
 
 if TYPE_CHECKING:
     from agentbook.views.timeline import Timeline
@@ -64,11 +64,13 @@ class RunInfo:
     Attributes:
         created: RFC 3339 time at which it was started.
         turns: iterations that ended.
+        title: the one it was given; else its id, or if no person chose that, its first text, cut at 40 characters.
         cause: why it failed or halted, or None.
         waits: what it waits for, or None: ``until 2026-03-01 09:30:00 UTC, or for a follow-up``.
         ended: RFC 3339 time at which it ended, or None.
-        check: what a person should look at though it is completed, or None: ``1 call to check: refund``.
+        check: what a person should look at though it is completed, or None: ``look whether refund happened``.
         where: the innermost place in the user's code that raised what failed it, or None.
+        standing: its status as views say it: ``finished``, ``needs your answer``, ``your turn``.
     """
 
     id: str
@@ -76,13 +78,19 @@ class RunInfo:
     status: str
     created: str
     turns: int
-    title: str | None = None
+    title: str = ""
     labels: tuple[tuple[str, str], ...] = ()
     cause: str | None = None
     waits: str | None = None
     ended: str | None = None
     check: str | None = None
     where: str | None = None
+    standing: str = ""
+
+    @property
+    def finished(self) -> bool:
+        """True if it has ended well, or is a ``%%turn`` that has answered all that was said."""
+        return self.status == "completed"
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,6 +116,7 @@ class RunResult:
 
 def info_of(snapshot: RunSnapshot) -> RunInfo:
     """One line about a run, from its snapshot."""
+    snapshot = snapshot.shown
     steps = snapshot.steps.values()
     final = snapshot.final
     error = final.error if final else None
@@ -120,12 +129,13 @@ def info_of(snapshot: RunSnapshot) -> RunInfo:
         status=snapshot.status,
         created=snapshot.created,
         turns=sum(step.turns for step in steps),
-        title=snapshot.title,
+        title=snapshot.shown_title,
         labels=tuple(sorted(snapshot.labels.items())),
         # A rollback that is halted knows its end already; what a person must see to is the halt.
         cause=halt or (f"{error.type}: {error.message}" if error else final.reason if final else None),
         waits="; ".join(told) or None,
         ended=final.at if final is not None and snapshot.ended else None,
+        standing=status(snapshot.status, (step.wait for step in steps)),
         check=left_to_check(snapshot),
         where=place_in_user_code(error) if error else None,
     )
@@ -254,10 +264,16 @@ async def nothing_queued(connection: Connection, run: RunSnapshot) -> bool:
     return True
 
 
-async def newest_answer(connection: Connection, run: RunSnapshot) -> object:
-    """What the agent answered last."""
+async def until_over(connection: Connection, run: str) -> None:
+    """Wait until a run has ended, or is finished with nothing queued."""
+    while not await nothing_queued(connection, seen := await until(connection, run, lambda now: now.shown.ended)):
+        await until(connection, run, lambda now, seen=seen: now != seen)
+
+
+async def newest_answer(connection: Connection, run: RunSnapshot, read: Read = codec.decode) -> object:
+    """What the agent answered last; a typed answer decoded by `read`."""
     name, step = next(iter(run.steps.items()))
-    typed = await output_of(connection, run, name)
+    typed = await output_of(connection, run, name, read)
     if typed is not None:
         return typed
     fold = await read_fold(connection, run.run, name, step.head, FoldCache())

@@ -2,10 +2,12 @@
 
 `holder` starts one. `two_holders` starts a run in a process that stands still in the middle of it, so that a second
 process can take the run over: the first one still believes that it holds the run, and the fence refuses what it writes.
+`empty_book` is a place for such experiments.
 """
 
 from __future__ import annotations
 
+import atexit
 import base64
 import json
 import logging
@@ -14,19 +16,27 @@ import pickle
 import signal
 import subprocess
 import sys
+import tempfile
 import time
+import weakref
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal, Self
 from urllib.parse import quote
 
 from agentbook.book import Book, Run, current
+from agentbook.book import open as open_book
+from agentbook.book.origins import here
 from agentbook.book.starting import Startable, check_startable
+from agentbook.clock import Clock
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import Forked, fork
 from agentbook.errors import ConfigError, MissingExtra, UsageError
 from agentbook.ids import check_run_id, new_run_id
+from agentbook.jetstream import embedded
 from agentbook.jetstream.messages import Target
+from agentbook.models.model import answers_are
 from agentbook.settings import Settings
 
 log = logging.getLogger(__name__)
@@ -34,6 +44,35 @@ log = logging.getLogger(__name__)
 _REFUSED_SECONDS = 10.0
 
 ProcessState = Literal["running", "stalled", "killed", "ended"]
+
+_experiment = ExitStack()
+"""What `empty_book` has made."""
+
+
+def empty_book(*, clock: Clock | None = None) -> Book:
+    """Open a new, empty book in a temporary folder, so that an experiment goes the same way each time.
+
+    It is closed and deleted, with all in its folder ``book.settings.dir``, at the next call, by ``%agentbook up``, and
+    when this process ends. For runs that are to be kept, use `agentbook.open`.
+
+    Args:
+        clock: as for `agentbook.open`.
+
+    Raises:
+        ServerError: the server cannot be started.
+    """
+    discard_empty_book()
+    folder = _experiment.enter_context(tempfile.TemporaryDirectory(prefix="agentbook-", ignore_cleanup_errors=True))
+    settings = replace(Settings.from_environment(), dir=Path(folder), durability="process")
+    _experiment.callback(embedded.down, settings, force=True)
+    book = _experiment.enter_context(open_book(settings=settings, clock=clock))
+    atexit.register(discard_empty_book)
+    return book
+
+
+def discard_empty_book() -> None:
+    """Close and delete the book of `empty_book`, if there is one."""
+    _experiment.close()
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,10 +82,12 @@ class HolderProcess:
     Attributes:
         process: the process; `kill`, `stall` and `wake` send it real signals.
         fault: what was to happen to it; None for nothing.
+        error_file: where it writes the error that ends it.
     """
 
     process: subprocess.Popen[bytes] | Forked
     fault: Fault | None = None
+    error_file: Path | None = None
 
     def __repr__(self) -> str:
         return f"<process {self.pid}: {self.state}>"
@@ -63,6 +104,11 @@ class HolderProcess:
         if code is not None:
             return "killed" if code == -signal.SIGKILL else "ended"
         return "stalled" if _stands_still(self.pid) else "running"
+
+    @property
+    def last_words(self) -> str:
+        """The error that has ended it; empty if none has."""
+        return self.error_file.read_text("utf-8") if self.error_file is not None else ""
 
     def __enter__(self) -> Self:
         return self
@@ -91,7 +137,8 @@ class HolderProcess:
             TimeoutError: it is not stopped within `timeout` seconds.
         """
         if self.wait_changed(timeout) != "stalled":
-            raise TimeoutError(f"process {self.pid} did not stop at its failpoint (return code {self.process.poll()})")
+            why = self.last_words or f"it is {self.state}, and its run has not come there within {timeout:g} s"
+            raise TimeoutError(f"process {self.pid} did not stop at its failpoint: {why}")
 
     def wait_changed(self, timeout: float = 30.0) -> ProcessState:
         """Wait until it does not run any more, at most `timeout` seconds; its state then."""
@@ -168,6 +215,7 @@ def holder(
     order = {
         "serves": [portable(each) for each in serves],
         "engine": engine,
+        "recording": base64.b64encode(pickle.dumps(answers_are().set_up)).decode(),
         "path": [entry or str(Path.cwd()) for entry in sys.path],
         "settings": {**asdict(settings), "dir": str(settings.dir.absolute())},
         "url": url,
@@ -175,11 +223,15 @@ def holder(
         "start": start,
         "input": input,
         "conversation": conversation,
+        "origin": None if (origin := here()) is None else origin.model_dump(),
     }
     process = fork({**_variables(), **(environment or {})})
-    process.stdin.write(json.dumps(order).encode() + b"\n")
+    with tempfile.NamedTemporaryFile(prefix="agentbook-", delete=False) as made:
+        error_file = Path(made.name)
+    weakref.finalize(process, error_file.unlink, missing_ok=True)
+    process.stdin.write(json.dumps({**order, "error_file": str(error_file)}).encode() + b"\n")
     process.stdin.flush()
-    return HolderProcess(process, fault)
+    return HolderProcess(process, fault, error_file)
 
 
 def _variables() -> dict[str, str]:

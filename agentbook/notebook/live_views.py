@@ -11,15 +11,17 @@ import logging
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from typing import cast
 
 from pydantic import JsonValue
 
 from agentbook.book import Book
 from agentbook.book.live_facts import AtWork, asks_of, at_work, facts, inputs_of
+from agentbook.book.outcome import newest_answer, resting
 from agentbook.errors import AgentbookError, FormatVersion, JournalError, RunNotFound
 from agentbook.ids import root_of
 from agentbook.jetstream.messages import Message
@@ -30,11 +32,11 @@ from agentbook.journal.records import FailedRequest, ModelResponse, Record, deco
 from agentbook.runs import storage
 from agentbook.runs.previews import Preview
 from agentbook.runs.snapshots import RunSnapshot
-from agentbook.views import chat_display
+from agentbook.views import chat_display, markdown
 from agentbook.views import timeline as views_timeline
 from agentbook.views.chat import Ask, Box, Chat, Draft, Drafts, Said, Transcript, chat_of
 from agentbook.views.costs import tokens
-from agentbook.views.dashboard import GONE, Dashboard, RunLine, dashboard, line_of
+from agentbook.views.dashboard import GONE, Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import Growing, Head, Timeline
 from agentbook.views.timeline import Message as Told
@@ -44,9 +46,11 @@ log = logging.getLogger(__name__)
 _BATCH_SECONDS = 0.025  # from one look at a run to the next: what comes meanwhile is shown together
 _SHARE = 5  # a look computes for at most one part of so many: a long run must not keep its own loop busy
 _LOOK_SECONDS = 1.0
+_FINISHED_SECONDS = 20.0  # a notebook has many finished runs, and what takes one up again is announced
 _SAVED_SECONDS = 0.1  # for so long after a save was announced it is looked for: it is stored a moment later
 _ANSWER_SECONDS = 0.01
 _CONNECTION_SECONDS = 0.25
+_ALIVE_SECONDS = 3.0
 _AT_WORK = ("running", "rolling_back")
 
 Changed = Callable[[list[Told]], None]
@@ -59,6 +63,8 @@ FLUSH_SECONDS = 0.05
 
 _RUNS_BATCH_SECONDS = 0.1
 _RUNS_LOOK_SECONDS = 0.25
+_ASKS_SECONDS = 2.0
+_ASKS_SHARE = 20  # reading again what waits for a person takes at most one part of so many
 
 RunsChanged = Callable[[], None]
 
@@ -91,10 +97,6 @@ class LiveRun:
         self._asking: asyncio.Task[AtWork] | None = None
         book.refusals.listen(run, self._refused)
 
-    def shows(self, view: LiveView) -> bool:
-        """True if a view is kept up to date."""
-        return view in self._views
-
     def show(self, view: LiveView) -> None:
         """Keep a view up to date from now on."""
         if view not in self._views:
@@ -109,6 +111,17 @@ class LiveRun:
         self.show(view)
         await self._views[view].wait()
 
+    async def read_now(self, views: Sequence[LiveView]) -> None:
+        """Wait until views show the run as it stands now; also those that were built before, and may lag behind."""
+        await self._catch_up()
+        self._snapshot = None
+        for view in views:
+            self.show(view)
+            self._views[view].clear()
+        self._changed.set()
+        for view in views:
+            await self._views[view].wait()
+
     async def on_still(self, tell: Callable[[], None]) -> None:
         """Call `tell` each time the run comes to stand still: it waits, is halted, has ended or lost its holder.
 
@@ -119,7 +132,10 @@ class LiveRun:
 
     async def over(self) -> None:
         """Wait until those have been told that it waits, is halted or has ended; not just that it lost its holder."""
-        while self._stood is None or self._stood[0] in _AT_WORK:
+        self._snapshot = None
+        final = (await self._load()).shown.final
+        last = (final and final.journal_seq) or 0  # it may have stood still before, at an earlier answer
+        while self._stood is None or self._stood[0] in _AT_WORK or self._stood[1] < last:
             await self._told()
 
     async def _told(self) -> None:
@@ -186,8 +202,10 @@ class LiveRun:
     async def _rest(self) -> None:
         """Wait until something has happened, and in any case as long as the last look asks for."""
         rested = self._began + max(_BATCH_SECONDS, min(_SHARE * min(self._took), _LOOK_SECONDS))
+        idle = self._snapshot is not None and self._snapshot.finished and self._began > self._happened + _LOOK_SECONDS
+        pause = _FINISHED_SECONDS if idle else _LOOK_SECONDS
         with suppress(TimeoutError):
-            async with asyncio.timeout(_BATCH_SECONDS if self._is_saved() else _LOOK_SECONDS):
+            async with asyncio.timeout(_BATCH_SECONDS if self._is_saved() else pause):
                 await self._changed.wait()
         await asyncio.sleep(rested - time.monotonic())
 
@@ -211,6 +229,8 @@ class LiveRun:
                 self.happens()
 
     def _take(self, stored: Stored) -> None:
+        if stored.seq in self.records:
+            return
         record = self.records[stored.seq] = decode(stored.data, stored.seq)
         self._growing.add(record)
         for view in self._views:
@@ -246,13 +266,13 @@ class LiveRun:
             await view.look(run)
         if not self.book.connection.connected:
             return True  # what was read before must not take the place of the line that says so
-        complete, begun = self._caught_up(run), time.thread_time()
+        complete, begun = self._caught_up(run.shown), time.thread_time()
         timeline = self._growing.build(known)
         for view in views:
             view.tell(view.rebuild(known, timeline))
         # Of the last two: one may have met the collection of garbage.
         self._took = (self._took[1], time.thread_time() - begun)
-        if complete or not run.ended:
+        if complete or not run.shown.ended:
             for view in views:
                 self._views[view].set()
             # Nobody works on it, and nothing has happened for a while: it may well stay like that.
@@ -333,6 +353,10 @@ class LiveView(ABC):
         self._listeners[key] = changed
         self.live.show(self)
 
+    def forget(self, key: int) -> None:
+        """Tell a listener no more."""
+        self._listeners.pop(key, None)
+
     def tell(self, messages: list[Told]) -> None:
         """Tell every listener."""
         for listener in list(self._listeners.values()) if messages else ():
@@ -388,7 +412,7 @@ class LiveTimeline(LiveView):
     def connection_changed(self, gone: bool) -> list[views_timeline.Message]:
         if not gone:
             return []  # the next look at the run says how it stands
-        head = replace(self._timeline.head, headline=GONE, alarm=True)
+        head = replace(self._timeline.head, headline=GONE, alarm=True, tone="bad", since=None)
         return self._say(replace(self._timeline, head=head))
 
     def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[views_timeline.Message]:
@@ -411,7 +435,7 @@ class LiveChat(LiveView):
         self._large: deque[Record] = deque()
         self._drafts = Drafts()
         self._shown: tuple[Draft, ...] = ()
-        self._flushed = 0.0
+        self._flushed = self._rendering = self._alive = 0.0
         self._flushing: asyncio.TimerHandle | None = None
         self._moved = True
         self._looked = 0.0
@@ -422,6 +446,16 @@ class LiveChat(LiveView):
     def chat(self) -> Chat:
         """The chat as it was built last."""
         return self._chat
+
+    def connection_changed(self, gone: bool) -> list[Told]:
+        if not gone:
+            return []
+        return self._say(replace(self._chat, frame=replace(self._chat.frame, state=GONE, tone="bad", since=None)))
+
+    def _say(self, chat: Chat) -> list[Told]:
+        changed = chat_display.changes(self._chat, chat)
+        self._chat = chat
+        return changed
 
     async def snapshot(self, request: str | None = None) -> Told:
         """All that a view needs that opens, or every view if none has asked; the first call reads the journal."""
@@ -451,7 +485,7 @@ class LiveChat(LiveView):
 
     def _flush_soon(self) -> None:
         if self._flushing is None:
-            wait = max(0.0, self._flushed + FLUSH_SECONDS - time.monotonic())
+            wait = max(0.0, self._flushed + max(FLUSH_SECONDS, _SHARE * self._rendering) - time.monotonic())
             self._flushing = asyncio.get_running_loop().call_later(wait, self._flush)
 
     def _flush(self) -> None:
@@ -459,10 +493,14 @@ class LiveChat(LiveView):
             self._flushing.cancel()
         self._flushing = None
         self._flushed = time.monotonic()
-        shown = self._drafts.shown()
+        shown = self._rendered()
+        self._rendering = time.monotonic() - self._flushed
         # What is recorded meanwhile goes when its record is shown, not before: the reader must not see it vanish.
         there = {draft.id for draft in shown}
         self.tell(self._drafted((*shown, *(draft for draft in self._shown if draft.id not in there))))
+
+    def _rendered(self) -> tuple[Draft, ...]:
+        return tuple(replace(draft, text=markdown.render(draft.text)) for draft in self._drafts.shown())
 
     def _drafted(self, shown: tuple[Draft, ...]) -> list[Told]:
         changed = chat_display.drafted(self._shown, shown)
@@ -471,10 +509,11 @@ class LiveChat(LiveView):
 
     def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[Told]:
         facts = replace(facts, input=self._input or facts.input)
-        chat = chat_of(self._transcript, timeline, facts, *self._beside)
-        changed = chat_display.changes(self._chat, chat)
-        self._chat = chat
-        return [*changed, *self._drafted(self._drafts.shown())]
+        changed = self._say(chat_of(self._transcript, timeline, facts, *self._beside))
+        if self._chat.frame.tone == "busy" and time.monotonic() > self._alive + _ALIVE_SECONDS:
+            self._alive = time.monotonic()
+            changed.append({"type": "alive"})
+        return [*changed, *self._drafted(self._rendered())]
 
     async def look(self, run: RunSnapshot) -> None:
         await self._look_beside(run)
@@ -513,6 +552,10 @@ class LiveRuns:
     def __init__(self, book: Book) -> None:
         self._book = book
         self._lines: dict[str, RunLine] = {}
+        self._runs: dict[str, RunSnapshot] = {}
+        self._asks_read: set[str] = set()
+        self._answers_read: set[str] = set()
+        self._asks_took = 0.0
         self._stored: dict[str, int] = {}  # run, of sub-agents too -> the sequence of its snapshot
         self._counted: dict[str, tuple[int, int, int | None]] = {}  # run -> snapshot, last record, tokens so far
         self._children: dict[str, list[str]] = {}  # root -> the runs of its sub-agents
@@ -524,17 +567,26 @@ class LiveRuns:
         self._ready = asyncio.Event()
         self._following: asyncio.Task[None] | None = None
 
-    async def dashboard(self, limit: int) -> Dashboard:
+    async def dashboard(self, limit: int, query: RunQuery) -> Dashboard:
         """The runs as they stand; the first call reads them."""
         self._follow()
         await self._ready.wait()
-        return self.now(limit)
+        return self.now(limit, query)
 
-    def now(self, limit: int) -> Dashboard:
+    def now(self, limit: int, query: RunQuery) -> Dashboard:
         """The runs as they were read last."""
-        shown = dashboard(list(self._lines.values()), limit, gone=self._gone)
-        self._shown.update(dict.fromkeys(line.run for line in shown.lines))
+        shown = dashboard(list(self._lines.values()), limit, query, gone=self._gone)
+        # To be sorted by their tokens, all must be counted.
+        wanted = dict.fromkeys(self._lines if query.by == "tokens" else (line.run for line in shown.lines))
+        if not wanted.keys() <= self._shown.keys():
+            self._shown.update(wanted)
+            self._changed.set()
         return shown
+
+    def settled(self, run: str) -> None:
+        """Read again what a run asks: a person has settled some of it."""
+        self._asks_read.discard(run)
+        self._changed.set()
 
     async def knows(self, run: str) -> bool:
         """True if there is such a run."""
@@ -556,11 +608,14 @@ class LiveRuns:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._read())
             group.create_task(self._look_at_connection())
+            group.create_task(self._ask_again())
             await self._ready.wait()
             while True:
                 self._changed.clear()
                 for changed in list(self._listeners.values()):
                     changed()
+                await self._read_asks()
+                await self._read_answers()
                 await self._count()
                 await self._changed.wait()
                 await asyncio.sleep(_RUNS_BATCH_SECONDS)
@@ -597,9 +652,61 @@ class LiveRuns:
                 siblings.append(run)
         elif snapshot.status == "purged":
             self._lines.pop(run, None)
+            self._runs.pop(run, None)
         else:
-            self._lines[run] = line_of(snapshot, self._total(run))
+            asks = self._lines[run].asks if run in self._lines else ()
+            self._runs[run], self._lines[run] = snapshot, line_of(snapshot, self._total(run))
+            if asks and self._may_ask(run):  # until they are read again: a person may be writing an answer
+                self._update(run, asks=asks, person=True)
+            self._asks_read.discard(run)
+            self._answers_read.discard(run)
         self._stored[run] = stored.seq
+
+    def _update(self, run: str, **fields: object) -> None:
+        if (line := replace(self._lines[run], **fields)) != self._lines[run]:
+            self._lines[run] = line
+            self._changed.set()
+
+    def _may_ask(self, run: str) -> bool:
+        snapshot = self._runs[run]
+        return not snapshot.ended and (snapshot.driver == "cell" or (self._lines[run].person and run in self._shown))
+
+    async def _ask_again(self) -> None:
+        """No snapshot moves when the run of a cell asks, or when one of several halts is settled elsewhere."""
+        while True:
+            took, self._asks_took = self._asks_took, 0.0
+            await asyncio.sleep(max(_ASKS_SECONDS, _ASKS_SHARE * took))
+            if self._asks_read:
+                self._asks_read.clear()
+                self._changed.set()
+
+    async def _read_asks(self) -> None:
+        began = time.monotonic()
+        for snapshot in [each for run, each in self._runs.items() if run not in self._asks_read and self._may_ask(run)]:
+            if self._runs.get(run := snapshot.run) is not snapshot:
+                continue
+            self._asks_read.add(run)
+            try:
+                asks = tuple(await asks_of(self._book.connection, snapshot))
+            except AgentbookError as error:
+                log.debug("run %s: what it asks is read with the next look: %s", run, error)
+                continue
+            if self._runs.get(run) is snapshot:
+                self._update(run, asks=asks, person=bool(asks) or line_of(snapshot).person)
+        self._asks_took += time.monotonic() - began
+
+    async def _read_answers(self) -> None:
+        for run in self._shown.keys() - self._answers_read:
+            self._answers_read.add(run)
+            if (snapshot := self._runs.get(run)) is None or not (resting(snapshot) or snapshot.status == "completed"):
+                continue
+            read = newest_answer if resting(snapshot) else storage.output_of_run
+            try:
+                answer = cast("JsonValue", await read(self._book.connection, snapshot, lambda stored: stored))
+            except AgentbookError as error:
+                answer = f"(not read: {error})"
+            if self._runs.get(run) is snapshot:
+                self._update(run, answer=in_one_line(answer))
 
     async def _look_at_connection(self) -> None:
         while True:
@@ -622,10 +729,8 @@ class LiveRuns:
                     except JournalError as error:
                         log.debug("run %s: tokens not counted: %s", each, error)
                         return
-            line = self._lines.get(run)
-            if line is not None and line.tokens != (total := self._total(run)):
-                self._lines[run] = replace(line, tokens=total)
-                self._changed.set()
+            if run in self._lines:
+                self._update(run, tokens=self._total(run))
 
     async def _count_run(self, run: str, stored: int) -> None:
         _, last, total = self._counted.get(run, (0, 0, None))

@@ -151,6 +151,8 @@ def _arrival(run: RunSnapshot, step: StepSnapshot, arrival: Arrival, at: str) ->
         return Again() if step.woken == "input" and step.status == "running" else Dropped("not_waited_for")
     if arrival.mode != "answer":
         step = step.model_copy(update={"answered": step.iteration})
+    if run.finished:
+        run, step = run.model_copy(update={"finished_at": None}), step.model_copy(update={"first_dispatch": at})
     return Accepted(wanted(Moment(run, arrival.step, step, at), woken="input"))
 
 
@@ -193,14 +195,14 @@ def overrun_of(now: Moment, bound: str) -> tuple[Overrun, str]:
     run, step, limit = now.run, now.step, now.step.bounds[bound]
     if bound == "max_iterations":
         reached = step.iteration - step.answered
-        told = f"{limit:.0f}, and it has taken {reached} turn{'s'[: reached != 1]} without a final answer"
+        told = f"{limit:.0f}, and it has taken {reached} round{'s'[: reached != 1]} without a final answer"
     elif bound == "max_duration":
         # A timer is due by the server's clock, which may be ahead of ours by a little.
         reached = max(limit, round(_seconds_gone(now), 3))
         told = f"{limit:.10g} s, and {reached:.1f} s have passed since it began, waits included"
     else:
         reached = limit
-        told = f"{limit:.10g} s, and {'it has worked longer' if step.self_timed else 'its turn took longer'}"
+        told = f"{limit:.10g} s, and {'it has worked longer' if step.self_timed else 'its round took longer'}"
     part = f" (step {now.name})" if len(run.steps) > 1 else f" (agent {run.type})" if run.parent else ""
     return Overrun(run=run.run, bound=bound, limit=limit, reached=reached), f"{bound} of run {run.run}{part} is {told}"
 
@@ -235,7 +237,7 @@ def out_of_time(now: Moment, bound: str) -> RunSnapshot:
 
 def timeout_error(step: StepSnapshot) -> ErrorInfo:
     """Return what an attempt fails with that has timed out."""
-    told = f"turn {step.iteration}, attempt {step.attempt} took over {step.timeout:g} s"
+    told = f"round {step.iteration + 1}, attempt {step.attempt} took over {step.timeout:g} s"
     return ErrorInfo(type="TimeoutError", message=told)
 
 
@@ -345,6 +347,10 @@ def continued(now: Moment, event: StepEvent) -> RunSnapshot:
     following, loop = turned(now, event), now.step.loop
     if now.run.rolling_back:
         return wanted(following)
+    if event.wait is not None and now.run.finishes:
+        # No clock runs while it is finished: `max_duration` counts anew from the next message.
+        step = following.step.model_copy(update={"first_dispatch": None, "doubts": event.doubts or []})
+        following = replace(following, run=now.run.model_copy(update={"finished_at": now.at}), step=step)
     if event.wait is not None:
         return waiting(following, event.wait)
     if loop is not None and loop.loop_delay is not None:

@@ -259,7 +259,7 @@ def _rests(held: Sequence[ClaimSpan], timeline: Timeline) -> Iterator[Rest]:
         return  # steps beside each other: that one has no holder is no rest of the run
     for one, following in pairwise(held):
         if following.begin > one.end:
-            why = {"paused": "waited", "lost": "nobody had it"}.get(one.ended, "between turns")
+            why = {"paused": "waited", "lost": "nobody had it"}.get(one.ended, "between rounds")
             yield Rest(one.end, following.begin, why)
 
 
@@ -518,12 +518,14 @@ def _table(gantt: Gantt) -> str:
     """The same as a table, for who cannot see the picture, and where a front end strips it."""
     rows = "".join(
         f"<tr><td>{escape(line.turn)}</td>"
-        f'<td class="ab-text"><bdi>{"&nbsp;" * (3 * line.depth)}{escape(named(line))}</bdi></td>'
-        f'<td class="ab-text">{_cells(line.spans)}</td>'
-        f'<td class="ab-text">{escape(beside(line).removeprefix(" · "))}</td></tr>'
+        f'<td class="ab-left"><bdi>{"&nbsp;" * (3 * line.depth)}{escape(named(line))}</bdi></td>'
+        f'<td class="ab-left">{_cells(line.spans)}</td>'
+        f'<td class="ab-left">{escape(beside(line).removeprefix(" · "))}</td></tr>'
         for line in gantt.lines
     )
-    head = "".join(f'<th scope="col">{name}</th>' for name in ("turn", "call", "what each holder did", "together with"))
+    head = "".join(
+        f'<th scope="col">{name}</th>' for name in ("round", "call", "what each holder did", "together with")
+    )
     more = f"<p>{gantt.left_out:,} calls in the middle are left out.</p>" if gantt.left_out else ""
     return (
         f'<details class="ab-words"><summary>as a table</summary>{more}<table class="ab-list"><thead><tr>{head}</tr>'

@@ -22,6 +22,7 @@ from agentbook.journal.records import (
     StepValue,
     ToolIntent,
     ToolResult,
+    Wait,
 )
 from agentbook.runs.snapshots import RunSnapshot, Status, StepSnapshot, StepStatus
 from agentbook.views.untrusted_text import visible
@@ -68,6 +69,7 @@ class StepFacts:
         attempts: attempts that a turn may take; None for one.
         timeout: seconds that an attempt may take; None for ever.
         waits: what it waits for, in words; empty if it does not wait.
+        wait: the same as it is stored.
         failure: how its last attempt failed: while another one is tried, or because none is.
         unjournaled: its handler opened no journal, so that its turns are counted by the engine alone.
         state_bytes: of a handler without a journal, the size of what its last turn left.
@@ -81,6 +83,7 @@ class StepFacts:
     attempts: int | None = None
     timeout: float | None = None
     waits: str = ""
+    wait: Wait | None = None
     failure: str | None = None
     unjournaled: bool = False
     state_bytes: int = 0
@@ -103,7 +106,12 @@ class RunFacts:
         saga: it is rolled back if it fails.
         cause: why it failed, was cancelled or is rolled back; empty if it did not, or nobody said.
         input: what it was started with, as it is stored.
+        listens: its code can read messages, as an agent's does and a workflow's does not.
         conversation: it waits for a follow-up after each answer.
+        finished: it is completed; if it is a `conversation` too, a message takes it up again.
+        finishes: it counts as finished after each answer.
+        title: what it is called, as `RunInfo.title`.
+        taken_by: other notebooks to which a person has given it, by the digest of their code.
     """
 
     run: str = ""
@@ -118,7 +126,12 @@ class RunFacts:
     saga: bool = False
     cause: str = ""
     input: JsonValue = None
+    listens: bool = True
     conversation: bool = False
+    finished: bool = False
+    finishes: bool = False
+    title: str = ""
+    taken_by: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
 def facts_of(
@@ -130,6 +143,7 @@ def facts_of(
     refused: tuple[RefusedWrite, ...] = (),
 ) -> RunFacts:
     """What a run's snapshot tells a view."""
+    run = run.shown
     return RunFacts(
         run=run.run,
         agent=run.type,
@@ -142,7 +156,12 @@ def facts_of(
         saga=run.undoes,
         cause=_cause(run),
         input=run.input,
+        listens=run.what in ("agent", "handler"),
         conversation=run.conversation,
+        finished=run.finished,
+        finishes=run.finishes,
+        title=run.shown_title,
+        taken_by=run.taken_by,
     )
 
 
@@ -174,6 +193,7 @@ def _step(step: StepSnapshot, ended_by: ErrorInfo | None) -> StepFacts:
         attempts=step.retry.max_attempts if step.retry is not None else None,
         timeout=step.timeout,
         waits=waiting(step),
+        wait=step.wait if step.status == "waiting" else None,
         failure=_told(ended_by or step.failure) or None,
         unjournaled=unjournaled,
         state_bytes=len(to_json(step.state)) if unjournaled and step.state is not None else 0,

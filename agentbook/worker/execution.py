@@ -149,7 +149,7 @@ class Execution:
         """End the handler, if a later attempt of its step is under way."""
         mine = (self.dispatch.iteration, self.dispatch.attempt)
         if step == self.dispatch.step and (iteration, attempt) > mine:
-            self._interrupt(Stale(f"run {self.run}: turn {iteration}, attempt {attempt} is under way"))
+            self._interrupt(Stale(f"run {self.run}: round {iteration + 1}, attempt {attempt} is under way"))
 
     async def _outcome(self, heartbeat: float, handed: bool) -> Settlement:
         """Execute the turn, unless the task is for nobody or for another worker."""
@@ -217,6 +217,9 @@ class Execution:
         if self._delivery.delivered < _PATIENCE or await self._held_elsewhere(self._loops.service):
             return Settlement.HAND_ON
         name = current.snapshot.type_of(self.dispatch.step)
+        serves = name in self._known.registered and not self._known.is_foreign(current.snapshot)
+        if current.snapshot.origin is not None and not serves:
+            return Settlement.LEAVE  # nothing is wrong with it: it waits for its cell, or for a worker
         why = (
             f"{OTHER_CODE} {name!r} than the running processes have (other code, or made with other values), and the "
             "process that started it has left it.\n"

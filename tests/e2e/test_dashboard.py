@@ -63,8 +63,8 @@ def test_a_run_in_the_dashboard_is_followed_and_opens_its_timeline_by_the_enter_
     board = page.page.locator(".ab-dashboard")
     line = board.locator(".ab-line", has_text="board-holder")
     line.locator(".ab-is-running").wait_for()
-    board.locator(".ab-line", has_text="board-payer").get_by_text("for an answer").wait_for()
-    board.locator(".ab-line", has_text="board-broken").get_by_text("ZeroDivisionError").wait_for()
+    board.locator(".ab-line", has_text="board-payer").get_by_text("needs your answer").wait_for()
+    board.get_by_role("group", name="board-broken").get_by_text("raised a ZeroDivisionError in cell [1]").wait_for()
     board.locator(".ab-line", has_text="board-lead").locator(".ab-is-completed").wait_for()
     shoot(board, "08-dashboard-light")
     before = page.cells.count()
@@ -78,7 +78,7 @@ def test_a_run_in_the_dashboard_is_followed_and_opens_its_timeline_by_the_enter_
     shoot(board, "08-dashboard-open-dark")
     (gates / "board").touch()
     line.locator(".ab-is-completed").wait_for()
-    timeline.locator(".ab-state", has_text="completed").wait_for()
+    timeline.locator(".ab-state", has_text="finished").wait_for()
     page.page.keyboard.press("ArrowDown")
     for key in ("a", "b", "d", "d", "x", "Escape"):
         page.page.keyboard.press(key)
@@ -95,17 +95,17 @@ def test_a_node_of_the_live_graph_selects_its_record_in_the_timeline_and_the_oth
     page.run_all()
     page.await_all()
     graph = page.page.locator(".ab-graph")
-    graph.locator(".ab-state-running", has_text="hold").wait_for()
-    expect(page.page.locator(".jp-RenderedMermaid")).not_to_be_visible()
+    graph.locator("button.ab-running", has_text="hold").wait_for()
+    expect(page.page.locator(".ab-turn > .ab-flow:visible")).to_have_count(1)
     shoot(graph, "08-graph-running-light")
     (gates / "graphed").touch()
-    hold = graph.locator(".ab-state-ran", has_text="hold")
-    hold.wait_for()
-    graph.locator(".ab-state", has_text="completed").wait_for()
+    hold = graph.locator("button.ab-ran", has_text="hold")
+    graph.locator(".ab-state", has_text="finished").wait_for()
+    graph.locator("summary", has_text="round 1").click()
     hold.click()
     timeline = page.widget("--run graphed")
     record = timeline.locator(".ab-record")
-    record.get_by_text('"kind": "tool.result"').wait_for()
+    record.get_by_text("came back").wait_for()
     expect(hold).to_have_class(re.compile("ab-selected"))
     shoot(graph, "08-graph-light")
     page.theme("Dark")
@@ -114,7 +114,62 @@ def test_a_node_of_the_live_graph_selects_its_record_in_the_timeline_and_the_oth
     timeline.locator(".ab-chip button", has_text="model").last.click()
     expect(graph.locator(".ab-selected")).to_have_text(re.compile("model"))
     before = page.cells.count()
-    graph.locator("[role=button]").first.focus()
+    graph.locator("button").first.focus()
     for key in ("a", "b", "d", "d", "x", "ArrowDown", "Enter", "Escape"):
         page.page.keyboard.press(key)
     assert page.cells.count() == before
+
+
+NEEDY = '''
+from agentbook import OutcomeUnknown
+
+
+@tool(replay="unsafe", on_unknown="halt")
+async def send() -> str:
+    """Never hear how it ended."""
+    raise OutcomeUnknown("no answer")
+
+
+async def in_a_cell():
+    async with book.run("needs-answer") as run:
+        await run.complete(await run.ask("size", "Which size?", str))
+
+
+needy = {
+    "approval": payer,
+    "denial": payer,
+    "outcome": Agent("sender", model=ScriptedModel([ToolCall("send", {}), "done"]), tools=[send]),
+    "bound": Agent("brief", model=ScriptedModel([ToolCall("nothing", {}), "done"]), max_iterations=1),
+    "code": Agent("mended", model=ScriptedModel([lambda r: (gates / "mended").read_text()])),
+}
+for name, agent in needy.items():
+    book.start(agent, "Refund order 42, and tell the customer.", run_id=f"needs-{name}")
+asking = asyncio.ensure_future(in_a_cell())
+'''
+
+
+def test_all_that_needs_a_person_is_settled_from_pending_by_keyboard(open_cells, gates):
+    page = open_cells(NEEDY, "%pending", "%agentbook")
+    page.run_all()
+    page.await_all()
+    pending, board = (page.page.locator(".ab-dashboard").nth(at) for at in (0, 1))
+    board.get_by_role("searchbox").fill("needs-")
+    expect(board.locator(".ab-ask")).to_have_count(6, timeout=30_000)
+    assert page.violations(board) == []
+    (gates / "mended").write_text("done")
+    # From the question itself, Tab leads to its first button or its field.
+    typed = {
+        "approval": "Enter", "denial": "Tab Enter n o Enter", "outcome": "Enter 1 Enter", "bound": "Enter 5 Enter",
+        "code": "Enter", "answer": "X L Enter",
+    }  # fmt: skip
+    for name, keys in typed.items():
+        ask = pending.get_by_role("group", name=f"needs-{name}", exact=True).locator(".ab-ask")
+        ask.focus()
+        for key in ["Tab", *keys.split()]:
+            page.page.keyboard.press(key)
+        ask.wait_for(state="detached")
+        expect(pending.locator(".ab-ask:focus, .ab-head:focus")).to_have_count(1)
+        board.locator(".ab-line", has_text=f"needs-{name}").locator(".ab-is-completed").wait_for()
+    expect(board.locator(".ab-line", has_text="needs-approval")).to_contain_text("paid")
+    page.page.set_viewport_size({"width": 700, "height": 900})
+    assert board.evaluate("(view) => view.scrollWidth <= view.clientWidth")

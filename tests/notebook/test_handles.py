@@ -122,9 +122,7 @@ def test_an_interrupt_frees_the_waiting_cell_and_the_run_goes_on(kernel, code, g
     start(kernel, gate, "-o run")
     cell = interrupted(kernel, f"print('waiting')\n{code}")
     (text,) = cell.errors
-    assert f"KeyboardInterrupt: this cell no longer waits for run {gate}, which goes on." in text
-    for way in ("`await run`", "`run`", "`run.cancel()`"):
-        assert way in text
+    assert f"Run {gate} goes on without this cell. End it: %cancel {gate}" == text
     assert status(kernel, gate) == "'running'"
     kernel.open_gate(gate)
     assert kernel.value(code) == "'done'"
@@ -132,7 +130,7 @@ def test_an_interrupt_frees_the_waiting_cell_and_the_run_goes_on(kernel, code, g
 
 def test_an_interrupt_frees_a_turn_that_waits(kernel):
     cell = interrupted(kernel, "%%turn holder --run cut-turn --wait\ncut-turn")
-    assert "which goes on" in cell.errors[0]
+    assert cell.errors == ["Run cut-turn goes on without this cell. End it: %cancel cut-turn"]
     kernel.open_gate("cut-turn")
     again = kernel.execute("%%turn holder --run cut-turn --wait\ncut-turn")
     assert again.result["text/plain"] == "'done'"
@@ -181,8 +179,7 @@ def test_a_run_ends_with_no_further_cell_executed(kernel):
     executed = [each for each in kernel.heard if each.kind == "execute_input"]
     kernel.open_gate("alone")
     places = [each["transient"]["display_id"] for each in cell.displays[1::2]]
-    # The timeline's and the chat's static part, each in its place.
-    found = kernel.until(lambda: len(ends := ended(kernel, "alone")) == 2 and ends)
+    found = kernel.until(lambda: len(ends := ended(kernel, "alone")) == 1 and ends)
     assert executed == [each for each in kernel.heard if each.kind == "execute_input"]
     assert sorted(end.content["transient"]["display_id"] for end in found) == sorted(places)
 

@@ -55,16 +55,14 @@ def test_the_text_of_a_cell_is_the_message_as_it_is(kernel, body, wait):
         ("%%turn greeter", "the cell body is empty"),
         ("%%turn greeter --wait\n  \n", "the cell is empty: write the message to greeter below the first line"),
         ("%%turn nobody\nhi", "there is no agent 'nobody' in this notebook; the agents are: greeter, holder"),
-        ("%%turn greeter --run done\nhi", "To begin another run, write another --run."),
+        ("%%turn greeter --run done\nhi", "not of `greeter`. Leave out `--run done` to begin a new one."),
         ("%%turn greeter --run 'cost $5, {book}'\nhi", "cost $5, {book}"),
-        ("%%turn greeter --again\nhi", "--again says a text to a run once more: name it with --run ID"),
-        ("%steer done hello", "run done is completed: it takes no more inputs"),
-        ("%steer done", "write: %steer RUN TEXT"),
-        ("%followup nothing hello", "there is no run 'nothing' in this book"),
-        ("%withdraw done", "the following arguments are required: ID. Write: %withdraw RUN ID"),
+        ("%steer done", "write: %steer [RUN] TEXT"),
+        ("%followup dome-1 hello", "there is no run 'dome-1' in this book"),
+        ("%followup donee hello", "there is no run 'donee' in this book"),
+        ("%withdraw", "the following arguments are required: ID. Write: %withdraw [RUN] ID"),
         ("%withdraw done x", "run done has no input 'x': nothing was said to it"),
         ("%inputs nothing", "there is no run 'nothing' in this book"),
-        ("%timeline", "the following arguments are required: RUN. Write: %timeline RUN"),
         ("%timeline nothing", "there is no run 'nothing' in this book: %runs lists them"),
         ("%graph nothing", "there is no run 'nothing' in this book"),
         ("%graph done --format png", "invalid choice: 'png'"),
@@ -73,7 +71,7 @@ def test_the_text_of_a_cell_is_the_message_as_it_is(kernel, body, wait):
         ("%check nothing --more", "unrecognized arguments: --more"),
         ("%attach nothing", "there is no run 'nothing'"),
         ("%attach --forse x", "unrecognized arguments: --forse"),
-        ("%agentbook sideways", "invalid choice: 'sideways'"),
+        ("%agentbook sideways", "`%agentbook` alone shows the dashboard."),
         ("%agentbook connect", "say where: %agentbook connect nats://127.0.0.1:4222"),
         ("%agentbook up nats://127.0.0.1:1", "takes no URL; to use a server of yours: %agentbook connect URL"),
         ("%agentbook connect nats://127.0.0.1:1", "127.0.0.1:1"),
@@ -88,6 +86,9 @@ def test_a_run_that_fails_is_one_sentence_without_a_traceback(kernel):
     kernel.execute('import agentbook; failing = Agent("failing", model=ScriptedModel([agentbook.Failure("no")]))')
     line = told(kernel.execute("%%turn failing --run fails --wait\nhi"))
     assert "run fails failed: Failure: no" in line
+    line = told(kernel.execute("%%turn failing --run fails\nho"))
+    assert line == "Run fails has ended, with another text. Leave out `--run fails` to begin a new one.\n"
+    assert "run fails is failed: it takes no more inputs" in told(kernel.execute("%steer fails hello"))
 
 
 def test_the_handle_of_a_failed_run_raises_its_error(kernel):
@@ -152,7 +153,7 @@ def kind(magic):
 def test_a_magic_takes_the_name_of_a_handle_too(done):
     done.execute("named = book.get('done')")
     assert done.execute("%timeline named").displays[0]["data"]["text/plain"] == "<Run done>"
-    assert "clean" in value_of(done.execute("%check named"))
+    assert "is sound" in value_of(done.execute("%check named"))
 
 
 def test_timeline_shows_a_live_view_with_a_static_one(done):
@@ -162,9 +163,9 @@ def test_timeline_shows_a_live_view_with_a_static_one(done):
 
 
 def test_graph_shows_mermaid_text_svg_on_request(done):
-    cell = done.execute("%graph done")
+    cell = done.execute("%graph done --format mermaid")
     assert value_of(cell)
-    assert cell.result["text/vnd.mermaid"].startswith("flowchart TB")
+    assert cell.result["text/vnd.mermaid"].startswith("flowchart LR")
     assert "image/svg+xml" not in cell.result
     svg = done.execute("%graph done --format svg").result
     assert "</svg>" in svg["image/svg+xml"]
@@ -175,6 +176,15 @@ def test_journal_is_a_table_of_the_records(done):
     done.execute("records = %journal done")
     assert done.value("list(records['kind'])[:2]") == "['claim', 'model']"
     assert done.value("len(records) == len(book.get('done').journal())") == "True"
+    shown = done.execute("records").result
+    assert shown["text/html"].count("<th ") == 8
+    assert not [text for text in shown.values() if "NaN" in text or "NA>" in text]
+
+
+def test_costs_alone_sums_up_all_runs(done):
+    done.execute("%costs -o spent")
+    each = done.value("sum(book.get(info.id).costs().total.requests for info in book.runs(limit=1000))")
+    assert done.value("spent.total.requests") == each != "0"
 
 
 def test_check_says_that_the_journal_holds(done):
@@ -196,7 +206,7 @@ def test_attach_says_which_cell_is_missing(kernel):
         "elsewhere = [stranger]\ndel stranger"
     )
     cell = kernel.execute("run = %attach strange\nrun")
-    assert cell.text == "waiting for a worker that knows stranger: run the cell that defines it, then this one again\n"
+    assert cell.text == "waiting for a worker that knows stranger: run the cell that defines it, then %resume strange\n"
     assert not kernel.execute("(stranger,) = elsewhere\nrun = %attach strange").text
     assert value_of(kernel.execute("await run")) == "'done'"
 

@@ -19,7 +19,7 @@ test("turns without incident fold, incidents and the newest turn do not", () => 
   const { el } = open(long(30, (at) => (at === 10 ? { headline: "taken over by kernel 2" } : undefined)));
   const lines = [...el.querySelectorAll("[data-toggle]")].map((button) => button.textContent);
   assert.deepEqual(lines.map((line) => line.split(" · ")[0]), [
-    ...Array.from({ length: 10 }, (_, at) => `turn ${at}`), "turn 10", "turns 11–28", "turn 29",
+    ...Array.from({ length: 10 }, (_, at) => `round ${at + 1}`), "round 11", "rounds 12–29", "round 30",
   ]);
   assert.equal(el.querySelectorAll("table").length, 2);
 });
@@ -35,7 +35,7 @@ test("a very long turn leaves out its middle", () => {
   const { el } = open(wide());
   assert.equal(el.querySelectorAll(".ab-open").length, 64);
   assert.match(el.textContent, /… 236 more …/);
-  const columns = [...el.querySelectorAll("thead th")].map((cell) => cell.textContent);
+  const columns = [...el.querySelectorAll(".ab-pos, .ab-more")].map((cell) => cell.textContent.trim());
   assert.deepEqual(columns.slice(31, 34), ["position 31", "… 236 more …", "position 268"]);
   const [cells] = el.querySelectorAll("tbody tr");
   assert.match(cells.children[34].textContent, /t268/);
