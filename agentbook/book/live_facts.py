@@ -165,7 +165,9 @@ def _ask(waiting: Waiting) -> Ask:
             return views.chat.Ask("bound", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)
         case "parked":
             title = prose(waiting.raised) or f"{name} cannot go on as it is."
-            return views.chat.Ask("parked", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)
+            # The stored advice is for a script; here there is a button.
+            cause = waiting.cause.replace(f"start run {waiting.run} again with the same id and input", "resume the run")
+            return views.chat.Ask("parked", waiting.subject, title, prose(cause, 2_000), do=waiting.do)
 
 
 def _choices(schema: JsonValue) -> tuple[tuple[str, str], ...]:

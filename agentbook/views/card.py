@@ -11,10 +11,8 @@ from typing import Literal
 
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
-from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import Timeline
 from agentbook.views.timeline_types import Block, Chip, own
-from agentbook.views.untrusted_text import visible
 
 Found = Literal["new", "taken_up", "finished"]
 """How an execution of a cell found its run."""
@@ -54,11 +52,11 @@ class Frame:
     anew: bool = False
 
 
-def frame_of(timeline: Timeline, facts: RunFacts, *, asks: bool, explained: bool, last: str) -> Frame:
+def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: str) -> Frame:
     """Return the frame of a run, whoever shows it.
 
     Args:
-        asks: something waits for a person.
+        asks: the kinds of what waits for a person.
         explained: the conversation ends with an error, so that the state need not repeat it.
         last: the instant of the last record.
     """
@@ -74,7 +72,7 @@ def frame_of(timeline: Timeline, facts: RunFacts, *, asks: bool, explained: bool
     ]
     lead, news = _after(takeovers, timeline.blocks) if takeovers else ("", "")
     return Frame(
-        title=visible(facts.title, 600) if facts.title else head.run,
+        title=head.title or head.run,
         state=" · ".join(filter(None, (state, head.check))),
         tone="you" if asks else head.tone,
         since=None if asks else head.since,
@@ -82,7 +80,7 @@ def frame_of(timeline: Timeline, facts: RunFacts, *, asks: bool, explained: bool
         lead=lead,
         news=news,
         summary=" · ".join(filter(None, (head.detail, "taken over" if takeovers else "", words.HOW_IT_WENT))),
-        unfolded=bool(takeovers or head.check) or head.status in ("halted", "failed", "aborted"),
+        unfolded=bool(takeovers or head.check) or "halt" in asks or head.status in ("failed", "aborted"),
         stop=not (over or asks) and head.status in ("running", "waiting") and head.tone != "ok",
     )
 
@@ -122,9 +120,10 @@ def _after(takeovers: Sequence[tuple[Block, int]], blocks: Sequence[Block]) -> t
         again += [chip for chip in met if chip.state in ("reran", "running") and chip not in again]
         # No record announces a request to a model or a safe step: the first one afterwards may have been under way.
         first = [] if cut else [chip for chip in since.values() if chip.kind in _CALLS][:1]
-        unseen += [chip for chip in first if chip.kind == "model" or (chip.kind, chip.declared) == ("step", "safe")]
+        unseen += [chip for chip in first if chip.kind == "model" or _safe_step(chip)]
         settled = sum(chip.state in ("interrupted", "recorded") for chip in met) == len(cut)
-        sure = sure and settled and bool(cut or block.rows[at].mark)
+        doubt = any(chip.state == "reran" or _safe_step(chip) for chip in since.values())
+        sure = sure and settled and not doubt and bool(cut or block.rows[at].mark)
     # A model that is told of a call without a result is free to make another one.
     anew = [
         chip
@@ -133,6 +132,10 @@ def _after(takeovers: Sequence[tuple[Block, int]], blocks: Sequence[Block]) -> t
     ]
     lead = words.went_on_in(newest.holder, paid_once=sure and not unseen and not anew)
     return lead, words.since_the_crash(*map(_named, (done, unsure, anew, again, unseen)))
+
+
+def _safe_step(chip: Chip) -> bool:
+    return chip.kind == "step" and chip.declared != "unsafe"
 
 
 def _named(chips: Sequence[Chip]) -> str:

@@ -244,7 +244,7 @@ def chat_of(
     """
     entries = transcript.entries(timeline, facts)
     explained = bool(entries) and (entries[-1].kind, entries[-1].state) == ("note", "error")
-    frame = frame_of(timeline, facts, asks=bool(asks), explained=explained, last=transcript.last)
+    frame = frame_of(timeline, asks=[ask.kind for ask in asks], explained=explained, last=transcript.last)
     return Chat(timeline.head, _asked_once(entries, asks), tuple(inputs), tuple(asks), box(facts, asks), frame)
 
 

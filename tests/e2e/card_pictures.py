@@ -103,12 +103,13 @@ def test_the_card_in_each_state_width_and_theme(open_cells, browser):
     for agent, stands in (("recorded", "finished"), ("billing", "interrupted")):
         page.chat(f"%%turn {agent}").locator(".ab-top", has_text=stands).wait_for()
         page.run_cell(f"%%turn {agent}")
-    page.cell("%crash").locator(".jp-InputPrompt").click()
+    page.cells.first.locator(".jp-InputPrompt").click()
     sheets, flaws = {}, []
 
     def take(look, state, agent, says):
         card = page.chat(f"%%turn {agent}")
         expect(card).to_contain_text(says, timeout=30_000)
+        card.evaluate("(card) => card.scrollIntoView({ block: 'center' })")
         picture = f'<img src="data:image/png;base64,{b64encode(card.screenshot()).decode()}">'
         sheets.setdefault(look, []).append(f'<div style="break-inside:avoid"><p>{state}</p>{picture}</div>')
         flaws.extend(f"{state} {look}: {flaw}" for flaw in card.evaluate(FLAWS) + page.violations(card))
