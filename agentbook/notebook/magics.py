@@ -714,7 +714,7 @@ class CrashMagics(AgentbookMagics):
         if given.failpoint is None:
             if given.stall or given.kernel:
                 arguments.error("the following arguments are required: FAILPOINT")
-            return show_laboratory(agentbook.current(), lambda: self.agents() or {clerk.name: clerk})
+            return show_laboratory(agentbook.current(), lambda: self.agents() | {clerk.name: clerk})
         if given.failpoint == "off":
             laboratory.armed = None
             disarm()

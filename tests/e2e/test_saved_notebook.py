@@ -24,7 +24,7 @@ def test_the_static_timeline_shows_without_a_network(tmp_path, browser, shoot, s
     expect(saved).to_have_count(2)
     expect(saved.nth(1).locator(".ab-interrupted")).to_be_visible()
     expect(saved.nth(1).locator(".ab-fence")).to_be_visible()
-    expect(page.get_by_text("<Run order-42>")).not_to_be_visible()
+    expect(page.get_by_text("<Run killed-")).not_to_be_visible()
     saved.nth(1).scroll_into_view_if_needed()
     shoot(page, f"03-html-{scheme}")
     context.close()

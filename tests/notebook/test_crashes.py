@@ -102,3 +102,9 @@ def test_a_kernel_that_is_armed_dies_there_and_a_new_one_goes_on(kernel, ledger,
     assert kernel.execute("%%turn holder --run selfmade --wait\nselfmade").result["text/plain"] == "'done'"
     # Started by nobody, and nobody can know that: it is unsafe, so it is not started now.
     assert ledger.count("pay") == paid
+
+
+def test_an_empty_book_is_deleted_by_the_next_and_never_taken_for_the_one_that_is_kept(kernel):
+    told(kernel.execute("from agentbook.crashlab import empty_book\nfirst, second = empty_book(), empty_book()"))
+    assert kernel.value("first.settings.dir.exists(), second.settings.dir.exists()") == "(False, True)"
+    assert kernel.value("kept = %agentbook up\nkept is book") == "True"

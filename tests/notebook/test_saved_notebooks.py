@@ -36,8 +36,8 @@ def page(tmp_path_factory):
 def test_nbconvert_shows_the_static_timeline(page):
     for text in ("may have happened: not run again", "replayed · 0 requests", "even if it wakes up"):
         assert text in page
-    # Two runs, each with its timeline and its chat.
-    assert page.count('class="agentbook-saved"') == 4
+    # Two runs, and the laboratory.
+    assert page.count('class="agentbook-saved ') == 3
 
 
 def test_nbconvert_does_not_try_to_load_a_widget(page):
