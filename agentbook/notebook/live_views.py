@@ -703,7 +703,7 @@ class LiveRuns:
             read = newest_answer if resting(snapshot) else storage.output_of_run
             try:
                 answer = cast("JsonValue", await read(self._book.connection, snapshot, lambda stored: stored))
-            except AgentbookError as error:
+            except (AgentbookError, LookupError) as error:  # a conversation may have gone on meanwhile
                 answer = f"(not read: {error})"
             if self._runs.get(run) is snapshot:
                 self._update(run, answer=in_one_line(answer))

@@ -25,7 +25,7 @@ RULES = """
  .ab-stage{display:flex;gap:6px;align-items:center;min-width:0}
  .ab-beside{display:grid;gap:4px;min-width:0}
  .ab-flow summary{color:var(--ab-fg);padding:2px 0}
- .ab-flow details>.ab-flow{margin:5px 0}
+ .ab-flow details>.ab-flow{margin:5px 0;--ab-edge:initial}
  .ab-turn .ab-flow details.ab-chip[open]{background:none}
  .ab-branch{flex-basis:100%;font-size:12px;color:var(--ab-dim)}
 """

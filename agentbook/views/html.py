@@ -76,8 +76,8 @@ _RULES = """
  .ab-lines{margin:6px 0 0;padding:0 0 0 18px;list-style:none;font-size:12px;color:var(--ab-dim)}
  .ab-scroll{overflow-x:auto}
  table.ab-grid,table.ab-grid tbody{display:block;margin:0;border:0;font-size:13px;color:inherit}
- table.ab-grid tbody tr:nth-child(n){display:grid;grid-template-columns:repeat(auto-fill,minmax(min(230px,100%),1fr));
- gap:5px 9px;padding:0;background:none}
+ table.ab-grid tbody tr:nth-child(n){display:grid;gap:5px 9px;padding:0;background:none;
+ grid-template-columns:repeat(auto-fill,minmax(clamp(170px,30%,230px),1fr))}
  table.ab-grid tr>*{text-align:left;padding:0;border:0;background:none;font-weight:400;max-width:none;min-width:0;
  white-space:normal;line-height:1.35}
  table.ab-grid .ab-who{grid-column:1/-1;border-left:3px solid var(--ab-fen);padding:0 8px;margin-top:4px}

@@ -17,12 +17,14 @@ const open = (snapshot, model) => show(timeline, snapshot, model);
 const chips = (el, turn, row) => [...el.querySelectorAll(`[data-block="${turn}"][data-row="${row}"]`)].map((chip) => chip.textContent);
 
 test("a view asks for a snapshot when it renders and shows it", () => {
-  const { model, el } = open(read("crash"));
+  const crash = read("crash");
+  delete crash.timeline.head.since;
+  const { model, el } = open(crash);
   assert.equal(model.sent.length, 1);
   assert.deepEqual(chips(el, "1.1", 1), [
     "position 0 ◆ model ↺ replayed · 0 requests",
     'position 1 get_invoice() → "ok" ↺ replayed',
-    "position 2 refund() · unsafe ⚡ may have happened: not run again",
+    "position 2 refund(order=42, cents=5900) · unsafe ⚡ may have happened: not run again",
     "position 3 ◆ model ⋯ running, first live call",
   ]);
   assert.match(el.querySelector(".ab-head").textContent, /running model · replayed 0–2, now live at position 3/);
