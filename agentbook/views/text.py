@@ -39,7 +39,7 @@ def render(timeline: Timeline, *, width: int = WIDTH, fold: bool | None = None, 
         else:
             lines += ["", *_block(block, width)]
             if commands:
-                lines += [f"  {chip.command}" for row in block.rows for chip in row.chips if chip.command]
+                lines += [f"  To answer: {chip.command}" for row in block.rows for chip in row.chips if chip.command]
     return "\n".join(line.rstrip() for line in lines)
 
 

@@ -120,7 +120,7 @@ def test_of_several_steps_the_one_that_asks_is_found(book):
 def test_show_tells_how_to_answer_and_what_it_tells_works(book):
     run = asking(book, "colour")
     shown = " ".join(cli(book, "show", "r").split())
-    command = shlex.split(shown.partition("waits for an answer: agentbook ")[2])[:4]
+    command = shlex.split(shown.partition("To answer: agentbook ")[2])[:4]
     assert command == ["answer", "r", "colour", "VALUE"]
     assert "is answered: 'light blue'" in cli(book, *command[:-1], "light blue")
     assert run.wait(20) == "light blue"

@@ -214,7 +214,7 @@ def test_show_tells_what_a_run_did(book, cli):
     two_turns(book)
     text = cli("show", "r")
     assert "look" in text
-    assert "completed" in text
+    assert "finished" in text
     shown = cli.json("show", "r")
     assert shown["run"]["id"] == "r"
     assert shown["timeline"]
