@@ -46,7 +46,7 @@ def test_a_killed_and_a_stalled_holder_are_told_from_the_one_that_goes_on(lab, o
         "Not repeated: the model call (already in the journal); "
         "refund (may already have happened, and is unsafe to run twice: look whether it happened)."
     )
-    expect(timeline.locator(".ab-state.ab-unsure")).to_have_text("● finished · look whether refund happened")
+    expect(timeline.locator(".ab-state.ab-tone-you")).to_have_text("● finished · look whether refund happened")
     expect(timeline.locator(".ab-fence")).to_contain_text("can write nothing more to this run")
     shoot(timeline, "08-resumed-light")
     page.theme("Dark")
