@@ -38,8 +38,8 @@ def _with_imports(name: str, above: list[str]) -> dict[str, str]:
         if wanted in [*above, name]:
             raise ConfigError(f"front-end modules import each other in a circle: {' → '.join([*above, name, wanted])}")
         found |= _with_imports(wanted, [*above, name])
-    text = _IMPORT.sub("", text)
-    return {**found, name: _EXPORT.sub("", text).replace("\nexport default ", "\nvoid ") if above else text}
+    text = _EXPORT.sub("", _IMPORT.sub("", text))
+    return {**found, name: text.replace("\nexport default ", "\nvoid ") if above else text}
 
 
 def _text(name: str) -> str:
