@@ -104,6 +104,7 @@ def test_the_card_in_each_state_width_and_theme(open_cells, browser):
         page.chat(f"%%turn {agent}").locator(".ab-top", has_text=stands).wait_for()
         page.run_cell(f"%%turn {agent}")
     page.cells.first.locator(".jp-InputPrompt").click()
+    page.page.mouse.move(0, 0)
     sheets, flaws = {}, []
 
     def take(look, state, agent, says):
