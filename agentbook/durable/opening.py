@@ -162,7 +162,8 @@ async def reopen_journal(
         _check_delivery(request, writer.fold)
         failpoint("before_claim", place.iteration)
         try:
-            await writer.claim_again(_claim(request, writer.fold), new_claim_id())
+            claim = _claim(request, writer.fold).model_copy(update={"in_place": True})
+            await writer.claim_again(claim, new_claim_id())
         except TailMoved:
             continue
         failpoint("after_claim", place.iteration)

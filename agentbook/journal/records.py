@@ -139,9 +139,14 @@ class Envelope(Part, frozen=True):
 
 
 class Claim(Envelope, frozen=True):
-    """A worker takes the step. The journal's first claim has `book`, the id with which its calls' keys begin."""
+    """A worker takes the step.
 
-    of_2: ClassVar[frozenset[str]] = frozenset({"book"})
+    Attributes:
+        book: in the journal's first claim, the id with which its calls' keys begin.
+        in_place: True if code that has waited goes on where it stands: nothing is replayed under this claim.
+    """
+
+    of_2: ClassVar[frozenset[str]] = frozenset({"book", "in_place"})
 
     kind: Literal["claim"] = "claim"
     worker: str
@@ -152,6 +157,7 @@ class Claim(Envelope, frozen=True):
     head: int | None
     forced: bool = False
     book: str = ""
+    in_place: bool = False
 
 
 class ModelResponse(Envelope, frozen=True):

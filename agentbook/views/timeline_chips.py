@@ -67,6 +67,7 @@ class Visit:
         cursor: the holder's replay cursor stands exactly here.
         call: the call a live holder says it makes here.
         first: its replay cursor stands here, and nothing ran on this row before.
+        in_place: its code has waited, and went on where it stood: nothing was replayed, or begun again.
     """
 
     slot: Slot
@@ -82,9 +83,12 @@ class Visit:
     cursor: bool
     call: str | None
     first: bool
+    in_place: bool
 
     def handed_out(self, replayed: Chip) -> Chip | None:
         """What others recorded, as this holder met it: replayed, or not reached yet."""
+        if self.in_place:
+            return None
         if self.reached:
             return replayed
         if not self.live:
@@ -345,7 +349,13 @@ def _own_tool(visit: Visit) -> Chip:
         case _:
             if visit.live:
                 begun = last(visit.before, ToolIntent)
-                note = words.RUNNING if begun is None else words.GOES_ON if begun.child else words.RUNNING_AGAIN
+                note = (
+                    words.RUNNING
+                    if begun is None
+                    else words.GOES_ON
+                    if begun.child or visit.in_place
+                    else words.RUNNING_AGAIN
+                )
                 return _tool(visit, "running", note + _emitted(visit), newest.seq)
             if visit.asleep and isinstance(newest, ToolIntent) and newest.replay == "safe":
                 # It asked a person, or sleeps: it was not lost.
@@ -372,7 +382,7 @@ def _ended(visit: Visit, result: ToolResult) -> tuple[State, str]:
         return "error", words.failed(result.error)
     if resolution is not None:
         return "reran", words.ran_after_all(result.ms)
-    if origin is not None and origin.child is not None and origin.claim != result.claim:
+    if origin is not None and (origin.child is not None or visit.in_place) and origin.claim != result.claim:
         return "ran", words.went_on(result.ms)
     if last(visit.before, ToolIntent) is not None:
         return "reran", words.ran_again(result.ms)
@@ -411,7 +421,9 @@ def _foreign_tool(visit: Visit) -> Chip | None:
         # Its holder is about to close it, or to ask how it ended: only a safe call runs again just because it is open.
         return _tool(visit, "unknown", words.NOT_RUN_AGAIN, intent.seq)
     if visit.cursor:
-        return _tool(visit, "running", words.GOES_ON if intent.child else words.RUNNING_AGAIN, intent.seq)
+        return _tool(
+            visit, "running", words.GOES_ON if intent.child or visit.in_place else words.RUNNING_AGAIN, intent.seq
+        )
     return _tool(visit, "next", words.STARTED_BEFORE, intent.seq)
 
 

@@ -186,6 +186,7 @@ def _row_chips(
     spent = isinstance(lane.ending, Pause) and lane.ending.over is not None
     live, halted, asleep = lane.state == "live", pause == "halt", spent or pause in ("sleep", "question")
     over = facts.status in TERMINAL
+    in_place = lane.claim in found.claims and found.claims[lane.claim].in_place
     made_from = (live, halted, asleep, over, lane.ending is None, cursor is None)
     start, chips = 0, list[Chip]()
     if shown is not None and shown.made_from == made_from:
@@ -205,7 +206,7 @@ def _row_chips(
             before = [record for record in slot.records if record.seq < lane.seq and record.claim != lane.claim]
             visit = Visit(
                 slot=slot, column=column, found=found, own=own, before=before, reached=reached, live=live,
-                halted=halted, asleep=asleep, over=over, cursor=here, call=call, first=first,
+                halted=halted, asleep=asleep, over=over, cursor=here, call=call, first=first, in_place=in_place,
             )  # fmt: skip
             made = slot.chips[lane.claim] = made_of, None if lane.said is not None and not own else _chip(visit)
         if (chip := made[1]) is not None:
@@ -227,6 +228,10 @@ def _chip(visit: Visit) -> Chip | None:
 
 def _line(rows: Sequence[Row]) -> str:
     woken, row = rows[0].fence, rows[-1]
+    if len(rows) > 1 and row.fence is not None and row.fence.closed:
+        # After a wait, the last row may hold only what came since.
+        newest = {chip.column: chip for each in rows for chip in each.chips}
+        row = replace(row, chips=tuple(sorted(newest.values(), key=_COLUMN)))
     pieces = [woken.text] if woken is not None and woken.closed else []
     start, left_out = _EDGE - len(pieces), len(pieces) + len(row.chips) - 2 * _EDGE
     if left_out > 0:

@@ -197,7 +197,7 @@ def ran_after_all(ms: float) -> str:
 
 
 def went_on(ms: float) -> str:
-    """Of a sub-agent that a newer holder found at work."""
+    """Of a tool that has waited where it stood, or a sub-agent that a newer holder found at work."""
     return f"went on where it was · {duration(ms)}"
 
 

@@ -493,6 +493,8 @@ def test_what_stands_around_a_wait_is_left_once_and_not_before_it_is_over(book, 
         run.answer(asked(run), True)
     run.wait(20)
     assert told == [told[0]] * 2
+    shown = {chip.state for block in run.timeline.blocks for row in block.rows for chip in row.chips}
+    assert not shown & {"replayed", "reran"}
 
 
 LEAVES = """
