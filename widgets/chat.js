@@ -86,8 +86,8 @@ class Card {
     this.lost = true;
     for (const id of [...this.pending.keys()]) this.settle(id, `${why} Run this cell again, then send this.`);
     this.listen();
-    if (this.frame?.ended) return "Run this cell again to use the card; what is finished is not repeated.";
-    return "Run this cell again to go on. What has finished is not repeated, and an unsafe call that was under way is not started twice.";
+    if (this.frame?.ended) return "Run the cells above and this one again to use the card; what is finished is not repeated.";
+    return "To go on, run the cells above and this one again (Run All). What has finished is not repeated, and an unsafe call that was under way is not started twice.";
   }
 
   action(label, type, title) {

@@ -2,6 +2,8 @@
 
 import { make, unsent } from "./dom.js";
 
+const TOOLBARS = 100; // px at the top of a notebook's window
+
 const HAPPENED = {
   label: "It happened…", ask: "what it returned: JSON, or plain text; empty for nothing", go: "Record that it happened",
   message: (text) => ({ type: "resolve", outcome: "happened", text }),
@@ -28,7 +30,7 @@ export class Asks {
   constructor(send) {
     this.send = send;
     this.cards = new Map(); // key -> { said, node }
-    this.root = make("div", { class: "ab-asks" });
+    this.root = make("div", { class: "ab-asks", "aria-live": "polite" });
   }
 
   show(asks) {
@@ -44,7 +46,16 @@ export class Asks {
     [...kept.values()].forEach(({ node }, at) => {
       if (this.root.children[at] !== node) this.root.insertBefore(node, this.root.children[at] ?? null);
     });
+    if (kept.size > 0 && this.cards.size === 0) this.reveal();
     this.cards = kept;
+  }
+
+  // Who reads the timeline under a question, as after Run All, would not see it come. Nobody else is scrolled.
+  reveal() {
+    const below = this.root.closest(".agentbook-chat")?.querySelector(":scope > details[open]");
+    if (below?.getBoundingClientRect().bottom > window.innerHeight / 3 && this.root.getBoundingClientRect().top < TOOLBARS) {
+      this.root.scrollIntoView({ block: "center" });
+    }
   }
 
   card(ask) {

@@ -65,6 +65,7 @@ class Laboratory {
     this.agent = this.choice("agent", agents.map(({ name }) => [name, name]), () => this.tools());
     this.tool = this.choice("at which tool", []);
     this.text = make("input", { class: "ab-field", type: "text", value: "refund my order", "aria-label": "message" });
+    this.caution = make("b");
     this.meaning = make("p", { class: "ab-meaning" });
     const point = ({ name, meaning }) => {
       const input = make("input", { type: "radio", name: `${this.id}-failpoint`, value: name, checked: name === this.failpoint });
@@ -80,7 +81,7 @@ class Laboratory {
     const line = (...children) => make("div", { class: "ab-line" }, ...children);
     this.form.replaceChildren(
       line(this.agent.parentNode, make("label", { class: "ab-grow" }, "message ", this.text)),
-      track, this.meaning, line(this.tool.parentNode, ...ways, this.start),
+      track, this.meaning, line(this.tool.parentNode, ...ways, this.start, this.caution),
     );
     this.form.hidden = false;
     this.tools();
@@ -96,10 +97,11 @@ class Laboratory {
   }
 
   tools() {
-    const { tools } = this.agents.find(({ name }) => name === this.agent.value);
+    const { tools, own } = this.agents.find(({ name }) => name === this.agent.value);
     const options = [["", "any"], ...tools.map((name) => [name, name])];
     this.tool.replaceChildren(...options.map(([value, word]) => make("option", { value }, word)));
     this.tool.value = tools.at(-1) ?? "";
+    this.caution.textContent = own ? "This begins a new run of your own agent: its tools really run." : "";
   }
 
   pick(name, meaning) {

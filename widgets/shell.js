@@ -46,7 +46,7 @@ class Shell {
     if (this.gone) return;
     this.gone = why;
     const { root } = this.view;
-    const next = this.view.lose?.(why) ?? "This is what it showed last. Run this cell again to see how things stand.";
+    const next = this.view.lose?.(why) ?? "This is what it showed last. Run the cells above and this one again to see how things stand.";
     const notice = make("div", { class: "ab-kernel-gone", role: "alert" }, make("b", {}, why), ` ${next}`);
     // A view that stands in another one leaves the sentence to that.
     if (!root.parentElement?.closest(".agentbook-run")) root.firstChild.after(notice);

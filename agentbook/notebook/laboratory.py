@@ -11,6 +11,7 @@ import math
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 
 import agentbook
 from agentbook.authoring import Agent
@@ -19,10 +20,12 @@ from agentbook.crashlab import Fault, HolderProcess, TwoHolders, failpoints, hol
 from agentbook.crashlab.processes import begin
 from agentbook.errors import AgentbookError, RunNotFound, UsageError
 from agentbook.ids import new_run_id
+from agentbook.notebook.example_agent import clerk
 from agentbook.notebook.widgets import LiveWidget, timeline_widget
 from agentbook.runs import storage
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views.crash_laboratory import RULES, Experiment, Process
+from agentbook.views.dashboard import line_of
 from agentbook.views.timeline import Message
 
 _BEGINS_SECONDS = 30.0
@@ -217,10 +220,7 @@ class LaboratoryWidget(LiveWidget):
     async def _answer(self, asked: dict[str, object]) -> None:
         match asked.get("type"):
             case "snapshot":
-                agents = [
-                    {"name": name, "tools": [tool.name for tool in agent.tools]}
-                    for name, agent in self._agents().items()
-                ]
+                agents = [_offered(name, agent) for name, agent in self._agents().items()]
                 track = [{"name": name, "meaning": failpoints()[name]} for name in _TRACK]
                 self.send({"type": "snapshot", "id": str(asked.get("id")), "agents": agents, "failpoints": track})
                 self.send(self._state())
@@ -269,6 +269,8 @@ class LaboratoryWidget(LiveWidget):
             if found is not None and not self._timeline:
                 self._timeline = timeline_widget(Run(self._book, pair.run.id)).model_id
             shown = self._seen(pair, ended)
+            if found is not None and not shown.can and line_of(found.snapshot).person:
+                shown = replace(shown, headline="the run needs you: answer it with %pending, in another cell")
             if shown != self._shown:
                 self._shown = shown
                 self.send(self._state())
@@ -330,6 +332,12 @@ class LaboratoryWidget(LiveWidget):
 
     def _state(self) -> Message:
         return {"type": "state", "experiment": self._shown.to_json(), "timeline": self._timeline}
+
+
+def _offered(name: str, agent: Agent) -> dict[str, object]:
+    """An agent as the form offers it. The last of its tools is chosen there: an unsafe one, if it has any."""
+    tools = sorted(agent.tools, key=lambda tool: getattr(tool, "replay", "safe") != "safe")
+    return {"name": name, "tools": [tool.name for tool in tools], "own": agent is not clerk}
 
 
 def _headline(first: Process, second: Process | None, can: list[str]) -> str:

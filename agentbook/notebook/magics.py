@@ -714,7 +714,8 @@ class CrashMagics(AgentbookMagics):
         if given.failpoint is None:
             if given.stall or given.kernel:
                 arguments.error("the following arguments are required: FAILPOINT")
-            return show_laboratory(agentbook.current(), lambda: self.agents() | {clerk.name: clerk})
+            first = self.agents() | {clerk.name: clerk}  # an agent of a later cell is offered, and not chosen
+            return show_laboratory(agentbook.current(), lambda: first | self.agents())
         if given.failpoint == "off":
             laboratory.armed = None
             disarm()

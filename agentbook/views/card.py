@@ -81,7 +81,7 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
         news=news,
         summary=" · ".join(filter(None, (head.detail, "taken over" if takeovers else "", words.HOW_IT_WENT))),
         unfolded=bool(takeovers or head.check) or "halt" in asks or head.status in ("failed", "aborted"),
-        stop=not (over or asks) and head.status in ("running", "waiting") and head.tone != "ok",
+        stop=head.status in ("running", "waiting") and head.tone != "ok",
     )
 
 
@@ -94,13 +94,14 @@ def as_found(frame: Frame, found: Found | None, at: str, *, timeline: bool, anew
         anew: the cell can begin another run.
     """
     if found == "finished" and frame.ended is not None and frame.ended <= at:
+        news = f"{words.NOTHING_RAN} {words.ANEW_RUNS_ALL}" if anew else words.NOTHING_RAN
         return replace(
-            frame, lead="", news=words.NOTHING_RAN, recorded=bool(frame.ended), anew=anew,
+            frame, lead="", news=news, recorded=bool(frame.ended), anew=anew,
             unfolded=frame.unfolded or timeline,
         )  # fmt: skip
     if found == "taken_up" and not frame.lead:
         frame = replace(frame, lead=words.TAKEN_UP, news=words.BEGUN_BEFORE)
-    in_vain = frame.ended is not None and frame.tone in ("bad", "quiet")
+    in_vain = frame.ended is not None and frame.tone != "ok"
     return replace(frame, unfolded=frame.unfolded or timeline, anew=anew and in_vain)
 
 

@@ -204,7 +204,8 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
         agent=visible(run.type, 80),
         status=run.status,
         created=run.created,
-        turns=sum(step.turns for step in steps.values()),
+        # With the round under way, as its card counts.
+        turns=sum(step.turns for step in steps.values()) + (asks or run.status in ("running", "halted")),
         ended=final.at if final is not None and run.ended else None,
         title=visible(run.shown_title, 80) if run.shown_title != run.run else None,
         tokens=tokens,

@@ -265,6 +265,8 @@ def _head(records: Sequence[Record], blocks: Sequence[Block], work: _Work, purge
     if said in (words.FINISHED, words.YOUR_TURN):
         found = (words.calls_to_check(may_have_happened(records)), words.tools_failed(work.failed))
         check = " · ".join(filter(None, found)) or None
+    elif status == "cancelled":
+        check = words.calls_to_check(may_have_happened(records))
     left = _left(status, turns, facts)
     since = None
     if status == "running" and turns and not left:

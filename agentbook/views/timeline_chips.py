@@ -68,6 +68,7 @@ class Visit:
         call: the call a live holder says it makes here.
         first: its replay cursor stands here, and nothing ran on this row before.
         in_place: its code has waited, and went on where it stood: nothing was replayed, or begun again.
+        claimed: when it took over.
     """
 
     slot: Slot
@@ -84,6 +85,7 @@ class Visit:
     call: str | None
     first: bool
     in_place: bool
+    claimed: str
 
     def handed_out(self, replayed: Chip) -> Chip | None:
         """What others recorded, as this holder met it: replayed, or not reached yet."""
@@ -320,7 +322,8 @@ def _tool(visit: Visit, state: State, note: str, seq: int, ms: float | None = No
         state, note, seq, began=None if intent.seq == seq else intent.seq, ms=ms, key=visible(intent.key, 700),
         child=child, cursor=visit.cursor, call=words.call(intent.name, intent.input),
         result=words.brief(result.output) if result is not None and result.output is not None else None,
-        where=_where(result) if state == "error" else None, since=intent.at if state == "running" else None,
+        where=_where(result) if state == "error" else None,
+        since=max(intent.at, visit.claimed) if state == "running" else None,
     )  # fmt: skip
 
 

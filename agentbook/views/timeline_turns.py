@@ -207,6 +207,7 @@ def _row_chips(
             visit = Visit(
                 slot=slot, column=column, found=found, own=own, before=before, reached=reached, live=live,
                 halted=halted, asleep=asleep, over=over, cursor=here, call=call, first=first, in_place=in_place,
+                claimed=lane.records[0].at,
             )  # fmt: skip
             made = slot.chips[lane.claim] = made_of, None if lane.said is not None and not own else _chip(visit)
         if (chip := made[1]) is not None:

@@ -460,7 +460,7 @@ def not_repeated(replayed: str, settled: str, unsure: str, run_again: str, begun
     ]
     parts = [
         f"Not repeated: {'; '.join(filter(None, why))}." if any(why) else "",
-        f"Run again: {'; '.join(filter(None, again))}." if any(again) else "",
+        f"Ran again: {'; '.join(filter(None, again))}." if any(again) else "",
     ]
     return " ".join(filter(None, parts)) or None
 
@@ -564,7 +564,8 @@ NEEDS_YOU = "needs you"
 HOW_IT_WENT = "how it went"
 NOT_REPEATED = "not repeated"
 OF_A_FAILED_ATTEMPT = "of an attempt that failed"
-NOTHING_RAN = "Nothing ran now, and nothing was paid: this is what was recorded."
+NOTHING_RAN = "Nothing ran now, and nothing was paid again: this is what was recorded."
+ANEW_RUNS_ALL = "A new run uses your code as it is now, and calls every tool again."
 TAKEN_UP = "Taken up again."
 BEGUN_BEFORE = "This run was begun earlier: what had finished is not repeated."
 AS_SAVED = "This is a saved copy, from before the run's end. Run the cell again to go on."
@@ -599,7 +600,7 @@ def since_the_crash(done: str, unsure: str, anew: str, again: str, unseen: str) 
         unsure and f"May have happened, and was not started again: {unsure}.",
         anew and f"But later the run made another call of {anew}.",
         done and f"Not repeated: {done}.",
-        again and f"Run again: {again}.",
+        again and f"Ran again: {again}.",
         unseen and f"Asked for again, if it was under way: {unseen}.",
     )
     return " ".join(filter(None, parts))

@@ -310,7 +310,7 @@ def test_views_say_that_their_kernel_was_killed_and_keys_alone_go_on_with_what_w
     page.cells.first.focus()
     keys.press("Shift+Enter")
     keys.press("Control+Enter")
-    chat.get_by_text("Not repeated: refund, 2 answers of the model. Run again: hold.").wait_for()
+    chat.get_by_text("Not repeated: refund, 2 answers of the model. Ran again: hold.").wait_for()
     expect(box).to_have_value("be brief")
     tab_to(page, box)
     keys.press("Enter")

@@ -329,7 +329,7 @@ def not_decided_yet() -> Story:
         (killed_in_the_unsafe_tool, "Went on in kernel 4188. Not paid twice.", "was not started again: refund."),
         (not_decided_yet, "Went on in kernel 4188.", "Not repeated: search_orders, get_invoice, 2 answers"),
         (called_anew, "Went on in kernel 4188.", "But later the run made another call of refund."),
-        (three_holders, "Went on in kernel 3.", "Run again: search."),
+        (three_holders, "Went on in kernel 3.", "Ran again: search."),
         (killed_after_the_result, "Went on in kernel 2.", "if it was under way: 1 answer of the model."),
     ],
 )

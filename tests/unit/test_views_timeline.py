@@ -47,7 +47,7 @@ def test_takeover_says_what_was_not_repeated_and_why_and_where_the_holder_went_l
     )
     story = stories.three_holders()
     taken = build(story.records).blocks[-1]
-    assert "Run again: " in (taken.story or "")
+    assert "Ran again: " in (taken.story or "")
     (live,) = [chip for chip in taken.rows[-1].chips if chip.live]
     assert live.state == "reran"
     assert taken.rows[-1].note.endswith(f"live from position {taken.columns[live.column].position}")
@@ -266,7 +266,7 @@ def test_an_unsafe_call_that_had_not_happened_is_never_called_safe_to_run_twice(
     story.result(story.intent(2, "refund", "unsafe"))
     block = build(story.records).blocks[1]
     assert block.rows[1].chips[2].state == "reran"
-    assert (block.story or "").endswith("Run again: refund (had not happened).")
+    assert (block.story or "").endswith("Ran again: refund (had not happened).")
 
 
 def test_safe_call_that_the_cursor_stands_on_is_running_again() -> None:
