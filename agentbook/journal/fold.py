@@ -327,7 +327,8 @@ class NamedStep:
         """The digest of what it was asked for with; None if that is not recorded, or a person has renamed it."""
         if self.renamed is not None:
             return None
-        return next((each.args for each in (self.marker, self.value, self.error) if each and each.args), None)
+        marker, value, error = self.marker, self.value, self.error
+        return (marker and marker.args) or (value and value.args) or (error and error.args) or None
 
     @property
     def classes(self) -> dict[str, list[str]]:
@@ -398,7 +399,7 @@ class NamedStep:
     @property
     def saga(self) -> str | None:
         """The saga it belongs to."""
-        return next((each.saga for each in (self.value, self.marker) if each is not None and each.saga), None)
+        return (self.value and self.value.saga) or (self.marker and self.marker.saga) or None
 
     def records(self) -> Iterator[Record]:
         """Give the records that say all this."""
