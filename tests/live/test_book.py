@@ -162,6 +162,7 @@ class Calls:
             "attach": lambda: book.attach(run.id),
             "get": lambda: book.get(run.id),
             "runs": book.runs,
+            "costs": book.costs,
             "purge": lambda: book.purge(run.id),
             "prune": lambda: book.prune(60),
             "dead_letters": book.dead_letters,
@@ -224,7 +225,7 @@ def public(kind):
 def test_the_table_of_calls_is_complete(book):
     calls = Calls(book, book.start(greeter(), "hi"))
     # They tell what this process knows, and wait for nothing.
-    immediate = {"status", "embedded", "redact"}
+    immediate = {"status", "embedded", "redact", "last_run"}
     old_names = {"halts"}
     assert public(Book) - immediate - old_names - {"astart", "run", "once"} == set(calls.book), "those are awaited"
     assert public(Run) - {"stream", "selected"} == set(calls.run), "a stream is iterated by whoever awaits"
