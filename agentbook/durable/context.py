@@ -71,7 +71,7 @@ class WorkflowContext:
         self._checks = UsageChecks(journal, self._context)
         self._named = NamedRecords(journal.writer)
         self._steps = Steps(journal, self._named, self._context, self._changed)
-        self._firing: list[asyncio.Task[None]] = []
+        self._firing: dict[str, asyncio.Task[None]] = {}
         self._pass = self.new_pass()
         self._pass.timers.expired = self._expired
         shares = self._context.waiting == "pauses" and not self._context.prefix
@@ -689,6 +689,8 @@ class WorkflowContext:
 
         Where nothing durable is under way, and no other task or timer is there, it could overtake nothing.
         """
+        if timer.name in self._firing:
+            return  # it came due while the run was pausing, and once more now that it goes on
         now = self._pass
         alone = len(now.alive) == len(now.timers) == 1 and self.pausing.quiet
         if not (now.caught_up or self.pausing.live or (alone and timer.sleeps)) and now.timers.put_off(timer):
@@ -696,9 +698,8 @@ class WorkflowContext:
         if alone:
             timer.fire()
             return
-        firing = asyncio.create_task(self._fire(timer))
-        self._firing.append(firing)
-        firing.add_done_callback(self._firing.remove)
+        firing = self._firing[timer.name] = asyncio.create_task(self._fire(timer))
+        firing.add_done_callback(lambda _: self._firing.pop(timer.name))
 
     async def _fire(self, timer: CodeTimer) -> None:
         if not (self._journal.stopped or self._pass.over):  # else the code only cleans up

@@ -5,6 +5,7 @@ in a folder, and a process that was killed with SIGKILL inside of an unsafe tool
 """
 
 import tarfile
+from dataclasses import replace
 
 import pytest
 from fixtures import left_by_0_1 as left
@@ -53,7 +54,7 @@ def test_a_run_that_waits_takes_its_answer_and_has_the_values_of_its_step(book):
     run.answer("ship", True)
     number, budget, retry, info, ships = run.wait(20)
     assert (number, budget, retry, ships) == (42, Budget(max_model_calls=3), RetryPolicy(max_attempts=2), True)
-    assert info == book.get("completed").info
+    assert info == replace(book.get("completed").info, title=None, standing=""), "as 0.1 has stored it"
     assert left.done == []
 
 

@@ -322,6 +322,17 @@ def test_what_made_up_programs_have_found_stays_mended(loop, name):
         loop.call(kill_everywhere, FOUND[name], random.Random(seed))
 
 
+def test_a_timer_that_comes_due_while_the_pause_is_being_written_fires_once(loop):
+    class SlowDisk(World):
+        async def publish(self, *record, **how):
+            await asyncio.sleep(0.7)
+            return await super().publish(*record, **how)
+
+    world = SlowDisk()
+    assert loop.call(play, ["ask", "ok", None, 1], world)[0] == "ok: nobody"
+    assert [decode(each.data, each.seq).kind for each in world.stored].count("timer.fired") == 1
+
+
 def test_code_that_has_waited_does_not_go_on_in_place_once_another_process_had_the_run(loop):
     async def two():
         world, program = World(), ["row", ["nap", "one", 1], ["nap", "two", 1]]
