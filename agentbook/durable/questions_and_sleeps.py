@@ -98,6 +98,7 @@ class QuestionsAndSleeps:
                     self.give_up(now, branch, id_)
                     if self.mode != "in_place" and (closed := self._named.facts.closed.get(id_)) is not None:
                         now.told(closed.seq, branch)
+                        await now.turn(closed.seq, closed.at)  # closing took its time, and a replay takes none
                     raise
                 await now.turn(answer.seq, answer.at)
             finally:
