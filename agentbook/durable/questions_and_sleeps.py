@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from datetime import datetime, timedelta
-from typing import cast
+from typing import TypeVar, cast
 
 from pydantic import JsonValue
 
@@ -30,6 +30,8 @@ from agentbook.errors import (
 )
 from agentbook.journal.named_records import NamedRecords
 from agentbook.journal.records import Answer, Timer, timestamp
+
+T = TypeVar("T")
 
 _GRACE = 1.0
 """Seconds by which the time-out of a cell may come later than it did the first time."""
@@ -63,6 +65,7 @@ class QuestionsAndSleeps:
             for each in facts.timers.values()
         )
         self._askers: Counter[str] = Counter()
+        self._writing: dict[str, asyncio.Task[object]] = {}
 
     async def ask(self, name: str, prompt: str, schema: object) -> object:
         """As `WorkflowContext.ask`."""
@@ -82,10 +85,11 @@ class QuestionsAndSleeps:
                 await self.stand(now, branch)
                 if (due := now.timers.due_for(branch)) is not None:
                     told["until"] = timestamp(due)
-                await self._named.put_question(id_, prompt, wanted, asked=told)
-            del told, wanted  # while the code waits, it keeps nothing alive that it does not need
             self._askers[id_] += 1
             try:
+                if id_ not in self._named.facts.questions:
+                    await self._write(id_, self._named.put_question(id_, prompt, wanted, asked=told))
+                del told, wanted  # while the code waits, it keeps nothing alive that it does not need
                 answer = answer or await self._answer_to(id_, now)
                 await now.turn(answer.seq, answer.at)
             except asyncio.CancelledError:
@@ -132,13 +136,22 @@ class QuestionsAndSleeps:
             if self.mode != "pauses":
                 raise self._pending(id_)
             await self._pausing.wait(self._pending(id_))
-        return await self._named.store_answer(id_, given.value, given.by, given.reason)
+        return await self._write(id_, self._named.store_answer(id_, given.value, given.by, given.reason))
+
+    async def _write(self, id_: str, writing: Coroutine[object, object, T]) -> T:
+        """Write a record of a question, though a time-out comes meanwhile: a replay would find it all the same."""
+        task = self._writing[id_] = asyncio.create_task(writing)
+        # If its caller has gone, the next write meets the same trouble.
+        task.add_done_callback(lambda _: (self._writing.pop(id_, None), task.cancelled() or task.exception()))
+        return await asyncio.shield(task)
 
     def _pending(self, id_: str) -> QuestionPending:
         return QuestionPending(self._journal.writer.place.run, id_, self._named.facts.questions[id_].prompt)
 
     async def _last_answer(self, id_: str) -> Answer | None:
         """Take no more answers to a question. Return the one that came before that."""
+        if id_ in self._writing:
+            await asyncio.shield(self._writing[id_])
         facts = self._named.facts
         if id_ in facts.answers or id_ in facts.closed or id_ not in facts.questions:
             return facts.answers.get(id_)

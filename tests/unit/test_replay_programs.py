@@ -322,6 +322,20 @@ def test_what_made_up_programs_have_found_stays_mended(loop, name):
         loop.call(kill_everywhere, FOUND[name], random.Random(seed))
 
 
+@pytest.mark.filterwarnings("ignore:step")
+def test_a_time_out_that_comes_while_a_record_is_being_written_comes_at_the_same_place_again(loop, monkeypatch):
+    disk, publish = random.Random(), World.publish
+
+    async def slowly(*record, **how):
+        await asyncio.sleep(disk.choice((0.002, 0.3, 1.1, 2.5)))
+        return await publish(*record, **how)
+
+    monkeypatch.setattr(World, "publish", slowly)
+    for seed in (67, 68, 152, 188, 223, *range(PROGRAMS)):  # the first ones have each found a fault
+        disk.seed(seed)
+        loop.call(kill_everywhere, a_program(rng := random.Random(seed), "waits", "races")[2], rng)
+
+
 def test_a_timer_that_comes_due_while_the_pause_is_being_written_fires_once(loop):
     class SlowDisk(World):
         async def publish(self, *record, **how):
