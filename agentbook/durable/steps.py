@@ -356,7 +356,7 @@ class Steps:
                 await self._named.store_error(call.name, stopped, "not_started")
         elif stopped is None:
             # A safe step writes no marker, so nothing else would tell that a newer claim has taken the run over.
-            await self._named.writer.confirm_held()
+            await running.unless_cut(self._named.writer.confirm_held())
             stopped = self._why_stopped(running)
         if stopped is not None:
             return StepOutcome(error=stopped)
@@ -677,6 +677,17 @@ class InFlightStep:
         self.is_cut = True
         if self._calling is not None:
             self._calling.cancel()
+
+    async def unless_cut(self, work: Coroutine[object, object, None]) -> None:
+        """Wait for the journal, but not once the step is cut: its time-out would come later than in another pass."""
+        self._calling = self._task
+        try:
+            await work
+        except asyncio.CancelledError:
+            if not self.is_cut:
+                raise
+        finally:
+            self._calling = None
 
     async def call(
         self, function: Function, args: Sequence[object], kwargs: Mapping[str, object], timeout: float | None = None

@@ -467,7 +467,7 @@ _COMPOSITION = (
     Guard(
         "the tail is read before a safe step runs",
         "durable/steps.py",
-        "            await self._named.writer.confirm_held()\n",
+        "            await running.unless_cut(self._named.writer.confirm_held())\n",
         "            pass\n",
         "live/test_compose_steps.py::test_a_fenced_holder_starts_no_step",
     ),

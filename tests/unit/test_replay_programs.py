@@ -331,9 +331,10 @@ def test_a_time_out_that_comes_while_a_record_is_being_written_comes_at_the_same
         return await publish(*record, **how)
 
     monkeypatch.setattr(World, "publish", slowly)
-    for seed in (67, 68, 152, 188, 223, *range(PROGRAMS)):  # the first ones have each found a fault
+    found = [(67,), (68,), (152,), (188,), (223,), (940, "failures")]  # each of these has found a fault
+    for seed, *more in (*found, *((seed, "failures") for seed in range(PROGRAMS))):
         disk.seed(seed)
-        loop.call(kill_everywhere, a_program(rng := random.Random(seed), "waits", "races")[2], rng)
+        loop.call(kill_everywhere, a_program(rng := random.Random(seed), "waits", "races", *more)[2], rng)
 
 
 def test_a_timer_that_comes_due_while_the_pause_is_being_written_fires_once(loop):
