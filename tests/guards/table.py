@@ -615,7 +615,7 @@ _WAITS = (
         "durable/passes.py",
         "        context.run(asking.set, None)\n        return super().call_at(",
         "        return super().call_at(",
-        "unit/test_replay_programs.py::test_what_made_up_programs_have_found_stays_mended",
+        "unit/test_replay_programs.py::test_a_time_out_that_has_come_takes_no_number_from_the_tasks_of_the_code",
     ),
     Guard(
         "whoever gives up a question takes no more answers to it, or the one that came first",

@@ -98,7 +98,7 @@ def test_the_id_of_a_purged_run_is_refused(book, large):
     book.start(large, "q", run_id="r").wait(20)
     book.purge("r")
     for _ in range(2):
-        with pytest.raises(RunEnded, match="is taken until .*: use another id"):
+        with pytest.raises(RunEnded, match=r"is taken until .*: use another id"):
             book.start(large, "q", run_id="r")
 
 

@@ -15,6 +15,7 @@ import pytest
 from processes import environment, python, wait_until
 
 from agentbook import Agent, RetryPolicy, RunWaiting, ScriptedModel, ToolCall, handler, tool, workflow
+from agentbook.book.starting import first_snapshot
 from agentbook.errors import AgentbookError, OutcomeUnknown, Paused, RunCancelledError, RunHalted, SagaAborted
 from agentbook.journal.records import Claim, Pause, Question, StepValue
 from agentbook.settings import Settings
@@ -536,7 +537,9 @@ def test_a_run_goes_on_in_place_in_the_process_that_keeps_it_though_another_woul
     books = [new_book(), new_book()]
     for book in books:
         book.register(naps)
-    assert books[0].start(naps).wait(20) == "awake"
+    # Of a process that is gone: one that lives would keep its run in any case.
+    books[0].service.call(books[0]._start, first_snapshot(naps, "r", None, book="gone"))
+    assert books[0].get("r").wait(20) == "awake"
     assert len(passes) == 1
 
 

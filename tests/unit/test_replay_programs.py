@@ -337,6 +337,13 @@ def test_a_time_out_that_comes_while_a_record_is_being_written_comes_at_the_same
         loop.call(kill_everywhere, a_program(rng := random.Random(seed), "waits", "races", *more)[2], rng)
 
 
+def test_a_time_out_that_has_come_takes_no_number_from_the_tasks_of_the_code(loop):
+    world = World()
+    loop.call(play, ["row", ["ask", "ok", None, 0.01], ["group", ["nap", "one", 1], ["nap", "two", 1]]], world)
+    records = [decode(each.data, each.seq) for each in world.stored]
+    assert [record.branch for record in records if record.kind == "timer"] == [[1], [2]]
+
+
 def test_a_timer_that_comes_due_while_the_pause_is_being_written_fires_once(loop):
     class SlowDisk(World):
         async def publish(self, *record, **how):
