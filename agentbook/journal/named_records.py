@@ -174,7 +174,8 @@ class NamedRecords:
         Args:
             digest: of an approval, that of the call which it is for.
         """
-        async with self._alone():
+        # What code asks is written to its end, so nothing of it is undecided; to look would cost its place in the line.
+        async with self._alone() if asked is None else self._once:
             if (known := self.facts.questions.get(id)) is not None:
                 return known
             fields: dict[str, object] = {"id": id, "prompt": prompt, "schema": schema, **(asked or {})}
