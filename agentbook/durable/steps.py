@@ -367,6 +367,7 @@ class Steps:
             result = await running.call(call.function, call.args, call.kwargs, call.timeout)
             if result.error is not None:
                 tracing.failed(opened, result.error, redact)
+        running.ends_alone = call.replay == "safe" and not running.is_cut
         failpoint("inside_step", self._named.writer.place.iteration, call.name)
         if result.error is not None:
             return await self._store_error(call, running, result, result.error)
@@ -598,11 +599,13 @@ class InFlightStep:
     Attributes:
         name: the step's name.
         is_cut: True once its function was told to stop.
+        ends_alone: True while the outcome of a safe one is being stored. No time-out waits for that: none would in a
+            replay.
     """
 
     def __init__(self, journal: object, name: str) -> None:
         self.name = name
-        self.is_cut = False
+        self.is_cut = self.ends_alone = False
         self._journal = journal
         self._callers = 0
         self._waiters: list[asyncio.Future[None]] = []
@@ -648,7 +651,7 @@ class InFlightStep:
                     if not unsafe():
                         raise
         except asyncio.CancelledError:
-            if self._callers == 1 and not detach:
+            if self._callers == 1 and not (detach or self.ends_alone):
                 self.cut()
                 # Cancelled once more meanwhile, for example because the code does not stop: it is left alone.
                 await self.wait_ended()
