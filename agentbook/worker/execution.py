@@ -279,6 +279,8 @@ class Execution:
             log.info("run %s: %s", self.run, outcome)
             return Settlement.LEAVE
         except (Settled, Paused, RunEnded) as ended:
+            if not isinstance(ended, Paused):
+                log.info("run %s: its holder has stopped: %r", self.run, ended)
             ended.__traceback__ = None  # the code that waits keeps the signal, and with it all that it passed through
             return Settlement.ACK
         except JournalError as error:
