@@ -56,7 +56,7 @@ class Ledger:
         path = self.path.with_name(f"log-{pid}")
         end = time.monotonic() + seconds
         while not path.exists() or text not in path.read_text():
-            assert time.monotonic() < end, f"process {pid} did not log {text!r}"
+            assert time.monotonic() < end, f"process {pid} did not log {text!r}: {path.exists() and path.read_text()!r}"
             time.sleep(0.01)
 
 

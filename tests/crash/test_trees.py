@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 from agents import trees
-from processes import wait_until
+from agents.ledger import Ledger
 
 from agentbook import crashlab
 from agentbook.book.starting import first_snapshot
@@ -87,9 +87,7 @@ def test_a_stalled_holder_that_wakes_starts_nothing_more_in_its_tree(new_book, f
             before = starts(fleet_ledger, "t")
             written = {each: len(records) for each, records in journals(engine, "t").items()}
             stalled.wake()
-            # Its next write meets the fence, unless it has learned before that the run has ended.
-            log = fleet_ledger.with_name(f"log-{stalled.pid}")
-            wait_until(lambda: any(said in log.read_text() for said in ("fenced: ", "its holder has stopped")))
+            Ledger(fleet_ledger).await_log(stalled.pid, "fenced: ")
         assert starts(fleet_ledger, "t") == before
         assert {each: len(records) for each, records in journals(engine, "t").items()} == written
     assert max(count for (kind, _), count in before.items() if kind == "charge") == 1
