@@ -5,7 +5,6 @@ from __future__ import annotations
 import hashlib
 import re
 from dataclasses import dataclass
-from typing import Literal
 
 from agentbook.authoring import Agent
 from agentbook.book import Book, Run
@@ -16,9 +15,7 @@ from agentbook.ids import check_run_id, text_token
 from agentbook.notebook.laboratory import laboratory
 from agentbook.runs import control, storage
 from agentbook.runs.snapshots import AGENT_STEP, Origin, RunSnapshot
-
-Found = Literal["new", "taken_up", "finished"] | None
-"""How a cell finds its run; None if it leaves the run to a later cell."""
+from agentbook.views.card import Found
 
 _OF_A_CELL = re.compile(r"[0-9a-f]{32}(\.\d+)?")
 """The request id of a message that a cell has said."""
@@ -90,11 +87,14 @@ class TurnCell:
                 raise
             return self.anew()  # a copy of the notebook came first
 
-    def named_run(self, name: str, *, again: bool = False) -> tuple[Run, Found]:
+    def named_run(self, name: str, *, again: bool = False) -> tuple[Run, Found | None]:
         """Say the text to the run of an id, once: the first text begins it, any other is its next message.
 
         Args:
             again: say the same text once more.
+
+        Returns:
+            The run, and how the cell found it; None if it leaves the run to a later cell.
 
         Raises:
             RunConflict: the run is another notebook's, or another agent's.
