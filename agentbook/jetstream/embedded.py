@@ -20,10 +20,10 @@ from pathlib import Path
 from typing import cast
 
 import agentbook
-from agentbook import errors
+from agentbook import errors, system
 from agentbook.errors import ConfigError, ServerError, StoreUnavailable, UsageError
 from agentbook.jetstream.messages import Target
-from agentbook.jetstream.server import Folder, find_server
+from agentbook.jetstream.server import Folder, end_orphan, find_server
 from agentbook.jetstream.supervisor import LOST_RACE
 from agentbook.settings import Settings
 
@@ -34,7 +34,8 @@ _ANSWER = 10.0
 
 # A supervisor outlives the book that started it: it gets what a process needs to run, no keys.
 _ENVIRONMENT = (
-    "PATH", "HOME", "USER", "LANG", "LC_ALL", "TMPDIR", "XDG_RUNTIME_DIR", "VIRTUAL_ENV", "LD_LIBRARY_PATH",
+    "PATH", "HOME", "USER", "LANG", "LC_ALL", "TMPDIR", "VIRTUAL_ENV", "LD_LIBRARY_PATH",
+    "SYSTEMROOT", "TEMP", "USERPROFILE", "APPDATA",
 )  # fmt: skip
 
 
@@ -133,7 +134,7 @@ def _after_fork() -> None:
         lease.forget()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+system.after_fork(_after_fork)
 
 
 def acquire(settings: Settings) -> Lease:
@@ -166,15 +167,22 @@ def down(settings: Settings, *, force: bool = False) -> bool:
 
     Raises:
         UsageError: others use it.
+        StoreUnavailable: it is a server of version 0.1, or does not end.
     """
     folder = Folder(settings.dir)
     end = time.monotonic() + _START
     ran = False
     # One that starts or ends does not answer, but has the folder.
     while (found := _ask(folder, {"op": "down", "force": force})) is None:
-        if not folder.locked() or time.monotonic() > end:
+        folder.refuse_old_supervisor()
+        if not (folder.locked() or system.locked(folder.store_lock_file)) or time.monotonic() > end:
             return ran
         ran = True
+        if (lock := folder.lock()) is not None:
+            try:
+                os.close(end_orphan(folder))
+            finally:
+                os.close(lock)
         time.sleep(0.02)
     held, answer = found
     with held:
@@ -215,6 +223,7 @@ def _hold(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer]:
                 f"not {settings.durability!r}: use the same, or another dir, or take it down first"
             )
         if not prepared:
+            folder.refuse_old_supervisor()
             folder.prepare()
             prepared = True
         if folder.locked():
@@ -258,14 +267,15 @@ def _spawn(settings: Settings, folder: Folder) -> None:
 
 def _ask(folder: Folder, asked: Answer) -> tuple[socket.socket, Answer] | None:
     """Ask the folder's supervisor. None: there is none that answers."""
-    path = folder.read_state().get("socket")
-    if not isinstance(path, str):
+    state = folder.read_state()
+    # The port of a supervisor that was killed may be anybody's by now.
+    if "lease_port" not in state or not folder.locked():
         return None
-    asking = socket.socket(socket.AF_UNIX)
+    asking = socket.socket()
     try:
         asking.settimeout(_ANSWER)
-        asking.connect(path)
-        asking.sendall(json.dumps(asked).encode() + b"\n")
+        asking.connect(("127.0.0.1", state["lease_port"]))
+        asking.sendall(json.dumps({**asked, "key": state["key"]}).encode() + b"\n")
         line = b""
         while not line.endswith(b"\n"):
             data = asking.recv(65536)
@@ -276,7 +286,8 @@ def _ask(folder: Folder, asked: Answer) -> tuple[socket.socket, Answer] | None:
     except (OSError, ValueError):
         asking.close()
         return None
-    if "bye" in answer:
+    # The supervisor proves itself by the server's password, which it was not told.
+    if "bye" in answer or ("keeper" in answer and answer.get("password") != state["password"]):
         asking.close()
         return None
     asking.settimeout(None)

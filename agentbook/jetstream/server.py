@@ -1,15 +1,16 @@
 """The nats-server process of a folder: its binary, configuration, start and end, and the files of the folder.
 
+**One store has one server.** Two would each accept a write that expects the same last record, and the fence would be
+gone. nats-server does not lock its store, so it inherits a lock from its supervisor (`take_store`): whatever is killed,
+and whenever, the system keeps the store locked until that server has ended.
+
 The supervisor imports it and must start quickly, so it imports the standard library only.
 """
 
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import errno
-import fcntl
-import hashlib
 import json
 import os
 import re
@@ -20,24 +21,27 @@ import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
+from agentbook import system
 from agentbook.errors import ServerError, ServerNotFound, StoreUnavailable
 
 _USER = "agentbook"
 _READY = 60.0
 _GRACEFUL = 10.0
 
-_NAME = "nats-server.exe" if sys.platform == "win32" else "nats-server"
+_LEAVING = 3.0
+"""Seconds in which a server ends that has lost its supervisor or its folder."""
+
+_NAME = f"nats-server{system.EXE}"
 
 LEAST_FREE = 16 * 1024 * 1024
 """Bytes below which a disk counts as full."""
-
-_LONGEST_SOCKET = 100
-"""Bytes of a socket's path; the kernels' limits are 104 and 108."""
 
 State = dict[str, object]
 
@@ -60,15 +64,25 @@ class Login:
 
 
 class NatsServer:
-    """A nats-server in a folder. After its first start it keeps its port."""
+    """A nats-server in a folder. After its first start it keeps its port.
 
-    def __init__(self, binary: str, folder: Folder, durability: str, login: Login) -> None:
+    Args:
+        ended: called on another thread each time that its process has ended.
+
+    Raises:
+        StoreUnavailable: another server has the store.
+    """
+
+    def __init__(self, binary: str, folder: Folder, durability: str, ended: Callable[[], object]) -> None:
+        self._store_lock = take_store(folder)  # Before the last port is looked at: an orphan has it.
+        self._ended = ended
+        self._watcher = threading.Thread()
         self._binary = binary
         self._folder = folder
         self._durability = durability
         self._process: subprocess.Popen[bytes] | None = None
         self._log_read = 0
-        self.login = login
+        self.login = Login.recall(folder.read_state())
 
     def move(self) -> None:
         """Listen on any free port from the next start on."""
@@ -86,25 +100,26 @@ class NatsServer:
             StoreUnavailable: its store cannot be used.
             ServerError: it does not start for another reason.
         """
+        self.stop()
         self._folder.write_private(self._folder.config, self._configuration())
         # A server that was killed leaves its own.
         for left in self._folder.path.glob("*.ports"):
             left.unlink(missing_ok=True)
         began = self._log_read = self._folder.log.stat().st_size if self._folder.log.exists() else 0
-        self._process = subprocess.Popen(  # noqa: S603 - the binary the user installed
+        self._process = system.start_child(
             [self._binary, "-c", str(self._folder.config)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            start_new_session=True,
-            # Safe here: the supervisor has a single thread.
-            preexec_fn=_end_with_parent,
+            locks=[self._store_lock],
         )
+        self._watcher = threading.Thread(target=self._watch, args=(self._process,), daemon=True)
+        self._watcher.start()
         ports = self._folder.path / f"{Path(self._binary).name}_{self._process.pid}.ports"
         end = time.monotonic() + _READY
         while time.monotonic() < end:
             with contextlib.suppress(OSError, ValueError, KeyError, IndexError):
-                url = cast("dict[str, list[str]]", json.loads(ports.read_text()))["nats"][0]
+                url = cast("dict[str, list[str]]", json.loads(ports.read_bytes()))["nats"][0]
                 self.login = Login(int(url.rsplit(":", 1)[1]), self.login.password)
                 return
             if self._process.poll() is not None:
@@ -124,21 +139,22 @@ class NatsServer:
         except OSError:
             return False
         self._log_read += len(said)
-        return b"no space left on device" in said
+        return b"no space left on device" in said or b"not enough space on the disk" in said
 
     def stop(self) -> None:
         """End it in order, or by force if that takes too long."""
         process = self._process
         if process is None:
             return
-        if process.poll() is None:
-            process.terminate()
-            try:
-                process.wait(_GRACEFUL)
-            except subprocess.TimeoutExpired:
-                process.kill()
-                process.wait()
+        process.terminate()
+        self._watcher.join(_GRACEFUL)
+        process.kill()
+        self._watcher.join()
         self._process = None
+
+    def _watch(self, process: subprocess.Popen[bytes]) -> None:
+        process.wait()
+        self._ended()
 
     def _configuration(self) -> str:
         def quoted(path: Path) -> str:
@@ -163,9 +179,9 @@ logfile_max_num: 2
                 lines = log.read().decode("utf-8", "replace").splitlines()
             fatal = next((line for line in reversed(lines) if "[FTL]" in line), "")
             reason = fatal.partition("[FTL] ")[2]
-            if "no space" in reason:
+            if re.search("no space|not enough space", reason):
                 return StoreUnavailable(f"the disk of {self._folder.path} is full: free some space ({reason})")
-            if "ermission denied" in reason or "read-only" in reason:
+            if re.search("ermission denied|read-only|Access is denied", reason):
                 return StoreUnavailable(f"{self._folder.path} is read-only for nats-server: {reason}")
             if "JetStream" in reason or "storage" in reason:
                 return StoreUnavailable(f"the store in {self._folder.path} cannot be used: {reason}")
@@ -175,65 +191,82 @@ logfile_max_num: 2
         return ServerError(f"nats-server ended at once (exit code {code}); see {self._folder.log}")
 
 
+def take_store(folder: Folder) -> int:
+    """Lock a folder's store for a new server, and return the lock. The caller has the folder's own lock.
+
+    Raises:
+        StoreUnavailable: another server has the store.
+    """
+    lock = end_orphan(folder)
+    # A server that was started by hand has no lock. Nor has that of a deleted folder, which its supervisor soon ends.
+    end = time.monotonic() + (0.0 if "server" in folder.read_state() else _LEAVING)
+    while others := users_of(folder):
+        if time.monotonic() >= end:
+            os.close(lock)
+            raise _in_use(folder, others)
+        time.sleep(0.05)
+    return lock
+
+
+def end_orphan(folder: Folder) -> int:
+    """End the server of a killed supervisor, if any, and return the store's lock. The caller has the folder's own lock.
+
+    Raises:
+        StoreUnavailable: it does not end.
+    """
+    began = time.monotonic()
+    while (lock := system.lock(folder.store_lock_file)) is None:
+        folder.refuse_old_supervisor()
+        waited = time.monotonic() - began
+        # The server itself writes its number there, as soon as it listens: its supervisor may not have lived so long.
+        orphans = {int(file.stem.rpartition("_")[2]) for file in folder.path.glob("*_[0-9]*.ports")}
+        if (servers := system.running("nats-server")) is not None:
+            orphans &= {server.pid for server in servers}  # In another container the number means another process.
+        if waited > _READY:
+            raise _in_use(folder, [*orphans] or users_of(folder))
+        for orphan in orphans:
+            with contextlib.suppress(OSError):  # It has ended just now.
+                if waited < _LEAVING:
+                    os.kill(orphan, signal.SIGTERM)
+                else:
+                    system.kill(orphan)
+        time.sleep(0.02)
+    return lock
+
+
+def _in_use(folder: Folder, users: list[int]) -> StoreUnavailable:
+    which = f"process {users[0]}" if users else f"the process that has {folder.store_lock_file.name} open"
+    return StoreUnavailable(
+        f"{folder.path} is in use by another server ({which}): stop it, or choose another folder with dir=…"
+    )
+
+
 def users_of(folder: Folder) -> list[int]:
-    """Processes that serve a folder's store. Empty where the system does not tell."""
+    """The nats-servers that serve a folder's store. Empty where the system does not tell."""
+    within = str(folder.store.resolve()) + os.sep
+    # A server without streams, or one that has been idle for minutes, has no file open: its configuration tells.
+    named = re.compile(r"[\\/]+".join(map(re.escape, folder.path.as_posix().split("/"))) + r"(?![\w.-])")
     return [
-        int(entry.name)
-        for entry in Path("/proc").glob("[0-9]*")
-        if _has_open(entry, folder.store) or _configured_for(entry, folder.path)
+        server.pid
+        for server in system.running("nats-server") or []
+        if any(file.startswith(within) for file in server.files)
+        or any(named.search(argument) or _names(server.folder / argument, named) for argument in server.arguments[1:])
     ]
-
-
-def _has_open(process: Path, store: Path) -> bool:
-    within = str(store.resolve()) + os.sep
-    with contextlib.suppress(OSError):  # It has ended, or belongs to another user.
-        for descriptor in (process / "fd").iterdir():
-            # One that was closed since the listing says nothing of the others.
-            with contextlib.suppress(FileNotFoundError):
-                if str(descriptor.readlink()).startswith(within):
-                    return True
-    return False
-
-
-def _configured_for(process: Path, folder: Path) -> bool:
-    # A server without streams, or one that has been idle for minutes, has no file open.
-    named = re.compile(re.escape(str(folder)) + r"(?![\w.-])")
-    with contextlib.suppress(OSError):
-        if (process / "comm").read_text().strip() != "nats-server":
-            return False
-        for argument in (process / "cmdline").read_bytes().decode("utf-8", "replace").split("\0"):
-            config = (process / "cwd").readlink() / argument
-            if named.search(argument) or (config.suffix and config.is_file() and _names(config, named)):
-                return True
-    return False
 
 
 def _names(config: Path, folder: re.Pattern[str]) -> bool:
     try:
-        return bool(folder.search(config.read_text("utf-8", "replace")))
+        return bool(config.suffix and config.is_file() and folder.search(config.read_text("utf-8", "replace")))
     except OSError:
         return False
 
 
 def _free(port: int) -> bool:
-    with socket.socket() as probe:
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind(("127.0.0.1", port))
-        except OSError:
-            return False
+    try:
+        socket.create_server(("127.0.0.1", port)).close()
+    except OSError:
+        return False
     return True
-
-
-# Loaded before the fork: nothing may be loaded between fork and exec.
-_LIBC = ctypes.CDLL(None)
-_PR_SET_PDEATHSIG = 1
-
-
-def _end_with_parent() -> None:
-    """A supervisor that is killed takes its server with it, where the system can do that."""
-    if sys.platform == "linux":
-        _LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGTERM)
 
 
 def find_server() -> Path:
@@ -293,6 +326,8 @@ class Folder:
         self.lock_file = self.path / "supervisor.lock"
         self.state_file = self.path / "supervisor.json"
         self.store = self.path / "jetstream"
+        # The name of the supervisor's lock in version 0.1, so that no process of that version starts a second server.
+        self.store_lock_file = self.path / "keeper.lock"
 
     def prepare(self) -> None:
         """Create the folder and prove that it can be written to.
@@ -304,12 +339,9 @@ class Folder:
             self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
             ignored = self.path / ".gitignore"
             if not ignored.exists():
-                ignored.write_text("*\n")
-            probe = self.path / f".probe-{os.getpid()}"
-            try:
-                probe.write_bytes(b"x" * 4096)
-            finally:
-                probe.unlink(missing_ok=True)
+                ignored.write_bytes(b"*\n")
+            with tempfile.TemporaryFile(dir=self.path) as probe:
+                probe.write(b"x" * 4096)
             free = shutil.disk_usage(self.path).free
         except OSError as error:
             raise StoreUnavailable(explain(self.path, error)) from None
@@ -328,23 +360,21 @@ class Folder:
 
     def lock(self) -> int | None:
         """Take the folder for this process until it ends; None if another has it."""
-        handle = os.open(self.lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-        try:
-            fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except OSError:
-            os.close(handle)
-            return None
-        return handle
+        return system.lock(self.lock_file)
 
     def locked(self) -> bool:
         """True while a supervisor has the folder."""
-        if not self.lock_file.exists():
-            return False
-        handle = self.lock()
-        if handle is None:
-            return True
-        os.close(handle)
-        return False
+        return system.locked(self.lock_file)
+
+    def refuse_old_supervisor(self) -> None:
+        """Raise StoreUnavailable if a supervisor of version 0.1 has the folder: it listens at a Unix socket."""
+        for lock in (self.store_lock_file, self.lock_file):
+            state = _read_state(lock.with_suffix(".json"))
+            if "socket" in state and system.locked(lock) and system.listens(str(state["socket"])):
+                raise StoreUnavailable(
+                    f"{self.path} is still served by agentbook 0.1: close the notebooks and programs that use it, "
+                    f"stop its server with `kill {state['keeper']}`, and try again. All runs are kept"
+                )
 
     def owns(self, handle: int) -> bool:
         """False once the lock file we hold was deleted, so that another supervisor could start."""
@@ -355,11 +385,7 @@ class Folder:
 
     def read_state(self) -> State:
         """What the last supervisor wrote, empty if nothing."""
-        try:
-            state: object = json.loads(self.state_file.read_text())
-        except (OSError, ValueError):
-            return {}
-        return cast("State", state) if isinstance(state, dict) else {}
+        return _read_state(self.state_file)
 
     def write_state(self, state: State) -> None:
         self.write_private(self.state_file, json.dumps(state))
@@ -367,19 +393,18 @@ class Folder:
     def write_private(self, path: Path, text: str) -> None:
         """Replace a file as a whole, readable by its user only from its first byte on."""
         draft = path.with_name(f".{path.name}.{os.getpid()}")
-        handle = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        with os.fdopen(handle, "w") as file:
+        handle = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+        with os.fdopen(handle, "w", encoding="utf-8") as file:
             file.write(text)
-        draft.replace(path)
+        system.replace(draft, path)
 
-    def socket_paths(self) -> list[str]:
-        """Where a supervisor may listen, best first: in the folder, else under a short path of this user's."""
-        inside = str(self.path / "lease.sock")
-        name = f"{hashlib.sha256(os.fsencode(self.path)).hexdigest()[:16]}.sock"
-        user = os.getuid()
-        places = (os.environ.get("XDG_RUNTIME_DIR"), tempfile.gettempdir(), "/tmp")  # noqa: S108 - `private_parent`
-        others = [f"{place}/agentbook-{user}/{name}" for place in places if place]
-        return [path for path in dict.fromkeys([inside, *others]) if len(os.fsencode(path)) < _LONGEST_SOCKET]
+
+def _read_state(path: Path) -> State:
+    try:
+        state: object = json.loads(path.read_bytes())
+    except (OSError, ValueError):
+        return {}
+    return cast("State", state) if isinstance(state, dict) else {}
 
 
 def explain(path: Path, error: OSError) -> str:
@@ -392,17 +417,3 @@ def explain(path: Path, error: OSError) -> str:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return f"the disk of {path} is full: free some space, or choose another folder with dir=…"
     return f"{path} cannot be used: {error.strerror or error}. Choose another folder with dir=…"
-
-
-def private_parent(path: str) -> None:
-    """Create the folder of a socket for this user alone.
-
-    Raises:
-        PermissionError: it belongs to someone else.
-    """
-    parent = Path(path).parent
-    with contextlib.suppress(FileExistsError):
-        parent.mkdir(mode=0o700)
-    status = parent.lstat()
-    if status.st_uid != os.getuid():
-        raise PermissionError(errno.EPERM, "belongs to another user", str(parent))

@@ -3,9 +3,10 @@
 **What it does.** It starts the server and hands out its address. It restarts a server that died, on the same port, and
 one whose disk was full, once there is room again.
 
-**A lease** is the right of a process to the server: an open connection to the supervisor's local socket. It needs no
-heartbeat and never expires. The system closes the socket when its process ends, so a process that is killed gives its
-lease back by dying. (The heartbeat of a worker is another matter: `Delivery.in_progress` in reading.py.)
+**A lease** is the right of a process to the server: an open connection to the supervisor, on loopback, made with a key
+that only the folder's user can read. It needs no heartbeat and never expires. The system closes the socket when its
+process ends, so a process that is killed gives its lease back by dying. (The heartbeat of a worker is another matter:
+`Delivery.in_progress` in reading.py.)
 
 **The server stops** when the last lease has been gone for the grace (the setting `server_grace`), on `agentbook down`
 or SIGTERM, and when the folder is deleted. The supervisor ends with it.
@@ -20,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import secrets
 import selectors
 import signal
 import socket
@@ -29,8 +31,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
-from agentbook.errors import ServerError, StoreUnavailable
-from agentbook.jetstream.server import Folder, Login, NatsServer, private_parent, users_of
+from agentbook import system
+from agentbook.errors import ServerError
+from agentbook.jetstream.server import Folder, NatsServer
 
 LOST_RACE = "another supervisor has the folder"
 
@@ -45,6 +48,10 @@ _LONGEST_PAUSE = 5.0
 
 _TRIES_ON_PORT = 8
 """Tries after which the server gets another port, since another program may have taken its own."""
+
+_LONGEST_LINE = 4096
+_MOST_STRANGERS = 64
+"""Connections without a lease that are kept: each user of the machine can make them."""
 
 
 @dataclass(slots=True)
@@ -74,47 +81,25 @@ class Supervisor:
         self._trouble = ""
         self._starved = False
         self._stopping = False
-        self._server = NatsServer(binary, folder, durability, Login.recall(folder.read_state()))
+        self._withdraw_port()  # that of a supervisor that was killed
+        self._server = NatsServer(binary, folder, durability, self._wake_up)
         self._selector = selectors.DefaultSelector()
-        self._listener, self.socket_path = _listen(folder)
-        self._socket_file = Path(self.socket_path).stat()
-        self._woken, wake = socket.socketpair()
-        for end in (self._woken, wake):
-            end.setblocking(False)
+        self._key = secrets.token_urlsafe(24)
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._woken, self._wake = socket.socketpair()
+        for each in (self._listener, self._woken, self._wake):
+            each.setblocking(False)
         # Each signal writes a byte here, so that waiting for clients notices it.
-        signal.set_wakeup_fd(wake.fileno(), warn_on_full_buffer=False)
-        self._wake = wake
-        signal.signal(signal.SIGCHLD, _noticed)
+        signal.set_wakeup_fd(self._wake.fileno(), warn_on_full_buffer=False)
         signal.signal(signal.SIGTERM, self._end)
         signal.signal(signal.SIGINT, signal.SIG_IGN)
-        signal.signal(signal.SIGHUP, signal.SIG_IGN)
         self._selector.register(self._listener, selectors.EVENT_READ)
         self._selector.register(self._woken, selectors.EVENT_READ)
 
     def start(self) -> None:
         """Start the server. Raises as `NatsServer.start`."""
-        others = self._others()
-        if others:
-            raise StoreUnavailable(
-                f"{self._folder.path} is in use by another server (process {others[0]}): "
-                "stop it, or choose another folder with dir=…"
-            )
         self._server.start()
         self._save()
-
-    def _others(self) -> list[int]:
-        """Foreign users of the store. The server of a killed supervisor, or deleted folder, is given time to end."""
-        orphan = self._folder.read_state().get("server")
-        others = users_of(self._folder)
-        if orphan in others:
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(cast("int", orphan), signal.SIGTERM)
-        # Without a state the folder is new. If it was deleted and made anew, the old supervisor sees that in `_CHECK`.
-        until = time.monotonic() + _CHECK + 1.0
-        while others and (orphan is None or orphan in others) and time.monotonic() < until:
-            time.sleep(0.05)
-            others = users_of(self._folder)
-        return others
 
     def run(self) -> None:
         """Serve until the last lease has been gone for the grace, or SIGTERM, or the folder vanishes."""
@@ -127,6 +112,8 @@ class Supervisor:
                         self._woken.recv(4096)
                 else:
                     self._read(self._clients[key.fd])
+            for stranger in [client for client in self._clients.values() if client.pid is None][:-_MOST_STRANGERS]:
+                self._drop(stranger)
             if not self._folder.owns(self._lock):
                 return
             self._revive()
@@ -136,16 +123,26 @@ class Supervisor:
 
     def close(self) -> None:
         """End the server, tell the leases not to look for another, and leave nothing behind."""
-        # Closed first: a process that comes now finds no socket, and waits for the lock.
+        # Closed first: a process that comes now finds nobody, and waits for the lock.
+        self._withdraw_port()
         self._listener.close()
-        with contextlib.suppress(OSError):
-            # If the folder was deleted, another supervisor may listen there by now.
-            if os.path.samestat(Path(self.socket_path).stat(), self._socket_file):
-                Path(self.socket_path).unlink()
         self._server.stop()
         for client in list(self._clients.values()):
             self._send(client, {"bye": True})
             client.socket.close()
+
+    def _withdraw_port(self) -> None:
+        """Keep clients from a port that is closed: Windows tries one for two seconds."""
+        state = self._folder.read_state()
+        # If the folder was deleted, another supervisor may have it by now.
+        if state.pop("lease_port", None) and self._folder.owns(self._lock):
+            with contextlib.suppress(OSError):  # Then they try it.
+                self._folder.write_state(state)
+
+    def _wake_up(self) -> None:
+        """Have `run` look at the server now. Callable from any thread."""
+        with contextlib.suppress(BlockingIOError):
+            self._wake.send(b".")
 
     def _end(self, *_: object) -> None:
         self._stopping = True
@@ -206,7 +203,8 @@ class Supervisor:
             {
                 "keeper": os.getpid(),
                 "server": self._server.pid,
-                "socket": self.socket_path,
+                "lease_port": self._listener.getsockname()[1],
+                "key": self._key,
                 "port": self._server.login.port,
                 "password": self._server.login.password,
                 "durability": self._durability,
@@ -227,7 +225,7 @@ class Supervisor:
             return
         except OSError:
             data = b""
-        if not data:
+        if not data or len(client.buffer) + len(data) > _LONGEST_LINE:
             self._drop(client)
             return
         client.buffer += data
@@ -235,7 +233,7 @@ class Supervisor:
             while b"\n" in client.buffer:
                 line, client.buffer = client.buffer.split(b"\n", 1)
                 self._answer(client, cast("dict[str, object]", json.loads(line)))
-        except (ValueError, LookupError, TypeError):
+        except (ValueError, LookupError, TypeError, RecursionError):
             # Not a client of ours, or of another version.
             self._drop(client)
 
@@ -248,6 +246,8 @@ class Supervisor:
             self._unused_since = time.monotonic()
 
     def _answer(self, client: _Client, asked: dict[str, object]) -> None:
+        if not secrets.compare_digest(str(asked["key"]), self._key):
+            raise ValueError("not the key of this folder")
         if asked["op"] == "lease":
             wanted = asked["durability"]
             if wanted != self._durability:
@@ -284,43 +284,10 @@ class Supervisor:
             client.socket.sendall(json.dumps(answer).encode() + b"\n")
 
 
-def _noticed(*_: object) -> None:
-    """Do nothing: with a handler, the signal reaches the wake-up socket."""
-
-
-def _listen(folder: Folder) -> tuple[socket.socket, str]:
-    trouble: OSError | None = None
-    for path in folder.socket_paths():
-        listener = socket.socket(socket.AF_UNIX)
-        try:
-            if Path(path).parent != folder.path:
-                private_parent(path)
-            # The lock is ours, so a socket that is there was left by a supervisor that was killed.
-            Path(path).unlink(missing_ok=True)
-            listener.bind(path)
-            Path(path).chmod(0o600)
-            listener.listen(64)
-            listener.setblocking(False)
-            return listener, path
-        except OSError as error:
-            # Some network and shared folders hold no sockets.
-            trouble = error
-            listener.close()
-    raise StoreUnavailable(f"no local socket can be made for {folder.path}: {trouble}")
-
-
-def _detach() -> None:
-    """Leave the process that started this one: it waits for nothing, leaves no zombie, and may end."""
-    if os.fork():
-        os._exit(0)
-    os.setsid()
-    os.chdir("/")
-
-
 def main() -> None:
     """Run the server of the folder that is given on the command line."""
     path, binary, durability, grace = sys.argv[1:]
-    _detach()
+    system.detach()
     folder = Folder(Path(path))
     lock = folder.lock()
     if lock is None:
@@ -333,7 +300,7 @@ def main() -> None:
         return
     try:
         supervisor.start()
-        _report({"socket": supervisor.socket_path})
+        _report({})
         supervisor.run()
     except (ServerError, OSError) as error:
         _report({"error": type(error).__name__, "text": str(error)})

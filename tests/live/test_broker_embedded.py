@@ -4,6 +4,7 @@ import asyncio
 import os
 import shutil
 import signal
+import socket
 import stat
 import subprocess
 import sys
@@ -106,7 +107,7 @@ def test_two_leases_share_one_server_and_the_last_one_out_ends_it(settings, acqu
     assert not alive(server)
     assert embedded.status(settings) is None
     assert sorted(path.name for path in settings.dir.iterdir()) == [
-        ".gitignore", "jetstream", "server.conf", "server.log", "supervisor.json", "supervisor.lock",
+        ".gitignore", "jetstream", "keeper.lock", "server.conf", "server.log", "supervisor.json", "supervisor.lock",
     ]  # fmt: skip
 
 
@@ -245,9 +246,7 @@ def test_durability_disk_flushes_before_each_ack(settings, acquire, durability, 
 def test_credentials_are_random_in_a_private_file_and_on_no_command_line(settings, acquire):
     lease = acquire()
     folder = Folder(settings.dir)
-    # Elsewhere if the folder's own path is too long for a socket.
-    socket_path = Path(folder.read_state()["socket"])
-    for path in (folder.config, folder.state_file, folder.lock_file, socket_path):
+    for path in (folder.config, folder.state_file, folder.lock_file, folder.store_lock_file):
         assert stat.S_IMODE(path.stat().st_mode) == 0o600, path
     assert stat.S_IMODE(folder.path.stat().st_mode) == 0o700
     password = lease.target.password
@@ -311,23 +310,20 @@ def test_a_deleted_folder_can_be_used_again_at_once(settings, acquire):
     assert pids(acquire()) == again, "whoever comes later finds it, too"
 
 
-@pytest.mark.parametrize("length", [101, 300])
-def test_a_lease_socket_has_a_short_path_whatever_the_folder(tmp_path, length):
-    # 101: this kernel would still take it, another would not.
-    deep = tmp_path / "x"
-    while (missing := length - len(str(deep / "lease.sock"))) > 0:
-        deep = deep.with_name(deep.name + "x" * missing) if missing < 100 else deep / ("x" * 50)
-    settings = Settings(dir=deep, durability="process", server_grace=0.2)
-    lease = embedded.acquire(settings)
-    try:
-        path = str(Folder(deep).read_state()["socket"])
-        assert len(os.fsencode(path)) < 100
-        assert stat.S_IMODE(Path(path).stat().st_mode) == 0o600
-        assert stat.S_IMODE(Path(path).parent.stat().st_mode) == 0o700
-    finally:
-        lease.release()
-    wait_until(lambda: not Folder(deep).locked())
-    assert not Path(path).exists()
+def test_the_path_of_a_folder_may_be_long_and_in_any_script(settings, acquire, tmp_path):
+    place = tmp_path / ("x" * 80) / "Zoë's 帳簿"
+    assert publish(acquire(dir=place), journal, b"kept") == (1, 2)
+    assert embedded.down(Settings(dir=place), force=True)
+
+
+def test_a_supervisor_answers_nobody_who_cannot_read_its_folder(settings, acquire):
+    before = pids(lease := acquire())
+    port = Folder(settings.dir).read_state()["lease_port"]
+    for said in (b'{"op": "down", "force": true, "key": "guess"}\n', b"[" * 4000 + b"\n", b"x" * 5000, b"1\n"):
+        with socket.create_connection(("127.0.0.1", port), 10) as stranger:
+            stranger.sendall(said)
+            assert stranger.recv(100) == b""
+    assert pids(lease) == before
 
 
 def test_a_forked_child_does_not_keep_the_lease(settings, acquire):

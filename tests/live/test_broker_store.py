@@ -130,6 +130,7 @@ def test_a_user_of_the_store_is_found_while_it_opens_and_closes_other_files(tmp_
     folder.store.mkdir()
     code = """
 import sys
+open("/proc/self/comm", "w").write("nats-server")
 others = [open("/dev/null") for _ in range(50)]
 with open(sys.argv[1], "w"):
     print(flush=True)
