@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import signal
 import subprocess
 import time
 from collections import Counter
@@ -17,7 +16,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from agentbook import crashlab
+from agentbook import crashlab, system
 from agentbook.authoring import Agent, tool
 from agentbook.book import Book, Run
 from agentbook.book import open as open_book
@@ -61,7 +60,7 @@ class Effect:
 def note(kind: Literal["model", "tool"], name: str, key: str) -> None:
     """Append one line to the effects file, through to the disk."""
     line = json.dumps({"kind": kind, "name": name, "key": key, "pid": os.getpid()})
-    with Path(os.environ[EFFECTS_VARIABLE]).open("a") as file:
+    with Path(os.environ[EFFECTS_VARIABLE]).open("a", encoding="utf-8") as file:
         file.write(line + "\n")
         file.flush()
         os.fsync(file.fileno())
@@ -70,7 +69,7 @@ def note(kind: Literal["model", "tool"], name: str, key: str) -> None:
 def effects(path: Path) -> Iterator[Effect]:
     """Read the effects file."""
     if path.exists():
-        for line in path.read_text().splitlines():
+        for line in path.read_text("utf-8").splitlines():
             yield Effect(**json.loads(line))
 
 
@@ -217,7 +216,7 @@ def _die(book: Book, fault: Fault, settings: Settings, tell: Tell) -> tuple[Run,
         at = f"{fault.failpoint}{f' of {fault.tool}' if fault.tool else ''}"
         tell(f"Process {child.pid} works on run {RUN}; it will be killed (SIGKILL) at failpoint {at} …")
         code = _death(child, book, at)
-    if code != -signal.SIGKILL:
+    if code != system.KILLED:
         raise AgentbookError(f"the first process ended with {code} and was not killed: the demo proves nothing")
     tell(f"Process {child.pid} is dead.")
     return book.get(RUN), code

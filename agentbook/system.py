@@ -8,14 +8,16 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import select
 import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn, TypeVar
 
 if sys.platform == "win32":
     import _winapi
@@ -23,13 +25,39 @@ if sys.platform == "win32":
 else:
     import fcntl
 
+T = TypeVar("T")
+
 EXE = ".exe" if sys.platform == "win32" else ""
 """How the file name of a program ends."""
 
-_KILL = 9
+KILLED = -9
+"""The return code of a child that was killed."""
+
+FORKS = sys.platform == "linux"
+"""Whether any code can run in a forked child: on macOS the system's own libraries may crash there."""
+
+FSYNC_FLUSHES_THE_DRIVE = sys.platform != "darwin"
+
+EVENT_LOOP = "ProactorEventLoop" if sys.platform == "win32" else "SelectorEventLoop"
+"""The name of asyncio's loop that can start processes."""
+
+STOP_SIGNALS = (signal.SIGINT, signal.SIGBREAK if sys.platform == "win32" else signal.SIGTERM)
+"""What asks a process to end in order. On Windows nothing can catch SIGTERM: programs send Ctrl-Break."""
+
+SHELL_ESCAPE = "" if sys.platform == "win32" else "\\"
+"""The character that escapes the next one in a command line. On Windows a backslash is part of a path."""
+
+INTERRUPT_SECONDS = 0.1 if sys.platform == "win32" else None
+"""How long a thread may wait for a lock if Ctrl-C is to reach it; None where Ctrl-C ends any wait."""
+
+JSON_LEVELS = 90 if sys.platform == "win32" else 128
+"""How deep a value may be for pydantic to take it, within a record: it stops at 99 levels on Windows, else at 200."""
+
+_ORPHAN_MS = 5000
 _DETACHED = "AGENTBOOK_DETACHED"
 _PR_SET_PDEATHSIG = 1
-_FILE_SHARE_READ, _OPEN_ALWAYS, _SHARING_VIOLATION = 1, 4, 32
+_FILE_SHARE_READ, _CREATE_ALWAYS, _OPEN_ALWAYS, _SHARING_VIOLATION = 1, 2, 4, 32
+_OWNER_AND_SYSTEM_ONLY = "D:P(A;;FA;;;OW)(A;;FA;;;SY)"
 _JOB_EXTENDED_LIMITS, _JOB_KILL_ON_CLOSE, _JOB_SILENT_BREAKAWAY = 9, 0x2000, 0x1000
 
 
@@ -45,12 +73,11 @@ def lock(path: Path, *, shared: bool = False) -> int | None:
         # Opened so that nobody else can write. A lock on its bytes would not pass to a child, and would stop a backup.
         access, how = (_winapi.GENERIC_READ, _winapi.OPEN_EXISTING) if shared else (_winapi.GENERIC_WRITE, _OPEN_ALWAYS)
         try:
-            handle = _winapi.CreateFile(str(path), access | _winapi.GENERIC_READ, _FILE_SHARE_READ, 0, how, 0, 0)
+            return _create_file(path, access, how)
         except OSError as error:
             if error.winerror == _SHARING_VIOLATION:
                 return None
             raise
-        return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
     descriptor = os.open(path, os.O_RDONLY if shared else os.O_RDWR | os.O_CREAT, 0o600)
     try:
         fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
@@ -71,6 +98,23 @@ def locked(path: Path) -> bool:
     if descriptor is not None:
         os.close(descriptor)
     return descriptor is None
+
+
+def create_private(path: Path) -> int:
+    """Create a file that only its user can read, whatever its folder allows, and return a descriptor to write to."""
+    if sys.platform == "win32":
+        import ctypes
+
+        rights = ctypes.c_void_p()
+        parse = ctypes.windll.advapi32.ConvertStringSecurityDescriptorToSecurityDescriptorW
+        if not parse(_OWNER_AND_SYSTEM_ONLY, 1, ctypes.byref(rights), None):
+            raise ctypes.WinError()
+        attributes = (ctypes.c_void_p * 3)(3 * ctypes.sizeof(rights), rights, None)  # SECURITY_ATTRIBUTES
+        try:
+            return _create_file(path, _winapi.GENERIC_WRITE, _CREATE_ALWAYS, attributes)
+        finally:
+            ctypes.windll.kernel32.LocalFree(rights)
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
 
 
 def replace(draft: Path, path: Path) -> None:
@@ -97,6 +141,17 @@ def after_fork(in_child: Callable[[], object]) -> None:
     """Have a function called in each forked child of this process."""
     if sys.platform != "win32":
         os.register_at_fork(after_in_child=in_child)
+
+
+def loop_for_a_thread(new_loop: Callable[[], T]) -> T:
+    """Make an event loop that another thread will run. On Windows it would take Ctrl-C from the main thread's own."""
+    if sys.platform != "win32" or threading.current_thread() is not threading.main_thread():
+        return new_loop()
+    before = signal.set_wakeup_fd(-1)
+    try:
+        return new_loop()
+    finally:
+        signal.set_wakeup_fd(before)
 
 
 def interpreter(environment: Mapping[str, str]) -> tuple[str, dict[str, str]]:
@@ -129,7 +184,7 @@ def detach() -> None:
 
 
 def start_child(command: Sequence[str], *, locks: Sequence[int] = (), **options: Any) -> subprocess.Popen[bytes]:
-    """Start a process that no Ctrl-C reaches, and that ends with this one. Except on Windows, only from a sole thread.
+    """Start a process that no Ctrl-C reaches, and that ends with this one. On Linux, call it from a sole thread.
 
     Nothing may rely on that end: macOS has no means for it, and elsewhere a kill can come before it is arranged.
 
@@ -141,23 +196,43 @@ def start_child(command: Sequence[str], *, locks: Sequence[int] = (), **options:
         handles = [msvcrt.get_osfhandle(descriptor) for descriptor in locks]
         for handle in handles:
             os.set_handle_inheritable(handle, True)
-        options["startupinfo"] = subprocess.STARTUPINFO(lpAttributeList={"handle_list": handles})
-        options["creationflags"] = subprocess.CREATE_NO_WINDOW
-    else:
-        options.update(start_new_session=True, pass_fds=locks)
+        inherited = subprocess.STARTUPINFO(lpAttributeList={"handle_list": handles})
+        return _JobChild(command, startupinfo=inherited, creationflags=subprocess.CREATE_NO_WINDOW, **options)
     if sys.platform == "linux":
         import ctypes
 
         options["preexec_fn"] = functools.partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, signal.SIGTERM)
-    child = subprocess.Popen(command, text=False, **options)  # noqa: S603 - the caller answers for the command
-    if sys.platform == "win32":
-        import ctypes
-
-        ctypes.windll.kernel32.AssignProcessToJobObject(_job(), ctypes.c_void_p(vars(child)["_handle"]))
-    return child
+    return subprocess.Popen(command, text=False, start_new_session=True, pass_fds=locks, **options)  # noqa: S603 - the caller answers for the command
 
 
 if sys.platform == "win32":
+
+    def _create_file(path: Path, access: int, how: int, attributes: object = None) -> int:
+        """Open a file that others can only read meanwhile. Not by `_winapi`, which may garble names beyond ASCII."""
+        import ctypes
+
+        create = ctypes.WinDLL("kernel32", use_last_error=True).CreateFileW
+        create.restype = ctypes.c_ssize_t
+        rights = ctypes.c_uint32(access | _winapi.GENERIC_READ)
+        if (handle := create(str(path), rights, _FILE_SHARE_READ, attributes, how, 0, None)) == -1:
+            raise ctypes.WinError(ctypes.get_last_error())
+        return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
+
+    class _JobChild(subprocess.Popen[bytes]):
+        """A child in this process's job object. If it is killed, its return code is the same as on other systems."""
+
+        def __init__(self, command: Sequence[str], **options: Any) -> None:
+            import ctypes
+
+            super().__init__(command, **options)
+            ctypes.windll.kernel32.AssignProcessToJobObject(_job(), ctypes.c_void_p(vars(self)["_handle"]))
+
+        def __setattr__(self, name: str, value: object) -> None:
+            super().__setattr__(name, KILLED if (name, value) == ("returncode", -KILLED) else value)
+
+        def kill(self) -> None:
+            with contextlib.suppress(PermissionError):  # It has ended.
+                _winapi.TerminateProcess(vars(self)["_handle"], -KILLED)
 
     @functools.cache
     def _job() -> object:
@@ -175,7 +250,71 @@ if sys.platform == "win32":
 
 def kill(pid: int) -> None:
     """End a process at once, as SIGKILL does: it flushes and closes nothing."""
-    os.kill(pid, _KILL)
+    os.kill(pid, -KILLED)
+
+
+def stand_still() -> None:
+    """Stop this process right here, as SIGSTOP does, until another one resumes it."""
+    if sys.platform == "win32":
+        import psutil
+
+        psutil.Process().suspend()
+    else:
+        # To this thread: sent to the process, it lets this one run on until another thread has taken it.
+        signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
+
+
+def end_with_stdin() -> None:
+    """Have this process killed soon after the pipe of its standard input is closed, even if it stands still."""
+    if sys.platform == "win32":
+        return  # The job object of `start_child` ends it with its parent.
+    here, there = os.pipe()
+    watched = os.getpid()
+    if os.fork():
+        os.close(here)
+        return
+    os.close(there)
+    ends = select.poll()
+    ends.register(0, select.POLLHUP)
+    ends.register(here, select.POLLHUP)
+    while not ends.poll(_ORPHAN_MS):
+        pass  # On macOS a poll during which data has come misses the end of that pipe.
+    ends.unregister(0)
+    if not ends.poll(_ORPHAN_MS):
+        kill(watched)
+    os._exit(0)
+
+
+def become(command: Sequence[str]) -> NoReturn:
+    """Run a program in the place of this one: it gets the terminal and Ctrl-C, and gives the exit code."""
+    if sys.platform == "win32":  # Its `exec` would give the prompt back at once.
+        signal.signal(signal.SIGINT, lambda *_: None)
+        sys.exit(subprocess.call(command))  # noqa: S603 - the caller answers for the command
+    os.execv(command[0], [*command])  # noqa: S606
+
+
+def is_root() -> bool:
+    """Tell whether this process is one of Unix's superuser."""
+    return sys.platform != "win32" and os.geteuid() == 0
+
+
+def jupyter_pid() -> int:
+    """Return the process id of what started this kernel. Raises KeyError or ValueError if it has not said so."""
+    given = int(os.environ["JPY_PARENT_PID"])
+    if sys.platform == "win32":  # There it is a handle.
+        import ctypes
+
+        return ctypes.windll.kernel32.GetProcessId(ctypes.c_void_p(given))
+    return given
+
+
+def shell_variable(name: str, value: str) -> str:
+    """Return what to type before a command to give it a variable: in PowerShell on Windows, else in a POSIX shell."""
+    if sys.platform == "win32":
+        return "$env:{}='{}'; ".format(name, value.replace("'", "''"))
+    import shlex
+
+    return f"{name}={shlex.quote(value)} "
 
 
 class Program(NamedTuple):
@@ -200,13 +339,14 @@ def running(name: str) -> list[Program] | None:
         return found if processes else None
     import psutil
 
-    for each in psutil.process_iter():
+    processes = list(psutil.process_iter())
+    for each in processes:
         with contextlib.suppress(psutil.Error, OSError):
             if each.name().startswith(name):
                 # Windows finds open files by a search through those of all processes, which takes seconds.
                 files = [] if sys.platform == "win32" else [file.path for file in each.open_files()]
                 found.append(Program(each.pid, each.cmdline(), Path(each.cwd()), files))
-    return found
+    return found if processes else None
 
 
 def _open(process: Path) -> Iterator[str]:

@@ -108,6 +108,11 @@ def provider(_provider, monkeypatch):
     return _provider
 
 
+def pytest_runtest_setup(item):
+    if sys.platform == "win32" and item.get_closest_marker("posix"):
+        pytest.skip("not on Windows")
+
+
 def _required(report) -> str | None:
     """The thing a skip was for, if `AGENTBOOK_REQUIRE` names it."""
     if not report.skipped or hasattr(report, "wasxfail"):

@@ -19,7 +19,7 @@ class NatsServer:
     def __init__(self, folder: Path, extra: str = "", *, jetstream: str = "", enabled: bool = True) -> None:
         self.folder = folder
         self.extra = extra
-        self.store = f'jetstream {{ store_dir: "{folder}", {jetstream} }}' if enabled else ""
+        self.store = f'jetstream {{ store_dir: "{folder.as_posix()}", {jetstream} }}' if enabled else ""
         self.port = -1
         self._process: subprocess.Popen | None = None
         folder.mkdir(parents=True, exist_ok=True)
@@ -35,10 +35,10 @@ class NatsServer:
     def start(self) -> NatsServer:
         listen = "" if "listen:" in self.extra and self.port == -1 else f'listen: "127.0.0.1:{self.port}"'
         config = self.folder / "server.conf"
-        config.write_text(f'{listen}\nports_file_dir: "{self.folder}"\n{self.store}\n{self.extra}\n')
+        config.write_text(f'{listen}\nports_file_dir: "{self.folder.as_posix()}"\n{self.store}\n{self.extra}\n')
         log = self.folder / "server.log"
         self._process = subprocess.Popen([find_server(), "-c", config, "-l", log])
-        ports = self.folder / f"nats-server_{self.pid}.ports"
+        ports = self.folder / f"{find_server().name}_{self.pid}.ports"
         end = time.monotonic() + 10
         while time.monotonic() < end and self._process.poll() is None:
             with suppress(OSError, ValueError):

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 import time
 from contextlib import contextmanager
 from pathlib import Path
+
+import psutil
+
+from agentbook import system
 
 ROOT = Path(__file__).parents[1]
 
@@ -29,10 +32,14 @@ def environment(settings):
 def alive(pid: int) -> bool:
     """False also for a process that has ended and only waits to be collected."""
     try:
-        status = Path(f"/proc/{pid}/stat").read_text()
-    except OSError:
+        return psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
         return False
-    return status.rpartition(")")[2].split()[0] != "Z"
+
+
+def naming(place: Path) -> list[int]:
+    """The processes that have this path on their command line."""
+    return [each.pid for each in psutil.process_iter(["cmdline"]) if str(place) in " ".join(each.info["cmdline"] or [])]
 
 
 def wait_until(condition, seconds: float = 30.0) -> None:
@@ -46,7 +53,8 @@ def wait_until(condition, seconds: float = 30.0) -> None:
 @contextmanager
 def python(code: str, *arguments: str, **more):
     """A child that runs `code`; killed at the end if it is still there."""
-    child = subprocess.Popen([sys.executable, "-c", code, *arguments], stdout=subprocess.PIPE, text=True, **more)
+    program, more["env"] = system.interpreter(more.get("env", os.environ))
+    child = subprocess.Popen([program, "-c", code, *arguments], stdout=subprocess.PIPE, text=True, **more)
     try:
         yield child
     finally:

@@ -55,7 +55,7 @@ def person() -> str:
     """Who uses this process, for the record."""
     try:
         return getpass.getuser()
-    except (OSError, KeyError):
+    except (OSError, KeyError, ImportError):
         return f"process {os.getpid()}"
 
 

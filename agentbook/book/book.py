@@ -24,7 +24,7 @@ from weakref import WeakKeyDictionary
 
 from pydantic import SecretStr
 
-from agentbook import views
+from agentbook import system, views
 from agentbook.book.blocked_loop import name_blockers
 from agentbook.book.cells import Cells, InCells
 from agentbook.book.code_loading import refuse_while_loading
@@ -151,7 +151,7 @@ class Book(InCells, Starting, Showing):
         self.redactor = Redactor(settings.secrets)
         self.refusals = FencedHolders()
         self.service = LoopThread("agentbook-service")
-        user_loop = UserLoop()
+        user_loop = system.loop_for_a_thread(UserLoop)
         self.user = LoopThread("agentbook-user", user_loop, user_loop.standing)
         try:
             self.service.call(self._open)
@@ -483,7 +483,7 @@ def _after_fork() -> None:
     open_books.clear()
 
 
-os.register_at_fork(after_in_child=_after_fork)
+system.after_fork(_after_fork)
 
 
 def show_books_with(show: Callable[[Any], object] | None) -> None:

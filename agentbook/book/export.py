@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 
 from pydantic_core import from_json, to_json
 
-from agentbook import codec, views
+from agentbook import codec, system, views
 from agentbook.book.outcome import RunInfo, info_of
 from agentbook.clock import Clock, SystemClock
 from agentbook.errors import FormatVersion, JournalError, MissingExtra
@@ -86,7 +86,7 @@ def write(path: Path, tree: Iterable[Whole]) -> None:
         lines += [{"seq": record.seq, "record": from_json(record.encode())} for record in records]
     unfinished = path.with_name(f"{path.name}.part")
     unfinished.write_bytes(b"".join(to_json(line) + b"\n" for line in lines))
-    unfinished.replace(path)
+    system.replace(unfinished, path)
 
 
 class Readable(ABC):

@@ -9,16 +9,19 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import math
 import os
 import signal
 import sys
 import threading
+import time
 import traceback
 from collections.abc import Callable, Collection, Coroutine, Generator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any, ParamSpec, TypeVar
 
+from agentbook import system
 from agentbook.errors import JournalUnavailable, UsageError
 from agentbook.jetstream.refusals import NotConnected
 from agentbook.tracebacks import fold
@@ -27,7 +30,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 _here = threading.local()
-os.register_at_fork(after_in_child=lambda: vars(_here).clear())  # a child that a tool forks is on no loop
+system.after_fork(lambda: vars(_here).clear())  # a child that a tool forks is on no loop
 
 _TICK_SECONDS = 0.1
 
@@ -53,7 +56,7 @@ class LoopThread:
             spared: gives the tasks that are left as they are when the loop closes.
         """
         self.name = name
-        self.loop = asyncio.new_event_loop() if loop is None else loop
+        self.loop = system.loop_for_a_thread(asyncio.new_event_loop) if loop is None else loop
         self._spared = spared
         self._pid = os.getpid()
         self.closing = False
@@ -107,7 +110,7 @@ class LoopThread:
         refuse_on_our_loops("this call of a book or a run")
         future = self.submit(function(*args, **kwargs))
         try:
-            return future.result()
+            return waited(future)
         except concurrent.futures.CancelledError:
             raise closed() from None
         except BaseException:
@@ -154,6 +157,16 @@ class LoopThread:
                 self.loop.run_until_complete(self.loop.shutdown_asyncgens())
         finally:
             self.loop.close()
+
+
+def waited(future: concurrent.futures.Future[T], timeout: float | None = None) -> T:
+    """Do as `future.result(timeout)`, so that Ctrl-C and the stop button end the waiting on every system."""
+    if system.INTERRUPT_SECONDS is None:
+        return future.result(timeout)
+    end = math.inf if timeout is None else time.monotonic() + timeout
+    while not future.done() and (left := end - time.monotonic()) > 0:
+        concurrent.futures.wait([future], min(system.INTERRUPT_SECONDS, left))
+    return future.result(0)
 
 
 def on_our_loops() -> bool:

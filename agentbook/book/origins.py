@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal
 
+from agentbook import system
 from agentbook.book.loop_thread import process_kind
 from agentbook.notices import AgentbookWarning
 from agentbook.runs.snapshots import Origin, RunSnapshot
@@ -69,7 +70,7 @@ def _path_by_server(_execution: str | None) -> Path | None:
 
     connection = Path(sys.modules["ipykernel.kernelapp"].IPKernelApp.instance().abs_connection_file)
     try:
-        server = json.loads(connection.with_name(f"jpserver-{os.environ['JPY_PARENT_PID']}.json").read_bytes())
+        server = json.loads(connection.with_name(f"jpserver-{system.jupyter_pid()}.json").read_bytes())
         request = Request(f"{server['url']}api/sessions", headers={"Authorization": f"token {server['token']}"})  # noqa: S310 - our parent's address
         with build_opener(ProxyHandler({})).open(request, timeout=_SERVER_SECONDS) as answer:
             notebooks = [each for each in json.load(answer) if each["type"] == "notebook" and each["kernel"]]

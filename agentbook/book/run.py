@@ -18,7 +18,7 @@ from agentbook.book.event_stream import events
 from agentbook.book.event_stream import records as following
 from agentbook.book.export import LoadedRun, Readable, Whole, loaded, write
 from agentbook.book.live_facts import Selecting, chat_facts, facts_now
-from agentbook.book.loop_thread import awaited, closed, detached, interrupted, refuse_on_our_loops
+from agentbook.book.loop_thread import awaited, closed, detached, interrupted, refuse_on_our_loops, waited
 from agentbook.book.outcome import RunInfo, RunResult, check_tree, info_of, next_for_people, result_of
 from agentbook.book.waiting_reasons import outcome_with_reasons
 from agentbook.errors import RunNotFound, RunWaiting, UsageError
@@ -106,7 +106,7 @@ class Run(Readable, Approving, Selecting):
             raise UsageError(f"until={until!r} is nothing to wait for: write until='pause', or leave it out")
         future = self._outcome(until_pause=until == "pause")
         try:
-            return future.result(timeout)
+            return waited(future, timeout)
         except RunWaiting as waiting:
             self._shown = waiting.questions
             raise

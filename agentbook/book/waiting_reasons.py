@@ -11,6 +11,7 @@ import logging
 import shlex
 from typing import TYPE_CHECKING
 
+from agentbook import system
 from agentbook.book.loop_thread import process_kind
 from agentbook.book.outcome import outcome_of
 from agentbook.errors import AgentbookError
@@ -173,5 +174,5 @@ def _here(book: Book, command: str) -> str:
     needed = {name: value for name, value in needed.items() if value != str(getattr(there, name))}
     if book.embedded != (url_from_environment() is None):
         needed["url"] = "" if book.embedded else book.target.url
-    given = "".join(f"AGENTBOOK_{name.upper()}={shlex.quote(value)} " for name, value in needed.items())
+    given = "".join(system.shell_variable(f"AGENTBOOK_{name.upper()}", value) for name, value in needed.items())
     return command.replace("agentbook ", f"{given}agentbook ")

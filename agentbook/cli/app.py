@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import sys
 import traceback
 import warnings
@@ -61,8 +62,12 @@ def _warning_line(
 def main() -> None:
     """Run the command line. An error of ours is one message, without a traceback."""
     warnings.formatwarning = _warning_line
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):  # Into a pipe Windows would write its code page, which has no ✓.
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)
     try:
-        app()
+        # Without patterns: on Windows the answer "*" would become the names of files, and "~" a folder.
+        app(windows_expand_args=False)
     except AgentbookError as error:
         fail(str(error))
         sys.exit(NOT_DONE)

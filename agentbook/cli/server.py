@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 import sys
 from dataclasses import asdict
@@ -14,6 +13,7 @@ from typing import Annotated
 import typer
 
 import agentbook
+from agentbook import system
 from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, opened, say, settings_for, url_for
 from agentbook.errors import ConfigError, MissingExtra, UsageError
 from agentbook.jetstream import doctor as jetstream_doctor
@@ -127,9 +127,9 @@ def lab(
     command += [f"--LabApp.default_url=/lab/tree/{_INDEX}"] if (place / _INDEX).exists() else []
     command += [] if browser else ["--no-browser"]
     command += [] if port is None else [f"--ServerApp.port={port}"]
-    command += ["--allow-root"] if hasattr(os, "geteuid") and os.geteuid() == 0 else []
+    command += ["--allow-root"] if system.is_root() else []
     sys.stdout.flush()
-    os.execv(sys.executable, [*command, *context.args])  # noqa: S606 - JupyterLab takes this process over
+    system.become([*command, *context.args])
 
 
 def prepared(folder: Path | None) -> Path:

@@ -16,6 +16,7 @@ from typing import Annotated
 
 import typer
 
+from agentbook import system
 from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.book.code_loading import load_source
@@ -51,8 +52,8 @@ def worker(
 ) -> None:
     """Work on the runs of a module's or notebook's agents, handlers and workflows, until it is stopped.
 
-    SIGTERM or Ctrl-C stops it: it takes no more tasks, lets the turns in hand finish, and gives the others back. A
-    second one gives all back at once. Exit 1 if its tasks cannot be pulled for a while.
+    SIGTERM or Ctrl-C (on Windows also Ctrl-Break) stops it: it takes no more tasks, lets the turns in hand finish, and
+    gives the others back. A second one gives all back at once. Exit 1 if its tasks cannot be pulled for a while.
     """
     found = startables_in(load_source(source))
     wanted = [each.strip() for each in types.split(",") if each.strip()] if types is not None else sorted(found)
@@ -100,7 +101,7 @@ class _Asked:
 @contextmanager
 def _stops() -> Generator[_Asked]:
     asked = _Asked()
-    before = {number: signal.signal(number, asked) for number in (signal.SIGTERM, signal.SIGINT)}
+    before = {number: signal.signal(number, asked) for number in system.STOP_SIGNALS}
     try:
         yield asked
     finally:

@@ -22,13 +22,14 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from pydantic import JsonValue
 
+from agentbook import system
 from agentbook.errors import JournalError
 
 TAG = "$type"
 """The key that marks a stored form. A key of a user's dictionary that starts with ``$`` gets one more."""
 
-MAX_DEPTH = 128
-"""Levels of JSON within one value. The reader of records stops at 200, and a record has levels of its own."""
+MAX_DEPTH = system.JSON_LEVELS
+"""Levels of JSON within one value."""
 
 Fields = dict[str, JsonValue]
 

@@ -7,14 +7,13 @@ import importlib
 import json
 import os
 import pickle
-import select
-import signal
 import sys
 from pathlib import Path
 from typing import Any
 
 from pydantic import TypeAdapter
 
+from agentbook import system
 from agentbook.book import open as open_book
 from agentbook.book.origins import acting_for
 from agentbook.book.starting import Startable, check_startable
@@ -22,12 +21,10 @@ from agentbook.crashlab.faults import Fault, install
 from agentbook.runs.snapshots import Origin
 from agentbook.settings import Settings
 
-_TIMEOUT_MS = 5000
-
 
 def main() -> None:
     """Read one order from standard input, then work until standard input ends."""
-    _guard()
+    system.end_with_stdin()
     order = json.loads(sys.stdin.readline())
     try:
         with acting_for(order["origin"] and Origin(**order["origin"])):
@@ -38,6 +35,9 @@ def main() -> None:
 
 
 def _work(order: dict[str, Any]) -> None:
+    # Out of the way: on Windows, to load a library such as numpy waits for whoever reads standard input.
+    parent = os.dup(0)
+    os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     sys.path[:] = order["path"]
     served = [_found(given) for given in order["serves"]]
     settings = TypeAdapter(Settings).validate_python(order["settings"])
@@ -51,28 +51,7 @@ def _work(order: dict[str, Any]) -> None:
         if order["start"] is not None:
             book.start(served[0], order["input"], run_id=order["start"], conversation=order["conversation"])
         # Ends when the parent closes the pipe, also by dying.
-        sys.stdin.read()
-
-
-def _guard() -> None:
-    """Have a second process see to it that this one does not outlive its parent while it stands still.
-
-    A process that was stopped does not read that its standard input has ended.
-    """
-    here, there = os.pipe()
-    stopped = os.getpid()
-    if os.fork():
-        os.close(here)
-        return
-    os.close(there)
-    ends = select.poll()
-    ends.register(0, 0)
-    ends.register(here, 0)
-    if all(end != here for end, _ in ends.poll()):
-        ends.unregister(0)
-        if not ends.poll(_TIMEOUT_MS):
-            os.kill(stopped, signal.SIGKILL)
-    os._exit(0)
+        os.read(parent, 1)
 
 
 def _found(given: dict[str, str]) -> Startable:

@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import signal
-import threading
+import os
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Literal
 
+from agentbook import system
 from agentbook.errors import ConfigError
 from agentbook.failpoints import FAILPOINTS, Reached, set_hook
 
 FaultKind = Literal["crash", "stall"]
 
-_SIGNALS: dict[FaultKind, signal.Signals] = {"crash": signal.SIGKILL, "stall": signal.SIGSTOP}
+_STRIKES = {"crash": lambda: system.kill(os.getpid()), "stall": system.stand_still}
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,7 +38,7 @@ class Fault:
     def __post_init__(self) -> None:
         if self.failpoint not in FAILPOINTS:
             raise ConfigError(f"there is no failpoint {self.failpoint!r}; the failpoints are: {', '.join(FAILPOINTS)}")
-        if self.kind not in _SIGNALS:
+        if self.kind not in _STRIKES:
             raise ConfigError(f"a fault is a 'crash' or a 'stall', not {self.kind!r}")
         if self.nth < 1:
             raise ConfigError(f"nth counts from 1, not {self.nth}")
@@ -88,8 +88,7 @@ def install(fault: Fault) -> None:
         if fault.matches(reached):
             count += 1
             if count == fault.nth:
-                # To this thread: sent to the process, a SIGSTOP lets it run on until another thread has taken it.
-                signal.pthread_kill(threading.get_ident(), _SIGNALS[fault.kind])
+                _STRIKES[fault.kind]()
 
     set_hook(strike)
 

@@ -2,7 +2,7 @@
 
 To load agentbook takes half a second, which a process that is begun only to be killed need not repeat: a fork begins in
 a twentieth of the time. The server has one thread and does nothing else, so a fork of it is as good as a new
-interpreter.
+interpreter. On macOS and Windows (`system.FORKS`) there is no such server, and each holder is a new interpreter.
 """
 
 from __future__ import annotations
@@ -22,8 +22,11 @@ import threading
 from pathlib import Path
 from typing import BinaryIO
 
+from agentbook import system
+
 _NUMBER = struct.Struct("i")
 _MAIN = "from agentbook.crashlab import fork_server; fork_server.main()"
+_SPAWNED = "from agentbook.crashlab import fork_server; fork_server.spawned()"
 _lock = threading.Lock()
 _preloaded: tuple[str, ...] = ()
 _servers: dict[int, tuple[subprocess.Popen[bytes], socket.socket]] = {}
@@ -77,7 +80,7 @@ class Forked:
                 told = os.read(self._status, _NUMBER.size)
                 os.close(self._status)
                 # Nothing: the fork server was killed, and nobody will ever say how its children end.
-                self.returncode = _NUMBER.unpack(told)[0] if told else -signal.SIGKILL
+                self.returncode = _NUMBER.unpack(told)[0] if told else system.KILLED
         return self.returncode
 
 
@@ -92,24 +95,37 @@ def preload(*modules: str) -> None:
         _preloaded = modules
 
 
-def fork(environment: dict[str, str], main: str = "agentbook.crashlab.child") -> Forked:
+def fork(environment: dict[str, str], main: str = "agentbook.crashlab.child") -> Forked | subprocess.Popen[bytes]:
     """Begin a process, which reads its order from its standard input.
 
     Args:
         environment: all its variables.
         main: the module whose `main` it runs.
     """
+    if system.FORKS:
+        process = _forked()
+    else:
+        python, variables = system.interpreter({**environment, "PYTHONPATH": os.pathsep.join(sys.path)})
+        process = system.start_child([python, "-c", _SPAWNED], stdin=subprocess.PIPE, env=variables)
+    tell(process, {"environment": environment, "folder": str(Path.cwd()), "path": sys.path, "main": main})
+    return process
+
+
+def tell(process: Forked | subprocess.Popen[bytes], order: object) -> None:
+    """Write a line of JSON to the standard input of a process from `fork`."""
+    assert process.stdin is not None
+    process.stdin.write(json.dumps(order).encode() + b"\n")
+    process.stdin.flush()
+
+
+def _forked() -> Forked:
     there, here = os.pipe()
     status, told = os.pipe()
     with _lock:
         socket.send_fds(_channel(), [b"."], [there, 1, 2, told])
     os.close(there)
     os.close(told)
-    stdin = os.fdopen(here, "wb")
-    told = {"environment": environment, "folder": str(Path.cwd()), "path": sys.path, "main": main}
-    stdin.write(json.dumps(told).encode() + b"\n")
-    stdin.flush()
-    return Forked(stdin, status)
+    return Forked(os.fdopen(here, "wb"), status)
 
 
 def _channel() -> socket.socket:
@@ -142,6 +158,11 @@ def main() -> None:
         importlib.import_module(module)  # what is loaded here need not be loaded again
     if begun := _serve(socket.socket(fileno=int(sys.argv[1]))):
         importlib.import_module(begun).main()
+
+
+def spawned() -> None:
+    """Be a holder that was not forked."""
+    importlib.import_module(_take_surroundings()).main()
 
 
 def _serve(channel: socket.socket) -> str:
@@ -198,6 +219,10 @@ def _become(descriptors: list[int]) -> str:
         os.dup2(given, number)
     for given in descriptors:
         os.close(given)
+    return _take_surroundings()
+
+
+def _take_surroundings() -> str:
     told = json.loads(sys.stdin.readline())
     os.environ.clear()
     os.environ.update(told["environment"])

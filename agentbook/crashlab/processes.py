@@ -9,29 +9,30 @@ from __future__ import annotations
 
 import atexit
 import base64
-import json
 import logging
 import os
 import pickle
-import signal
 import subprocess
 import sys
 import tempfile
 import time
 import weakref
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal, Self
 from urllib.parse import quote
 
+import psutil
+
+from agentbook import system
 from agentbook.book import Book, Run, current
 from agentbook.book import open as open_book
 from agentbook.book.origins import here
 from agentbook.book.starting import Startable, check_startable
 from agentbook.clock import Clock
 from agentbook.crashlab.faults import Fault, parse_fault
-from agentbook.crashlab.fork_server import Forked, fork
+from agentbook.crashlab.fork_server import Forked, fork, tell
 from agentbook.errors import ConfigError, MissingExtra, UsageError
 from agentbook.ids import check_run_id, new_run_id
 from agentbook.jetstream import embedded
@@ -102,7 +103,7 @@ class HolderProcess:
         """``running``, ``stalled`` (by SIGSTOP), ``killed`` (by SIGKILL) or ``ended``."""
         code = self.process.poll()
         if code is not None:
-            return "killed" if code == -signal.SIGKILL else "ended"
+            return "killed" if code == system.KILLED else "ended"
         return "stalled" if _stands_still(self.pid) else "running"
 
     @property
@@ -149,15 +150,19 @@ class HolderProcess:
 
     def kill(self) -> None:
         """SIGKILL."""
-        self.process.send_signal(signal.SIGKILL)
+        self.process.kill()
 
     def stall(self) -> None:
         """SIGSTOP: it keeps its connections and its claim, and does nothing."""
-        self.process.send_signal(signal.SIGSTOP)
+        if self.state == "running":  # Windows counts: it would have to be woken twice.
+            with suppress(psutil.NoSuchProcess):
+                psutil.Process(self.pid).suspend()
 
     def wake(self) -> None:
         """SIGCONT."""
-        self.process.send_signal(signal.SIGCONT)
+        if self.process.poll() is None:
+            with suppress(psutil.NoSuchProcess):
+                psutil.Process(self.pid).resume()
 
     def end(self) -> None:
         """Make sure that it is gone."""
@@ -229,8 +234,7 @@ def holder(
     with tempfile.NamedTemporaryFile(prefix="agentbook-", delete=False) as made:
         error_file = Path(made.name)
     weakref.finalize(process, error_file.unlink, missing_ok=True)
-    process.stdin.write(json.dumps({**order, "error_file": str(error_file)}).encode() + b"\n")
-    process.stdin.flush()
+    tell(process, {**order, "error_file": str(error_file)})
     return HolderProcess(process, fault, error_file)
 
 
@@ -244,15 +248,10 @@ def _variables() -> dict[str, str]:
 
 
 def _stands_still(pid: int) -> bool:
-    """The kernel's own word for it: state T."""
-    if Path("/proc/self").exists():
-        try:
-            # Field 3, after the name in brackets.
-            return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
-        except (FileNotFoundError, ProcessLookupError):
-            return False  # it ended just now
-    told = subprocess.run(["ps", "-o", "state=", "-p", str(pid)], capture_output=True, text=True, check=False)  # noqa: S603, S607 - a number
-    return told.stdout.strip().startswith("T")
+    try:
+        return psutil.Process(pid).status() == psutil.STATUS_STOPPED
+    except psutil.NoSuchProcess:
+        return False  # it ended just now
 
 
 def where(settings: Settings | None, url: str | None) -> tuple[Settings, str | None]:

@@ -20,16 +20,16 @@ import bisect
 import contextvars
 import functools
 import heapq
-import sys
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Hashable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import Context, ContextVar
 from datetime import datetime, timedelta
 from itertools import count
-from typing import Any, NamedTuple, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
+from agentbook import system
 from agentbook.clock import Clock, SystemClock
 from agentbook.durable.code_timers import CodeTimer, CodeTimers
 from agentbook.durable.held_values import LooseValues
@@ -497,7 +497,10 @@ async def _turns_of(loop: asyncio.AbstractEventLoop) -> None:
             await asyncio.wait_for(over.wait(), 0.1)
 
 
-_Loop = asyncio.ProactorEventLoop if sys.platform == "win32" else asyncio.SelectorEventLoop
+if TYPE_CHECKING:
+    _Loop = asyncio.SelectorEventLoop
+else:
+    _Loop = getattr(asyncio, system.EVENT_LOOP)
 
 
 class Code(Protocol):

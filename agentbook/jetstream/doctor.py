@@ -6,12 +6,12 @@ import errno
 import os
 import re
 import shutil
-import sys
 import time
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, cast
 
+from agentbook import system
 from agentbook.errors import AgentbookError, StoreUnavailable
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, check_version, connect, parse
@@ -129,9 +129,9 @@ async def _embedded(settings: Settings) -> list[Check]:
 
 def _durability(settings: Settings) -> Check:
     # Read from what the server runs with, not from what was asked of it.
-    config = Folder(settings.dir).config.read_text()
+    config = Folder(settings.dir).config.read_text("utf-8")
     flushes = "sync_interval: always" in config
-    if flushes and sys.platform == "darwin":
+    if flushes and not system.FSYNC_FLUSHES_THE_DRIVE:
         return Check("durability", "ok", "disk: fsync before each ack (the drive's own cache is not flushed)")
     if flushes:
         return Check("durability", "ok", "disk: an fsync before each ack")

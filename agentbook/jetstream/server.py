@@ -102,9 +102,6 @@ class NatsServer:
         """
         self.stop()
         self._folder.write_private(self._folder.config, self._configuration())
-        # A server that was killed leaves its own.
-        for left in self._folder.path.glob("*.ports"):
-            left.unlink(missing_ok=True)
         began = self._log_read = self._folder.log.stat().st_size if self._folder.log.exists() else 0
         self._process = system.start_child(
             [self._binary, "-c", str(self._folder.config)],
@@ -143,14 +140,16 @@ class NatsServer:
 
     def stop(self) -> None:
         """End it in order, or by force if that takes too long."""
-        process = self._process
-        if process is None:
-            return
-        process.terminate()
-        self._watcher.join(_GRACEFUL)
-        process.kill()
-        self._watcher.join()
-        self._process = None
+        if (process := self._process) is not None:
+            process.terminate()
+            self._watcher.join(_GRACEFUL)
+            process.kill()
+            self._watcher.join()
+            self._process = None
+        # A server that was killed leaves its own, and on Windows each one is killed.
+        for left in self._folder.path.glob(f"*_{process.pid}.ports" if process else "*.ports"):
+            with contextlib.suppress(OSError):  # `start` says why the folder cannot be written to.
+                left.unlink()
 
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
         process.wait()
@@ -393,8 +392,7 @@ class Folder:
     def write_private(self, path: Path, text: str) -> None:
         """Replace a file as a whole, readable by its user only from its first byte on."""
         draft = path.with_name(f".{path.name}.{os.getpid()}")
-        handle = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-        with os.fdopen(handle, "w", encoding="utf-8") as file:
+        with os.fdopen(system.create_private(draft), "w", encoding="utf-8") as file:
             file.write(text)
         system.replace(draft, path)
 

@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from agentbook import system
 from agentbook.jetstream.messages import Message, Target, encode_headers
 from agentbook.jetstream.nats_py import Client, errors, speak_websockets, transport
 from agentbook.jetstream.refusals import NotConnected, TooLarge
@@ -458,7 +459,7 @@ def _after_fork() -> None:
     os.close(nothing)
 
 
-os.register_at_fork(after_in_child=_after_fork)
+system.after_fork(_after_fork)
 
 
 class Frames:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import sys
-from pathlib import Path, PurePath
+from pathlib import Path, PureWindowsPath
 
 from agentbook.journal.records import ErrorInfo
 
@@ -12,7 +12,9 @@ _FRAME = re.compile(
     r'^  File "(?P<file>[^"\n]+)", line (?P<line>\d+), in (?P<name>\S+)(?:\n    (?P<code>\S.*))?$', re.M
 )
 _NOT_THEIRS = re.compile(r"[\\/](site-packages|dist-packages|lib[\\/]python3[^\\/]*)[\\/]|^<frozen ")
-_OURS = str(Path(__file__).parent.parent / "_")[:-1]
+_LIBRARIES = tuple(str(Path(file).parent.parent / "_")[:-1] for file in (__file__, re.__file__))
+"""The folders of agentbook and of the standard library, which on Windows has no telling name."""
+
 _CELL = re.compile(r"[\\/]ipykernel_\d+[\\/]|^<ipython-input-(?P<number>\d+)")
 
 
@@ -53,9 +55,10 @@ def _innermost(error: ErrorInfo) -> re.Match[str] | None:
 
 def _place(frame: re.Match[str]) -> str:
     if (cell := _CELL.search(frame["file"])) is None:
-        return f"{PurePath(frame['file']).name}:{frame['line']}"
+        # With either separator: the journal may be of another system.
+        return f"{PureWindowsPath(frame['file']).name}:{frame['line']}"
     return f"cell [{cell['number'] or '?'}], line {frame['line']}"
 
 
 def _theirs(file: str) -> bool:
-    return not file.startswith(_OURS) and _NOT_THEIRS.search(file) is None
+    return not file.startswith(_LIBRARIES) and _NOT_THEIRS.search(file) is None

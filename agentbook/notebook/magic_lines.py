@@ -10,6 +10,8 @@ from typing import NoReturn
 
 from IPython.core.error import UsageError
 
+from agentbook import system
+
 _QUESTION = re.compile(r"(\s*(?:\w+\s*=\s*)?)%(steer|followup|answer|deny|cancel|fail|resolve) +(\S.*\?)\s*")
 
 _WAITING = {"run_cell_magic": ("turn",), "run_line_magic": ("attach", "resume", "retry")}
@@ -41,8 +43,10 @@ class Arguments(argparse.ArgumentParser):
         Raises:
             UsageError: an option is unknown, or an argument is missing.
         """
+        words = shlex.shlex(line, posix=True)
+        words.whitespace_split, words.commenters, words.escape = True, "", system.SHELL_ESCAPE
         try:
-            return self.parse_intermixed_args(shlex.split(line))
+            return self.parse_intermixed_args(list(words))
         except ValueError as error:
             # An open quote; shlex says so in one line.
             self.error(str(error))

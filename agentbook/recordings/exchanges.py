@@ -16,6 +16,7 @@ from typing import cast
 from pydantic import JsonValue, TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
+from agentbook import system
 from agentbook.book import LoadedRun, Run
 from agentbook.errors import FormatVersion, JournalError
 from agentbook.journal.checkpoints import restore
@@ -78,7 +79,7 @@ class Recording:
                 self.exchanges[same[0]] = exchange
             unfinished = self.path.with_name(f"{self.path.name}.{os.getpid()}.part")
             unfinished.write_bytes(b"".join(to_json(line) + b"\n" for line in _lines(self.exchanges)))
-            unfinished.replace(self.path)
+            system.replace(unfinished, self.path)
 
 
 def is_recording(path: Path) -> bool:

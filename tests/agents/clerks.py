@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import os
-import signal
 
-from agentbook import Agent, ScriptedModel, ToolCall, tool
+from agentbook import Agent, ScriptedModel, ToolCall, system, tool
 from agentbook.durable.call_types import happened
 from agents.fleet import note
 
@@ -27,7 +26,7 @@ def find(given: object, key: str) -> object:
     """Look a charge up; the first process that tries dies of it."""
     note("find", key)
     if os.environ.get("DIES_LOOKING"):
-        os.kill(os.getpid(), signal.SIGKILL)
+        system.kill(os.getpid())
     return happened("receipt 7")
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import signal
 from contextlib import contextmanager
 from dataclasses import asdict
 
@@ -14,7 +13,7 @@ from agents import cells
 from agents.ledger import Ledger
 from processes import wait_until
 
-from agentbook import HeldElsewhere, ResumeHalt
+from agentbook import HeldElsewhere, ResumeHalt, system
 from agentbook.crashlab import Fault, HolderProcess
 from agentbook.crashlab.fork_server import fork
 from agentbook.journal.records import Claim, StepAttempt
@@ -72,7 +71,7 @@ async def test_a_cell_killed_at_each_write_in_turn_repeats_nothing_that_is_unsaf
             code = await asyncio.to_thread(child.wait)
         if code == 0:
             break
-        assert code == -signal.SIGKILL
+        assert code == system.KILLED
         handle = book.get(run)
         dead = handle.journal()
         assert len(dead) == nth, "it died at another write"

@@ -5,7 +5,6 @@ Turns have theirs in `test_matrix.py`, engines in `test_engines.py`.
 
 from __future__ import annotations
 
-import signal
 from contextlib import suppress
 
 import pytest
@@ -13,7 +12,7 @@ from agents import fleet, stormy
 from crash.side_by_side import beginning, cell
 from processes import wait_until
 
-from agentbook import SagaAborted
+from agentbook import SagaAborted, system
 from agentbook.book.starting import first_snapshot
 from agentbook.errors import AlreadyAnswered, RunHalted
 from agentbook.failpoints import INPUT_FAILPOINTS, SAGA_FAILPOINTS, STEP_FAILPOINTS, WAIT_FAILPOINTS
@@ -59,7 +58,7 @@ def test_a_worker_that_stops_at_a_failpoint_is_replaced_and_nothing_happens_twic
         for number, said in enumerate(stormy.TOLD if name == "reader" else ()):
             run.steer(said, request_id=f"r-{number}")
         if kind == "crash":
-            assert victim.wait(30) == -signal.SIGKILL
+            assert victim.wait(30) == system.KILLED
         else:
             victim.wait_stalled()
         assert run.info.ended is None, "it stopped after the end"
@@ -92,7 +91,7 @@ def test_a_mistake_halts_its_run_though_its_worker_stops_before_that_is_told(pla
         reader.service.call(reader._start, first_snapshot(fleet.clumsy, "r", "r", book=reader.id))
         run = reader.get("r")
         if kind == "crash":
-            assert victim.wait(30) == -signal.SIGKILL
+            assert victim.wait(30) == system.KILLED
         else:
             victim.wait_stalled()
         member("worker")

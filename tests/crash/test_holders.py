@@ -2,7 +2,6 @@
 
 import json
 import os
-import signal
 import subprocess
 import sys
 import time
@@ -15,7 +14,7 @@ from agents import billing, dying, held
 from agents.ledger import Ledger
 from processes import wait_until
 
-from agentbook import crashlab
+from agentbook import crashlab, system
 from agentbook.crashlab import Fault
 from agentbook.errors import RunHalted
 
@@ -99,7 +98,7 @@ def test_a_dead_holder_is_replaced_by_attach_without_waiting_for_the_ack_wait(ne
     book = new_book(ack_wait=60.0)
     fault = Fault("inside_tool", tool="notify")
     with crashlab.holder("agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
-        assert child.wait() == -signal.SIGKILL
+        assert child.wait() == system.KILLED
     book.register(billing.agent)
     begun = time.monotonic()
     assert book.attach("r").wait(30) == billing.ANSWER
@@ -138,7 +137,7 @@ def test_of_five_processes_that_attach_at_once_one_takes_the_run_and_the_others_
     book = new_book(ack_wait=60.0)
     fault = Fault("inside_tool", tool="refund")
     with crashlab.holder("agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
-        assert child.wait() == -signal.SIGKILL
+        assert child.wait() == system.KILLED
     run = book.get("r")
     before = claims(run)
     with attachers(book.settings, 5) as children:

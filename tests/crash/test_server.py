@@ -1,7 +1,5 @@
 """The server's death in the middle of a turn, and the life of a folder's server with its books."""
 
-import os
-import signal
 import threading
 import time
 
@@ -10,7 +8,7 @@ from agents.ledger import Ledger
 from processes import alive, wait_until
 
 import agentbook
-from agentbook import Agent, ScriptedModel, ToolCall, crashlab, tool
+from agentbook import Agent, ScriptedModel, ToolCall, crashlab, system, tool
 from agentbook.jetstream import embedded
 from agentbook.settings import Settings
 from agentbook.testing import audit
@@ -53,7 +51,7 @@ def test_the_supervisor_brings_a_killed_server_back_and_the_turn_goes_on(folder,
         run = book.start(agent, "hi", run_id="r")
         assert reached.wait(20)
         server = embedded.status(folder).server_pid
-        os.kill(server, signal.SIGKILL)
+        system.kill(server)
         wait_until(lambda: embedded.status(folder).server_pid not in (None, server))
         back = time.monotonic()
         go_on.set()

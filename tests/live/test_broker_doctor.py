@@ -1,14 +1,13 @@
 """Each thing a book depends on is looked at, with what to do where it is not well."""
 
 import asyncio
-import os
-import signal
 from dataclasses import replace
 
 import pytest
 from nats_servers import NatsServer
 from processes import wait_until
 
+from agentbook import system
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.doctor import doctor
@@ -57,7 +56,7 @@ def test_a_server_in_use_is_described_with_its_restarts_durability_streams_and_c
     assert checks["streams"].found == "all 9 there, with the right properties"
     assert checks["clock"].verdict == "ok"
     killed = lease.server_pid()
-    os.kill(killed, signal.SIGKILL)
+    system.kill(killed)
     wait_until(lambda: lease.server_pid() not in (None, killed))
     assert "restarted 1 times" in examine(settings)["server"].found
     lease.release()

@@ -1,6 +1,7 @@
 """The embedded server's life: one per folder, for as long as someone has a lease on it."""
 
 import asyncio
+import json
 import os
 import shutil
 import signal
@@ -8,17 +9,19 @@ import socket
 import stat
 import subprocess
 import sys
+import tempfile
 import threading
 import time
-from pathlib import Path
 
+import psutil
 import pytest
-from processes import alive, python, wait_until
+from processes import alive, naming, python, wait_until
 
-from agentbook.errors import ConfigError, ServerNotFound, UsageError
+from agentbook import system
+from agentbook.errors import ConfigError, ServerNotFound, StoreUnavailable, UsageError
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
-from agentbook.jetstream.server import Folder
+from agentbook.jetstream.server import Folder, find_server
 from agentbook.settings import Settings
 
 pytestmark = pytest.mark.live
@@ -141,7 +144,7 @@ def test_a_killed_server_is_brought_back_on_its_port_and_a_publish_is_decided(se
     lease = acquire()
     supervisor, server = pids(lease)
     url = lease.target.url
-    before, after = publish(lease, journal, b"after", between=lambda: os.kill(server, signal.SIGKILL))
+    before, after = publish(lease, journal, b"after", between=lambda: system.kill(server))
     assert after == before + 1
     assert pids(lease) != (supervisor, server)
     status = embedded.status(settings)
@@ -169,7 +172,7 @@ def test_a_killed_supervisor_takes_its_server_along_and_the_lease_brings_both_ba
     target = lease.target
 
     def kill():
-        os.kill(supervisor, signal.SIGKILL)
+        system.kill(supervisor)
         wait_until(lambda: not alive(server))
 
     before, after = publish(lease, journal, b"after", between=kill)
@@ -178,6 +181,67 @@ def test_a_killed_supervisor_takes_its_server_along_and_the_lease_brings_both_ba
     assert lease.target == target
     lease.release()
     wait_until(lambda: embedded.status(settings) is None)
+
+
+KILLED_SUPERVISOR = """
+import os, subprocess, sys, psutil
+from agentbook.jetstream import supervisor
+moment = sys.argv.pop()
+if sys.platform == "linux":
+    sys.platform = "darwin"  # where no child ends with its parent
+psutil.process_iter = list  # and here no process can be found either
+def trace(frame, event, _):
+    if event == "return" and frame.f_code.co_qualname == moment:
+        print(moment, flush=True)
+        os.kill(os.getpid(), 9)
+    return trace
+sys.settrace(trace)
+supervisor.main()
+"""
+
+
+def servers_after_a_kill(settings, moment):
+    """Start a supervisor that is killed when a function returns; the servers of its folder after that."""
+    folder = Folder(settings.dir)
+    folder.prepare()
+    with python(KILLED_SUPERVISOR, str(folder.path), str(find_server()), "process", "1", moment) as supervisor:
+        assert supervisor.stdout.read().strip() == moment
+    wait_until(lambda: not folder.locked())
+    return naming(folder.config)
+
+
+@pytest.mark.crash
+def test_one_store_has_one_server_whenever_its_supervisors_are_killed(settings, acquire):
+    for moment in ("start_child", "start_child", "Supervisor._save", "NatsServer.start", "take_store", "start_child"):
+        assert len(servers_after_a_kill(settings, moment)) <= 1, moment
+    lease = acquire()
+    assert naming(Folder(settings.dir).config) == [lease.server_pid()]
+    assert publish(lease, journal, b"after") == (1, 2)
+
+
+@pytest.mark.posix
+@pytest.mark.crash
+def test_down_ends_the_server_of_a_killed_supervisor_even_if_it_stands_still(settings, monkeypatch):
+    monkeypatch.setattr("agentbook.jetstream.server._LEAVING", 0.1)
+    (orphan,) = servers_after_a_kill(settings, "Supervisor._save")
+    psutil.Process(orphan).suspend()
+    assert embedded.down(settings)
+    wait_until(lambda: not alive(orphan))
+
+
+@pytest.mark.posix
+def test_a_supervisor_of_0_1_that_still_runs_is_told_at_once(settings, acquire):
+    settings.dir.mkdir()
+    with (
+        os.fdopen(system.lock(settings.dir / "keeper.lock")),
+        tempfile.TemporaryDirectory() as short,
+        socket.create_server(f"{short}/s", family=socket.AF_UNIX),
+    ):
+        (settings.dir / "keeper.json").write_text(json.dumps({"keeper": 4711, "socket": f"{short}/s"}))
+        for use in (acquire, lambda: embedded.down(settings)):
+            with pytest.raises(StoreUnavailable, match=r"still served by agentbook 0\.1.*`kill 4711`"):
+                use()
+    assert acquire().server_pid()
 
 
 @pytest.mark.crash
@@ -243,6 +307,7 @@ def test_durability_disk_flushes_before_each_ack(settings, acquire, durability, 
     assert ("sync_interval: always" in Folder(settings.dir).config.read_text()) is flushes
 
 
+@pytest.mark.posix
 def test_credentials_are_random_in_a_private_file_and_on_no_command_line(settings, acquire):
     lease = acquire()
     folder = Folder(settings.dir)
@@ -252,9 +317,8 @@ def test_credentials_are_random_in_a_private_file_and_on_no_command_line(setting
     password = lease.target.password
     assert len(password) >= 24
     for pid in pids(lease):
-        process = Path(f"/proc/{pid}")
-        assert password.encode() not in process.joinpath("cmdline").read_bytes()
-        assert password.encode() not in process.joinpath("environ").read_bytes()
+        process = psutil.Process(pid)
+        assert password not in str((process.cmdline(), process.environ()))
     assert password not in repr(lease.target)
     assert "127.0.0.1" in lease.target.url
 
@@ -263,7 +327,7 @@ def test_the_supervisor_gets_no_keys_from_its_starters_environment(settings, acq
     monkeypatch.setenv("SOME_API_KEY", "hush")
     lease = acquire()
     for pid in pids(lease):
-        assert b"hush" not in Path(f"/proc/{pid}/environ").read_bytes()
+        assert "hush" not in str(psutil.Process(pid).environ())
 
 
 def test_a_server_without_our_credentials_is_refused(settings, acquire):
@@ -291,6 +355,7 @@ def test_down_is_refused_while_others_use_the_server_unless_forced(settings, acq
     assert lease.server_pid() is None
 
 
+@pytest.mark.posix
 def test_a_deleted_folder_ends_its_supervisor(settings, acquire):
     lease = acquire()
     supervisor, server = pids(lease)
@@ -299,6 +364,7 @@ def test_a_deleted_folder_ends_its_supervisor(settings, acquire):
     assert not alive(server)
 
 
+@pytest.mark.posix
 def test_a_deleted_folder_can_be_used_again_at_once(settings, acquire):
     supervisor, server = pids(acquire())
     shutil.rmtree(settings.dir)
@@ -326,6 +392,7 @@ def test_a_supervisor_answers_nobody_who_cannot_read_its_folder(settings, acquir
     assert pids(lease) == before
 
 
+@pytest.mark.posix
 def test_a_forked_child_does_not_keep_the_lease(settings, acquire):
     lease = acquire()
     supervisor = lease.supervisor_pid
@@ -351,7 +418,7 @@ time.sleep(600)
 
 
 def test_a_supervisor_starts_light(tmp_path):
-    heavy = "{'nats', 'pydantic', 'asyncio', 'ssl', 'rich', 'typer', 'opentelemetry'}"
+    heavy = "{'nats', 'pydantic', 'asyncio', 'ssl', 'rich', 'typer', 'opentelemetry', 'psutil'}"
     code = f"import sys, agentbook.jetstream.supervisor; print(sorted({heavy} & set(sys.modules)))"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout == "[]\n"
 
@@ -370,9 +437,9 @@ def test_the_binary_of_the_wheel_and_one_on_path_are_found(monkeypatch, tmp_path
     monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
     assert server.find_server() == beside.resolve()
     monkeypatch.setattr(server, "_from_wheel", lambda: None)
-    (tmp_path / "nats-server").touch(mode=0o755)
+    (tmp_path / beside.name).touch(mode=0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
-    assert server.find_server() == tmp_path / "nats-server"
+    assert server.find_server() == tmp_path / beside.name
     assert server.server_version(beside).startswith("2.")
 
 

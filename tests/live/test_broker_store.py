@@ -4,11 +4,13 @@ import asyncio
 import contextlib
 import os
 import re
+import sys
 
 import pytest
 from nats_servers import NatsServer
 from processes import python, wait_until
 
+from agentbook import system
 from agentbook.errors import StoreUnavailable
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
@@ -42,7 +44,8 @@ def test_a_read_only_folder(mounted):
     assert "read-only" in refused(place / "book")
 
 
-@pytest.mark.skipif(os.getuid() == 0, reason="root may write anywhere")
+@pytest.mark.posix
+@pytest.mark.skipif(system.is_root(), reason="root may write anywhere")
 def test_a_folder_without_permission(tmp_path):
     tmp_path.chmod(0o500)
     assert "read-only" in refused(tmp_path / "book")
@@ -107,7 +110,7 @@ async def test_a_server_at_its_storage_limit_is_a_full_stream(tmp_path):
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize("used", [False, True])
+@pytest.mark.parametrize("used", [False, pytest.param(True, marks=pytest.mark.posix)])
 async def test_a_store_in_use_by_another_server(tmp_path, used):
     place, elsewhere = tmp_path / "book", tmp_path / "elsewhere"
     elsewhere.mkdir()
@@ -125,6 +128,7 @@ async def test_a_store_in_use_by_another_server(tmp_path, used):
         other.kill()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere psutil lists the files")
 def test_a_user_of_the_store_is_found_while_it_opens_and_closes_other_files(tmp_path):
     folder = Folder(tmp_path)
     folder.store.mkdir()

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
-from processes import alive, wait_until
+from processes import naming, wait_until
 
 from agentbook.failpoints import TURN_FAILPOINTS
 
@@ -45,22 +45,8 @@ def demo(tmp_path, *arguments, code="from agentbook.cli import main; main()"):
 
 def nothing_left(tmp_path):
     """No process of the demo is left, and no file."""
-    place = str(tmp_path).encode()
-
-    def ours():
-        found = []
-        for entry in Path("/proc").iterdir():
-            if entry.name.isdigit() and alive(int(entry.name)):
-                try:
-                    found += [entry.name] if place in (entry / "cmdline").read_bytes() else []
-                except OSError:
-                    continue
-        return found
-
-    wait_until(lambda: ours() == [], 10)
-    # Where paths are long, sockets stand in a folder that all books of this user share; it stays, empty.
-    shared = f"agentbook-{os.getuid()}"
-    assert [path for path in (tmp_path / "tmp").rglob("*") if path.name != shared] == []
+    wait_until(lambda: naming(tmp_path) == [], 10)
+    assert list((tmp_path / "tmp").iterdir()) == []
 
 
 def test_the_demo_holds_its_guarantees_in_time_and_leaves_nothing_behind(tmp_path):

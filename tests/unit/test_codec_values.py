@@ -282,8 +282,8 @@ REFUSED = [
     (lambda: Box[int](content=1), "result", "has no name of its own"),
     (lambda: SecretStr("x"), "result", "SecretStr has no stored form"),
     (lambda: cyclic(), "result[0].a[0]", "contains itself"),
-    (lambda: nested(200, lambda value: [value]), "result[0][0]", "nested deeper than 128"),
-    (lambda: nested(100, lambda value: {"a": (value,)}), "result.a", "nested deeper than 128"),
+    (lambda: nested(200, lambda value: [value]), "result[0][0]", f"nested deeper than {MAX_DEPTH}"),
+    (lambda: nested(100, lambda value: {"a": (value,)}), "result.a", f"nested deeper than {MAX_DEPTH}"),
     (lambda: coroutine(), "result", "nobody awaited"),
     (lambda: (n for n in range(3)), "result", "can be read only once"),
     (lambda: iter([1]), "result", "can be read only once"),
@@ -314,7 +314,7 @@ def test_what_is_stored_is_within_the_readers_depth():
             except ValueNotJournalable:
                 break
             levels += 1
-        assert levels > 30
+        assert levels >= MAX_DEPTH // 4
         deepest = nested(levels - 1, make)
         assert repr(through_the_journal(deepest)) == repr(deepest)
 

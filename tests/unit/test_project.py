@@ -97,6 +97,27 @@ def test_a_file_of_the_package_can_be_read_in_one_sitting() -> None:
     assert not long
 
 
+NOT_EVERYWHERE = re.compile(
+    r'(sys\.platform|platform\.system|(import|from) (fcntl|termios|pty|pwd|grp|resource|msvcrt)|"/(proc|dev|tmp)'
+    r"|os\.(name|fork|register_at_fork|exec\w+|killpg|setsid|gete?[ug]id|uname|f?statvfs|waitpid|fchmod|p(read|write))"
+    r"|os\.(O_CLOEXEC|O_DIRECTORY|O_NOFOLLOW|fdatasync|set_blocking|posix_\w+)|time\.(CLOCK_\w+|clock_gettime|tzset)"
+    r"|signal\.(SIG(?!INT|TERM|_)\w+|pthread_\w+|alarm|setitimer)|select\.(e?poll|select)|socket\.AF_UNIX)\b"
+)
+
+
+def modules_with(pattern: re.Pattern[str]) -> set[str]:
+    return {name for name, text in texts().items() if re.fullmatch(r"agentbook/.*\.py", name) and pattern.search(text)}
+
+
+def test_one_file_holds_what_differs_between_systems() -> None:
+    # The fork server runs only where `system.FORKS`.
+    assert modules_with(NOT_EVERYWHERE) == {"agentbook/system.py", "agentbook/crashlab/fork_server.py"}
+
+
+def test_no_text_file_has_the_encoding_of_its_machine() -> None:
+    assert modules_with(re.compile(r'(\.(read|write)_text\(|open\((.*, )?"[rwax]\+?"[,)])(?!.*utf-8)')) == set()
+
+
 def test_no_two_classes_of_the_package_have_one_name() -> None:
     places: dict[str, list[str]] = {}
     for name in texts():
