@@ -63,7 +63,7 @@ export class Asks {
     const detail = ask.detail ? make("div", { class: "ab-text" }, ask.detail) : undefined;
     const answers = make("div", { class: "ab-answers" });
     const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": ask.title }, title, detail, answers);
-    this.choices(ask, answers);
+    if (ask.kind !== "unreadable") this.choices(ask, answers);
     return card;
   }
 

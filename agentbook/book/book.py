@@ -250,14 +250,17 @@ class Book(InCells, Starting, Showing):
 
     def costs(self) -> Costs:
         """What the models of all runs that are kept reported, by model and by run. It reads every journal."""
-        runs = self.runs(limit=sys.maxsize)
-        return views.costs.summed([(info.title or info.id, Run(self, info.id).costs()) for info in runs])
+        costs: list[tuple[str, Costs]] = []
+        for info in self.runs(limit=sys.maxsize):
+            with storage.unless_unreadable(info.id):
+                costs.append((info.title or info.id, Run(self, info.id).costs()))
+        return views.costs.summed(costs)
 
     def pending(self) -> WaitingList:
         """What waits for a person, over all runs, the oldest first.
 
-        Halted calls, questions and approvals, and runs that need other code. Each says the call, and the command, that
-        settles it.
+        Halted calls, questions and approvals, and runs that need other code or cannot be read. Each says the call, and
+        the command, that settles it.
 
         Example:
             >>> for each in book.pending():  # doctest: +SKIP

@@ -163,6 +163,9 @@ def _ask(waiting: Waiting) -> Ask:
         case "bound":
             title = f"{name} has reached its {waiting.subject}."
             return views.chat.Ask("bound", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)
+        case "unreadable":
+            detail = f"{prose(waiting.cause, 2_000)} Next: {waiting.do}"
+            return views.chat.Ask("unreadable", waiting.subject, "This run cannot be read.", detail, do=waiting.do)
         case "parked":
             title = prose(waiting.raised) or f"{name} cannot go on as it is."
             # The stored advice is for a script; here there is a button.

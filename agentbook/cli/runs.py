@@ -604,9 +604,13 @@ def prune(
             say("\n".join(old))
             say(f"{len(old)} runs would be removed", "dim")
         elif yes or typer.confirm(f"Remove {len(old)} runs for good?", abort=True):
+            left: dict[str, JournalError] = {}
             for run in track(old, "removing", console=console):
-                book.purge(run)
-            say(f"{len(old)} runs removed")
+                with storage.unless_unreadable(run, left):
+                    book.purge(run)
+            say(f"{len(old) - len(left)} runs removed")
+            if left:
+                raise bad_news("\n".join(f"run {run} is not removed: {error}" for run, error in left.items()))
 
 
 def duration(text: str) -> timedelta:

@@ -45,6 +45,7 @@ class JournalRequest:
         reconcile: the reconcilers of the tools that have one.
         forced: whether a person had this dispatch take the step from a holder that may be alive.
         book: the id of the book whose process keeps the code while the run waits.
+        accepted: the sequence of the last record that the engine has heard of.
     """
 
     place: Place
@@ -57,6 +58,7 @@ class JournalRequest:
     reconcile: Mapping[str, Reconcile] = field(default_factory=dict[str, Reconcile])
     forced: bool = False
     book: str = ""
+    accepted: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +110,11 @@ async def open_journal(
     # A step's first delivery assumes an empty journal, which saves a read: if there is one, the claim is refused.
     first = request.head is None and (request.dispatch, request.delivery) == (1, 1)
     while True:
-        fold = Fold() if first else await read_fold(connection, place.run, place.step, request.head, cache)
+        fold = (
+            Fold()
+            if first
+            else await read_fold(connection, place.run, place.step, request.head, cache, request.accepted)
+        )
         first = False
         _check_delivery(request, fold)
         writer = Writer(
@@ -156,7 +162,7 @@ async def reopen_journal(
     """
     writer, place = journal.writer, request.place
     while True:
-        writer.fold = await read_fold(connection, place.run, place.step, request.head, cache)
+        writer.fold = await read_fold(connection, place.run, place.step, request.head, cache, request.accepted)
         if writer.fold.upto != paused and not await only_said(connection, place.run, place.step, paused):
             return False
         _check_delivery(request, writer.fold)

@@ -32,6 +32,8 @@ from agentbook.journal.records import (
     decode,
 )
 
+_LOST = "It cannot be resumed safely: restore a backup, or see what it has done and start it under another id."
+
 _CACHED_FOLDS = 256
 _KEPT = (Commit, StepValue, StepError, Answer, Resolution)
 """Records whose values matter after their iteration has ended."""
@@ -63,11 +65,14 @@ class FoldCache:
         return fold if fold is not None and fold.upto == tail else None
 
 
-async def read_fold(connection: Connection, run: str, step: str, head: int | None, cache: FoldCache) -> Fold:
+async def read_fold(
+    connection: Connection, run: str, step: str, head: int | None, cache: FoldCache, accepted: int | None = None
+) -> Fold:
     """The fold of a step's journal up to the tail that the stream's leader names.
 
     Args:
         head: the sequence of its first record, if that is known.
+        accepted: that of the last record that the engine has heard of, if there is one.
 
     Raises:
         JournalTruncated: records that must be there are gone.
@@ -78,12 +83,15 @@ async def read_fold(connection: Connection, run: str, step: str, head: int | Non
     if tail is None:
         if head is not None:
             raise JournalTruncated(
-                f"journal head missing: run {run} began at record {head}, but its journal is empty. "
-                "It cannot be resumed safely; start it under another id."
+                f"journal head missing: run {run} began at record {head}, but its journal is empty. {_LOST}"
             )
         return Fold()
     if isinstance(decode(tail.data, tail.seq), Purged):
         raise RunEnded(f"run {run} was purged; start it under another id")
+    if accepted is not None and tail.seq < accepted:
+        raise JournalTruncated(
+            f"journal tail missing: run {run} had come to record {accepted}, the last one there is {tail.seq}. {_LOST}"
+        )
     cached = cache.take(run, step, tail.seq)
     if cached is not None:
         return cached
@@ -116,7 +124,7 @@ async def _from_memo(
     last = decode(rest[0].data, rest[0].seq)
     if (last.seq, last.claim, last.n) != (found.upto, found.claim, found.n):
         return None
-    await _add(connection, found.fold, rest[1:])
+    await _add(connection, found.fold, rest[1:], last)
     return found.fold
 
 
@@ -156,14 +164,14 @@ async def _from_head(connection: Connection, subject: str, run: str, tail: Store
     if (named is not None and named != first.seq) or not isinstance(first, Claim):
         raise JournalTruncated(
             f"journal head missing: run {run} began at record {named or 'unknown'}, the first one there is "
-            f"{first.seq}. It cannot be resumed safely; start it under another id."
+            f"{first.seq}. {_LOST}"
         )
     fold = Fold()
     await _add(connection, fold, stored)
     return fold
 
 
-async def _add(connection: Connection, fold: Fold, stored: list[Stored]) -> None:
+async def _add(connection: Connection, fold: Fold, stored: list[Stored], before: Record | None = None) -> None:
     """Fold records, with the large values of those that still matter."""
     records = [decode(message.data, message.seq) for message in stored]
     commits = [record for record in records if isinstance(record, Commit) and record.advancing]
@@ -171,6 +179,9 @@ async def _add(connection: Connection, fold: Fold, stored: list[Stored]) -> None
     full = (last.snapshot or last.seq) if last is not None else 0
     done = last.iteration if last is not None else -1
     for record, message in zip(records, stored, strict=True):
+        if record.n and before is not None and (before.claim, before.n + 1) != (record.claim, record.n):
+            raise JournalTruncated(f"records of run {record.run} are missing before record {record.seq}. {_LOST}")
+        before = record
         if isinstance(record, Commit) and record.seq < full:
             # A later full state stands for it.
             record = record.model_copy(update={"state": None, "snapshot": None})

@@ -22,7 +22,7 @@ from pydantic import JsonValue
 from agentbook.book import Book
 from agentbook.book.live_facts import AtWork, asks_of, at_work, facts, inputs_of
 from agentbook.book.outcome import newest_answer, resting
-from agentbook.errors import AgentbookError, FormatVersion, JournalError, RunNotFound
+from agentbook.errors import AgentbookError, JournalError, RunNotFound
 from agentbook.ids import root_of
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import Stored
@@ -643,7 +643,7 @@ class LiveRuns:
         run = stored.subject.rpartition(".")[2]
         try:
             snapshot = storage.decode_snapshot(stored.data, run)
-        except FormatVersion as error:
+        except JournalError as error:
             log.warning("left out of the dashboard: %s", error)
             return
         if snapshot.parent is not None:  # a sub-agent's is part of its root
@@ -737,9 +737,10 @@ class LiveRuns:
         connection = self._book.connection
         async for each in connection.read(JOURNAL, connection.names.journal(run, "*"), start=last + 1):
             last = each.seq
-            record = decode(each.data, each.seq)
-            if isinstance(record, ModelResponse | FailedRequest) and (more := tokens(record)) is not None:
-                total = (total or 0) + more
+            with storage.unless_unreadable(run):
+                record = decode(each.data, each.seq)
+                if isinstance(record, ModelResponse | FailedRequest) and (more := tokens(record)) is not None:
+                    total = (total or 0) + more
         self._counted[run] = (stored, last, total)
 
     def _family(self, run: str) -> list[str]:

@@ -104,8 +104,8 @@ async def _meant(connection: Connection, run: RunSnapshot, asked: str) -> str:
     """
     if run.ended or key_of_approval(asked) is not None:
         return asked
-    for name, step in run.steps.items():
-        facts = await facts_asking(connection, run, name, step, asked)
+    for name in run.steps:
+        facts = await facts_asking(connection, run, name, asked)
         same = [each for each in facts.questions.values() if each.asked == asked and each.id not in facts.answers]
         if not same:
             continue
@@ -125,7 +125,7 @@ async def _asking(
     """Return the name of the step that asks a question, and check the answer."""
     for name in names:
         step = run.steps[name]
-        facts = await facts_asking(connection, run, name, step, question)
+        facts = await facts_asking(connection, run, name, question)
         first = facts.answers.get(question)
         if first is not None:
             _check_same(run.run, question, GivenAnswer(first.value, first.by), value, redactor)

@@ -29,7 +29,7 @@ from agentbook.runs.inputs import settle_committed, settle_ended
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS
 from agentbook.runs.liveness import Superseded
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
-from agentbook.runs.storage import Versioned, store
+from agentbook.runs.storage import Versioned, fold_of, store
 from agentbook.runs.timers import arm_timers, cancel_timers
 
 log = logging.getLogger(__name__)
@@ -150,7 +150,7 @@ async def halts_of(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]
             resolved = False
             continue
         try:
-            fold = await read_fold(connection, run.run, name, step.head, FoldCache())
+            fold = await fold_of(connection, run, name)
             halts = open_halts(fold) + await _below(connection, run.run, fold)
         except JournalError:
             # The journal itself is what halts it.
@@ -169,7 +169,7 @@ async def overrun(connection: Connection, run: RunSnapshot) -> tuple[Overrun, st
         if step.over is not None:
             return step.over, step.halt or ""
         try:
-            closed = (await read_fold(connection, run.run, name, step.head, FoldCache())).closed_by
+            closed = (await fold_of(connection, run, name)).closed_by
         except JournalError:
             continue
         if isinstance(closed, Pause) and closed.over is not None:

@@ -1,4 +1,4 @@
-"""What waits for a person: questions, approvals, halts, bounds and parked runs.
+"""What waits for a person: questions, approvals, halts, bounds, and runs that are parked or unreadable.
 
 `waiting_for_people` lists it over all runs. How it is answered stands in `answers.py`.
 """
@@ -7,14 +7,17 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Literal
 
 from pydantic import JsonValue
 
 from agentbook.errors import (
+    FormatVersion,
     JournalError,
     ResumeHalt,
+    RunEnded,
 )
 from agentbook.ids import run_of
 from agentbook.jetstream.connection import Connection
@@ -22,7 +25,7 @@ from agentbook.journal.error_places import who_raised
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.reader import FoldCache, read_fold
-from agentbook.journal.records import Pause, Question
+from agentbook.journal.records import Pause, Question, timestamp_now
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, key_of_approval
 from agentbook.runs import inputs, storage
 from agentbook.runs.children import open_children
@@ -39,7 +42,8 @@ class Waiting:
     Attributes:
         kind: ``halt``: it is unknown how a call ended. ``approval``: may a call run? ``question``: any other one.
             ``budget``: the run has spent what it may. ``bound``: it has used up its turns or its time.
-            ``parked``: it needs other code, or a new attempt.
+            ``parked``: it needs other code, or a new attempt. ``unreadable``: what is stored of it is damaged, or of
+            another version.
         run: the run to answer; of a sub-agent, its root.
         subject: what is answered: the call's key, the question's id, the bound's name, the step's name of what
             is parked.
@@ -56,7 +60,7 @@ class Waiting:
         command: the same in a shell.
     """
 
-    kind: Literal["halt", "question", "approval", "budget", "bound", "parked"]
+    kind: Literal["halt", "question", "approval", "budget", "bound", "parked", "unreadable"]
     run: str
     subject: str
     name: str
@@ -75,10 +79,12 @@ class Waiting:
 async def waiting_for_people(connection: Connection) -> list[Waiting]:
     """Return everything that waits for a person, the oldest first."""
     found: list[Waiting] = []
-    async for snapshot in storage.every(connection):
+    unreadable: dict[str, JournalError] = {}
+    async for snapshot in storage.every(connection, unreadable=unreadable):
         # A sub-agent's halts and questions are found through its root, which waits for them.
         if not snapshot.ended and snapshot.parent is None:
             found += [each async for each in waiting_in(connection, snapshot)]
+    found += [_unreadable(run, "", timestamp_now(), error) for run, error in unreadable.items()]
     return sorted(found, key=lambda each: each.since)
 
 
@@ -94,12 +100,30 @@ async def questions_of(connection: Connection, run: RunSnapshot) -> list[str]:
         id_
         for name, step in run.steps.items()
         for id_ in await _wanted(connection, run, name, step)
-        if await _open_question(connection, run, name, step, id_) is not None
+        if await _open_question(connection, run, name, id_) is not None
     ]
 
 
 async def waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[Waiting]:
     """Yield what waits for a person in one run and its sub-agents."""
+    unreadable: dict[str, JournalError] = {}
+    # It may have been purged since its snapshot was read.
+    with storage.unless_unreadable(run.run, unreadable), suppress(RunEnded):
+        async for each in _waiting_in(connection, run):
+            yield each
+    for error in unreadable.values():
+        yield _unreadable(run.run, run.type, run.created, error)
+
+
+def _unreadable(run: str, name: str, since: str, error: JournalError) -> Waiting:
+    do = f"book.get({run!r}).check() to see what is lost, .cancel() to give it up"
+    command = f"{_shell('cancel', run)} (that gives it up; first see what is left: {_shell('show', run)})"
+    if isinstance(error, FormatVersion) or not name:
+        do = command = "pip install --upgrade agentbook"
+    return Waiting("unreadable", run, run, name, since, do, command, cause=str(error))
+
+
+async def _waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[Waiting]:
     for halt in await halts_of(connection, run) or ():
         yield _halt(run.run, halt)
     if run.driver == "cell":
@@ -112,7 +136,7 @@ async def waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[
         if step.status == "halted" and (parked := await _parked(connection, run, name, step)) is not None:
             yield parked
         for id_ in await _wanted(connection, run, name, step):
-            if (question := await _open_question(connection, run, name, step, id_)) is not None:
+            if (question := await _open_question(connection, run, name, id_)) is not None:
                 yield _question(run.run, question, (step.wait and step.wait.until) or "")
 
 
@@ -120,7 +144,7 @@ async def _wanted(connection: Connection, run: RunSnapshot, name: str, step: Ste
     """Return the ids of the questions that a step waits for."""
     if run.driver == "cell" and not run.ended:
         # It waits in place, and its snapshot does not say for what.
-        own = (await read_fold(connection, run.run, name, step.head, FoldCache())).facts.questions
+        own = (await storage.fold_of(connection, run, name)).facts.questions
         return [*own, *(id_ for child in await _agents_of_cell(connection, run) for id_ in asked_by(child))]
     return (step.wait.questions if step.status == "waiting" and step.wait is not None else None) or []
 
@@ -133,8 +157,8 @@ async def _agents_of_cell(connection: Connection, run: RunSnapshot) -> list[RunS
 
 async def _in_doubt(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]:
     """Return the steps of a cell's run with an unknown outcome: such a run does not pause for them."""
-    ((name, step),) = run.steps.items()
-    fold = await read_fold(connection, run.run, name, step.head, FoldCache())
+    (name,) = run.steps
+    fold = await storage.fold_of(connection, run, name)
     lives = await living_holder(connection, run) is not None
 
     def under_way(named: NamedStep) -> bool:
@@ -157,10 +181,7 @@ def _halt(run: str, halt: ResumeHalt) -> Waiting:
 async def _parked(connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot) -> Waiting | None:
     """Return what halts a step if it is not a call: a bound, or code that must change."""
     since = run.created
-    try:
-        closed = (await read_fold(connection, run.run, name, step.head, FoldCache())).closed_by
-    except JournalError:
-        closed = None  # its journal cannot be read, and that halts it
+    closed = (await storage.fold_of(connection, run, name)).closed_by
     over, error = step.over, None
     if closed is not None:
         since = closed.at
@@ -184,11 +205,9 @@ async def _parked(connection: Connection, run: RunSnapshot, name: str, step: Ste
     )  # fmt: skip
 
 
-async def _open_question(
-    connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot, id_: str
-) -> Question | None:
+async def _open_question(connection: Connection, run: RunSnapshot, name: str, id_: str) -> Question | None:
     """Return a question that a step waits for; None if it is answered, even if the step has not read the answer."""
-    facts = await facts_asking(connection, run, name, step, id_)
+    facts = await facts_asking(connection, run, name, id_)
     given = await inputs.get(connection, run.run, name, f"{inputs.ANSWER}{id_}")
     if (
         id_ in facts.answers
@@ -199,12 +218,12 @@ async def _open_question(
     return facts.questions.get(id_)
 
 
-async def facts_asking(connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot, id_: str) -> Facts:
+async def facts_asking(connection: Connection, run: RunSnapshot, name: str, id_: str) -> Facts:
     """Return the facts of the run that asks: the one that waits, or a sub-agent of it."""
     asking = run_of(id_.removeprefix(APPROVAL_PREFIX))
     if asking.startswith(f"{run.run}~"):
         return (await read_fold(connection, asking, AGENT_STEP, None, FoldCache())).facts
-    return (await read_fold(connection, run.run, name, step.head, FoldCache())).facts
+    return (await storage.fold_of(connection, run, name)).facts
 
 
 def _question(run: str, question: Question, until: str) -> Waiting:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import cast
 
-from agentbook.errors import FormatVersion, RunNotFound, UsageError
+from agentbook.errors import RunNotFound, UsageError
 from agentbook.failpoints import failpoint
 from agentbook.ids import new_claim_id, root_of
 from agentbook.jetstream.connection import Connection
@@ -140,9 +140,10 @@ async def ended_before(connection: Connection, instant: datetime) -> list[str]:
     """The runs that ended before an instant, the longest ended first."""
     found: list[tuple[str, str]] = []
     async for run in storage.every(connection):
-        at = _ended_at(await as_it_stands(connection, run))
-        if at is not None and datetime.fromisoformat(at) < instant:
-            found.append((at, run.run))
+        with storage.unless_unreadable(run.run):
+            at = _ended_at(await as_it_stands(connection, run))
+            if at is not None and datetime.fromisoformat(at) < instant:
+                found.append((at, run.run))
     return [run for _, run in sorted(found)]
 
 
@@ -164,12 +165,16 @@ async def prune(
         The ids of those runs.
     """
     old = await ended_before(connection, now - older_than)
-    if not dry_run:
-        for run in old:
+    if dry_run:
+        return old
+    gone: list[str] = []
+    for run in old:
+        with storage.unless_unreadable(run):
             await purge(connection, run)
+            gone.append(run)
             if purged is not None:
                 purged(run)
-    return old
+    return gone
 
 
 async def remove_values_without_run(connection: Connection, now: datetime) -> int:
@@ -190,11 +195,10 @@ async def remove_values_without_run(connection: Connection, now: datetime) -> in
 
 
 async def _is_known(connection: Connection, run: str) -> bool:
-    try:
+    with storage.unless_unreadable(run):
         current = await storage.load(connection, run)
-    except (FormatVersion, ValueError):
-        return True  # another version wrote it: it is a run all the same
-    return current is not None and current.snapshot.status != "purged"
+        return current is not None and current.snapshot.status != "purged"
+    return True  # it is a run all the same
 
 
 async def purge_journal(connection: Connection, run: str, step: str, *, deadline: float) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Generator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import cast
 
@@ -16,6 +17,7 @@ from agentbook import codec
 from agentbook.errors import (
     ConfigError,
     FormatVersion,
+    JournalError,
     JournalFull,
     JournalTruncated,
     JournalUnavailable,
@@ -32,7 +34,9 @@ from agentbook.jetstream.refusals import (
     WrongLastSequence,
 )
 from agentbook.jetstream.streams import JOURNAL, RUNS
+from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import filled, spilled, unspilled
+from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import Commit, decode
 from agentbook.runs.snapshots import VERSION, RunSnapshot
 
@@ -100,10 +104,36 @@ async def change(connection: Connection, run: str, changed: Callable[[RunSnapsho
     return None
 
 
-async def every(connection: Connection, after: int = 0) -> AsyncIterator[RunSnapshot]:
+async def fold_of(connection: Connection, run: RunSnapshot, name: str) -> Fold:
+    """Read the journal of a step, which must hold all that its snapshot knows of. Raises as `read_fold`."""
+    step = run.steps[name]
+    return await read_fold(connection, run.run, name, step.head, FoldCache(), step.accepted_seq)
+
+
+@contextmanager
+def unless_unreadable(run: str, found: dict[str, JournalError] | None = None) -> Generator[None]:
+    """Leave a block about one run of many if that run is damaged, or of another version: it must hide no other.
+
+    Args:
+        found: gets the error, by run; without it, the log does.
+    """
+    try:
+        yield
+    except (JournalUnavailable, JournalFull):
+        raise  # they are the server's, and would meet each run
+    except JournalError as error:
+        if found is None:
+            log.warning("run %s is left out: %s", run, error)
+        else:
+            found[run] = error
+
+
+async def every(
+    connection: Connection, after: int = 0, unreadable: dict[str, JournalError] | None = None
+) -> AsyncIterator[RunSnapshot]:
     """Each run that was saved `after` a sequence, once, as its newest snapshot has it; those of sub-agents too.
 
-    One that another version wrote is left out, and the log says so.
+    One that cannot be read is left out, as by `unless_unreadable`.
     """
     subject = connection.names.run("*")
     newest = await connection.last(RUNS, subject)
@@ -118,10 +148,8 @@ async def every(connection: Connection, after: int = 0) -> AsyncIterator[RunSnap
         # Any replica answers a read, and one may be behind: a run that was begun just now must be there.
         await asyncio.sleep(pause)
     for stored in found.values():
-        try:
-            yield decode_snapshot(stored.data, stored.subject.rpartition(".")[2])
-        except FormatVersion as error:
-            log.warning("left out: %s", error)
+        with unless_unreadable(run := stored.subject.rpartition(".")[2], unreadable):
+            yield decode_snapshot(stored.data, run)
 
 
 async def ids(connection: Connection) -> list[str]:
@@ -141,13 +169,19 @@ def decode_snapshot(data: bytes, run: str) -> RunSnapshot:
 
     Raises:
         FormatVersion: it was written by another version.
+        JournalError: it is no snapshot.
     """
-    fields = from_json(data)
-    if fields.get("v") != VERSION:
-        raise FormatVersion(
-            f"run {run} has format version {fields.get('v')!r}, this agentbook reads {VERSION}: upgrade it."
-        )
-    return RunSnapshot.model_validate(fields)
+    try:
+        fields = from_json(data)
+        if fields.get("v") == VERSION:
+            return RunSnapshot.model_validate(fields)
+    except (ValueError, AttributeError) as error:
+        raise JournalError(
+            f"the snapshot of run {run} cannot be read: upgrade agentbook if a newer one wrote it, or restore a backup."
+        ) from error
+    raise FormatVersion(
+        f"run {run} has format version {fields.get('v')!r}, this agentbook reads {VERSION}: upgrade it."
+    )
 
 
 async def save(

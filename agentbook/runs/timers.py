@@ -16,13 +16,13 @@ from typing import Protocol
 from weakref import WeakKeyDictionary
 
 from agentbook.clock import Clock, SystemClock
-from agentbook.errors import FormatVersion, JournalError
+from agentbook.errors import JournalError
 from agentbook.failpoints import failpoint
 from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.streams import RUNS, TIMERS
+from agentbook.jetstream.streams import TIMERS
 from agentbook.journal.records import timestamp
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
-from agentbook.runs.storage import decode_snapshot, store
+from agentbook.runs.storage import every, store
 from agentbook.runs.waking import Wake, timers_of
 
 log = logging.getLogger(__name__)
@@ -187,12 +187,10 @@ async def arm_timers(
 
 async def arm_all(connection: Connection) -> None:
     """Arm the timers of every run, where whoever had them has forgotten them with its process."""
-    async for stored in connection.read(RUNS, connection.names.run("*")):
-        with suppress(FormatVersion):
-            run = decode_snapshot(stored.data, stored.subject.rpartition(".")[2])
-            for name, step in run.steps.items():
-                for wake in timers_of(run, name, step, earlier=True):
-                    await waker_of(connection).arm(connection, wake)
+    async for run in every(connection):
+        for name, step in run.steps.items():
+            for wake in timers_of(run, name, step, earlier=True):
+                await waker_of(connection).arm(connection, wake)
 
 
 async def cancel_timers(connection: Connection, run: RunSnapshot) -> None:

@@ -375,6 +375,7 @@ class Execution:
             worker=self._worker,
             code=self._registration.code,
             head=dispatch.head,
+            accepted=dispatch.journal_seq,
             halting=self._registration.halting,
             reconcile=self._registration.reconcile,
             forced=dispatch.forced,

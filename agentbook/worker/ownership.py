@@ -116,9 +116,10 @@ class KnownCode:
             return
         self._sweep_at = 2 * len(self.runs)
         for run in list(self.runs):
-            current = await storage.load(connection, run) if run in self.runs else None
-            if current is not None and current.snapshot.ended:
-                self.runs.pop(run, None)
+            with storage.unless_unreadable(run):
+                current = await storage.load(connection, run) if run in self.runs else None
+                if current is not None and current.snapshot.ended:
+                    self.runs.pop(run, None)
         self._sweep_at = max(_SWEEP_FROM, 2 * len(self.runs))
 
 
