@@ -300,7 +300,7 @@ class Connection:
     async def ensure_consumer(
         self, stream: str, durable: str, *, filters: list[str], ack_wait: float, max_deliver: int = -1
     ) -> float:
-        """Create a durable pull consumer if there is none; never change one.
+        """Create a durable pull consumer if there is none, or a damaged one.
 
         Returns:
             Its ack wait in seconds, which may be another's choice.

@@ -7,6 +7,7 @@ supervisor.py.
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import os
 import socket
@@ -15,7 +16,7 @@ import sys
 import threading
 import time
 import weakref
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import cast
 
@@ -23,7 +24,7 @@ import agentbook
 from agentbook import errors, system
 from agentbook.errors import ConfigError, ServerError, StoreUnavailable, UsageError
 from agentbook.jetstream.messages import Target
-from agentbook.jetstream.server import Folder, end_orphan, find_server
+from agentbook.jetstream.server import Folder, end_orphan, explain, find_server
 from agentbook.jetstream.supervisor import LOST_RACE
 from agentbook.settings import Settings
 
@@ -31,6 +32,7 @@ Answer = dict[str, object]
 
 _START = 75.0
 _ANSWER = 10.0
+_AGAIN = 0.5
 
 # A supervisor outlives the book that started it: it gets what a process needs to run, no keys.
 _ENVIRONMENT = (
@@ -67,12 +69,14 @@ class Status:
 class Lease:
     """The right to an embedded server. It ends with `release`, or with this process.
 
-    If the supervisor itself is killed, the lease brings a new one up on the same port.
+    If the supervisor itself is killed, the lease brings a new one up, and tries for as long as that takes. It never
+    makes a folder, and joins no other book that has taken the place of its own.
 
     Attributes:
         dir: its folder.
         target: where the server is.
         supervisor_pid: the process that holds it.
+        trouble: why no server runs, and what to do; empty if nothing is known against it.
     """
 
     def __init__(self, settings: Settings, folder: Folder, held: socket.socket, answer: Answer) -> None:
@@ -97,27 +101,52 @@ class Lease:
         _close(self._socket)
 
     def _take(self, answer: Answer) -> None:
-        self.target = _target(answer)
+        self.target = replace(_target(answer), lease=self)
+        self.trouble = cast("str", answer["trouble"])
         self.supervisor_pid = cast("int", answer["keeper"])
 
     def _watch(self) -> None:
         while True:
-            bye = False
-            with contextlib.suppress(OSError), self._socket.makefile("rb") as lines:
-                bye = any("bye" in cast("Answer", json.loads(line)) for line in lines)
-            if bye or self._released.is_set():
-                return
-            try:
-                held, answer = _hold(self._settings, self._folder)
-            except (ServerError, ConfigError, OSError):
-                # Its book sees the connection stay down; the next open says why.
-                return
+            taken_down = self._listen()
             self._socket.close()
-            self._socket = held
-            self._take(answer)
+            while not self._released.is_set() and not self._hold_again(start=not taken_down):
+                self._released.wait(_AGAIN)
             if self._released.is_set():
-                _close(held)
+                _close(self._socket)
                 return
+
+    def _listen(self) -> bool:
+        """Take in what the supervisor says, until it has ended. Return whether a person has taken it down."""
+        with contextlib.suppress(OSError, ValueError), self._socket.makefile("rb") as lines:
+            for answer in map(json.loads, lines):
+                if "bye" in answer:
+                    self.trouble = f"the server in {self.dir} was stopped by `agentbook down`: `agentbook up` starts it"
+                    return True
+                self._take(answer)
+        return False
+
+    def _hold_again(self, *, start: bool) -> bool:
+        folder = self._folder
+        try:
+            if not folder.state_file.exists():
+                raise FileNotFoundError(errno.ENOENT, "")
+            if folder.read_state().get("password") != self.target.password:
+                folder.check()
+                raise StoreUnavailable(
+                    f"{folder.path} is not the folder that was opened: bring that one back, or open the book again"
+                )
+            if start and not folder.locked():
+                folder.check()
+                _spawn(self._settings, folder)
+            if (found := _lease(self._settings, folder)) is not None:
+                self._socket, answer = found
+                self._take(answer)
+                return True
+        except (ServerError, ConfigError) as error:
+            self.trouble = str(error)
+        except OSError as error:
+            self.trouble = explain(folder.path, error)
+        return False
 
     def forget(self) -> None:
         """In a forked child: the lease is the parent's, not ours to keep alive."""
@@ -148,6 +177,9 @@ def acquire(settings: Settings) -> Lease:
     """
     folder = Folder(settings.dir)
     held, answer = _hold(settings, folder)
+    if answer["trouble"]:
+        held.close()
+        raise StoreUnavailable(str(answer["trouble"]))
     return Lease(settings, folder, held, answer)
 
 
@@ -201,27 +233,32 @@ def down(settings: Settings, *, force: bool = False) -> bool:
     return True
 
 
-def _hold(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer]:
-    """A socket that holds a lease, and what the supervisor said."""
+def _lease(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer] | None:
+    """A socket that holds a lease, and what the supervisor said; None if none answers."""
     asked: Answer = {
         "op": "lease",
         "pid": os.getpid(),
         "durability": settings.durability,
         "grace": settings.server_grace,
     }
+    found = _ask(folder, asked)
+    if found is None or "keeper" in found[1]:
+        return found
+    held, answer = found
+    held.close()
+    raise ConfigError(
+        f"the server in {folder.path} runs with durability {answer.get('durability')!r}, "
+        f"not {settings.durability!r}: use the same, or another dir, or take it down first"
+    )
+
+
+def _hold(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer]:
+    """The same, with a supervisor that is started if need be."""
     end = time.monotonic() + _START
     prepared = False
     while time.monotonic() < end:
-        found = _ask(folder, asked)
-        if found is not None:
-            held, answer = found
-            if "keeper" in answer:
-                return held, answer
-            held.close()
-            raise ConfigError(
-                f"the server in {folder.path} runs with durability {answer.get('durability')!r}, "
-                f"not {settings.durability!r}: use the same, or another dir, or take it down first"
-            )
+        if (found := _lease(settings, folder)) is not None:
+            return found
         if not prepared:
             folder.refuse_old_supervisor()
             folder.prepare()

@@ -7,6 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from agentbook.jetstream.embedded import Lease
 
 _STATUS = b"NATS/1.0 "
 _NEWLINES = str.maketrans("", "", "\r\n")
@@ -76,6 +80,7 @@ class Target:
         password: the user's password, or None.
         token: a token instead of user and password, or None.
         embedded: True if a supervisor of ours runs the server.
+        lease: knows where that server is by now, or why it does not run.
     """
 
     url: str
@@ -83,6 +88,7 @@ class Target:
     password: str | None = field(default=None, repr=False)
     token: str | None = field(default=None, repr=False)
     embedded: bool = False
+    lease: Lease | None = field(default=None, repr=False, compare=False)
 
     @property
     def servers(self) -> list[str]:

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, cast
 
+from agentbook.errors import StoreUnavailable
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import (
     CONSUMER_EXISTS,
@@ -260,9 +261,19 @@ async def ensure_consumer(
     try:
         answer = await api.call(f"CONSUMER.CREATE.{stream}.{durable}", body)
     except ApiError as error:
+        if "creating store" in str(error) or "unsupported" in str(error):
+            raise StoreUnavailable(
+                f"the server cannot use its state of consumer {durable} ({error}): if its disk can be written to, stop "
+                f"it, delete streams/{stream}/obs/{durable} in its store, and start it again. No run is lost by that"
+            ) from None
         if error.code not in CONSUMER_EXISTS:
             raise
         answer = await api.call(f"CONSUMER.INFO.{stream}.{durable}")
+        found = cast("Json", answer["config"])
+        if found.get("filter_subject") != config.get("filter_subject"):  # The server does not verify that file.
+            log.warning("consumer %s would get none of its messages, and is made anew", durable)
+            await _delete(api, stream, durable)
+            answer = await api.call(f"CONSUMER.CREATE.{stream}.{durable}", body)
     return cast("int", cast("Json", answer["config"])["ack_wait"]) / 1e9
 
 

@@ -4,6 +4,9 @@
 gone. nats-server does not lock its store, so it inherits a lock from its supervisor (`take_store`): whatever is killed,
 and whenever, the system keeps the store locked until that server has ended.
 
+**A server that runs can write.** After one failed write nats-server lives on, but takes no more until it is started
+again. So it is killed as soon as its log tells of one. The log is read from a pipe: on a bad day no file takes it.
+
 The supervisor imports it and must start quickly, so it imports the standard library only.
 """
 
@@ -23,7 +26,7 @@ import sys
 import tempfile
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
@@ -43,6 +46,18 @@ _NAME = f"nats-server{system.EXE}"
 LEAST_FREE = 16 * 1024 * 1024
 """Bytes below which a disk counts as full."""
 
+_LOG_BYTES = 4_000_000
+
+_CANNOT_WRITE = re.compile(
+    r"critical write error|disabling JetStream|will be DISABLED|no space left|not enough space|quota exceeded"
+    r"|jetstream[\\/].*(read-only file system|permission denied|operation not permitted)",
+    re.IGNORECASE,
+)
+_DAMAGED_CONSUMER = (
+    re.compile(r"(?:Error adding|Detected unsupported) consumer '\S+ > (\S+) > ([^']*)"),
+    re.compile(r"unmarshalling consumer metafile .*[\\/]([\w-]+)[\\/]+obs[\\/]+([\w-]+)[\\/]+meta"),
+)
+
 State = dict[str, object]
 
 
@@ -58,13 +73,16 @@ class Login:
     def recall(cls, state: State) -> Login:
         """The last supervisor's port and password, so that its clients find the server again."""
         port, password = state.get("port"), state.get("password")
-        if isinstance(port, int) and isinstance(password, str) and _free(port):
-            return cls(port, password)
+        if isinstance(port, int) and isinstance(password, str):
+            return cls(port if _free(port) else -1, password)
         return cls(-1, secrets.token_urlsafe(24))
 
 
 class NatsServer:
     """A nats-server in a folder. After its first start it keeps its port.
+
+    Attributes:
+        failure: the line of its log that it has ended with, or was killed for; empty if there is none.
 
     Args:
         ended: called on another thread each time that its process has ended.
@@ -81,7 +99,10 @@ class NatsServer:
         self._folder = folder
         self._durability = durability
         self._process: subprocess.Popen[bytes] | None = None
-        self._log_read = 0
+        self._store: os.stat_result | None = None
+        self._loaded = False
+        self._damaged: list[tuple[str, str]] = []
+        self.failure = ""
         self.login = Login.recall(folder.read_state())
 
     def move(self) -> None:
@@ -101,13 +122,23 @@ class NatsServer:
             ServerError: it does not start for another reason.
         """
         self.stop()
+        self._folder.check()
+        self._store = self._folder.mark_store()
+        self._launch()
+        if self._damaged:
+            self.stop()
+            for stream, consumer in self._damaged:
+                self._folder.remove_consumer(stream, consumer)
+            self._launch()
+
+    def _launch(self) -> None:
         self._folder.write_private(self._folder.config, self._configuration())
-        began = self._log_read = self._folder.log.stat().st_size if self._folder.log.exists() else 0
+        self.failure, self._loaded, self._damaged = "", False, []
         self._process = system.start_child(
             [self._binary, "-c", str(self._folder.config)],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
-            stderr=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
             locks=[self._store_lock],
         )
         self._watcher = threading.Thread(target=self._watch, args=(self._process,), daemon=True)
@@ -118,25 +149,26 @@ class NatsServer:
             with contextlib.suppress(OSError, ValueError, KeyError, IndexError):
                 url = cast("dict[str, list[str]]", json.loads(ports.read_bytes()))["nats"][0]
                 self.login = Login(int(url.rsplit(":", 1)[1]), self.login.password)
-                return
-            if self._process.poll() is not None:
-                raise self._why(began)
+                if self._loaded:
+                    return
+            if not self._watcher.is_alive():
+                raise self.why()
             time.sleep(0.005)
         self.stop()
         raise ServerError(f"nats-server did not listen within {_READY:g} s; see {self._folder.log}")
 
-    def ran_out_of_space(self) -> bool:
-        """True if its log says so since the last call."""
+    def lost_store(self) -> bool:
+        """True if the store that it was started on is not at its path any more."""
         try:
-            with self._folder.log.open("rb") as log:
-                if log.seek(0, os.SEEK_END) < self._log_read:
-                    self._log_read = 0  # It was rotated.
-                log.seek(self._log_read)
-                said = log.read()
+            return self._store is None or not os.path.samestat(self._store, self._folder.store.stat())
         except OSError:
-            return False
-        self._log_read += len(said)
-        return b"no space left on device" in said or b"not enough space on the disk" in said
+            return True
+
+    def kill(self) -> None:
+        """End it before it writes anything more."""
+        if self._process is not None:
+            self._process.kill()
+            self._watcher.join()
 
     def stop(self) -> None:
         """End it in order, or by force if that takes too long."""
@@ -152,8 +184,24 @@ class NatsServer:
                 left.unlink()
 
     def _watch(self, process: subprocess.Popen[bytes]) -> None:
+        assert process.stderr is not None
+        with process.stderr as log:
+            for line in log:
+                self._read(process, line.decode("utf-8", "replace").strip())
+                self._folder.append_to_log(line)
         process.wait()
         self._ended()
+
+    def _read(self, process: subprocess.Popen[bytes], line: str) -> None:
+        if self.failure or " - cid:" in line:  # A line about a client quotes what any stranger has sent.
+            return
+        if "[FTL]" in line or ("[INF]" not in line and _CANNOT_WRITE.search(line)):
+            self.failure = re.split(r"\[[A-Z]{3}\] +", line, maxsplit=1)[-1]
+            process.kill()
+        elif "Listening for client connections" in line:
+            self._loaded = True
+        elif not self._loaded:
+            self._damaged += [found for pattern in _DAMAGED_CONSUMER for found in pattern.findall(line)]
 
     def _configuration(self) -> str:
         def quoted(path: Path) -> str:
@@ -161,31 +209,25 @@ class NatsServer:
 
         # `process`: the server's own default, a flush every two minutes.
         sync = "sync_interval: always" if self._durability == "disk" else ""
+        # Without `max_file_store`, the room that the disk has at this start would be the limit until the next one.
         return f"""# Written by agentbook at each start.
 listen: "127.0.0.1:{self.login.port}"
 authorization {{ user: "{self.login.user}", password: "{self.login.password}" }}
-jetstream {{ store_dir: {quoted(self._folder.path)}, {sync} }}
+jetstream {{ store_dir: {quoted(self._folder.path)}, max_file_store: 1000TB, {sync} }}
 ports_file_dir: {quoted(self._folder.path)}
-log_file: {quoted(self._folder.log)}
-logfile_size_limit: 4MB
-logfile_max_num: 2
 """
 
-    def _why(self, began: int) -> ServerError:
-        with contextlib.suppress(OSError):
-            with self._folder.log.open("rb") as log:
-                log.seek(began)
-                lines = log.read().decode("utf-8", "replace").splitlines()
-            fatal = next((line for line in reversed(lines) if "[FTL]" in line), "")
-            reason = fatal.partition("[FTL] ")[2]
-            if re.search("no space|not enough space", reason):
-                return StoreUnavailable(f"the disk of {self._folder.path} is full: free some space ({reason})")
-            if re.search("ermission denied|read-only|Access is denied", reason):
-                return StoreUnavailable(f"{self._folder.path} is read-only for nats-server: {reason}")
-            if "JetStream" in reason or "storage" in reason:
-                return StoreUnavailable(f"the store in {self._folder.path} cannot be used: {reason}")
-            if reason:
-                return ServerError(f"nats-server did not start: {reason}")
+    def why(self) -> ServerError:
+        """Return the error that says why it has ended."""
+        reason, path = self.failure, self._folder.path
+        if re.search("no space|not enough space|quota", reason):
+            return StoreUnavailable(f"the disk of {path} is full: free some space ({reason})")
+        if re.search("ermission denied|not permitted|read-only|Access is denied", reason):
+            return StoreUnavailable(f"{path} is read-only for nats-server: make it writable ({reason})")
+        if re.search("JetStream|storage|write error", reason):
+            return StoreUnavailable(f"the store in {path} cannot be used: check its disk ({reason})")
+        if reason:
+            return ServerError(f"nats-server did not start: {reason}")
         code = self._process.returncode if self._process else None
         return ServerError(f"nats-server ended at once (exit code {code}); see {self._folder.log}")
 
@@ -325,6 +367,7 @@ class Folder:
         self.lock_file = self.path / "supervisor.lock"
         self.state_file = self.path / "supervisor.json"
         self.store = self.path / "jetstream"
+        self._store_mark = self.store / ".keep"
         # The name of the supervisor's lock in version 0.1, so that no process of that version starts a second server.
         self.store_lock_file = self.path / "keeper.lock"
 
@@ -339,16 +382,57 @@ class Folder:
             ignored = self.path / ".gitignore"
             if not ignored.exists():
                 ignored.write_bytes(b"*\n")
-            with tempfile.TemporaryFile(dir=self.path) as probe:
-                probe.write(b"x" * 4096)
-            free = shutil.disk_usage(self.path).free
         except OSError as error:
             raise StoreUnavailable(explain(self.path, error)) from None
-        if free < LEAST_FREE:
-            raise StoreUnavailable(
-                f"the disk of {self.path} is full: {free / 1e6:.1f} MB are free, "
-                f"{LEAST_FREE / 1e6:.0f} MB are needed. Free some, or choose another folder with dir=…"
-            )
+        self.check()
+
+    def check(self) -> None:
+        """Prove that the folder has its store, if it ever had one, and can be written to. Raises as `prepare`."""
+        try:
+            if self.state_file.exists() and not (self._store_mark.exists() or any(self._in_streams("*/meta.inf"))):
+                raise StoreUnavailable(
+                    f"the store {self.store} is gone: bring it back, or restore a backup. "
+                    f"To begin with an empty book, delete {self.path}"
+                )
+            if (free := shutil.disk_usage(self.path).free) < LEAST_FREE:
+                raise StoreUnavailable(
+                    f"the disk of {self.path} is full: free some space "
+                    f"({free / 1e6:.1f} MB are free, {LEAST_FREE / 1e6:.0f} MB are needed)"
+                )
+            # A server that cannot open one file of a stream starts without that stream.
+            for path in (self.path, self.store, *self.store.rglob("*")):
+                if not os.access(path, os.R_OK | os.W_OK) and path.exists():
+                    raise StoreUnavailable(explain(path, OSError(errno.EACCES, "")))
+            with tempfile.TemporaryFile(dir=self.path) as probe:
+                probe.write(b"x" * 4096)
+        except OSError as error:
+            raise StoreUnavailable(explain(self.path, error)) from None
+
+    def mark_store(self) -> os.stat_result:
+        """Make the store recognisable, so that an empty folder in its place is not taken for it. Return its `stat`."""
+        self.store.mkdir(exist_ok=True, mode=0o700)
+        self._store_mark.touch(0o600)
+        return self.store.stat()
+
+    def remove_consumer(self, stream: str, name: str) -> None:
+        """Remove a consumer's damaged state. Its next user makes it anew; a message that comes twice does no harm."""
+        consumers = list(self._in_streams(f"{stream}/obs/*"))
+        # If it is the name that is damaged, it may be any of them.
+        for each in [each for each in consumers if each.name == name] or consumers:
+            shutil.rmtree(each)
+            self.append_to_log(f"agentbook: removed the damaged {each}; it is made anew\n".encode())
+
+    def _in_streams(self, pattern: str) -> Iterator[Path]:
+        return self.store.glob(f"*/streams/{pattern}")
+
+    def append_to_log(self, line: bytes) -> None:
+        """Add a line to the log, if the disk takes it. One earlier log is kept."""
+        with contextlib.suppress(OSError):
+            with open(self.log, "ab", opener=lambda path, flags: os.open(path, flags, 0o600)) as log:
+                log.write(line)
+                size = log.tell()
+            if size > _LOG_BYTES:
+                system.replace(self.log, self.log.with_suffix(".log.1"))
 
     def full(self) -> bool:
         """True while its disk has no room for a store."""
@@ -411,7 +495,9 @@ def explain(path: Path, error: OSError) -> str:
         at = next((str(part) for part in (path, *path.parents) if part.exists() and not part.is_dir()), str(path))
         return f"{at} is a file, not a folder: move it away, or choose another folder with dir=…"
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
-        return f"{path} is read-only for this user: make it writable, or choose another folder with dir=…"
+        return f"{path} is read-only for this user: make it writable (check its owner, its mode and the mount)"
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return f"the disk of {path} is full: free some space, or choose another folder with dir=…"
-    return f"{path} cannot be used: {error.strerror or error}. Choose another folder with dir=…"
+        return f"the disk of {path} is full: free some space"
+    if error.errno == errno.ENOENT:
+        return f"{path} is gone: bring it back. If you have moved or deleted it, open the book again"
+    return f"{path} cannot be used: {error.strerror or error}. Check its disk, or choose another folder with dir=…"

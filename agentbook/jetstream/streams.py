@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
-from agentbook.errors import ConfigError
+from agentbook.errors import ConfigError, StoreUnavailable
 from agentbook.ids import text_token
 from agentbook.jetstream.refusals import STREAM_EXISTS, STREAM_NOT_FOUND, ApiError, Json, Stored
 
@@ -234,7 +234,10 @@ async def _config(connection: Connection, stream: str) -> Json | None:
     except ApiError as error:
         if error.code == STREAM_NOT_FOUND:
             return None
-        raise
+        raise StoreUnavailable(
+            f"the server does not serve stream {stream} ({error}): see its log. If it names a consumer, stop the "
+            f"server, delete that one's folder in streams/{stream}/obs, and start it again. No run is lost by that"
+        ) from None
     return cast("Json", answer["config"])
 
 

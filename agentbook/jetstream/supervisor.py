@@ -1,7 +1,7 @@
 """The supervisor: the process that runs the embedded nats-server of one folder, for every book that is opened there.
 
-**What it does.** It starts the server and hands out its address. It restarts a server that died, on the same port, and
-one whose disk was full, once there is room again.
+**What it does.** It starts the server and hands out its address. It restarts a server that died, on the same port.
+While the store is gone or cannot be written to, none runs: it tells each lease why, and starts one as soon as it can.
 
 **A lease** is the right of a process to the server: an open connection to the supervisor, on loopback, made with a key
 that only the folder's user can read. It needs no heartbeat and never expires. The system closes the socket when its
@@ -9,7 +9,7 @@ process ends, so a process that is killed gives its lease back by dying. (The he
 `Delivery.in_progress` in reading.py.)
 
 **The server stops** when the last lease has been gone for the grace (the setting `server_grace`), on `agentbook down`
-or SIGTERM, and when the folder is deleted. The supervisor ends with it.
+or SIGTERM, and when the folder is gone. The supervisor ends with it. Except after `down`, the leases start another.
 
 ``python -m agentbook.jetstream.supervisor FOLDER BINARY DURABILITY GRACE`` detaches itself and prints one line of JSON
 when the server listens, or why it does not. Only the standard library is imported here, so that this takes a tenth of
@@ -32,18 +32,18 @@ from pathlib import Path
 from typing import cast
 
 from agentbook import system
-from agentbook.errors import ServerError
-from agentbook.jetstream.server import Folder, NatsServer
+from agentbook.errors import ServerError, StoreUnavailable
+from agentbook.jetstream.server import Folder, NatsServer, explain
 
 LOST_RACE = "another supervisor has the folder"
 
-_CHECK = 2.0
-"""Seconds after which it looks, at the latest, whether the folder is still there and the disk is full."""
+_CHECK = 0.2
+"""Seconds after which it looks, at the latest, whether the store is still there. A server does not notice."""
 
 _FIRST_LEASE = 5.0
 """Seconds that the process that started it has for its lease, in addition to the grace: a busy machine is slow."""
 
-_LONGEST_PAUSE = 5.0
+_LONGEST_PAUSE = 1.0
 """Seconds between two tries to start a server that does not stay."""
 
 _TRIES_ON_PORT = 8
@@ -79,7 +79,7 @@ class Supervisor:
         self._pause = 0.0
         self._failures = 0
         self._trouble = ""
-        self._starved = False
+        self._taken_down = False
         self._stopping = False
         self._withdraw_port()  # that of a supervisor that was killed
         self._server = NatsServer(binary, folder, durability, self._wake_up)
@@ -114,21 +114,23 @@ class Supervisor:
                     self._read(self._clients[key.fd])
             for stranger in [client for client in self._clients.values() if client.pid is None][:-_MOST_STRANGERS]:
                 self._drop(stranger)
+            if self._server.lost_store():
+                self._server.kill()
             if not self._folder.owns(self._lock):
                 return
             self._revive()
-            self._make_room()
             if not self._leases() and time.monotonic() - self._unused_since >= self._grace:
                 return
 
     def close(self) -> None:
-        """End the server, tell the leases not to look for another, and leave nothing behind."""
+        """End the server, and leave nothing behind. After `down`, tell the leases not to start another."""
         # Closed first: a process that comes now finds nobody, and waits for the lock.
         self._withdraw_port()
         self._listener.close()
         self._server.stop()
         for client in list(self._clients.values()):
-            self._send(client, {"bye": True})
+            if self._taken_down:
+                self._send(client, {"bye": True})
             client.socket.close()
 
     def _withdraw_port(self) -> None:
@@ -166,37 +168,40 @@ class Supervisor:
             return
         now = time.monotonic()
         if self._retry_at is None:
+            if self._server.failure and not self._trouble:
+                self._pause = _LONGEST_PAUSE
+                self._tell(str(self._server.why()))
             self._retry_at = now + self._pause
             self._pause = min(_LONGEST_PAUSE, self._pause * 2 + 0.1)
-        if now < self._retry_at:
-            return
+        if now >= self._retry_at:
+            self._restart()
+
+    def _restart(self) -> None:
         self._retry_at = None
-        self._restarts += 1
         try:
-            self._server.start()
-        except (ServerError, OSError) as error:
-            self._trouble = str(error)
+            self.start()
+        except OSError as error:
+            self._server.stop()
+            self._tell(explain(self._folder.path, error))
+        except StoreUnavailable as error:
+            self._tell(str(error))
+        except ServerError as error:
+            self._tell(str(error))
             self._failures += 1
             if self._failures % _TRIES_ON_PORT == 0:
-                # Another program has the port. On a new one at least the books that are opened from now on find it.
                 self._server.move()
         else:
-            self._pause, self._failures, self._trouble = 0.0, 0, ""
-            self._save()
+            self._pause, self._failures = 0.0, 0
+            self._restarts += 1
+            self._tell("")
 
-    def _make_room(self) -> None:
-        """Restart a server whose disk was full, once there is room.
-
-        A stream that met a full disk refuses every later write, without an answer, until it is loaded anew.
-        """
-        if self._server.ran_out_of_space():
-            self._starved = True
-            self._trouble = f"the disk of {self._folder.path} is full: free some space"
-        if self._starved and not self._folder.full():
-            self._starved = False
-            self._trouble = ""
-            self._server.stop()
-            self._revive()
+    def _tell(self, trouble: str) -> None:
+        """Tell the leases why no server runs; or, with no trouble, where it does."""
+        if trouble != self._trouble:
+            self._trouble = trouble
+            for client in self._clients.values():
+                if client.pid is not None:
+                    self._send(client, self._status())
 
     def _save(self) -> None:
         self._folder.write_state(
@@ -248,6 +253,8 @@ class Supervisor:
     def _answer(self, client: _Client, asked: dict[str, object]) -> None:
         if not secrets.compare_digest(str(asked["key"]), self._key):
             raise ValueError("not the key of this folder")
+        if self._trouble and asked["op"] != "down" and self._folder.owns(self._lock):
+            self._restart()  # Whoever asks may have mended it just now.
         if asked["op"] == "lease":
             wanted = asked["durability"]
             if wanted != self._durability:
@@ -259,7 +266,7 @@ class Supervisor:
             if self._leases() and not asked.get("force"):
                 self._send(client, {"in_use": self._leases()})
                 return
-            self._stopping = True
+            self._stopping = self._taken_down = True
         self._send(client, self._status())
 
     def _status(self) -> dict[str, object]:

@@ -137,6 +137,7 @@ class Transport:
         self._tries = len(target.servers)
         if target.url.startswith("ws"):
             speak_websockets()
+        self.target = target
         try:
             await self._client.connect(
                 target.servers,
@@ -293,6 +294,9 @@ class Transport:
                 raise _GiveUp
             return
         log.debug("nats: %s", error)
+        if (lease := self.target.lease) is not None and lease.target != self.target and not self.closed:
+            self.target = lease.target  # Another program has taken the server's port.
+            self._client.set_server_pool(self.target.servers)
         self._on_error(str(error))
 
     async def _disconnected(self) -> None:

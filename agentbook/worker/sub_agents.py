@@ -329,7 +329,7 @@ class SubAgents:
             halting = agent.transactional if child.saga else agent.halting
         request = replace(
             above.request, place=Place(child.run, AGENT_STEP, step.iteration, step.attempt), head=step.head,
-            code=agent.code if agent is not None else child.code or "",
+            accepted=step.accepted_seq, code=agent.code if agent is not None else child.code or "",
             # A pause settles its dispatch, and a child may go on after one while its parent has not paused.
             dispatch=above.request.dispatch + step.dispatch - 1,
             halting=halting,

@@ -4,14 +4,18 @@ import asyncio
 import contextlib
 import os
 import re
+import shutil
+import socket
+import subprocess
 import sys
 
 import pytest
 from nats_servers import NatsServer
 from processes import python, wait_until
 
+import agentbook
 from agentbook import system
-from agentbook.errors import StoreUnavailable
+from agentbook.errors import RunWaiting, StoreUnavailable
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import Ack, StreamFull, Undecided
@@ -166,3 +170,100 @@ time.sleep(600)
         with pytest.raises(StoreUnavailable, match="in use by another server"):
             embedded.acquire(Settings(dir=place))
     wait_until(lambda: not Folder(place).locked())
+
+
+@agentbook.workflow()
+async def order(run, _):
+    return await run.ask("pay", "Pay?", bool)
+
+
+def asking(book):
+    run = book.start(order, None, run_id="order")
+    with pytest.raises(RunWaiting):
+        run.wait(30, until="pause")
+    return run
+
+
+@contextlib.contextmanager
+def opened(place):
+    settings = Settings(dir=place, durability="process", server_grace=0.2, ack_wait=1)
+    try:
+        with agentbook.open(settings=settings) as book:
+            yield book
+    finally:
+        embedded.down(settings, force=True)
+
+
+@contextlib.contextmanager
+def immutable(place):
+    """Not even the log can be written, and not even by root."""
+    if not shutil.which("chattr") or subprocess.run(["chattr", "+i", place], capture_output=True).returncode:
+        pytest.skip("this machine does not let us make a folder immutable")
+    try:
+        subprocess.run(["chattr", "-R", "+i", place], check=False)
+        yield
+    finally:
+        subprocess.run(["chattr", "-R", "-i", place], check=True)
+
+
+@contextlib.contextmanager
+def away(place):
+    if os.name == "nt":
+        pytest.skip("Windows moves no folder that is in use")
+    aside = place.rename(place.with_name("aside"))
+    yield
+    assert not place.exists(), "an empty one has taken its place"
+    aside.rename(place)
+
+
+@pytest.mark.parametrize(
+    ("bad_day", "part", "said", "killed"),
+    [(immutable, "", "read-only", False), (away, "jetstream", "is gone", True), (away, "", "is gone", False)],
+)
+def test_an_open_book_knows_why_its_server_cannot_serve_and_comes_back_with_it(tmp_path, bad_day, part, said, killed):
+    with opened(place := tmp_path / "book") as book:
+        run, lease = asking(book), book.target.lease
+        with bad_day(place / part):
+            book.service.call(book.connection.send, book.connection.names.memo("r", "s"), b"1")
+            wait_until(lambda: said in lease.trouble and not book.connection.connected)
+            if place.exists():
+                with pytest.raises(StoreUnavailable, match=said):
+                    embedded.acquire(book.settings)
+            if killed:
+                lease.trouble = ""
+                system.kill(lease.supervisor_pid)
+                wait_until(lambda: said in lease.trouble)
+        run.answer("pay", True)
+        assert run.wait(30) is True
+
+
+def test_an_open_book_joins_no_other_in_its_place_and_follows_its_server_to_another_port(tmp_path):
+    with opened(place := tmp_path / "book") as book:
+        run, lease = asking(book), book.target.lease
+        with away(place):
+            wait_until(lambda: "is gone" in lease.trouble)
+            with opened(place):
+                wait_until(lambda: "not the folder that was opened" in lease.trouble)
+            shutil.rmtree(place)
+            stranger = socket.socket()
+            stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            stranger.bind(("127.0.0.1", int(book.target.url.rpartition(":")[2])))
+            stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
+        with stranger:
+            run.answer("pay", True)
+            assert run.wait(30) is True
+            assert lease.target.url != book.target.url
+
+
+def test_the_damaged_state_of_workers_and_engines_is_made_anew(tmp_path):
+    with opened(tmp_path) as book:
+        asking(book)
+    (state,) = tmp_path.rglob("obs/w-order/o.dat")
+    state.write_bytes(b"damaged!")
+    for consumer, old, new in (("engine", b"ack_wait", b"ack_wbit"), ("engine-inputs", b"input.", b"inqut.")):
+        (meta,) = tmp_path.rglob(f"obs/{consumer}/meta.inf")
+        meta.write_bytes(meta.read_bytes().replace(old, new))
+    with opened(tmp_path) as book:
+        run = asking(book)
+        run.answer("pay", True)
+        assert run.wait(20) is True
