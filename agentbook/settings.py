@@ -30,7 +30,7 @@ class Settings:
         namespace: prefix of every stream, bucket, subject and consumer name; None for none.
         ack_wait: seconds without a heartbeat after which a task is delivered to another worker.
         heartbeat: seconds between heartbeats; None means a third of `ack_wait`.
-        append_deadline: seconds for which an undecided append is tried again.
+        append_deadline: seconds for which a call such as `start` waits for the server. Runs wait without a limit.
         restart_limit: claims in a row without progress after which a run halts (1 to 1000).
         max_calls: calls within one iteration.
         loop_state_max_bytes: state of a handler without a journal, in bytes.

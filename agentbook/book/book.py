@@ -8,14 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import concurrent.futures
 import contextlib
+import logging
 import os
 import sys
 import threading
+import time
 import warnings
 from abc import abstractmethod
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -40,7 +43,9 @@ from agentbook.ids import check_any_run_id, new_claim_id
 from agentbook.jetstream.connection import Connection, connect, parse
 from agentbook.jetstream.messages import Message, Target
 from agentbook.journal.redaction import Redactor
+from agentbook.journal.writer import Writer
 from agentbook.models.model import answers_are
+from agentbook.notices import tell
 from agentbook.runs import control, storage
 from agentbook.runs.consumer import DeadLetter, dead_letters, replay_dead
 from agentbook.runs.engine import Engine
@@ -54,20 +59,24 @@ from agentbook.views.untrusted_text import gist, visible
 from agentbook.views.words import instant, still_waits
 from agentbook.worker.execution import TAKEN
 from agentbook.worker.turn import Loops
-from agentbook.worker.worker import Worker
+from agentbook.worker.worker import Worker, wait_for_stop
 
 if TYPE_CHECKING:
     from agentbook.jetstream.embedded import Lease
     from agentbook.views.costs import Costs
     from agentbook.views.dashboard import RunLine
 
+log = logging.getLogger(__name__)
+
 _STOP_SECONDS = 5.0
 _FREE_SECONDS = 1.0
-_LEAVE_SECONDS = 2.0
 
 
 open_books: list[Book] = []
 """Open books, oldest first. They are held here: a book nobody keeps a name for works on, and `current` finds it."""
+
+_lingering: dict[Book, concurrent.futures.Future[None]] = {}
+"""Closed books that still have results to store, each with the end of that work."""
 
 _LINES = 25
 
@@ -146,6 +155,7 @@ class Book(InCells, Starting, Showing):
         self._with_engine = engine
         self._waker = waker
         self._closed = False
+        self._last_writers: list[Writer] = []
         self._closing = threading.Lock()
         self._started = WeakKeyDictionary()
         self.redactor = Redactor(settings.secrets)
@@ -163,6 +173,8 @@ class Book(InCells, Starting, Showing):
     async def _open(self) -> None:
         self.connection = await connect(self.target, self.settings, provision=True)
         self._user_connection = await asyncio.wrap_future(self.user.submit(connect(self.target, self.settings)))
+        self._user_connection.api.outages = self.connection.outages
+        self._outages = asyncio.create_task(self.connection.outages.watch(), name="outages")
         if self._waker is not None:
             use(self.connection, self._waker)
             use(self._user_connection, self._waker)
@@ -347,6 +359,8 @@ class Book(InCells, Starting, Showing):
     def close(self) -> None:
         """Stop working, give back what is held, and let go of the server.
 
+        Results that the server cannot take now are stored in the background, once it can.
+
         Raises:
             UsageError: called inside a tool or a handler.
         """
@@ -359,26 +373,48 @@ class Book(InCells, Starting, Showing):
             self._closed = self.service.closing = True
             if self in open_books:
                 open_books.remove(self)
-            self._wait_briefly(self._stop())
-            opened = hasattr(self, "_user_connection")
-            self.user.close(self._user_connection.close if opened else None, timeout=_FREE_SECONDS)
-            self.service.close()
-            if self._lease is not None:
-                self._lease.release()
-
-    def _wait_briefly(self, work: Coroutine[Any, Any, None]) -> None:
-        with contextlib.suppress(TimeoutError):
+            self._last_writers = self._writers()
+            stopping = self.service.submit(self._stop())
             # Bounded: a server that does not answer must not keep the caller either.
-            self.service.submit(work).result(_STOP_SECONDS)
+            if concurrent.futures.wait([stopping], _STOP_SECONDS).done or not (runs := self.unrecorded):
+                self._shut(stopping, 0)
+                return
+            tell(log, f"the book is closed, but goes on trying to store what it knows of {_named(runs)}.")
+            _lingering[self] = stopping
+            with contextlib.suppress(RuntimeError):  # Python is ending, and starts no thread: `_close_all` waits
+                threading.Thread(target=self._shut, args=(stopping, None), name="agentbook-close", daemon=True).start()
+
+    @property
+    def unrecorded(self) -> list[str]:
+        """The runs of which only this process knows how a call ended: the server has not stored it yet."""
+        return sorted({writer.place.run for writer in self._last_writers or self._writers() if writer.knows_more})
+
+    def _writers(self) -> list[Writer]:
+        if not hasattr(self, "cells"):
+            return []
+        cells = list(self.cells.held.values())
+        return self.worker.writers() + [writer for cell in cells for writer in cell.turn.writers()]
+
+    def _shut(self, stopping: concurrent.futures.Future[None], timeout: float | None) -> None:
+        with contextlib.suppress(TimeoutError):
+            stopping.result(timeout)
+        opened = hasattr(self, "_user_connection")
+        self.user.close(self._user_connection.close if opened else None, timeout=_FREE_SECONDS)
+        self.service.close()
+        if self._lease is not None:
+            self._lease.release()
+        self._last_writers = []
+        _lingering.pop(self, None)
 
     async def _stop(self) -> None:
         if hasattr(self, "worker"):
             self._blockers.cancel()
+            leaving = [asyncio.wrap_future(self.user.submit(self.cells.close()))] if self.cells.held else []
             await self.worker.stop()
-            if self.cells.held:
-                with contextlib.suppress(TimeoutError):
-                    # Bounded: user code may block that loop, and the rest must be closed all the same.
-                    await asyncio.wait_for(asyncio.wrap_future(self.user.submit(self.cells.close())), _LEAVE_SECONDS)
+            if leaving:
+                # Bounded: user code may block that loop, and the rest must be closed all the same.
+                for refusing in await wait_for_stop(leaving, self._last_writers):
+                    refusing.cancel()
         if hasattr(self, "_engine_task"):
             await self._service_api.close()
             await self.engine.stop()
@@ -475,6 +511,18 @@ def _close_all() -> None:
     """Give running tasks back at exit, so that the next process need not wait for them."""
     for book in list(open_books):
         book.close()
+    began = time.monotonic()
+    for book, stopping in list(_lingering.items()):
+        seconds = book.settings.append_deadline
+        tell(log, f"waiting up to {seconds:g} s for the server before this process ends; Ctrl-C ends it now.")
+        with contextlib.suppress(KeyboardInterrupt):
+            concurrent.futures.wait([stopping], began + seconds - time.monotonic())
+        if runs := book.unrecorded:
+            tell(log, f"how a call of {_named(runs)} ended is not stored: `agentbook pending` may ask you later.")
+
+
+def _named(runs: list[str]) -> str:
+    return f"run {runs[0]}" if len(runs) == 1 else f"{len(runs)} runs ({gist(', '.join(runs), 200)})"
 
 
 _inherited: list[Book] = []
@@ -484,6 +532,7 @@ _inherited: list[Book] = []
 def _after_fork() -> None:
     _inherited.extend(open_books)
     open_books.clear()
+    _lingering.clear()
 
 
 system.after_fork(_after_fork)

@@ -20,6 +20,7 @@ from agentbook.book.outcome import info_of, until_over
 from agentbook.errors import RunNotFound
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
+from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.jetstream.transport import Subscription
 from agentbook.journal.payloads import filled_to_show
@@ -80,6 +81,7 @@ class Reader:
 
     async def next(self) -> Record | None:
         """The next record; None once there are no more."""
+        be_patient()
         if self._ended is None:
             self._ended = asyncio.create_task(self._last())
         if self._reading is None:
@@ -130,6 +132,7 @@ async def events(book: Book, run: str) -> AsyncGenerator[StreamEvent, None]:
 
 
 async def _open(book: Book, run: str) -> _Stream:
+    be_patient()
     if await storage.load(book.connection, run) is None:
         raise RunNotFound(f"there is no run {run!r} in this book")
     stream = _Stream(book, run)
@@ -165,6 +168,7 @@ class _Stream:
 
     async def next(self) -> StreamEvent | None:
         """The next event; None once there are no more."""
+        be_patient()
         while not self._events:
             if (token := self._token()) is not None:
                 return token

@@ -15,6 +15,7 @@ from agentbook import system
 from agentbook.book.loop_thread import process_kind
 from agentbook.book.outcome import outcome_of
 from agentbook.errors import AgentbookError
+from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.streams import JOURNAL, TASKS
 from agentbook.journal.records import FailedRequest, Record, StepAttempt, Timer, ToolIntent, decode
 from agentbook.notices import tell
@@ -48,6 +49,7 @@ _watched: set[object] = set()
 
 async def outcome_with_reasons(book: Book, run: str, known: set[str], *, until_pause: bool) -> object:
     """What a run comes to, as `outcome_of`; meanwhile it is said what holds it up, as `watch` does."""
+    be_patient()
     watching = asyncio.create_task(watch(book, run, known))
     try:
         async with book.worker.room_for_others(within_run(book.id)):

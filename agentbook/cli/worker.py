@@ -1,7 +1,7 @@
 """The command ``worker``: a process that works on the runs of a module's or notebook's agents, until it is stopped.
 
 The first SIGTERM or Ctrl-C lets the turns in hand finish, the second gives them back at once. A worker that cannot pull
-tasks for a while gives up, with exit code 1.
+tasks for a while gives up, with exit code 1; but not because the server is away, nor with results in its hands.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.book.code_loading import load_source
 from agentbook.cli.output import BAD_NEWS, Folder, Url, fail, say, settings_for, url_for
-from agentbook.errors import ConfigError
+from agentbook.errors import ConfigError, JournalUnavailable
 from agentbook.worker.registry import startables_in
 
 _TICK_SECONDS = 0.05
@@ -85,6 +85,11 @@ def worker(
             fail(given_up)
             raise typer.Exit(BAD_NEWS)
         _drain(book, asked, drain, tell)
+        book.close()
+        if book.unrecorded and asked.times < 2:
+            fail("waiting until the server has stored the results in hand; stop again to give them up")
+        while book.unrecorded and asked.times < 2:
+            time.sleep(_TICK_SECONDS)
     tell(f"worker {os.getpid()} stopped")
 
 
@@ -117,7 +122,8 @@ def _watch(book: Book, asked: _Asked, broken: float, tell: Callable[[str], None]
         if book.connection.connected != connected:
             connected = not connected
             tell("connected again" if connected else "the server does not answer; trying again")
-        if book.worker.broken_for > broken:
+        away = any(isinstance(error, JournalUnavailable) for error in book.worker.errors.values())
+        if book.worker.broken_for > broken and not away and not book.unrecorded:
             errors = "; ".join(f"{kind}: {error}" for kind, error in book.worker.errors.items())
             return f"this worker could not pull tasks for {broken:g} s. {errors}"
     return None

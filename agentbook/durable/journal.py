@@ -450,6 +450,11 @@ class Journal:
         """
         await self._runner.close_cut_calls()
 
+    async def record_known(self) -> None:
+        """Record what only this holder knows, before it gives the run back: results, and which calls never began."""
+        if self.writer.ended_by is None:
+            await self._runner.record_known()
+
     async def block(self, signals: Sequence[Paused]) -> Paused:
         """Pause for calls that cannot go on.
 

@@ -117,6 +117,11 @@ async def open_journal(
         )
         first = False
         _check_delivery(request, fold)
+        # A server that could not store its count of deliveries gives the same number out again.
+        before = fold.holder if parent is None else None
+        twin = before is not None and (before.dispatch, before.delivery) == (request.dispatch, request.delivery)
+        if before is not None and twin and held is not None and await held():
+            raise fenced_by(before)
         writer = Writer(
             connection, place, new_claim_id(), fold, deadline=limits.append_deadline, redactor=redactor or Redactor(),
             parent=parent,

@@ -44,6 +44,7 @@ from agentbook.journal import replay_rules
 from agentbook.journal.error_outcomes import why_unknown
 from agentbook.journal.fold import DIED, PastCall
 from agentbook.journal.halts import Halted, unpaused_halt
+from agentbook.journal.named_records import NamedRecords
 from agentbook.journal.records import Interruption, Replay, Resolution, ToolIntent, ToolPartial, ToolResult
 from agentbook.journal.replay_rules import denial_of
 from agentbook.journal.tool_results import append_result, cut_outcome, denied_result, error_info, resolved_result
@@ -107,10 +108,22 @@ class ToolRunner:
                 continue
             if intent.claim != self._writer.claim and intent.seq not in self._begun:
                 continue
-            fields = {"position": call.position, "intent": intent.seq, **cut_outcome(intent.replay, call.partial, by)}
+            declared = intent.replay if intent.seq in self._begun else "safe"  # what never began has no effect
+            fields = {"position": call.position, "intent": intent.seq, **cut_outcome(declared, call.partial, by)}
             denied = denial_of(self._writer.fold.facts, intent)
             ended = denied_result(call.position, intent.seq, denied) if denied else ToolResult.model_validate(fields)
             await append_result(self._writer, ended, intent.name)
+
+    async def record_known(self) -> None:
+        """As `Journal.record_known`."""
+        writer = self._writer
+        await writer.decide_pending()
+        for seq, call in list(writer.fold.intents.items()):
+            intent = call.intent
+            if intent is None or intent.claim != writer.claim or seq in self._begun or not call.open:
+                continue
+            if intent.replay == "unsafe" and denial_of(writer.fold.facts, intent) is None:
+                await NamedRecords(writer).store_resolution(seq, happened=False, value=None, by="its holder")
 
     def recorded(self, call: ToolCall) -> JsonValue:
         """A call's input as its intent holds it: a replay compares like with like."""
@@ -156,7 +169,6 @@ class ToolRunner:
             case replay_rules.RunAgain(key, intent) if intent is not None:
                 # No record comes before the tool starts, whose refusal would tell that a newer claim took over.
                 await self._writer.confirm_held()
-                self._begun.add(intent)
                 return await self._run(position, execution, key, intent, "re-ran", slots)
             case replay_rules.RunAgain(key, _) | replay_rules.RunNow(key):
                 intent = await self._intend(position, execution, key)
@@ -202,6 +214,7 @@ class ToolRunner:
         self, position: int, execution: PreparedCall, key: str, intent: int, how: How, slots: asyncio.Semaphore | None
     ) -> ToolOutcome | Blocked:
         name, place = execution.call.name, self._writer.place
+        self._begun.add(intent)
         ended = False
 
         async def emit(chunk: object) -> None:

@@ -28,6 +28,7 @@ from agentbook.errors import ConfigError, JetStreamDisabled, ServerError, Server
 from agentbook.ids import text_token
 from agentbook.jetstream import reading
 from agentbook.jetstream.messages import Message, Target
+from agentbook.jetstream.outages import Outages, is_patient
 from agentbook.jetstream.reading import Delivery, Puller, follow
 from agentbook.jetstream.refusals import (
     CONSUMER_NOT_FOUND,
@@ -40,6 +41,7 @@ from agentbook.jetstream.refusals import (
     NotConnected,
     PermissionDenied,
     Stored,
+    StreamFull,
     Undecided,
 )
 from agentbook.jetstream.requests import Api, Requests
@@ -84,7 +86,7 @@ class Connection:
         self._transport = transport
         self._requests = requests
         folder = Folder(settings.dir) if target.embedded else None
-        self.api = Api(transport, requests, settings.append_deadline, folder)
+        self.api = Api(transport, requests, settings.append_deadline, Outages(transport, settings.ack_wait), folder)
         self.names = Names(settings.namespace)
         self.settings = settings
         self.url = target.url
@@ -112,6 +114,17 @@ class Connection:
     @property
     def connected(self) -> bool:
         return self._transport.connected
+
+    @property
+    def outages(self) -> Outages:
+        """What its book has noticed of outages."""
+        return self.api.outages
+
+    @property
+    def server_life(self) -> str:
+        """What a single server is known by until it is started again; empty for a cluster."""
+        server = self._transport.info
+        return "" if "cluster" in server else str(server.get("server_id"))[-8:]
 
     @property
     def server_info(self) -> Mapping[str, object]:
@@ -158,7 +171,7 @@ class Connection:
         headers: Mapping[str, str] | None = None,
         deadline: float | None = None,
     ) -> Ack:
-        """Publish the same message again, with back-off, until the server decides.
+        """Publish the same message again, with back-off, until the server decides. A patient task waits for room too.
 
         A lost ack followed by a repeat with `expect` ends in `WrongLastSequence`: the caller
         recognises its own message (journal/README.md, Append).
@@ -170,11 +183,15 @@ class Connection:
         deadline = self.settings.append_deadline if deadline is None else deadline
         merged = _headers(expect, msg_id, ttl, headers)
         last = Undecided("the connection is closed")
-        async for left in self.api.tries(deadline):
+        async for left in (tries := self.api.tries(deadline)):
             try:
                 return await self.api.publish(subject, data, merged, min(5.0, left))
             except Undecided as undecided:
-                last = undecided
+                last = tries.error = undecided
+            except StreamFull as full:
+                if not is_patient():
+                    raise
+                tries.error = StreamFull(f"no room on {subject} ({full}): purge ended runs or raise the stream's limit")
         if hint := self.api.hint():
             raise Undecided(f"{last}{hint}", last.code) from last
         raise last

@@ -26,6 +26,8 @@ NOT_ENABLED = (10076, 10039)
 STREAM_EXISTS = 10058
 STREAM_NOT_FOUND = 10059
 CONSUMER_EXISTS = (10148, 10105)
+OUT_OF_SERVICE = (*NOT_ENABLED, 10118, 10194)
+"""JetStream is off, or a stream is offline: what a server answers that cannot use its store."""
 
 # These answer a publish, and `refusal` says what they mean.
 _SEQUENCE = (10071, 10164)

@@ -1,8 +1,8 @@
 """Requests to the server, and their replies over one inbox.
 
 A request ends as soon as its outcome is known: with the reply, with a refusal, or undecided when the connection drops.
-`Api` asks JetStream, and repeats what is undecided with back-off until a deadline. What the answers mean stands in
-refusals.py.
+`Api` asks JetStream, and repeats what is undecided with back-off until a deadline, which a patient task does not have
+(outages.py). What the answers mean stands in refusals.py.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ import asyncio
 import contextlib
 import itertools
 import json
+import math
 import random
 import re
+import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
 from typing import TypeVar, cast
@@ -21,8 +23,11 @@ from pydantic_core import from_json
 
 from agentbook.errors import JournalUnavailable
 from agentbook.jetstream.messages import Message
+from agentbook.jetstream.outages import Outages, is_patient
 from agentbook.jetstream.refusals import (
     NOT_ENABLED,
+    OUT_OF_SERVICE,
+    STREAM_NOT_FOUND,
     Ack,
     ApiError,
     Json,
@@ -36,6 +41,12 @@ from agentbook.jetstream.server import Folder
 from agentbook.jetstream.transport import Transport
 
 _DENIED = re.compile(r"permissions violation for (publish|subscription) to \"([^\"]+)\"", re.IGNORECASE)
+
+_LOOK_AGAIN = 2.0
+"""Seconds after which a patient request without a connection notes that it still waits."""
+
+_OVERSLEPT = 6.0
+"""Seconds beyond its deadline from which a request has not been trying: its process stood still."""
 
 T = TypeVar("T")
 
@@ -187,8 +198,11 @@ class Requests:
 class Api:
     """JetStream requests, each tried until it is decided or its deadline has passed."""
 
-    def __init__(self, transport: Transport, requests: Requests, deadline: float, folder: Folder | None = None) -> None:
+    def __init__(
+        self, transport: Transport, requests: Requests, deadline: float, outages: Outages, folder: Folder | None = None
+    ) -> None:
         self._transport = transport
+        self.outages = outages
         self._folder = folder
         self._requests = requests
         self._deadline = deadline
@@ -205,7 +219,9 @@ class Api:
         answer = json_object(reply.data)
         if "error" in answer:
             code, error, text = error_in(answer)
-            if code == 503 and error not in NOT_ENABLED:
+            # A server that has started without its store knows no stream. Only INFO asks whether there is one.
+            away = error in OUT_OF_SERVICE or (error == STREAM_NOT_FOUND and ".INFO." not in operation)
+            if (code == 503 and error not in NOT_ENABLED) or (away and is_patient()):
                 raise Undecided(text, error)
             raise ApiError(text, error)
         return answer
@@ -229,13 +245,12 @@ class Api:
         Raises:
             JournalUnavailable: it was not decided before the deadline.
         """
-        last: Undecided | None = None
-        async for left in self.tries(self._deadline):
+        async for left in (tries := self.tries(self._deadline)):
             try:
                 return await ask(left)
             except Undecided as undecided:
-                last = undecided
-        raise JournalUnavailable(f"JetStream did not answer {what} in {self._deadline:g} s: {last}{self.hint()}")
+                tries.error = undecided
+        raise JournalUnavailable(f"JetStream did not answer {what} in {self._deadline:g} s: {tries.error}{self.hint()}")
 
     async def publish(self, subject: str, data: bytes, headers: Mapping[str, str] | None, timeout: float) -> Ack:
         """One try to store a message. Raises as `Connection.publish` does."""
@@ -257,37 +272,51 @@ class Api:
 
         While there is no connection it waits for one, and tries again as soon as it is back.
         """
-        return Tries(self._transport, deadline)
+        return Tries(self, self._transport, deadline)
 
 
 class Tries:
-    """The tries of `Api.tries`. No generator: one that is left early costs a task and a wake-up of the loop."""
+    """The tries of `Api.tries`. No generator: one that is left early costs a task and a wake-up of the loop.
 
-    def __init__(self, transport: Transport, deadline: float) -> None:
+    Attributes:
+        error: why the last one failed; set by the caller.
+    """
+
+    def __init__(self, api: Api, transport: Transport, deadline: float) -> None:
+        self.error: Exception | None = None
+        self._api = api
         self._transport = transport
         self._deadline = deadline
-        self._end = 0.0
+        self._began = 0.0
         self._pause = 0.02
 
     def __aiter__(self) -> Tries:
         return self
 
     async def __anext__(self) -> float:
-        now = asyncio.get_running_loop().time
-        if not self._end:
-            self._end = now() + self._deadline
+        if not self._began:
+            self._began = time.monotonic()
             return self._deadline
-        if (left := self._end - now()) > 0 and not self._transport.closed:
+        if (left := self._left()) > 0 and not self._transport.closed:
             if self._transport.up.is_set():
                 await asyncio.sleep(min(self._pause * random.uniform(0.7, 1.3), left))  # noqa: S311 - jitter, not a secret
                 self._pause = min(self._pause * 2, 1.0)
             else:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(left):
+                    async with asyncio.timeout(min(left, _LOOK_AGAIN)):
                         await self._transport.up.wait()
-            if (left := self._end - now()) > 0:
+            self._api.outages.failing(self._began, lambda: f"{self.error}{self._api.hint()}")
+            if (left := self._left()) > 0:
                 return left
         raise StopAsyncIteration
+
+    def _left(self) -> float:
+        if is_patient():
+            return math.inf
+        now = time.monotonic()
+        if now > self._began + self._deadline + _OVERSLEPT:
+            self._began = now
+        return self._began + self._deadline - now
 
 
 def json_object(data: bytes) -> Json:

@@ -268,9 +268,7 @@ class Blobs:
             Undecided: the server did not decide before the append deadline.
         """
         old = await self._described(name)
-        chunks = f"$O.{self._bucket}.C.{(identity := secrets.token_hex(11))}"
-        for start in range(0, len(data), _CHUNK):
-            await self._connection.publish_decided(chunks, data[start : start + _CHUNK])
+        identity = await self._put_chunks(data)
         description: Json = {
             "name": name,
             "bucket": self._bucket,
@@ -285,6 +283,21 @@ class Blobs:
         )
         if old is not None:
             await self._purge(f"$O.{self._bucket}.C.{old['nuid']}")
+
+    async def _put_chunks(self, data: bytes) -> str:
+        """Store the chunks of an object, each once. Returns the id that they lie under."""
+        starts = range(0, len(data), _CHUNK)
+        while True:
+            chunks = f"$O.{self._bucket}.C.{(identity := secrets.token_hex(11))}"
+            for start in starts:
+                await self._connection.publish_decided(
+                    chunks, data[start : start + _CHUNK], msg_id=f"{identity}.{start}"
+                )
+            # The server knows a repeat by its id for two minutes only: after a longer outage one may be there twice.
+            answer = await self._connection.api.call(f"STREAM.INFO.{self._stream}", {"subjects_filter": chunks})
+            if not data or cast("Json", answer["state"]).get("subjects") == {chunks: len(starts)}:
+                return identity
+            await self._purge(chunks)
 
     async def size(self, name: str) -> int | None:
         """How large an object is, in bytes; None if there is none."""

@@ -40,6 +40,8 @@ NATS_PY_PRIVATE = {
     "Client._pending_data_size": "goes with `_pending`",
     "Client._flush_pending": "overridden: every write of nats-py ends here, and would wait for the flusher",
     "Client._read_loop": "overridden: no hook sees the bytes of the server before the parser",
+    "Client._process_err": "overridden: after most errors of the server nats-py would never connect again",
+    "Client._process_op_err": "begins to connect again",
     "Client._transport": "leads to the socket's reader and writer",
     "Subscription._id": "a message on the socket names its subscription by this number",
     "Subscription._wait_for_msgs_task": "as `Client._subs`",
@@ -125,6 +127,7 @@ class Transport:
         self._on_error = on_error
         self._connecting: list[Exception] | None = []
         self._tries = 1
+        self.reconnect_pause = 0.0
         self.up = asyncio.Event()
         self.on_drop: set[Callable[[], None]] = set()
 
@@ -135,6 +138,7 @@ class Transport:
             ConnectFailed: each was tried once.
         """
         self._tries = len(target.servers)
+        self.reconnect_pause = 0.1 if target.embedded else 0.5
         if target.url.startswith("ws"):
             speak_websockets()
         self.target = target
@@ -148,7 +152,7 @@ class Transport:
                 dont_randomize=True,
                 connect_timeout=timeout,  # pyright: ignore[reportArgumentType] - a float serves
                 max_reconnect_attempts=-1,
-                reconnect_time_wait=0.1 if target.embedded else 0.5,  # pyright: ignore[reportArgumentType]
+                reconnect_time_wait=self.reconnect_pause,  # pyright: ignore[reportArgumentType]
                 ping_interval=10,
                 # A publish buffered while disconnected would be sent after its caller gave up.
                 pending_size=0,
@@ -236,10 +240,10 @@ class Transport:
         self._client.takers[subscription.id] = take
         return subscription
 
-    async def flush(self, timeout: float = 10) -> None:
-        """Wait until the server has seen everything sent so far, or the connection drops; at most `timeout` seconds."""
+    async def flush(self, timeout: float = 10) -> bool:
+        """Wait until the server has seen all that was sent. False after `timeout` seconds, or without a connection."""
         if not self.up.is_set() or not self._client.is_connected:
-            return  # no server would answer; what is subscribed is sent again with the connection
+            return False  # no server would answer; what is subscribed is sent again with the connection
         # Not nats-py's own `flush`, which also cancels its future when it gives up: in 2.16 the late pong then ends the
         # read loop.
         pong: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
@@ -257,6 +261,7 @@ class Transport:
             log.debug("flush", exc_info=True)
         finally:
             self.on_drop.discard(dropped)
+        return pong.done() and not pong.cancelled() and pong.exception() is None and pong.result()
 
     async def close(self) -> None:
         """Close and leave no task behind."""
@@ -427,6 +432,13 @@ class DirectClient(Client):
         pending, self._pending, self._pending_data_size = self._pending, [], 0
         if pending:
             to.writelines(pending)
+
+    async def _process_err(self, err_msg: str) -> None:
+        if self.is_connected and "permissions violation" not in err_msg:
+            log.info("the server ends the connection: %s", err_msg)
+            await self._process_op_err(errors.Error(err_msg))
+        else:
+            await super()._process_err(err_msg)
 
     async def _read_loop(self) -> None:
         # Once per connection, after its handshake. A WebSocket has no reader: there nats-py reads everything.

@@ -27,7 +27,9 @@ from agentbook.errors import (
 )
 from agentbook.failpoints import failpoint
 from agentbook.jetstream.connection import Connection
+from agentbook.jetstream.outages import impatiently, is_patient
 from agentbook.jetstream.refusals import (
+    ApiError,
     PermissionDenied,
     PublishError,
     Stored,
@@ -48,8 +50,16 @@ log = logging.getLogger(__name__)
 KEEPER = "Agentbook-Keeper"
 """The header of a pause that names the book whose process keeps the run's code: it is asked first to go on."""
 
+SERVER = "Agentbook-Server"
+"""The header of a claim that tells whether the server has been started again since (`Connection.server_life`)."""
+
 _OUTCOMES = frozenset({"model", "tool.partial", "tool.result", "step.value", "step.error", "saga.compensated"})
 """The kinds of records that tell of work which is done."""
+
+_RESULTS = _OUTCOMES - {"tool.partial"}
+
+_KNOWN_HERE_ONLY = _RESULTS | {"tool.intent", "step.attempt"}
+"""While such a record is on its way, only this process knows how its call ended, or that it has not begun."""
 
 _SMALLEST_MEMO = 32 * 1024
 """Bytes that an open reads in less time than a memo takes to be read and believed."""
@@ -137,6 +147,8 @@ class Writer:
         self._stored_at = -math.inf
         self._ended = ""
         self._pending: _Pending | None = None
+        self._left: tuple[tuple[Record, str], ...] = ()
+        self._telling = 0
         self._lock = asyncio.Lock()
         self._closing: asyncio.Event | None = None
 
@@ -150,13 +162,20 @@ class Writer:
         """What it is writing, or was when it was stopped; empty if nothing."""
         return "" if self._pending is None else self._pending.what
 
+    @property
+    def knows_more(self) -> bool:
+        """True while it knows something of a call that the journal does not hold yet. May be asked on any thread."""
+        pending = self._pending
+        undecided = pending is not None and pending.record.kind in _KNOWN_HERE_ONLY
+        return self.ended_by is None and bool(self._telling or self._left or undecided)
+
     def end(self, signal: Signal) -> Signal:
         """Keep the first signal that ends this writer; later calls raise it again."""
         self.ended_by = self.ended_by or signal
         return self.ended_by
 
     async def append(self, record: Record, *, what: str = "a record") -> Record:
-        """Store a record after everything this writer saw.
+        """Store a record after everything this writer saw. A patient task waits for an answer, and for room.
 
         Args:
             record: the record's own fields; its envelope is stamped here.
@@ -174,12 +193,24 @@ class Writer:
         """
         if (self._closing or self.parent) and record.kind not in _OUTCOMES:
             await self.held_back()
-        async with self._lock:
-            try:
-                await self._begin()
-                return await self._append(record, what)
-            except TailMoved:
-                raise self.end(await self.fenced_signal()) from None
+        self._telling += (tells := record.kind in _KNOWN_HERE_ONLY)
+        try:
+            async with self._lock:
+                try:
+                    await self._begin()
+                    return await self._append(record, what)
+                except TailMoved:
+                    raise self.end(await self.fenced_signal()) from None
+        except asyncio.CancelledError:
+            self._keep(record, what)
+            raise
+        finally:
+            self._telling -= tells
+
+    def _keep(self, record: Record, what: str) -> None:
+        """Keep a result whose caller was cancelled before it was sent: the next use of the writer stores it."""
+        if record.kind in _RESULTS and (self._pending is None or self._pending.record is not record):
+            self._left += ((record, what),)
 
     @contextmanager
     def closing(self) -> Generator[None]:
@@ -293,12 +324,13 @@ class Writer:
         fold.memo_size, fold.bytes_since_memo = len(data), 0
         try:
             if len(data) > self._connection.max_payload - _HEADERS:
-                blob = await store_value(
-                    self._connection, place.run, found.encode_fold(), "a memo", name=memo_name(place.step)
-                )
+                with impatiently():
+                    blob = await store_value(
+                        self._connection, place.run, found.encode_fold(), "a memo", name=memo_name(place.step)
+                    )
                 data = found.encode(blob)
             await self._connection.publish(self._connection.names.memo(place.run, place.step), data)
-        except (PublishError, PayloadTooLarge, JournalUnavailable) as error:
+        except (ApiError, PublishError, PayloadTooLarge, JournalUnavailable) as error:
             log.debug("no memo of run %s: %s", place.run, error)
 
     async def decide_pending(self) -> None:
@@ -327,6 +359,15 @@ class Writer:
         if self._pending is not None:
             # A cancelled caller left it undecided: its number belongs to it until it is decided.
             await self._decide(self._pending)
+        while self._left and not self._ended:
+            left = self._left[0]
+            try:
+                await self._append(*left)
+            except asyncio.CancelledError:
+                self._keep(*left)
+                raise
+            finally:
+                self._left = self._left[1:]
 
     async def _append(self, record: Record, what: str, ttl: str | None = None) -> Record:
         place = self.place
@@ -358,7 +399,10 @@ class Writer:
     async def _publish(self, pending: _Pending) -> int:
         """Send one record until it is decided; its sequence, or `TailMoved`."""
         last: PublishError | None = None
-        async for left in self._connection.api.tries(self._deadline):
+        headers = {KEEPER: self.keeper} if self.keeper and isinstance(pending.record, Pause) else None
+        if pending.n == 0:
+            headers = {SERVER: life} if (life := self._connection.server_life) else None
+        async for left in (tries := self._connection.api.tries(self._deadline)):
             try:
                 ack = await self._connection.publish(
                     self._subject,
@@ -366,36 +410,45 @@ class Writer:
                     expect=self.tail,
                     msg_id=f"{self.claim}.{pending.n}",
                     ttl=pending.ttl,
-                    headers={KEEPER: self.keeper} if self.keeper and isinstance(pending.record, Pause) else None,
+                    headers=headers,
                     timeout=min(5.0, left),
                 )
                 self._stored_at = asyncio.get_running_loop().time()
                 return ack.seq
             except WrongLastSequence as error:
-                last = error
+                last = tries.error = error
                 seq = await self._own_record(pending)
                 if seq is not None:
                     return seq
             except Undecided as error:
-                last = error
-            except StreamFull as error:
-                raise JournalFull(
-                    f"the journal has no room for {pending.what} of run {self.place.run} "
-                    f"({len(pending.data):,} bytes): purge ended runs (`agentbook purge RUN`) or raise the stream's "
-                    f"limit. The run goes on from here once there is room. The server said: {error}"
-                ) from None
+                last = tries.error = error
             except TooLarge as error:
                 raise PayloadTooLarge(pending.what, error.size, error.limit) from None
-            except PermissionDenied as error:
-                raise ConfigError(
-                    f"this connection may not publish to {self._subject}: give its user that permission. {error}"
-                ) from None
+            except PublishError as error:
+                tries.error = self._refusal(pending, error)
+                # Who may not even claim has nothing to lose, and leaves the task to a process that may.
+                if not is_patient() or (pending.n == 0 and isinstance(error, PermissionDenied)):
+                    raise tries.error from None
         last = last or Undecided("the connection is closed")
         code = f" (code {last.code})" if last.code else ""
         raise JournalUnavailable(
             f"the server did not decide {pending.what} of run {self.place.run} within {self._deadline:g} s{code}: "
             f"{last}. Nothing is guessed; the run is tried again when the server answers."
         )
+
+    def _refusal(self, pending: _Pending, error: PublishError) -> Exception:
+        """Return the error that says what to do about a refused record."""
+        if isinstance(error, StreamFull):
+            return JournalFull(
+                f"the journal has no room for {pending.what} of run {self.place.run} "
+                f"({len(pending.data):,} bytes): purge ended runs (`agentbook purge RUN`) or raise the stream's "
+                f"limit. The run goes on from here once there is room. The server said: {error}"
+            )
+        if isinstance(error, PermissionDenied):
+            return ConfigError(
+                f"this connection may not publish to {self._subject}: give its user that permission. {error}"
+            )
+        return error
 
     async def _own_record(self, pending: _Pending) -> int | None:
         """After a refusal: the sequence if our own record is the tail, None to try again, or `TailMoved`."""

@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from agentbook.errors import ConfigError, JournalFull, JournalUnavailable, UsageError
 from agentbook.jetstream.connection import Connection
@@ -159,6 +159,8 @@ class Consumer:
                 await self._process(run, delivery)
             except SERVERS_FAULT as error:
                 self.trouble[run] = error
+                # As a redelivery: the run may be saved by now, and its effects not done.
+                delivery = replace(delivery, delivered=max(delivery.delivered, 2))
                 log.warning("message %s of run %s waits for the server: %s", delivery.seq, run, error)
                 await nap(self._stopping, pause)
                 pause = min(pause * 2, _LONGEST_PAUSE)

@@ -27,6 +27,7 @@ from agentbook.errors import (
 from agentbook.failpoints import failpoint
 from agentbook.ids import check_any_run_id, check_name, check_run_id, root_of
 from agentbook.jetstream.connection import Connection
+from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import Commit, ErrorInfo, Overrun, Pause, Record, decode
@@ -527,6 +528,7 @@ async def take_up(connection: Connection, first: RunSnapshot, *, takeover: bool 
 
 async def until_free(connection: Connection, run: str, book: str) -> None:
     """Wait until a book can take up a cell's run: it has ended, or its holder has let it go or is dead."""
+    be_patient()
     missed = 0
     while missed < _MISSED_LOOKS:
         await asyncio.sleep(_LOOK_SECONDS)

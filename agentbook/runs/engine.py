@@ -155,9 +155,14 @@ class Engine:
     def _fetched(self) -> None:
         self._trouble = None
 
+    def _kills_engines(self, delivery: Delivery) -> bool:
+        """True for a message that was never settled, unless this engine has seen an outage, which explains that too."""
+        outages = self._connection.outages
+        return delivery.delivered > MAX_DELIVERED and not (outages.seen or outages.recent)
+
     async def _event(self, run: str, delivery: Delivery) -> None:
         """Settle one event. Raises only what the server is to blame for."""
-        if delivery.delivered > MAX_DELIVERED:
+        if self._kills_engines(delivery):
             await self._bury(run, delivery, "it was delivered again and again and never settled")
             return
         try:
@@ -180,11 +185,13 @@ class Engine:
 
     async def _timer(self, run: str, delivery: Delivery) -> None:
         """Settle one timer that fired. Raises only what the server is to blame for."""
-        if delivery.delivered > MAX_DELIVERED:
+        if self._kills_engines(delivery):
             await self._bury(run, delivery, "it was delivered again and again and never settled")
             return
         try:
             wake = Wake.decode(delivery.data)
+            while wake.purpose in ("timeout", "duration") and self._connection.outages.recent:  # noqa: ASYNC110
+                await asyncio.sleep(_AGAIN)  # its holder may have ended in time, and is given time to say so
             await self._happened(wake, again=delivery.delivered > 1)
             failpoint("after_wake", subject=wake.step)
         except SERVERS_FAULT:

@@ -14,13 +14,17 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 
 from agentbook.errors import JournalUnavailable
 from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.refusals import ShortRead
+from agentbook.jetstream.refusals import ShortRead, Stored
 from agentbook.jetstream.streams import JOURNAL, TASKS
 from agentbook.journal.records import FENCING, Claim, Commit, Pause, decode
+from agentbook.journal.writer import SERVER
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 
 SILENCE = 1.0
 """Seconds without an answer after which a holder counts as stalled."""
+
+ASK_AGAIN = 0.25
+"""Seconds between two questions for a holder that may be on its way back."""
 
 _TAKEN_SECONDS = 0.1
 """How long a worker that takes a task may need until it answers for it."""
@@ -104,11 +108,15 @@ async def living_holder(connection: Connection, run: RunSnapshot) -> str | None:
     """
     if run.book is None:
         return None
-    try:
-        answer = await connection.request(connection.names.book(run.book), b"", SILENCE)
-    except TimeoutError:
-        return "a process that does not answer"
-    return None if answer is None else answer.decode()
+    while True:
+        may_return = await _may_return(connection, run, next(iter(run.steps)))
+        try:
+            answer = await connection.request(connection.names.book(run.book), b"", SILENCE)
+        except TimeoutError:
+            return "a process that does not answer"
+        if answer is not None or not may_return:
+            return None if answer is None else answer.decode()
+        await asyncio.sleep(ASK_AGAIN)
 
 
 Holding = Literal["idle", "left alone", "on its way", "abandoned", "held"]
@@ -129,11 +137,29 @@ async def holding_of(connection: Connection, run: RunSnapshot, name: str) -> Hol
         return "idle"
     if step.status == "waiting":
         return "idle" if step.wait is None else "left alone"
-    if not await _claimed(connection, run.run, name, step):
+    if await open_claim(connection, run.run, name, step) is None:
         if step.head is None and isinstance(await ask_holder(connection, run.run, name), Holder):
             return "held"  # by a handler that has not opened a journal, and may never do so
         return "abandoned" if await _taker_died(connection, run, name) else "on its way"
-    return "abandoned" if await ask_holder(connection, run.run, name) is None else "held"
+    while True:
+        may_return = await _may_return(connection, run, name)
+        if await ask_holder(connection, run.run, name) is not None:
+            return "held"
+        if not may_return:
+            return "abandoned"
+        await asyncio.sleep(ASK_AGAIN)
+        if await open_claim(connection, run.run, name, step) is None:
+            return "held"  # it is back, and has ended its turn
+
+
+async def _may_return(connection: Connection, run: RunSnapshot, name: str) -> bool:
+    """Return whether a step has a holder that may be missing only because it has not reconnected yet."""
+    outages = connection.outages
+    if not (outages.recent or outages.newcomer):
+        return False
+    claim = await open_claim(connection, run.run, name, run.steps[name])
+    life = connection.server_life
+    return claim is not None and (outages.recent or claim.headers.get(SERVER, life) != life)
 
 
 async def _taker_died(connection: Connection, run: RunSnapshot, name: str) -> bool:
@@ -154,30 +180,30 @@ async def _taker_died(connection: Connection, run: RunSnapshot, name: str) -> bo
     return await connection.last(TASKS, task) is not None and await ask_holder(connection, run.run, name) is None
 
 
-async def _claimed(connection: Connection, run: str, name: str, step: StepSnapshot) -> bool:
-    """Return whether the newest claim is of the step's current dispatch and still open."""
+async def open_claim(connection: Connection, run: str, name: str, step: StepSnapshot) -> Stored | None:
+    """Return the newest claim, if it is of the step's current dispatch and still open."""
     subject = connection.names.journal(run, name)
     stored = await connection.last(JOURNAL, subject)
     if stored is None:
-        return False
+        return None
     tail = decode(stored.data, stored.seq)
     if isinstance(tail, Claim):
-        return tail.dispatch == step.dispatch
-    if isinstance(tail, Commit | Pause) or tail.kind in FENCING:
-        return False
+        return stored if tail.dispatch == step.dispatch else None
+    if isinstance(tail, Commit | Pause) or (tail.kind in FENCING and tail.n == 0):
+        return None
     # Any other record was written under the newest claim, and is its n-th: if no other run has written meanwhile,
     # that claim lies n before it.
     before = await connection.next(JOURNAL, subject, stored.seq - tail.n)
     claim = decode(before.data, before.seq) if before is not None else None
     if isinstance(claim, Claim) and claim.claim == tail.claim:
-        return claim.dispatch == step.dispatch
+        return before if claim.dispatch == step.dispatch else None
     # A claim of the current dispatch came after the record whose event led to that dispatch: only those are read.
     after = step.accepted_seq or 0
     try:
         async for earlier in connection.read(JOURNAL, subject, start=after + 1, upto=stored.seq):
             record = decode(earlier.data, earlier.seq)
             if isinstance(record, Claim) and record.claim == tail.claim:
-                return record.dispatch == step.dispatch
+                return earlier if record.dispatch == step.dispatch else None
     except ShortRead as error:
         raise JournalUnavailable(f"the journal of run {run} cannot be read to its end yet: {error}") from error
-    return False
+    return None

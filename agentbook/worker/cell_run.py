@@ -20,6 +20,7 @@ from agentbook.errors import CancelSignal, JournalUnavailable, RunEnded, Signal
 from agentbook.ids import new_claim_id
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
+from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.payloads import filled
 from agentbook.journal.reader import FoldCache, read_fold
@@ -159,7 +160,9 @@ class HeldCell:
         await self._watched()
         if self.lost or self.turn.ended:
             return None
+        be_patient()
         await self.plain.cut()
+        await self.turn.record_known()
         pause = await self._journal.pause("left")
         self.turn.cache.keep(self.run, STEP, self._journal.writer.fold)
         return pause.seq
@@ -171,6 +174,7 @@ class HeldCell:
 
     async def _watch(self) -> None:
         """Answer liveness questions, and check now and then that the run is still this book's."""
+        be_patient()
         connection, look = self.turn.connection, asyncio.Event()
 
         async def heard(_: Message) -> None:

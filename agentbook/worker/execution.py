@@ -35,14 +35,16 @@ from agentbook.errors import (
 )
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
+from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.reading import Delivery
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.jetstream.transport import Subscription
 from agentbook.journal.records import Record, decode, timestamp_now
-from agentbook.journal.writer import KEEPER, Place, fenced_by
+from agentbook.journal.writer import KEEPER, Place, Writer, fenced_by
 from agentbook.runs import storage
+from agentbook.runs.consumer import SERVERS_FAULT
 from agentbook.runs.events import Dispatch
-from agentbook.runs.liveness import FencedNotice, Holder, ask_holder
+from agentbook.runs.liveness import ASK_AGAIN, FencedNotice, Holder, ask_holder, open_claim
 from agentbook.runs.snapshots import OTHER_CODE, RunSnapshot
 from agentbook.runs.storage import Versioned, input_of, results_before
 from agentbook.runs.timers import now_of
@@ -122,6 +124,10 @@ class Execution:
         """The run's id."""
         return self.dispatch.run
 
+    def writers(self) -> list[Writer]:
+        """Return the writers of its turn, and of the sub-agents."""
+        return [] if self._context is None else self._context.writers()
+
     async def execute(self, heartbeat: float, *, handed: bool = False) -> Settlement:
         """Execute the turn and settle its task message.
 
@@ -129,6 +135,7 @@ class Execution:
             heartbeat: seconds between two heartbeats.
             handed: whether another process has handed the task to this one.
         """
+        be_patient()
         try:
             settlement = await self._outcome(heartbeat, handed)
         finally:
@@ -214,7 +221,8 @@ class Execution:
 
     async def _halt_for_code(self, current: Versioned) -> Settlement:
         """Halt a run whose code no process has, unless somebody has changed it meanwhile."""
-        if self._delivery.delivered < _PATIENCE or await self._held_elsewhere(self._loops.service):
+        service = self._loops.service
+        if self._delivery.delivered < _PATIENCE or service.outages.recent or await self._held_elsewhere(service):
             return Settlement.HAND_ON
         name = current.snapshot.type_of(self.dispatch.step)
         serves = name in self._known.registered and not self._known.is_foreign(current.snapshot)
@@ -257,16 +265,43 @@ class Execution:
         """Ask whether a living holder has the step: then this delivery came late, and a claim would fence that holder.
 
         The message may have waited in a process that stood still, or the holder's heartbeat was late. A holder that
-        does not answer is fenced: the answer is advice, the fence is what keeps two holders apart.
+        does not answer is fenced: the answer is advice, the fence is what keeps two holders apart. But after an
+        outage it is given time to come back, since it may have results in its hands.
         """
         self._asking = True  # our own answer would hide the other one's
         try:
-            answer = await ask_holder(connection, self.run, self.dispatch.step)
+            return await self._holder_shows_up(connection)
         finally:
             self._asking = False
-        if isinstance(answer, Holder):
-            log.info("run %s: delivery %d left alone, %s has it", self.run, self._delivery.delivered, answer.worker)
-        return isinstance(answer, Holder)
+
+    async def _holder_shows_up(self, connection: Connection) -> bool:
+        outages, waited = connection.outages, False
+        while not self._stopping:
+            doubted = outages.recent or outages.newcomer
+            if isinstance(answer := await ask_holder(connection, self.run, self.dispatch.step), Holder):
+                log.info("run %s: delivery %d left alone, %s has it", self.run, self._delivery.delivered, answer.worker)
+                return True
+            doubted = doubted or outages.recent
+            if not (doubted or waited):
+                return False
+            if not await self._is_begun(connection):
+                return waited  # then it has come back, and ended its turn
+            if not doubted:
+                return False
+            waited = True
+            await self._delivery.in_progress()  # or several workers would wait, and then claim all at once
+            await asyncio.sleep(min(ASK_AGAIN, self._settings.heartbeat_every))
+        return True
+
+    async def _is_begun(self, connection: Connection) -> bool:
+        """Return whether somebody may be in the middle of this dispatch. A handler need not claim for that."""
+        current = await storage.load(connection, self.run)
+        if current is None or self._is_done(current.snapshot):
+            return False
+        run, name = current.snapshot, self.dispatch.step
+        if connection.outages.recent and not run.steps[name].self_timed and run.steps[name].head is None:
+            return True
+        return await open_claim(connection, run.run, name, run.steps[name]) is not None
 
     async def _run_turn(self, snapshot: RunSnapshot) -> Settlement:
         """Run the turn on the user loop. Returns what its outcome does to the task message."""
@@ -281,6 +316,10 @@ class Execution:
         except (Settled, Paused, RunEnded) as ended:
             if not isinstance(ended, Paused):
                 log.info("run %s: its holder has stopped: %r", self.run, ended)
+            if ended is self._signal and (tail := await self._tail()) is not None and tail.claim != self._claim():
+                # It has heard of the end of its successor's work before it ran into the fence.
+                await self._announce_fenced(fenced := fenced_by(tail))
+                log.info("run %s: %s", self.run, fenced)
             ended.__traceback__ = None  # the code that waits keeps the signal, and with it all that it passed through
             return Settlement.ACK
         except JournalError as error:
@@ -332,6 +371,7 @@ class Execution:
                 return
             # A handler that swallowed the cancellation ends by the signal of its next call.
             if self._signal is None:
+                await context.record_known()
                 raise
             if isinstance(self._signal, CancelSignal):
                 await context.close_cut_calls()
@@ -396,7 +436,7 @@ class Execution:
             await asyncio.sleep(every)
             try:
                 await self._heartbeat()
-            except JournalUnavailable as error:
+            except SERVERS_FAULT as error:
                 # No answer is no proof of anything: no in-progress either, the ack wait decides.
                 log.info("run %s: heartbeat missed: %s", self.run, error)
 

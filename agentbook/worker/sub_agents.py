@@ -203,12 +203,17 @@ class SubAgents:
 
     def writers(self) -> list[Writer]:
         """Return the writers of the sub-agents that have claimed, and of theirs."""
-        return [writer for context in self._open.values() for writer in context.writers()]
+        return [writer for context in list(self._open.values()) for writer in context.writers()]
 
     async def close_cut_calls(self) -> None:
         """Record the outcomes of the sub-agents' calls that a cancellation cut, the deepest first."""
         for context in self._open.values():
             await context.close_cut_calls()
+
+    async def record_known(self) -> None:
+        """As `Journal.record_known`, for each sub-agent."""
+        for context in list(self._open.values()):
+            await context.record_known()
 
     async def end_left(self, journal: Journal) -> None:
         """End the sub-agents of earlier attempts that this attempt has not called again: no later one will."""

@@ -34,6 +34,7 @@ from agentbook.errors import (
 )
 from agentbook.failpoints import failpoint
 from agentbook.jetstream.connection import Connection
+from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import Commit, ErrorInfo, Pause, Replay, decode
@@ -67,6 +68,7 @@ _within: ContextVar[Within | None] = ContextVar("within", default=None)
 def enter_run(book: str, run: str, step: str) -> None:
     """Say that the present task, and all that it begins, is the code of a run."""
     _within.set(Within(book, run, step))
+    be_patient()
 
 
 def within_run(book: str) -> Within | None:
@@ -345,6 +347,13 @@ class Turn:
             await self.sub_agents.close_cut_calls()
         if self._journal is not None:
             await self._journal.close_cut_calls()
+
+    async def record_known(self) -> None:
+        """As `Journal.record_known`, for its sub-agents too."""
+        if self.sub_agents is not None:
+            await self.sub_agents.record_known()
+        if self._journal is not None:
+            await self._journal.record_known()
 
     def _raise_signal(self) -> None:
         if self._signal is not None:

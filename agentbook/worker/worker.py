@@ -9,7 +9,7 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncGenerator, Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
 
 from pydantic import ValidationError
@@ -20,6 +20,7 @@ from agentbook.jetstream.messages import Message
 from agentbook.jetstream.reading import Delivery, Puller
 from agentbook.jetstream.streams import TASKS
 from agentbook.jetstream.transport import Subscription
+from agentbook.journal.writer import Writer
 from agentbook.runs import storage
 from agentbook.runs.events import Dispatch
 from agentbook.runs.liveness import Superseded
@@ -90,6 +91,10 @@ class Worker:
     def holding(self) -> list[str]:
         """The runs it works on right now."""
         return sorted(each.run for each in self._executions)
+
+    def writers(self) -> list[Writer]:
+        """Return the writers of the turns in hand. May be called on any thread."""
+        return [writer for execution in list(self._executions) for writer in execution.writers()]
 
     async def start(self) -> None:
         """Listen to what other books ask, and to the announcements that runs have ended."""
@@ -169,7 +174,7 @@ class Worker:
         for execution in list(self._executions):
             execution.stop()
         if tasks := list(self._executions.values()):
-            _, refusing = await asyncio.wait(tasks, timeout=_STOP_SECONDS)
+            refusing = await wait_for_stop(tasks, self.writers())
             for task in refusing:
                 # Its tool does not end. Without heartbeats the task goes to another worker after the ack wait.
                 task.cancel()
@@ -264,6 +269,16 @@ class Worker:
                 execution.supersede(superseded.step, superseded.iteration, superseded.attempt)
             else:
                 execution.cancel()
+
+
+async def wait_for_stop(tasks: Collection[asyncio.Future[None]], writers: list[Writer]) -> set[asyncio.Future[None]]:
+    """Wait for work that was told to stop: briefly, unless it has results to store. Returns what has not ended."""
+    stored = True
+    while True:
+        _, left = await asyncio.wait(tasks, timeout=_STOP_SECONDS)
+        before, stored = stored, not any(writer.knows_more for writer in writers)
+        if not left or (before and stored):
+            return left
 
 
 async def _cancel_all(pulling: Iterable[asyncio.Task[None]]) -> None:

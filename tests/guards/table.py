@@ -60,8 +60,8 @@ _JOURNAL = (
     Guard(
         "a record of an undecided append is decided before the next one",
         "journal/writer.py",
-        "            await self._decide(self._pending)\n\n    async def _append",
-        "            self._pending = None\n\n    async def _append",
+        "            await self._decide(self._pending)\n        while",
+        "            self._pending = None\n        while",
         "live/test_journal_append.py::test_a_cancelled_append_is_decided_before_the_next_one",
     ),
     Guard(
@@ -710,7 +710,80 @@ _WAITS = (
     ),
 )
 
-GUARDS = (*_CELLS, *_JOURNAL, *_KEPT, *_ENGINE, *_INPUTS, *_WORKER, *_COMPOSITION, *_WAITS)
+_OUTAGES = (
+    Guard(
+        "a holder has no deadline",
+        "jetstream/requests.py",
+        "        if is_patient():\n            return math.inf\n",
+        "",
+        "crash/test_outages.py::test_results_outlast_an_outage_and_so_do_those_who_wait_for_them",
+    ),
+    Guard(
+        "a large result waits for room",
+        "jetstream/connection.py",
+        "if not is_patient():",
+        "if True:",
+        "crash/test_outages.py::test_results_wait_for_room",
+    ),
+    Guard(
+        "after an outage a redelivery waits for the holder",
+        "worker/execution.py",
+        "if not (doubted or waited):",
+        "if True:",
+        "crash/test_outages.py::test_who_is_back_first_leaves_the_others_their_runs",
+    ),
+    Guard(
+        "after an outage a missing holder is not dead yet",
+        "runs/liveness.py",
+        "if not (outages.recent or outages.newcomer):",
+        "if True:",
+        "crash/test_outages.py::test_who_is_back_first_leaves_the_others_their_runs",
+    ),
+    Guard(
+        "a delivery's twin asks for the holder",
+        "durable/opening.py",
+        "and twin and",
+        "and False and",
+        "crash/test_outages.py::test_a_task_that_comes_again_under_the_same_number_fences_nobody",
+    ),
+    Guard(
+        "a stop waits for results in hand",
+        "worker/worker.py",
+        "if not left or (before and stored):",
+        "if True:",
+        "crash/test_outages.py::test_a_closed_book_stores_its_results_when_it_can",
+    ),
+    Guard(
+        "a call that never began is said to be so",
+        "durable/journal.py",
+        "await self._runner.record_known()",
+        "pass",
+        "crash/test_outages.py::test_a_holder_that_leaves_says_which_call_never_began",
+    ),
+    Guard(
+        "a cancelled caller's result is kept",
+        "journal/writer.py",
+        "            self._keep(record, what)\n",
+        "",
+        "crash/test_outages.py::test_results_whose_caller_is_cancelled_are_stored_all_the_same",
+    ),
+    Guard(
+        "the chunks of a large value are counted",
+        "jetstream/streams.py",
+        "if not data or cast(",
+        "if True or cast(",
+        "crash/test_outages.py::test_a_large_value_is_whole_though_the_server_has_forgotten_a_chunks_id",
+    ),
+    Guard(
+        "no error of the server ends a connection for good",
+        "jetstream/transport.py",
+        'if self.is_connected and "permissions',
+        'if False and "permissions',
+        "crash/test_outages.py::test_a_connection_that_the_server_ends_with_an_error_comes_back",
+    ),
+)
+
+GUARDS = (*_CELLS, *_JOURNAL, *_KEPT, *_ENGINE, *_INPUTS, *_WORKER, *_COMPOSITION, *_WAITS, *_OUTAGES)
 
 
 def rows() -> str:

@@ -1,0 +1,250 @@
+"""Whoever lives and knows how a call ended goes on trying to say so, and is given the time for it."""
+
+import asyncio
+import contextlib
+import os
+import signal
+import threading
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+from live.journal_steps import Proxy, Step, outcome, through_proxy
+
+import agentbook
+from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
+from agentbook.durable.call_types import PreparedCall
+from agentbook.jetstream.connection import connect
+from agentbook.jetstream.streams import JOURNAL, PAYLOADS, TASKS, stream_name
+
+pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.anyio]
+
+LARGE = 400_000
+
+
+class Bank:
+    """Its payments stand still until the test lets them end."""
+
+    def __init__(self):
+        self.paid = Counter()
+        self.open = threading.Event()
+
+
+@pytest.fixture(autouse=True)
+def _bank():
+    global bank
+    bank = Bank()
+    yield
+    bank.open.set()
+
+
+def pay(who: str, size: int = 1) -> str:
+    """Pay."""
+    bank.paid[who] += 1
+    bank.open.wait(60)
+    return "r" * size
+
+
+@workflow()
+async def order(run, size):
+    return len(await run.step("pay", pay, f"step {size}", size))
+
+
+clerk = Agent(
+    "clerk",
+    model=ScriptedModel([ToolCall("pay", {"who": "tool"}), "paid"]),
+    tools=[tool(replay="unsafe", on_unknown="halt")(pay)],
+)
+thinker = Agent("thinker", model=ScriptedModel([lambda request: asyncio.to_thread(pay, "model")]))
+
+
+class Line(Proxy):
+    """A way to the server that can be down."""
+
+    down = False
+
+    async def _serve(self, reader, writer):
+        if self.down:
+            writer.transport.abort()
+        else:
+            await super()._serve(reader, writer)
+
+
+@pytest.fixture
+async def books(own_server):
+    """Opens books whose deadline is short, on a server that the test may kill."""
+    async with contextlib.AsyncExitStack() as stack:
+
+        async def opened(url=own_server.target.url):
+            settings = replace(own_server.settings, append_deadline=1.5)
+            return await stack.enter_async_context(await asyncio.to_thread(agentbook.open, url, settings=settings))
+
+        yield opened
+
+
+async def until(reached):
+    for _ in range(1500):
+        if reached():
+            return
+        await asyncio.sleep(0.01)
+    raise AssertionError("it did not come about")
+
+
+async def ends(*work):
+    async with asyncio.timeout(30):
+        return await asyncio.gather(*work, return_exceptions=True)
+
+
+def ask(book, operation, body=None):
+    return book.service.call(book.connection.api.call, operation, body)
+
+
+async def test_results_outlast_an_outage_and_so_do_those_who_wait_for_them(own_server, books, caplog):
+    book = await books()
+    runs = [book.start(order, 1), book.start(order, LARGE), book.start(clerk, "go"), book.start(thinker, "go")]
+
+    async def cell():
+        async with book.run("cell") as run:
+            return await run.step("pay", pay, "cell")
+
+    async def streamed():
+        return [event async for event in runs[2].stream()][-1].value
+
+    waiting = asyncio.create_task(ends(*runs, cell(), streamed()))
+    await until(lambda: len(bank.paid) == 5)
+    own_server.kill()
+    bank.open.set()
+    await until(lambda: "waiting for the server" in caplog.text)
+    assert len(book.unrecorded) == 5
+    own_server.start()
+    assert await waiting == [1, LARGE, "paid", "r", "r", "paid"]
+    assert set(bank.paid.values()) == {1}
+    assert caplog.text.count("waiting for the server") == 1
+    assert all(run.check() for run in runs)
+
+
+async def test_results_wait_for_room(books, caplog):
+    book = await books()
+    runs = [book.start(order, 1), book.start(order, LARGE)]
+    await until(lambda: len(bank.paid) == 2)
+    streams = [ask(book, f"STREAM.INFO.{stream_name(book.connection.names, base)}") for base in (JOURNAL, PAYLOADS)]
+    for each in streams:
+        ask(book, f"STREAM.UPDATE.{each['config']['name']}", each["config"] | {"max_bytes": each["state"]["bytes"] + 9})
+    bank.open.set()
+    await until(lambda: "raise the stream's limit" in caplog.text)
+    for each in streams:
+        ask(book, f"STREAM.UPDATE.{each['config']['name']}", each["config"])
+    assert await ends(*runs) == [1, LARGE]
+
+
+async def test_who_is_back_first_leaves_the_others_their_runs(own_server, books):
+    async with Line(own_server.target) as line:
+        late, first = await books(line.url), await books()
+        await asyncio.to_thread(late.start, order, 1, run_id="r")
+        await until(lambda: bank.paid)
+        first.register(order)
+        os.kill(own_server.pid, signal.SIGSTOP)
+        line.down = True
+        line.disconnect()
+        bank.open.set()
+        await until(lambda: first.connection.outages.recent)
+        os.kill(own_server.pid, signal.SIGCONT)
+        attached = asyncio.create_task(asyncio.to_thread(first.attach, "r"))
+        await until(lambda: first.worker.holding or first.get("r").status != "running")
+        await asyncio.sleep(0.3)  # in which it must not claim
+        line.down = False
+        assert await ends(await attached) == [1]
+        await asyncio.to_thread(late.close)
+
+
+async def test_a_task_that_comes_again_under_the_same_number_fences_nobody(books, caplog):
+    caplog.set_level("INFO", "agentbook")
+    book = await books()
+    two_rounds = Agent(
+        "two", model=ScriptedModel([ToolCall("none"), ToolCall("pay", {"who": "tool"}), "paid"]), tools=clerk.tools
+    )
+    run = book.start(two_rounds, "go")
+    await until(lambda: bank.paid)
+    names = book.connection.names
+    ask(book, f"CONSUMER.DELETE.{names.stream(TASKS)}.{names.stream('w-two')}")
+    await until(lambda: "delivery 1 left alone" in caplog.text or run.status != "running")
+    bank.open.set()
+    assert await ends(run) == ["paid"]
+
+
+async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, monkeypatch):
+    monkeypatch.setattr("agentbook.book.book._STOP_SECONDS", 0.5)
+    monkeypatch.setattr("agentbook.worker.worker._STOP_SECONDS", 0.3)
+    book = await books()
+    work = {"a": (order, LARGE), "b": (clerk, "go")}
+    for name, what in work.items():
+        book.start(*what, run_id=name)
+    await until(lambda: len(bank.paid) == 2)
+    own_server.kill()
+    bank.open.set()
+    await until(lambda: book.unrecorded == ["a", "b"])
+    book.close()
+    own_server.start()
+    await until(book.service.loop.is_closed)
+    book = await books()
+    assert await ends(*(book.start(*what, run_id=name) for name, what in work.items())) == [LARGE, "paid"]
+
+
+async def test_a_holder_that_leaves_says_which_call_never_began(server, settings, connection):
+    async with through_proxy(server, settings) as (proxy, lossy):
+        step = Step(lossy)
+        journal = await step.open()
+        proxy.lose_next_ack(cut=False)
+        calling = asyncio.create_task(journal.tool(ToolCall("pay", {}), "unsafe", lambda _: "first"))
+        await proxy.stored.wait()
+        calling.cancel()
+        await outcome(calling)
+        await journal.record_known()
+        again = await (await step.open(delivery=2)).tool(ToolCall("pay", {}), "unsafe", lambda _: "second")
+        assert again.output == "second"
+        await step.audit()
+
+
+async def test_results_whose_caller_is_cancelled_are_stored_all_the_same(server, settings, connection):
+    async with through_proxy(server, settings) as (proxy, lossy):
+        step, both = Step(lossy), asyncio.Barrier(2)
+        journal = await step.open()
+
+        async def paying(call):
+            await both.wait()
+            proxy.deaf = True
+            return call.name
+
+        calling = asyncio.create_task(journal.tools([PreparedCall(ToolCall(x, {}), "unsafe", paying) for x in "ab"]))
+        await proxy.swallowed.wait()
+        calling.cancel()
+        await outcome(calling)
+        proxy.deaf = False
+        await journal.close_cut_calls()
+        assert {record.output for record in await step.audit() if record.kind == "tool.result"} == {"a", "b"}
+
+
+async def test_a_large_value_is_whole_though_the_server_has_forgotten_a_chunks_id(server, settings, connection):
+    stream = stream_name(connection.names, PAYLOADS)
+    config = (await connection.api.call(f"STREAM.INFO.{stream}"))["config"]
+    await connection.api.call(f"STREAM.UPDATE.{stream}", config | {"duplicate_window": 10**8})
+    async with Line(server.target) as line:
+        lossy = await connect(replace(server.target, url=line.url), settings)
+        line.down = line.cut = True
+        line.lose = lambda payload: b'"seq":' in payload
+        putting = asyncio.create_task(lossy.blobs.put("large", b"x" * LARGE))
+        await line.stored.wait()
+        await asyncio.sleep(0.3)  # longer than the server remembers
+        line.down = False
+        await putting
+        await lossy.close()
+    assert len(await connection.blobs.get("large") or b"") == LARGE
+
+
+async def test_a_connection_that_the_server_ends_with_an_error_comes_back(server, settings):
+    told = []
+    connection = await connect(server.target, settings, on_status=told.append)
+    await connection.send("x" * 10_000, b"")
+    await until(lambda: len(told) > 2)
+    assert told == ["connected", "disconnected", "reconnected"]
+    await connection.close()
