@@ -1,9 +1,16 @@
-"""The clock by which waits, time-outs, retries and records tell the time: the machine's, or one that a test sets."""
+"""Clocks: instants are told by the server's, durations by a steady one (runs/README.md, Time).
+
+The clock of a machine may be wrong, and may be set at any time. Only this module reads it; a lint rule sees to that.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
+import time
+from collections import deque
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from typing import Protocol
 
@@ -12,6 +19,15 @@ LONGEST_WAIT = timedelta(days=3660)
 
 _LOOK_AGAIN = 60.0
 """Seconds after which a wait looks at the clock again: clocks are set, and machines are suspended."""
+
+TICK = 0.5
+"""Seconds between two signs of life, of a process or of its server."""
+
+_SILENCE = 2 * TICK
+"""Seconds without a sign of life after which a process counts as stopped, or its server as away."""
+
+_JUMP = 0.25
+"""Seconds by which two clocks must part for that to be a jump, and not their drift."""
 
 
 class Clock(Protocol):
@@ -27,7 +43,7 @@ class Clock(Protocol):
 
 
 class SystemClock:
-    """The machine's clock."""
+    """The machine's clock, for where there is no server to ask."""
 
     def now(self) -> datetime:
         """This instant, in UTC."""
@@ -37,6 +53,145 @@ class SystemClock:
         """Wait in this task; cancelling it ends the wait."""
         while (left := (instant - self.now()).total_seconds()) > 0:  # noqa: ASYNC110 - no event tells that it is time
             await asyncio.sleep(min(left, _LOOK_AGAIN))
+
+
+class SteadyClock:
+    """Counts the seconds in which this process runs. It may be read on any thread.
+
+    `time.monotonic` goes on while a process is stopped, and on some systems while the machine is suspended: each
+    time-out would be over at the moment of waking. Here such a time counts as a second.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.RLock()
+        self._seen = math.inf
+        self._stopped = 0.0
+
+    def time(self) -> float:
+        """Return the seconds since some moment."""
+        now = time.monotonic()
+        if now - self._seen > TICK / 2:
+            with self._lock:
+                self._stopped += max(0.0, now - self._seen - _SILENCE)
+                self._seen = max(now, self._seen)
+        return now - self._stopped
+
+    async def keep(self) -> None:
+        """Give signs of life until this is cancelled. Before and after that, every second counts."""
+        self._seen = time.monotonic()
+        try:
+            while True:
+                await asyncio.sleep(TICK)
+                self.time()
+        finally:
+            with self._lock:
+                self._seen = math.inf
+
+
+class ServerClock:
+    """The server's clock: its last reading, and the monotonic seconds since. It may be read on any thread.
+
+    It also knows the *lost time*, in which no work could be done: this process was stopped, the server was away, or
+    the server's clock skipped it. `Connection.keep_time` brings the readings, `Outages` the signs of life.
+
+    Attributes:
+        has_leapt: whether the server's clock has jumped forward, which is also what a suspend looks like.
+    """
+
+    def __init__(self) -> None:
+        self.has_leapt = False
+        self._lock = threading.RLock()
+        self._offset = self._machine = _machine_offset()
+        self._read_at = self._lost_until = -math.inf
+        self._heard = math.inf
+        self._lost = 0.0
+        self._gaps: deque[tuple[float, float]] = deque(maxlen=256)
+        self._waiting: set[asyncio.Future[None]] = set()
+
+    def now(self) -> datetime:
+        """This instant, in UTC."""
+        return datetime.fromtimestamp(time.monotonic() + self._offset, UTC)
+
+    async def wait_until(self, instant: datetime) -> None:
+        """Wait in this task; cancelling it ends the wait."""
+        while (left := (instant - self.now()).total_seconds()) > 0:
+            read = asyncio.get_running_loop().create_future()
+            self._waiting.add(read)
+            try:
+                await asyncio.wait([read], timeout=left)
+            finally:
+                self._waiting.discard(read)
+
+    def is_stale(self, seconds: float) -> bool:
+        """Return whether the last reading is older than that, or something has happened since that may spoil it."""
+        suspended_or_set = abs(_machine_offset() - self._machine) > _JUMP
+        return suspended_or_set or self._read_at < max(self._lost_until, time.monotonic() - seconds)
+
+    def set(self, reading: datetime, asked: float) -> None:
+        """Take a reading that has just arrived.
+
+        Args:
+            asked: when the server was asked for it, by `time.monotonic`.
+        """
+        with self._lock:
+            self._count_silence()
+            now, before, self._machine = time.monotonic(), self._offset, _machine_offset()
+            least, most = reading.timestamp() - now, reading.timestamp() - asked
+            # In doubt ahead: a run that the server has woken must not find that its time has not come.
+            self._offset = next((each for each in (before, self._machine) if least <= each <= most), most)
+            if abs(jump := self._offset - before) > _JUMP and self._read_at > -math.inf:
+                self._lost += jump
+                if jump > 0:
+                    self.has_leapt = True
+                    self._add_gap(now + before, now + self._offset)
+                else:
+                    self._gaps.clear()  # their instants come once more
+            self._read_at = now
+        for read in self._waiting.copy():
+            with suppress(RuntimeError):  # its loop is closed
+                read.get_loop().call_soon_threadsafe(_wake, read)
+
+    def heard(self) -> None:
+        """Note a sign of life of the server. From the first one on, they are expected every `TICK`."""
+        with self._lock:
+            self._count_silence()
+            self._heard = time.monotonic()
+
+    def unanswered(self, seconds: float) -> None:
+        """Note that this process has been waiting for the server for so long."""
+        with self._lock:
+            now = time.monotonic()
+            since = max(now - seconds + _SILENCE, self._lost_until)
+            if since < now:
+                self._lost += now - since
+                self._lost_until = now
+                self._add_gap(since + self._offset, now + self._offset)
+
+    def lost(self) -> float:
+        """Return the seconds that were lost so far. A jump back takes away from them."""
+        self._count_silence()
+        return self._lost
+
+    def put_off(self, deadline: datetime, since: datetime) -> datetime:
+        """Return a deadline, later by the time that was lost between an instant and it."""
+        with self._lock:
+            self._count_silence()
+            for begin, end in self._gaps:
+                if begin < deadline.timestamp():
+                    deadline += timedelta(seconds=max(0.0, end - max(begin, since.timestamp())))
+        return deadline
+
+    def _count_silence(self) -> None:
+        self.unanswered(time.monotonic() - self._heard)
+
+    def _add_gap(self, begin: float, end: float) -> None:
+        if self._gaps and begin <= self._gaps[-1][1]:
+            begin = self._gaps.pop()[0]
+        self._gaps.append((begin, end))
+
+
+def _machine_offset() -> float:
+    return time.time() - time.monotonic()
 
 
 class SettableClock:

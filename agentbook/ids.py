@@ -61,7 +61,7 @@ def text_token(text: str) -> str:
 
 def new_run_id() -> str:
     """A UUIDv7: unique, and in order of creation (RFC 9562, section 5.7)."""
-    milliseconds = time.time_ns() // 1_000_000
+    milliseconds = time.time_ns() // 1_000_000  # noqa: TID251 - nothing is decided by it
     value = (milliseconds << 80) | int.from_bytes(os.urandom(10), "big")
     value = value & ~(0xF << 76) | (0x7 << 76)
     value = value & ~(0x3 << 62) | (0x2 << 62)

@@ -36,7 +36,7 @@ from agentbook.book.loop_thread import LoopThread, closed, process_kind, refuse_
 from agentbook.book.outcome import RunInfo, info_of
 from agentbook.book.run import Run
 from agentbook.book.starting import Starting
-from agentbook.clock import Clock
+from agentbook.clock import Clock, SteadyClock
 from agentbook.durable.passes import UserLoop
 from agentbook.errors import ConfigError, RunNotFound, UsageError
 from agentbook.ids import check_any_run_id, new_claim_id
@@ -162,6 +162,8 @@ class Book(InCells, Starting, Showing):
         self.refusals = FencedHolders()
         self.service = LoopThread("agentbook-service")
         user_loop = system.loop_for_a_thread(UserLoop)
+        self._steady = SteadyClock()
+        user_loop.time = self._steady.time  # so no call times out because the process was stopped
         self.user = LoopThread("agentbook-user", user_loop, user_loop.standing)
         try:
             self.service.call(self._open)
@@ -172,9 +174,10 @@ class Book(InCells, Starting, Showing):
 
     async def _open(self) -> None:
         self.connection = await connect(self.target, self.settings, provision=True)
-        self._user_connection = await asyncio.wrap_future(self.user.submit(connect(self.target, self.settings)))
-        self._user_connection.api.outages = self.connection.outages
-        self._outages = asyncio.create_task(self.connection.outages.watch(), name="outages")
+        connecting = connect(self.target, self.settings, outages=self.connection.outages)
+        self._user_connection = await asyncio.wrap_future(self.user.submit(connecting))
+        watches = self.connection.outages.watch(), self.connection.keep_time(), self._steady.keep()
+        self._watches = [asyncio.create_task(watch) for watch in watches]
         if self._waker is not None:
             use(self.connection, self._waker)
             use(self._user_connection, self._waker)

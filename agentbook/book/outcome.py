@@ -244,7 +244,7 @@ def _seconds(records: Sequence[Record]) -> float:
     if not records:
         return 0.0
     first, last = (datetime.fromisoformat(record.at) for record in (records[0], records[-1]))
-    return (last - first).total_seconds()
+    return max(0.0, (last - first).total_seconds())
 
 
 def resting(run: RunSnapshot) -> bool:

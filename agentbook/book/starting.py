@@ -18,10 +18,11 @@ from agentbook.authoring.steps import prepare
 from agentbook.book.loop_thread import refuse_on_our_loops
 from agentbook.book.origins import here, name_now, warn_if_foreign, whose
 from agentbook.book.run import Run
+from agentbook.clock import SystemClock
 from agentbook.errors import ConfigError, MissingExtra, ValueNotJournalable
 from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.jetstream.connection import Connection
-from agentbook.journal.records import timestamp_now
+from agentbook.journal.records import timestamp
 from agentbook.notices import AgentbookWarning
 from agentbook.runs import control, storage
 from agentbook.runs.children import note_start
@@ -454,8 +455,8 @@ def first_snapshot(
             steps = {spec.name: _planned(spec) for spec in what.steps}
     return RunSnapshot(
         run=run, title=title, labels=labels or {}, what=kind, type=what.name, code=what.pin, input=given,
-        created=created or timestamp_now(), steps=steps, book=book, trace=trace, conversation=conversation,
-        saga=saga, budget=budget,
+        created=created or timestamp(SystemClock().now()), steps=steps, book=book, trace=trace,
+        conversation=conversation, saga=saga, budget=budget,
     )  # fmt: skip
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from contextlib import nullcontext
 from dataclasses import asdict
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Annotated, Literal
 
 import typer
@@ -99,7 +99,7 @@ def runs(
         place = f" in {book.settings.dir.absolute()}" if book.embedded else ""
         say(f"No runs yet{place}. Start one in a notebook or a script, or see `agentbook demo`.")
     else:
-        for line in table(found, console.width if console.is_terminal else None):
+        for line in table(found, console.width if console.is_terminal else None, book.connection.clock.now()):
             say(line)
 
 
@@ -283,7 +283,7 @@ def graph(
         raise ConfigError(f"a graph has no format {format!r}")
 
 
-def table(found: list[RunInfo], width: int | None) -> list[str]:
+def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
     """A head and a line for each run.
 
     What tells runs apart is never cut. What a run waits for and why it stopped are, to the width of a terminal; where
@@ -292,8 +292,8 @@ def table(found: list[RunInfo], width: int | None) -> list[str]:
     Args:
         found: the runs.
         width: the terminal's; None for no terminal: nothing is cut, and a status is the value that scripts know.
+        now: this instant, by the server's clock.
     """
-    now = datetime.now(UTC)
     rows = [("RUN", "AGENT", "STATUS", "ROUNDS", "AGE"), *(_who(info, now, raw=width is None) for info in found)]
     tails = [("WAITS", "CAUSE"), *((_line(info.waits), _line(info.cause or info.check)) for info in found)]
     widths = [max(cell_len(row[column]) for row in rows) for column in range(5)]
@@ -485,7 +485,7 @@ def pending(folder: Folder = None, url: Url = None, json: AsJson = False) -> Non
     elif not found:
         say("nothing waits for a person")
     for each in found if not json else ():
-        age = short_duration(datetime.now(UTC) - datetime.fromisoformat(each.since))
+        age = short_duration(book.connection.clock.now() - datetime.fromisoformat(each.since))
         say(f"{each.kind}  run {each.run}  {each.name}  {age} ago", "bold")
         for line in (each.prompt or each.cause).splitlines():
             say(f"    {line}")

@@ -20,6 +20,7 @@ import bisect
 import contextvars
 import functools
 import heapq
+import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Generator, Hashable, Iterable, Mapping
 from contextlib import suppress
@@ -288,7 +289,7 @@ class Pass:
         self.given_up: list[GivenUp] = []
         self.work: dict[str, tuple[str, Hashable]] = {}
         self._clock = clock
-        self._began = clock.now()
+        self._began, self._born = clock.now(), time.monotonic()
         self._marks = sorted(marks)
         self._tried = max(tried or self.now, self._marks[0].at if self._marks else self.now)
         self._fired = dict(fired or {})
@@ -309,7 +310,7 @@ class Pass:
     @property
     def age(self) -> float:
         """Seconds since it began."""
-        return (self._clock.now() - self._began).total_seconds()
+        return time.monotonic() - self._born
 
     @property
     def branch(self) -> Branch:

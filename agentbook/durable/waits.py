@@ -313,6 +313,9 @@ class PauseCoordinator:
         left = None if due is None else (due - self.journal.writer.clock.now()).total_seconds()
         if left is None or left > _SOON:
             return False
+        if left < -_SOON:
+            for timers in self._timers:
+                timers.release()  # they were set by the loop's clock, which has stood still since
         with suppress(TimeoutError):
             async with asyncio.timeout(max(left, 0.0) + _SOON):
                 await self._change()

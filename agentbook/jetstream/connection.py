@@ -17,13 +17,15 @@ import logging
 import os
 import socket
 import ssl
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from datetime import datetime
 from importlib.util import find_spec
 from typing import cast
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from agentbook.clock import Clock, SystemClock
+from agentbook.clock import TICK, Clock
 from agentbook.errors import ConfigError, JetStreamDisabled, ServerError, ServerNotFound, ServerTooOld
 from agentbook.ids import text_token
 from agentbook.jetstream import reading
@@ -46,7 +48,7 @@ from agentbook.jetstream.refusals import (
 )
 from agentbook.jetstream.requests import Api, Requests
 from agentbook.jetstream.server import Folder
-from agentbook.jetstream.streams import JOURNAL, Blobs, Names
+from agentbook.jetstream.streams import JOURNAL, TIMERS, Blobs, Names
 from agentbook.jetstream.streams import provision as provision_streams
 from agentbook.jetstream.transport import ConnectFailed, Subscription, Transport
 from agentbook.settings import Settings
@@ -64,6 +66,9 @@ NEEDED = (2, 12)
 _ELECTION = 30
 """Seconds for which a cluster may be without a leader."""
 
+_READ_CLOCK = 30.0
+"""Seconds between two readings of the server's clock, while nothing happens."""
+
 _HINT = "start it with `nats-server -js`, or leave the URL out to use the embedded server"
 
 _PORTS = {"nats": 4222, "tls": 4222, "ws": 80, "wss": 443}
@@ -79,18 +84,22 @@ class Connection:
         names: every name under this book's namespace.
         settings: the book's settings.
         url: where it is connected, without credentials, for messages.
-        clock: the clock of the book; the machine's, but for tests.
+        clock: the clock of the book; the server's, but for tests.
+        server_clock: the server's clock; the connections of a book share one.
     """
 
-    def __init__(self, transport: Transport, requests: Requests, target: Target, settings: Settings) -> None:
+    def __init__(
+        self, transport: Transport, requests: Requests, target: Target, settings: Settings, outages: Outages
+    ) -> None:
         self._transport = transport
         self._requests = requests
         folder = Folder(settings.dir) if target.embedded else None
-        self.api = Api(transport, requests, settings.append_deadline, Outages(transport, settings.ack_wait), folder)
+        self.api = Api(transport, requests, settings.append_deadline, outages, folder)
         self.names = Names(settings.namespace)
         self.settings = settings
         self.url = target.url
-        self.clock: Clock = SystemClock()
+        self.server_clock = outages.clock
+        self.clock: Clock = outages.clock
         self._folder = os.path.realpath(settings.dir) if target.embedded else ""
         self._book_id = ""
 
@@ -105,6 +114,30 @@ class Connection:
             created = (await self.api.call(f"STREAM.INFO.{stream}"))["created"]  # in nanoseconds
             self._book_id = text_token(f"{stream} {created} {self._folder}")[:16]
         return self._book_id
+
+    async def read_clock(self) -> datetime:
+        """Set `server_clock` by the server that fires the timers, and return its time.
+
+        Raises:
+            JournalUnavailable: no answer before the append deadline.
+        """
+        await self.api.decided(lambda left: self._read_clock(min(5.0, left)), "what time it is")
+        return self.server_clock.now()
+
+    async def _read_clock(self, timeout: float = 5.0) -> None:
+        asked = time.monotonic()
+        answer = await self.api.once(f"STREAM.INFO.{self.names.stream(TIMERS)}", timeout=timeout)
+        self.server_clock.set(datetime.fromisoformat(cast("str", answer["ts"])), asked)
+
+    async def keep_time(self) -> None:
+        """Keep `server_clock` in step until this is cancelled. No event tells that a clock was set."""
+        while True:
+            await asyncio.sleep(TICK)
+            try:
+                if self.connected and self.server_clock.is_stale(_READ_CLOCK):
+                    await self._read_clock()
+            except (ApiError, PermissionDenied, Undecided) as error:
+                log.debug("the server's clock is read later: %s", error)
 
     @property
     def max_payload(self) -> int:
@@ -385,12 +418,14 @@ async def connect(
     *,
     on_status: Callable[[str], None] | None = None,
     provision: bool = False,
+    outages: Outages | None = None,
 ) -> Connection:
     """Connect, and check that the server can serve a book.
 
     Args:
         on_status: called with ``connected``, ``disconnected``, ``reconnected``, ``closed``.
-        provision: create the streams that are missing.
+        provision: create the streams that are missing, and read the server's clock.
+        outages: those of the book's other connection.
 
     Raises:
         ServerNotFound: no server answers there.
@@ -407,12 +442,13 @@ async def connect(
         await transport.open(target, name=f"agentbook {os.getpid()}", timeout=_CONNECT)
     except ConnectFailed as failed:
         raise why_refused(target, failed.causes, _CONNECT) from None
-    connection = Connection(transport, requests, target, settings)
+    connection = Connection(transport, requests, target, settings, outages or Outages(transport, settings.ack_wait))
     try:
         await requests.open()
         await check_server(transport.info, connection.api, target.url)
         if provision:
             await provision_streams(connection)
+            await connection.read_clock()
     except BaseException:
         await connection.close()
         raise

@@ -12,6 +12,7 @@ from datetime import datetime
 from typing import Literal, cast
 
 from agentbook import system
+from agentbook.clock import SystemClock
 from agentbook.errors import AgentbookError, StoreUnavailable
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, check_version, connect, parse
@@ -190,11 +191,10 @@ async def _streams(connection: Connection) -> list[Check]:
 def _clock(stamp: object) -> Check | None:
     if not isinstance(stamp, str):
         return None
-    # Nanoseconds are more than `fromisoformat` reads.
-    seconds, _, _ = stamp.removesuffix("Z").partition(".")
-    skew = abs(datetime.fromisoformat(seconds + "+00:00").timestamp() + 0.5 - time.time())
-    if skew > _SKEW + 0.5:
-        return Check("clock", "warn", f"{skew:.0f} s apart from the server's", "set both by NTP: waits are timed there")
+    skew = abs(datetime.fromisoformat(stamp) - SystemClock().now()).total_seconds()
+    if skew > _SKEW:
+        advice = "set both by NTP: runs go by the server's, `datetime.now()` in your code by this machine's"
+        return Check("clock", "warn", f"{skew:.0f} s apart from the server's", advice)
     return Check("clock", "ok", "agrees with the server's")
 
 

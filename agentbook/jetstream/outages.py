@@ -14,12 +14,12 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from agentbook.clock import TICK, ServerClock
 from agentbook.jetstream.transport import Transport
 from agentbook.notices import tell
 
 log = logging.getLogger(__name__)
 
-_PING_EVERY = 0.5
 _NOTICED = 2.0
 """Seconds without an answer that are an outage."""
 
@@ -54,6 +54,7 @@ class Outages:
 
     Attributes:
         seen: whether there has been one.
+        clock: the server's clock, which is told how much time they took.
     """
 
     def __init__(self, transport: Transport, ack_wait: float) -> None:
@@ -64,6 +65,7 @@ class Outages:
         self._dropped = False
         self._grace_ends = self._told = -math.inf
         self.seen = False
+        self.clock = ServerClock()
 
     @property
     def recent(self) -> bool:
@@ -78,9 +80,10 @@ class Outages:
     async def watch(self) -> None:
         """Notice outages until this is cancelled. It pings: no event tells of a silent network, or of having slept."""
         self._heard = time.monotonic()
+        self.clock.heard()
         self._transport.on_drop.add(self._drop)
         while True:
-            await asyncio.sleep(_PING_EVERY)
+            await asyncio.sleep(TICK)
             if not await self._transport.flush():
                 continue
             now = time.monotonic()
@@ -89,11 +92,13 @@ class Outages:
                 self._grace_ends = max(self._grace_ends, now + grace)
                 self.seen = True
             self._heard, self._dropped = now, False
+            self.clock.heard()
 
     def failing(self, since: float, why: Callable[[], str]) -> None:
         """Note that a request has failed since an instant. Once in each outage, say that patient ones wait."""
         now = time.monotonic()
         if is_patient() and now - since >= _NOTICED:
+            self.clock.unanswered(now - since)
             told, self._told = self._told, now
             if now - told > _QUIET:
                 tell(

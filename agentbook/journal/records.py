@@ -29,13 +29,8 @@ ErrorOutcome = Literal["not_started", "failed", "unknown"]
 _ENVELOPE = frozenset({"v", "kind", "run", "step", "iteration", "attempt", "claim", "n", "at"})
 
 
-def timestamp_now() -> str:
-    """This instant, in milliseconds, for example ``2026-03-01T09:30:00.125Z``."""
-    return timestamp(datetime.now(UTC))
-
-
 def timestamp(instant: datetime) -> str:
-    """An instant with a zone, as it is stored."""
+    """An instant with a zone, as it is stored: in milliseconds, for example ``2026-03-01T09:30:00.125Z``."""
     if instant.tzinfo is not UTC:
         instant = instant.astimezone(UTC)
     return instant.isoformat(timespec="milliseconds").removesuffix("+00:00") + "Z"

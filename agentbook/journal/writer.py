@@ -151,6 +151,7 @@ class Writer:
         self._telling = 0
         self._lock = asyncio.Lock()
         self._closing: asyncio.Event | None = None
+        self._folded: asyncio.Event | None = None
 
     @property
     def tail(self) -> int:
@@ -238,6 +239,13 @@ class Writer:
         """Wait for the records that are on their way."""
         async with self._lock:
             pass
+
+    async def unsafe_calls_ended(self) -> None:
+        """Wait until the end of each unsafe call of this claim is recorded."""
+        while self.fold.unsafe_under_way():
+            self._folded = self._folded or asyncio.Event()
+            self._folded.clear()
+            await self._folded.wait()
 
     async def append_last(self, record: Commit | Pause) -> Commit | Pause | None:
         """End the turn over the head of its code, whose later records raise `Committed`. Raises as `append`.
@@ -390,6 +398,8 @@ class Writer:
         self._next = pending.n + 1
         stored = pending.record.read_back(pending.whole, seq)
         self.fold.add(stored, len(pending.data))
+        if self._folded is not None:
+            self._folded.set()
         if pending.n == 0:
             self.claimed_at, self.book = seq, self.fold.book
         self._ended = stored.kind if isinstance(stored, Commit | Pause) else ""

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import cast
 
 from pydantic import JsonValue
@@ -401,7 +401,7 @@ class LiveTimeline(LiveView):
 
     def fresh(self) -> int | None:
         """The first record of the last seconds; None if nothing was recorded in them."""
-        since = timestamp(datetime.now(UTC) - _JUST_NOW)
+        since = timestamp(self.live.book.connection.clock.now() - _JUST_NOW)
         found = None
         for record in reversed(self.live.records.values()):
             if record.at < since:

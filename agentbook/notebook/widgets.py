@@ -15,7 +15,6 @@ from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import copy_context
 from dataclasses import KW_ONLY, dataclass, replace
-from datetime import UTC, datetime
 from itertools import count
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
@@ -185,7 +184,7 @@ class CardWidget(LiveWidget):
         super().__init__(card.run, "chat", RULES, beside=["timeline.css"])
         self._card = card
         self._views = _views_of(card.run)
-        self._made = timestamp(datetime.now(UTC))
+        self._made = timestamp(card.run.book.connection.clock.now())
         self._displayed = False
         self._service.submit(self._open()).add_done_callback(lambda done: self._failed({}, done))
 

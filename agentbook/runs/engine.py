@@ -10,6 +10,8 @@ import asyncio
 import logging
 import random
 from collections import Counter
+from datetime import datetime, timedelta
+from functools import partial
 from typing import cast
 
 from pydantic import ValidationError
@@ -18,20 +20,21 @@ from agentbook.failpoints import failpoint
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.reading import Delivery
 from agentbook.jetstream.streams import HISTORY, INPUTS, JOURNAL, TIMERS
-from agentbook.journal.records import Commit, Pause
+from agentbook.journal.records import Commit, Pause, timestamp
 from agentbook.journal.records import decode as decode_record
-from agentbook.runs import storage
+from agentbook.runs import control, storage
 from agentbook.runs.consumer import SERVERS_FAULT, Consumer, Source, nap
 from agentbook.runs.effects import ensure
 from agentbook.runs.events import StepEvent, event_of
 from agentbook.runs.events import decode as decode_event
 from agentbook.runs.inputs import StoredInput, arrivals, is_over, settle_late
-from agentbook.runs.reconciler import Reconciler, server_time
-from agentbook.runs.snapshots import TERMINAL
+from agentbook.runs.reconciler import Reconciler
+from agentbook.runs.retention import Ages
+from agentbook.runs.snapshots import TERMINAL, RunSnapshot
 from agentbook.runs.storage import Versioned, store
 from agentbook.runs.timers import arm_all, cancel_wait, now_of, waker_of
-from agentbook.runs.transitions import Accepted, Again, Dropped, advance
-from agentbook.runs.waking import Arrival, Wake
+from agentbook.runs.transitions import Accepted, Again, Dropped, advance, with_step
+from agentbook.runs.waking import Arrival, Wake, later, timer_is_due
 from agentbook.settings import Settings
 
 log = logging.getLogger(__name__)
@@ -143,14 +146,26 @@ class Engine:
     async def _reconcile(self) -> None:
         if not waker_of(self._connection).lasting:
             await arm_all(self._connection)
+        ages = Ages(self._connection, self.reconciler.retention)
         # Not all at the same instant, where many engines begin together.
-        await nap(self._stopping, random.uniform(0.5, 1.0) * self._reconcile_every)  # noqa: S311 - no secret
+        await self._rest(random.uniform(0.5, 1.0) * self._reconcile_every)  # noqa: S311 - no secret
         while not self._stopping.is_set():
             try:
-                await self.reconciler.look(await server_time(self._connection))
+                now = await self._connection.read_clock()
+                await self.reconciler.look(now, await ages.old_enough(now))
             except SERVERS_FAULT as error:
                 log.warning("the reconciler waits for the server: %s", error)
-            await nap(self._stopping, self._reconcile_every)
+            await self._rest(self._reconcile_every)
+
+    async def _rest(self, seconds: float) -> None:
+        """Wait between two looks of the reconciler. A suspend counts: timers are overdue after it."""
+        clock = self._connection.server_clock
+        waits = nap(self._stopping, seconds), clock.wait_until(clock.now() + timedelta(seconds=seconds))
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(wait) for wait in waits]
+            _, others = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            for other in others:
+                other.cancel()
 
     def _fetched(self) -> None:
         self._trouble = None
@@ -206,7 +221,24 @@ class Engine:
         overtaken = await self._overtaken(happened) if isinstance(happened, Wake) else None
         if overtaken is not None:
             await self._advance(overtaken)
+        if isinstance(happened, Wake) and self._connection.clock is self._connection.server_clock:
+            if happened.until > now_of(self._connection):
+                await self._connection.read_clock()  # the server says that it is time
+            if happened.purpose == "timeout":
+                await control.change(self._connection, happened.run, partial(self._put_off, happened))
         await self._advance(happened, again=again)
+
+    def _put_off(self, wake: Wake, run: RunSnapshot) -> RunSnapshot:
+        """Return the run with a time-out later by the time that was lost during its attempt."""
+        step = run.steps.get(wake.step)
+        if step is None or step.times_out is None or step.timeout is None or not timer_is_due(run, step, wake):
+            return run
+        since = datetime.fromisoformat(step.times_out.put_off_at or later(wake.until, -step.timeout))
+        until = timestamp(self._connection.server_clock.put_off(datetime.fromisoformat(wake.until), since))
+        if until <= (now := now_of(self._connection)):
+            return run
+        times_out = step.times_out.model_copy(update={"until": until, "put_off_at": now})
+        return with_step(run, wake.step, step.model_copy(update={"times_out": times_out}))
 
     async def _input(self, run: str, delivery: Delivery) -> None:
         """Wake a step by an input: the stored input is the wake, there is no second message to lose."""

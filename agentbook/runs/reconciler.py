@@ -8,11 +8,11 @@ also has old runs removed (`retention.py`).
 from __future__ import annotations
 
 import logging
+import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
-from typing import cast
 
 from agentbook.errors import JournalError
 from agentbook.ids import root_of, run_of
@@ -30,7 +30,7 @@ from agentbook.runs.events import StepEvent, end_id, event_of
 from agentbook.runs.retention import is_expired, is_half_purged, purge, remove_values_without_run
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.runs.storage import Versioned
-from agentbook.runs.timers import waker_of
+from agentbook.runs.timers import stand_in
 from agentbook.runs.waking import Wake, timers_of
 
 log = logging.getLogger(__name__)
@@ -64,14 +64,20 @@ class Reconciler:
     settled: float = _SETTLED_SECONDS
     late: float = _LATE_SECONDS
     _after: int = 0
+    _strays: set[str] = field(default_factory=set[str])
 
-    async def look(self, now: datetime) -> None:
-        """Make one pass, from where the last one stopped."""
+    async def look(self, now: datetime, old_enough: float = math.inf) -> None:
+        """Make one pass, from where the last one stopped.
+
+        Args:
+            now: the server's time.
+            old_enough: the sequence up to which snapshots may be removed for their age (`Ages`).
+        """
         connection, seen = self.connection, 0
         async for stored in connection.read(RUNS, connection.names.run("*"), start=self._after + 1):
             self._after = stored.seq
             try:
-                await self._see_to(stored, now)
+                await self._see_to(stored, now, old_enough)
             except SERVERS_FAULT:
                 raise
             except Exception as error:  # noqa: BLE001 - one run that cannot be helped must not keep the others waiting
@@ -80,15 +86,16 @@ class Reconciler:
             if seen >= AT_ONCE:
                 return
         self._after = 0
-        if removed := await remove_values_without_run(connection, now):
+        if removed := await remove_values_without_run(connection, now, self._strays):
             self.counts["swept"] += removed
 
-    async def _see_to(self, stored: Stored, now: datetime) -> None:
+    async def _see_to(self, stored: Stored, now: datetime, old_enough: float = math.inf) -> None:
         age = _seconds_since(stored.time, now)
         run = RunSnapshot.model_validate_json(stored.data)
-        if run.ended or is_expired(run, self._by_their_clock(now), self.retention):
+        expired = stored.seq <= old_enough and is_expired(run, self._by_their_clock(now), self.retention)
+        if run.ended or expired:
             half_purged = age > self.settled and await is_half_purged(self.connection, run)
-            if half_purged or is_expired(run, self._by_their_clock(now), self.retention):
+            if half_purged or expired:
                 await purge(self.connection, run.run)
                 self.counts["purged"] += 1
             elif run.status != "purged" and age > self.settled and not await self._is_end_published(run):
@@ -120,11 +127,13 @@ class Reconciler:
             if _seconds_since(wake.until, self._by_their_clock(now)) > self.late:
                 await self.happened(wake)
                 self.counts["late"] += 1
+            else:
+                await stand_in(self.connection, wake)
 
     def _by_their_clock(self, now: datetime) -> datetime:
         """Return this instant by the clock by which runs wait: the server's, unless the book has one of its own."""
-        waker = waker_of(self.connection)
-        return now if waker.lasting else waker.clock.now()
+        clock = self.connection.clock
+        return now if clock is self.connection.server_clock else clock.now()
 
     async def _see_to_child(self, run: RunSnapshot) -> None:
         """A sub-agent that was begun while its root ended ends too."""
@@ -160,9 +169,3 @@ class Reconciler:
 
 def _seconds_since(at: str, now: datetime) -> float:
     return (now - datetime.fromisoformat(at)).total_seconds()
-
-
-async def server_time(connection: Connection) -> datetime:
-    """This instant by the server's clock, by which timers fire and messages are stored."""
-    answer = await connection.api.call(f"STREAM.INFO.{connection.names.stream(RUNS)}")
-    return datetime.fromisoformat(cast("str", answer["ts"]))

@@ -7,18 +7,23 @@ server's disk would fill up. The reconciler asks `is_expired` of each run that i
 
 from __future__ import annotations
 
+import logging
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import cast
 
+from pydantic import BaseModel, ValidationError
+
 from agentbook.errors import RunNotFound, UsageError
 from agentbook.failpoints import failpoint
 from agentbook.ids import new_claim_id, root_of
 from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, TASKS, TIMERS
+from agentbook.jetstream.refusals import PublishError
+from agentbook.jetstream.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, RUNS, TASKS, TIMERS
 from agentbook.journal.fold import Fold
-from agentbook.journal.records import Purged, decode, timestamp_now
+from agentbook.journal.records import Purged, decode
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.writer import Place, TailMoved, Writer
 from agentbook.runs import storage
@@ -26,12 +31,76 @@ from agentbook.runs.children import children
 from agentbook.runs.control import end
 from agentbook.runs.inputs import as_it_stands
 from agentbook.runs.snapshots import PURGED_HOURS, Final, RunSnapshot, StepSnapshot
+from agentbook.runs.timers import now_of
+
+log = logging.getLogger(__name__)
 
 TOMBSTONE_TTL = f"{PURGED_HOURS}h"
 """30 days: longer than any holder stands still and then wakes."""
 
 _VALUE_SECONDS = 3600.0
 """A large value is stored before the record that names it, and before its run if it is an input."""
+
+_UNSEEN = 1 / 30
+"""The share of the retention for which a time that no engine has seen pass counts at the most: a day of thirty."""
+
+_MARKS = 200
+"""Marks within one retention."""
+
+
+class _Count(BaseModel, defer_build=True):
+    """The seconds that the engines of a book have counted.
+
+    Attributes:
+        at: the server's time when they last did.
+        marks: earlier counts, each with the sequence of the newest snapshot then.
+    """
+
+    at: datetime
+    seconds: float = 0.0
+    marks: list[tuple[float, int]] = []
+
+
+class Ages:
+    """Tells which snapshots are old, without believing a clock: a purge cannot be undone.
+
+    A server whose clock was set a year ahead looks like one that was switched off for a year. So the engines count
+    the time that they see pass. The count lies among the memos; if it is lost, runs are only kept longer.
+    """
+
+    def __init__(self, connection: Connection, retention: float) -> None:
+        self._connection = connection
+        self._retention = retention
+        self._subject = connection.names.memo("$book", "age")
+        self._counted = self._seen()
+
+    def _seen(self) -> float:
+        clock = self._connection.server_clock
+        return clock.now().timestamp() - clock.lost()
+
+    async def old_enough(self, now: datetime) -> float:
+        """Count on, and return the sequence up to which snapshots have been there for longer than the retention."""
+        connection = self._connection
+        if connection.clock is not connection.server_clock:
+            return math.inf  # a test's clock is meant to jump
+        count = _Count(at=now)
+        if (stored := await connection.last(MEMO, self._subject)) is not None:
+            with suppress(ValidationError):  # as good as lost
+                count = _Count.model_validate_json(stored.data)
+        before, self._counted = self._counted, self._seen()
+        most = self._counted - before + self._retention * _UNSEEN
+        seconds = count.seconds + max(0.0, min((now - count.at).total_seconds(), most))
+        old = [mark for mark in count.marks if seconds - mark[0] > self._retention]
+        marks = old[-1:] + count.marks[len(old) :]
+        if not marks or seconds - marks[-1][0] > self._retention / _MARKS:
+            marks.append((seconds, cast("dict[str, int]", (await connection.info(RUNS))["state"])["last_seq"]))
+        try:
+            await connection.publish(
+                self._subject, _Count(at=now, seconds=seconds, marks=marks).model_dump_json().encode()
+            )
+        except PublishError as error:
+            log.info("the age of the book is counted later: %s", error)
+        return old[-1][1] if old else 0
 
 
 def is_expired(run: RunSnapshot, now: datetime, retention: float) -> bool:
@@ -88,7 +157,10 @@ async def _purge(connection: Connection, run: str) -> None:
             raise UsageError(f"run {run} is {snapshot.status}, only an ended run can be purged: cancel it first")
         if snapshot.status == "purged":
             break
-        if await storage.save(connection, _emptied(snapshot), current.seq, ttl=TOMBSTONE_TTL) is not None:
+        if (
+            await storage.save(connection, _emptied(snapshot, now_of(connection)), current.seq, ttl=TOMBSTONE_TTL)
+            is not None
+        ):
             failpoint("after_save")
             break
     for child in await children(connection, run, steps):
@@ -121,7 +193,7 @@ async def _steps_left(connection: Connection, run: str) -> list[str]:
     return [subject.rpartition(".")[2] for subject in subjects]
 
 
-def _emptied(run: RunSnapshot) -> RunSnapshot:
+def _emptied(run: RunSnapshot, at: str) -> RunSnapshot:
     """What is left to say that the id is taken: nothing of what a person or a model said."""
     return RunSnapshot(
         run=run.run,
@@ -131,7 +203,7 @@ def _emptied(run: RunSnapshot) -> RunSnapshot:
         parent=run.parent,
         created=run.created,
         status="purged",
-        final=Final(status="purged", at=timestamp_now()),
+        final=Final(status="purged", at=at),
         steps={name: StepSnapshot(status="purged", dispatch=step.dispatch) for name, step in run.steps.items()},
     )
 
@@ -177,18 +249,27 @@ async def prune(
     return gone
 
 
-async def remove_values_without_run(connection: Connection, now: datetime) -> int:
+async def remove_values_without_run(connection: Connection, now: datetime, strays: set[str]) -> int:
     """Remove large values of which no run is left, and return how many.
 
     They remain if a process dies after it stored one, and before the record that names it.
+
+    Args:
+        strays: those that the last call has found, and then those that this one has. Only a value that is found
+            twice is removed: a clock that jumps makes a new one look old.
     """
+    found_before = strays.copy()
+    strays.clear()
     known: dict[str, bool] = {}
     removed = 0
     async for name, at in connection.blobs.stored():
         run = name.partition("/")[0]
         if run not in known:
             known[run] = await _is_known(connection, run)
-        if not known[run] and (now - datetime.fromisoformat(at)).total_seconds() > _VALUE_SECONDS:
+        if known[run]:
+            continue
+        strays.add(name)
+        if name in found_before and (now - datetime.fromisoformat(at)).total_seconds() > _VALUE_SECONDS:
             await connection.blobs.remove(name)
             removed += 1
     return removed

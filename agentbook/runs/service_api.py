@@ -61,11 +61,11 @@ from agentbook.errors import (
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.transport import Subscription
-from agentbook.journal.records import timestamp_now
 from agentbook.journal.redaction import Redactor
 from agentbook.runs import inputs
 from agentbook.runs.consumer import SERVERS_FAULT
 from agentbook.runs.inputs import StoredInput, outcome
+from agentbook.runs.timers import now_of
 
 log = logging.getLogger(__name__)
 
@@ -312,7 +312,7 @@ class Discovery:
         self.id = os.urandom(11).hex()
         self._connection = connection
         self._endpoints = endpoints
-        self._started = timestamp_now()
+        self._started = now_of(connection)
         self._subscriptions: list[Subscription] = []
 
     async def start(self) -> None:

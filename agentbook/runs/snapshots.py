@@ -99,10 +99,12 @@ class Timeout(_SnapshotPart):
     Attributes:
         until: the instant (RFC 3339 UTC).
         dispatch: the attempt's first dispatch, by which the timer is known.
+        put_off_at: when it was last put off for lost time; what was lost until then is allowed for.
     """
 
     until: str
     dispatch: int
+    put_off_at: str | None = None
 
 
 class StepSnapshot(_SnapshotPart):

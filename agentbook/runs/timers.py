@@ -23,11 +23,14 @@ from agentbook.jetstream.streams import TIMERS
 from agentbook.journal.records import timestamp
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.runs.storage import every, store
-from agentbook.runs.waking import Wake, timers_of
+from agentbook.runs.waking import Wake, later, timers_of
 
 log = logging.getLogger(__name__)
 
 _AGAIN = 0.5
+
+_SOON = 150.0
+"""Seconds within which a timer is due that gets a stand-in: the reconciler comes by twice in them."""
 
 
 class Waker(Protocol):
@@ -82,6 +85,7 @@ class JetStreamWaker:
                 "Nats-Schedule-Target": names.wake(wake.run, wake.step),
             },
         )
+        await stand_in(connection, wake)
 
     async def take_back(self, connection: Connection, run: str, step: str = "*", timer: str = "*") -> None:
         """Purge the schedules of a run. As `Waker.take_back`."""
@@ -128,7 +132,7 @@ class MemoryWaker:
                 _cancel(task)
 
     async def _fire(self, connection: Connection, wake: Wake) -> None:
-        await self.clock.wait_until(datetime.fromisoformat(wake.until))
+        await connection.clock.wait_until(datetime.fromisoformat(wake.until))
         while True:
             with suppress(JournalError):
                 target = connection.names.wake(wake.run, wake.step)
@@ -142,6 +146,13 @@ class MemoryWaker:
             del self._timers[name]
 
 
+class _StandIn(MemoryWaker):
+    async def _fire(self, connection: Connection, wake: Wake) -> None:
+        await asyncio.sleep(_AGAIN)  # an overdue timer may be armed again each time that it fires
+        await super()._fire(connection, wake)
+
+
+_stand_ins: WeakKeyDictionary[Connection, _StandIn] = WeakKeyDictionary()
 _of_connection: WeakKeyDictionary[Connection, Waker] = WeakKeyDictionary()
 _JETSTREAM = JetStreamWaker()
 
@@ -149,12 +160,24 @@ _JETSTREAM = JetStreamWaker()
 def use(connection: Connection, waker: Waker) -> None:
     """Have whoever waits on a connection be woken by this one."""
     _of_connection[connection] = waker
-    connection.clock = waker.clock
+    if not isinstance(waker.clock, SystemClock):  # a waker that was given none: the server's clock stays
+        connection.clock = waker.clock
 
 
 def waker_of(connection: Connection) -> Waker:
     """Who wakes the runs that are moved on a connection: message schedules, unless `use` said otherwise."""
     return _of_connection.get(connection, _JETSTREAM)
+
+
+async def stand_in(connection: Connection, wake: Wake) -> None:
+    """Fire a timer that is due soon from this process too, if the server may oversleep it.
+
+    nats-server waits for its earliest schedule by a monotonic clock. After a suspend, or a jump forward, it is late
+    for that one by as long, and fires no other one meanwhile.
+    """
+    oversleeps = connection.server_clock.has_leapt and waker_of(connection) is _JETSTREAM
+    if oversleeps and wake.until < later(now_of(connection), _SOON):
+        await _stand_ins.setdefault(connection, _StandIn()).arm(connection, wake)
 
 
 def clock_of(connection: Connection) -> Clock:

@@ -260,7 +260,7 @@ def with_bounds(run: RunSnapshot, name: str, bounds: Mapping[str, float], *, onl
     step, clock = before.bounded(new), None
     if before.times_out is not None and step.timeout is not None:
         until = later(before.times_out.until, step.timeout - old["timeout"])
-        clock = Timeout(until=until, dispatch=before.times_out.dispatch)
+        clock = before.times_out.model_copy(update={"until": until})
     return run.model_copy(update={"steps": {**run.steps, name: step.model_copy(update={"times_out": clock})}})
 
 

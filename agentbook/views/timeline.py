@@ -183,7 +183,7 @@ class _Work:
     def add(self, record: Record) -> None:
         if record.at and record.kind != "resolution":
             at = datetime.fromisoformat(record.at)
-            self.ms += (at - self._wrote.get(record.claim, at)).total_seconds() * 1000
+            self.ms += max(0.0, (at - self._wrote.get(record.claim, at)).total_seconds()) * 1000
             self._wrote[record.claim] = at
         match record:
             case ToolIntent() if record.name != FINAL_ANSWER:

@@ -713,7 +713,7 @@ def after_wait(ended: Commit | Pause | None, claim: Claim) -> str:
         return ""
     known = bool(claim.at and ended.at)
     since = datetime.fromisoformat(claim.at) - datetime.fromisoformat(ended.at) if known else timedelta()
-    lasted = f" {duration(since.total_seconds() * 1000)}" if known else ""
+    lasted = f" {duration(max(0.0, since.total_seconds()) * 1000)}" if known else ""
     if isinstance(ended, Commit) and ended.action == "fail":
         # What is final is not tried again: what comes after it undoes what was done.
         then = "rolled back" if ended.retriable is False else "tried again"

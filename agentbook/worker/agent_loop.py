@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import cast
 
@@ -292,7 +292,7 @@ async def reply_to(
         if due is None:
             raise given_up(failed)
         if failed:
-            await asyncio.sleep(_left(failed[-1], due.pause))
+            await asyncio.sleep(_left(failed[-1], due.pause, journal.writer.clock.now()))
         begun = time.perf_counter()
         try:
             with asking(journal.writer.place.run, journal.writer.redactor):
@@ -314,7 +314,7 @@ async def reply_to(
                 tally.add(error.reply.usage)
                 heard(run, journal.writer.redactor, due.model, request, error.reply)
             after = following(model, [*failed, failure], seed)
-            again = None if after is None else timestamp(datetime.now(UTC) + timedelta(seconds=after.pause))
+            again = None if after is None else timestamp(journal.writer.clock.now() + timedelta(seconds=after.pause))
             await journal.request_failed(failure.model_copy(update={"again": again}))
         else:
             reply = ModelReply.model_validate(response)
@@ -322,11 +322,11 @@ async def reply_to(
             return reply
 
 
-def _left(failure: FailedRequest, pause: float) -> float:
+def _left(failure: FailedRequest, pause: float, now: datetime) -> float:
     """Return the seconds that are left of a pause: another worker may have begun it."""
     if failure.again is None:
         return pause  # other code had no model left to ask
-    return min(pause, max(0.0, (datetime.fromisoformat(failure.again) - datetime.now(UTC)).total_seconds()))
+    return min(pause, max(0.0, (datetime.fromisoformat(failure.again) - now).total_seconds()))
 
 
 async def _ask_model(model: Model, request: ModelRequest, tell: Callable[[str], None]) -> JsonValue:

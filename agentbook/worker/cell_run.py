@@ -24,7 +24,7 @@ from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.payloads import filled
 from agentbook.journal.reader import FoldCache, read_fold
-from agentbook.journal.records import Commit, ErrorInfo, decode, timestamp_now
+from agentbook.journal.records import Commit, ErrorInfo, decode, timestamp
 from agentbook.journal.writer import Place, Writer, fenced_by
 from agentbook.runs import storage
 from agentbook.runs.answers import AwaitedAnswers
@@ -100,7 +100,7 @@ class HeldCell:
         self.plain = plain
         self.signal: Signal | None = None
         self._journal = journal
-        self._since = timestamp_now()
+        self._since = timestamp(journal.writer.clock.now())
         self._ending = asyncio.Lock()
         self._calls: set[asyncio.Task[Any]] = set()
         self._watching = asyncio.create_task(self._watch(), name=f"cell {self.run}")

@@ -39,7 +39,7 @@ from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.reading import Delivery
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.jetstream.transport import Subscription
-from agentbook.journal.records import Record, decode, timestamp_now
+from agentbook.journal.records import Record, decode
 from agentbook.journal.writer import KEEPER, Place, Writer, fenced_by
 from agentbook.runs import storage
 from agentbook.runs.consumer import SERVERS_FAULT
@@ -53,7 +53,7 @@ from agentbook.worker.attempt import attempt, end_raised, is_cancelled
 from agentbook.worker.context import TaskContext
 from agentbook.worker.ownership import KnownCode, ask_owner, find_heir
 from agentbook.worker.registry import Registration, registrations_of
-from agentbook.worker.time_limits import end_if_overdue
+from agentbook.worker.time_limits import Stopwatch, end_if_overdue
 from agentbook.worker.turn import Loops, TurnTask, enter_run, superseded
 
 log = logging.getLogger(__name__)
@@ -109,8 +109,8 @@ class Execution:
         self._worker = worker
         self._known = known
         self._delivery = delivery
-        self._since = timestamp_now()
-        self._began = now_of(loops.service)
+        self._since = now_of(loops.service)
+        self._stopwatch = Stopwatch(loops.service)
         self._position = 0
         self._context: TaskContext | None = None
         self._work: asyncio.Task[None] | None = None
@@ -349,7 +349,7 @@ class Execution:
                 held_elsewhere=lambda: self._held_elsewhere(self._loops.user),
                 observe=self._observe,
             )
-        self._context, self._began = context, now_of(self._loops.user)
+        self._context, self._stopwatch = context, Stopwatch(self._loops.user)
         self._work = asyncio.current_task()
         if self._work is not None:
             self._work.add_done_callback(_take_exception)
@@ -456,7 +456,7 @@ class Execution:
         if self._context is None:
             return  # the user loop is blocked and has not begun: let the ack wait give the task to another
         if versioned is not None:
-            await end_if_overdue(self._loops.service, versioned.snapshot, self.dispatch, self._began)
+            await end_if_overdue(self._loops.service, versioned.snapshot, self.dispatch, self._stopwatch)
         tail = await self._tail()
         if tail is None or tail.claim == self._claim():
             await self._delivery.in_progress()

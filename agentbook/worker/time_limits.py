@@ -1,13 +1,15 @@
 """How the holder of an agent or a workflow keeps its `timeout` and `max_duration`.
 
 The holder keeps the time, not the engine: only it knows when the work began, and only it can let a payment end first
-and record the time-out. A run that waits, or that no worker has taken yet, uses up nothing of its `timeout`.
+and record the time-out. A run that waits, or that no worker has taken yet, uses up nothing of its `timeout`; nor
+does one whose process is stopped, or whose server is away.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from datetime import timedelta
 
 from agentbook.errors import Parked
@@ -18,13 +20,27 @@ from agentbook.runs.events import Dispatch
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.timers import now_of
 from agentbook.runs.transitions import Moment, out_of_time, overrun_of, timeout_error
-from agentbook.runs.waking import time_limit
+from agentbook.runs.waking import later, time_limit
 from agentbook.worker.context import TaskContext
 
 _GRACE = 10.0
 """Seconds that unsafe calls are given to end once the time is over: cut, their outcome would be unknown."""
 
 _LOOK = 0.02
+
+
+class Stopwatch:
+    """The time for which a holder has been able to work."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._lost = connection.server_clock.lost
+        self._lost_before = self._lost()
+        self._started = now_of(connection)
+
+    @property
+    def began(self) -> str:
+        """When the holder would have begun, had no time been lost since (RFC 3339 UTC)."""
+        return later(self._started, self._lost() - self._lost_before)
 
 
 async def in_time(context: TaskContext, work: Callable[[], Coroutine[object, object, None]]) -> None:
@@ -34,15 +50,15 @@ async def in_time(context: TaskContext, work: Callable[[], Coroutine[object, obj
         Committed: its time was over: the attempt has failed and is tried again, or the run halts.
         BaseException: whatever the work raises.
     """
-    claimed = now_of(context.connection)
-    limit = time_limit(context.task.snapshot, context.step, claimed)
+    watch = Stopwatch(context.connection)
+    limit = time_limit(context.task.snapshot, context.step, watch.began)
     if limit is None:
         await work()
         return
     if context.code is None and limit[0] <= context.connection.clock.now():
         await context.journal()  # no worker came in time: nothing begins
         await _end_turn(context, _now(context, context.task.snapshot), limit[1])
-    working, clock = asyncio.create_task(work()), asyncio.create_task(_time_over(context, claimed))
+    working, clock = asyncio.create_task(work()), asyncio.create_task(_time_over(context, watch))
     try:
         await asyncio.wait({working, clock}, return_when=asyncio.FIRST_COMPLETED)
         if not working.done() and (over := clock.result()) is not None:
@@ -54,16 +70,23 @@ async def in_time(context: TaskContext, work: Callable[[], Coroutine[object, obj
         await asyncio.gather(working, clock, return_exceptions=True)  # what ends the turn is on its way
 
 
-async def _time_over(context: TaskContext, claimed: str) -> tuple[Moment, str] | None:
+async def _time_over(context: TaskContext, watch: Stopwatch) -> tuple[Moment, str] | None:
     """Wait until the time is over. Returns the step then, and the bound; None if a person has lifted it meanwhile."""
-    connection, run, passed = context.connection, context.task.snapshot, None
-    while (limit := time_limit(run, context.step, claimed)) is not None:
-        if limit == passed:
+    connection, run, passed = context.connection, context.task.snapshot, False
+    while (limit := time_limit(run, context.step, watch.began)) is not None:
+        if (left := (limit[0] - connection.clock.now()).total_seconds()) > 0:
+            passed = False
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(left, _LOOK)):  # the clock may be set back meanwhile
+                    await connection.clock.wait_until(limit[0])
+            continue
+        if passed:
             while context.claim is None:  # noqa: ASYNC110 - the work claims first of all
                 await asyncio.sleep(_LOOK)
             return _now(context, run), limit[1]
-        await connection.clock.wait_until(limit[0])
-        current, passed = await storage.load(connection, context.run), limit
+        for writer in context.writers():
+            await writer.settled()  # a record that the server is slow to take shows only then how much time was lost
+        current, passed = await storage.load(connection, context.run), True
         if current is None or current.snapshot.ended:
             break
         run = current.snapshot
@@ -76,19 +99,20 @@ def _now(context: TaskContext, run: RunSnapshot) -> Moment:
 
 async def _end_turn(context: TaskContext, now: Moment, bound: str) -> None:
     """Let nothing more begin, wait for the unsafe calls under way, and record that the time is over."""
-    writers, loop = context.writers(), asyncio.get_running_loop()
+    writers = context.writers()
     (over, cause), head = overrun_of(now, bound), writers[0].fold.head or 0
     if bound == "timeout" and now.step.has_retry:
         last = Commit(action="fail", error=timeout_error(now.step), retriable=True, reason=bound, head=head)
     else:
         # A pause uses up no attempt: once the bound is raised, what is recorded is not paid for again.
         last = Pause(reason="parked", cause=cause, over=over, head=head)
-    end = loop.time() + _grace(context.connection)
     with writers[0].closing():
         for writer in writers:
             await writer.settled()
-        while loop.time() < end and any(each.fold.unsafe_under_way() for each in writers):  # noqa: ASYNC110
-            await asyncio.sleep(_LOOK)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_grace(context.connection)):
+                for writer in writers:
+                    await writer.unsafe_calls_ended()
         ended = await context.end_with(last)
     if ended is not None:
         if isinstance(last, Pause):
@@ -96,10 +120,14 @@ async def _end_turn(context: TaskContext, now: Moment, bound: str) -> None:
         raise ended
 
 
-async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dispatch, claimed: str) -> None:
+async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dispatch, watch: Stopwatch) -> None:
     """Time a step out from the service loop, if its holder has failed to: the user's code may block its loop."""
+    claimed = watch.began
     limit = time_limit(run, dispatch.step, claimed)
-    if limit is None or connection.clock.now() < limit[0] + timedelta(seconds=2 * _grace(connection)):
+    if limit is None:
+        return
+    overdue = limit[0] + timedelta(seconds=2 * _grace(connection))
+    if connection.clock.now() < connection.server_clock.put_off(overdue, since=limit[0]):
         return
 
     def timed_out(run: RunSnapshot) -> RunSnapshot:

@@ -18,7 +18,7 @@ from agentbook.runs.control import start
 from agentbook.runs.effects import ensure
 from agentbook.runs.engine import Engine
 from agentbook.runs.events import StepEvent
-from agentbook.runs.reconciler import Reconciler, server_time
+from agentbook.runs.reconciler import Reconciler
 from agentbook.runs.retention import purge
 from agentbook.runs.snapshots import Final, StepSnapshot
 from agentbook.runs.transitions import dispatched, finish
@@ -212,7 +212,7 @@ async def test_a_parked_run_waits_for_other_code(connection):
 
 
 async def test_an_engine_looks_by_itself_and_by_the_servers_clock(connection):
-    assert abs((await server_time(connection) - datetime.now(UTC)).total_seconds()) < 5
+    assert abs((await connection.read_clock() - datetime.now(UTC)).total_seconds()) < 5
     assert await storage.create(connection, a_run())
     engine = Engine(connection, connection.settings, reconcile_every=0.2)
     engine.reconciler.settled = 0.5

@@ -170,7 +170,7 @@ def test_every_list_of_runs_says_what_is_to_check_though_the_run_is_completed(bo
     runs = book.runs()
     assert (runs[0].status, runs[0].check) == ("completed", "look whether gives_up happened")
     assert book.get("r").timeline.head.check == runs[0].check
-    for shown in ("\n".join(table(runs, None)), *runs._repr_mimebundle_().values()):
+    for shown in ("\n".join(table(runs, None, book.connection.clock.now())), *runs._repr_mimebundle_().values()):
         assert "look whether gives_up happened" in shown
 
 

@@ -1,5 +1,7 @@
 """The list of runs that `agentbook runs` prints, for a width of the terminal."""
 
+from datetime import UTC, datetime
+
 import pytest
 from rich.cells import cell_len
 
@@ -20,13 +22,13 @@ def runs():
 
 @pytest.mark.parametrize("width", [None, 200, 100, 60, 30])
 def test_run_and_status_are_never_cut(width):
-    lines = table(runs(), width)
+    lines = table(runs(), width, datetime.now(UTC))
     assert any(line.startswith(LONG) and "rolling_back" in line for line in lines)
     assert any(line.split()[:3] == ["r", "shipping", "waiting"] for line in lines)
 
 
 def test_without_a_terminal_nothing_is_cut_and_each_run_is_one_line():
-    head, failed, waiting = table(runs(), None)
+    head, failed, waiting = table(runs(), None, datetime.now(UTC))
     assert head.split() == ["RUN", "AGENT", "STATUS", "ROUNDS", "AGE", "WAITS", "CAUSE"]
     assert failed.endswith(CAUSE)
     assert waiting.endswith("or for a follow-up")
@@ -34,11 +36,11 @@ def test_without_a_terminal_nothing_is_cut_and_each_run_is_one_line():
 
 @pytest.mark.parametrize("width", [200, 170, 100, 90])
 def test_no_line_is_longer_than_the_terminal(width):
-    assert max(map(cell_len, table(runs(), width))) <= width
+    assert max(map(cell_len, table(runs(), width, datetime.now(UTC)))) <= width
 
 
 def test_where_no_width_is_left_a_cause_has_a_line_of_its_own():
-    head, failed, cause, *_ = table(runs(), 90)
+    head, failed, cause, *_ = table(runs(), 90, datetime.now(UTC))
     assert head.split()[-1] == "AGE"
     assert failed.startswith(LONG)
     assert cause.strip().startswith("HTTPStatusError: server error")

@@ -1,0 +1,173 @@
+"""Clocks that are wrong or jump, of a worker and of the server; and time in which nobody could work."""
+
+import os
+import signal
+import subprocess
+import time
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from clock_jumps import WORKS, set_clock
+from crash.side_by_side import beginning, cell
+from nats_servers import NatsServer
+from processes import environment, python, wait_until
+
+import agentbook
+from agentbook import workflow
+from agentbook.runs.retention import Ages
+
+pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.skipif(not WORKS, reason="sets clocks on Linux, x86")]
+
+HOUR, YEAR = 3600, 365 * 86400
+LIMIT = 6
+
+WORKER = f"""
+import asyncio, sys, threading
+import agentbook
+
+paying, paid = threading.Semaphore(0), threading.Event()
+
+def pay():
+    paying.release()
+    return paid.wait()
+
+@agentbook.workflow("pays", timeout={LIMIT})
+async def pays(run, _):
+    return await run.step("pay", pay, timeout=None if sys.argv[2] == "server" else {LIMIT})
+
+@agentbook.handler("handles", timeout={LIMIT})
+async def handles(ctx):
+    await ctx.complete(await asyncio.to_thread(pay))
+
+@agentbook.workflow("asks")
+async def asks(run, _):
+    await run.sleep("nap", 0.5)
+    return await run.ask("ok", "Go on?", timeout=25)
+
+input("loaded\\n")
+with agentbook.open(sys.argv[1]) as book:
+    input("open\\n")
+    runs = [book.start(each, run_id=each.name) for each in (pays, handles)]
+    paying.acquire(), paying.acquire()
+    input("paying\\n")
+    paid.set()
+    print([run.wait(20) for run in runs], flush=True)
+    book.start(asks, run_id="asks")
+    input("asking\\n")
+"""
+
+
+@pytest.fixture(scope="module")
+def side_by_side(request, agentbook_server, tmp_path_factory):
+    with beginning(request, agentbook_server, tmp_path_factory.mktemp("clocks"), ack_wait=30) as running:
+        yield running
+
+
+@contextmanager
+def own_server(place):
+    server = NatsServer(place.folder).start()
+    try:
+        yield server
+    finally:
+        server.kill()
+
+
+@contextmanager
+def worker_of(server, place, stopped=""):
+    with python(WORKER, server.target.url, stopped, stdin=subprocess.PIPE, env=environment(place.settings)) as worker:
+        assert worker.stdout.readline() == "loaded\n"
+        yield worker
+
+
+def go_on(worker, until):
+    print(file=worker.stdin, flush=True)
+    assert worker.stdout.readline().strip() == until
+
+
+@workflow("naps")
+async def naps(run, seconds):
+    await run.sleep("nap", seconds)
+
+
+@pytest.mark.parametrize(("at_first", "then"), [(-HOUR, YEAR), (YEAR, -31)])
+@cell
+def test_runs_go_by_the_servers_clock_whatever_their_workers_says(place, at_first, then):
+    with own_server(place) as server, worker_of(server, place) as worker:
+        set_clock(worker.pid, at_first)
+        go_on(worker, "open")
+        go_on(worker, "paying")
+        set_clock(worker.pid, then)
+        go_on(worker, "[True, True]")
+        with agentbook.open(server.target.url, settings=place.settings) as book:
+            wait_until(book.pending, 20)
+            run = book.get("asks")
+            run.answer("ok", "yes")
+            assert run.wait(20) == "yes"
+            for record in (*run.journal(), *book.get("pays").journal()):
+                assert abs(datetime.fromisoformat(record.at) - datetime.now(UTC)) < timedelta(seconds=30)
+
+
+@pytest.mark.parametrize("stopped", ["worker", "server", "both, and the clocks jump"])
+@cell
+def test_time_in_which_nobody_could_work_counts_towards_no_timeout(place, stopped):
+    with own_server(place) as server, worker_of(server, place, stopped) as worker:
+        go_on(worker, "open")
+        go_on(worker, "paying")
+        pids = {"worker": [worker.pid], "server": [server.pid]}.get(stopped, [worker.pid, server.pid])
+        for pid in pids:
+            os.kill(pid, signal.SIGSTOP)
+        time.sleep(LIMIT)
+        for pid in pids:
+            if "jump" in stopped:
+                set_clock(pid, YEAR)
+            os.kill(pid, signal.SIGCONT)
+        time.sleep(1)  # for what must not happen
+        go_on(worker, "[True, True]")
+
+
+@pytest.mark.parametrize("jump", [HOUR])
+@cell
+def test_a_timeout_that_was_put_off_comes_all_the_same(place, jump):
+    @agentbook.handler("waits", timeout=3)
+    async def waits(ctx):
+        await ctx.pause(YEAR)
+
+    with own_server(place) as server, agentbook.open(server.target.url, settings=place.settings) as book:
+        run = book.start(waits)
+        set_clock(server.pid, jump)
+        with pytest.raises(agentbook.BoundReached):
+            run.wait(20)
+
+
+@pytest.mark.parametrize("suspend", [HOUR])
+@cell
+def test_sleeps_end_in_time_after_a_suspend(place, suspend):
+    with own_server(place) as server, agentbook.open(server.target.url, settings=place.settings) as book:
+        runs = [book.start(naps, seconds) for seconds in (suspend / 2, suspend + 2, 2 * suspend)]
+        timers = book.connection.names.subject("timer", ">")
+        wait_until(lambda: book.service.call(book.connection.count, "SLEEP_TIMERS", timers) == 3)
+        set_clock(server.pid, suspend)
+        book.service.call(book.connection.read_clock)
+        runs.append(book.start(naps, 1))
+        wait_until(lambda: [run.status for run in runs] == ["completed", "completed", "waiting", "completed"], 20)
+
+
+@pytest.mark.parametrize(("at_first", "then"), [(0, YEAR), (-YEAR, 0)])
+@cell
+def test_a_jump_of_the_servers_clock_purges_nothing_and_a_month_of_days_does(place, at_first, then):
+    async def new_engine_looks(book):
+        now = await book.connection.read_clock()
+        await book.engine.reconciler.look(now, await Ages(book.connection, book.settings.retention).old_enough(now))
+
+    with own_server(place) as server:
+        set_clock(server.pid, at_first)
+        with agentbook.open(server.target.url, settings=place.settings) as book:
+            run = book.start(naps, 0)
+            run.wait(20)
+            book.service.call(new_engine_looks, book)
+            for day in range(32):
+                assert day > 28 or run.status == "completed"
+                set_clock(server.pid, then + day * 86400)
+                book.service.call(new_engine_looks, book)
+            assert run.status == "purged"
