@@ -25,7 +25,7 @@ from agentbook.journal.error_places import who_raised
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.reader import FoldCache, read_fold
-from agentbook.journal.records import Pause, Question, timestamp_now
+from agentbook.journal.records import Pause, Question, timestamp
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, key_of_approval
 from agentbook.runs import inputs, storage
 from agentbook.runs.children import open_children
@@ -84,7 +84,7 @@ async def waiting_for_people(connection: Connection) -> list[Waiting]:
         # A sub-agent's halts and questions are found through its root, which waits for them.
         if not snapshot.ended and snapshot.parent is None:
             found += [each async for each in waiting_in(connection, snapshot)]
-    found += [_unreadable(run, "", timestamp_now(), error) for run, error in unreadable.items()]
+    found += [_unreadable(run, "", timestamp(connection.clock.now()), error) for run, error in unreadable.items()]
     return sorted(found, key=lambda each: each.since)
 
 
