@@ -24,7 +24,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows test notebooks notebooks-update docs e2e pictures crash programs chaos races leaks two-notebooks guards bench bench-quick bench-quick-ratios bench-peers demo lab
+.PHONY: setup lint types arrows test notebooks notebooks-update docs e2e pictures crash programs bad-days chaos races leaks two-notebooks guards bench bench-quick bench-quick-ratios bench-peers demo lab
 
 setup: $(INSTALLED)
 
@@ -80,13 +80,19 @@ COUNT ?= 250
 programs: setup
 	PROGRAMS=$(COUNT) $(PYTEST) --dist load --timeout 0 $(ARGS) tests/unit/test_replay_programs.py
 
-# For longer than in the suite. SEED repeats a schedule; CLUSTER=1 is three servers and three replicas.
+# Outages of disk, server and network under 50 runs that pay; ARGS are words of their names. Those of the disk need root.
+bad-days: setup
+	cd tests && ../$(BIN)/python -m crash.bad_days $(ARGS)
+
+# For longer than in the suite, and with bad days. SEED repeats a schedule; PACE is runs a minute, at most;
+# CLUSTER=1 is three servers and three replicas.
+PACE ?= 0
 SEED ?=
 RUNS ?= 0
 MINUTES ?= 10
 CLUSTER ?=
 chaos: setup
-	cd tests && ../$(BIN)/python -m crash.chaos --runs $(RUNS) --minutes $(MINUTES) \
+	cd tests && ../$(BIN)/python -m crash.chaos --runs $(RUNS) --minutes $(MINUTES) --pace $(PACE) \
 	  $(if $(SEED),--seed $(SEED)) $(if $(CLUSTER),--cluster) $(ARGS)
 
 # Two writers with one expectation, ROUNDS times; with CLUSTER=1 leaders fall all the while.

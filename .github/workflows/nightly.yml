@@ -22,12 +22,13 @@ jobs:
       - run: .ci/run
   destroy:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 150
     strategy:
       fail-fast: false
       matrix:
         job:
-          - make chaos MINUTES=20
+          - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make chaos MINUTES=120
+          - sudo AGENTBOOK_REQUIRE=root "PATH=$PATH" make bad-days
           - make chaos MINUTES=20 CLUSTER=1
           - make races
           - make races CLUSTER=1

@@ -79,7 +79,7 @@ desk = Agent(
 """Two sub-agents at once, then a payment of its own."""
 
 
-@handler("reader")
+@handler("reader", timeout=3600)  # only a clock that jumps comes to it
 async def reader(ctx) -> None:
     """Reads what it is told until it is told to end."""
     await ctx.journal()
@@ -94,7 +94,7 @@ async def reader(ctx) -> None:
         await ctx.continue_()
 
 
-@handler("flaky", retry=RetryPolicy(max_attempts=3, delay=0.1, jitter=0.5))
+@handler("flaky", retry=RetryPolicy(max_attempts=3, delay=0.1, jitter=0.5), timeout=3600)
 async def flaky(ctx) -> None:
     """Fails once, after a payment that must not be made twice, and pauses in its second attempt."""
     journal = await ctx.journal()

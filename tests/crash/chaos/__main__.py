@@ -1,14 +1,18 @@
-"""`make chaos SEED=… RUNS=… MINUTES=… CLUSTER=1`: one line of JSON says what came of it."""
+"""`make chaos SEED=… RUNS=… MINUTES=… PACE=… CLUSTER=1`: one line of JSON says what came of it."""
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import random
+import shutil
+import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
+import clock_jumps
+from crash import outages
+from crash.chaos.blows import BAD_DAYS
 from crash.chaos.storm import storm
 from crash.chaos.weather import Weather
 
@@ -20,17 +24,37 @@ def main() -> int:
     parser.add_argument("--runs", type=int, default=0, help="0: as many as fit into the time")
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--parallel", type=int, default=12)
-    parser.add_argument("--cluster", action="store_true", help="three servers, three replicas")
-    parser.add_argument("--keep", type=Path, help="a folder that keeps the servers' stores and the ledger")
+    parser.add_argument("--pace", type=float, default=0.0, help="runs a minute, at most; 0: no limit")
+    parser.add_argument("--cluster", action="store_true", help="three servers, three replicas; no bad days")
+    parser.add_argument("--bad-days", nargs="*", choices=BAD_DAYS, default=BAD_DAYS, help="only these, or none")
+    parser.add_argument("--longest", type=float, default=Weather(0).longest, help="seconds of the longest bad day")
+    parser.add_argument("--keep", action="store_true", help="keep stores, logs and ledger though nothing is wrong")
+    parser.add_argument("--folder", type=Path, help=argparse.SUPPRESS)
     given = parser.parse_args()
-    print(f"chaos: seed {given.seed}{', three servers' if given.cluster else ''}", flush=True)
-    weather = Weather(given.seed, given.runs, given.minutes * 60, given.parallel, given.cluster)
-    with contextlib.ExitStack() as ends:
-        folder = given.keep or Path(ends.enter_context(tempfile.TemporaryDirectory(prefix="storm.")))
-        folder.mkdir(parents=True, exist_ok=True)
-        report = storm(weather, folder)
+    if given.folder is None:
+        folder = tempfile.mkdtemp(prefix="storm.")
+        code = subprocess.call(outages.isolated([sys.executable, *sys.orig_argv[1:], "--folder", folder]))
+        if not (code or given.keep):
+            shutil.rmtree(folder)
+        return code
+    print(f"chaos: seed {given.seed}{', three servers' if given.cluster else ''}, in {given.folder}", flush=True)
+    weather = Weather(
+        given.seed, given.runs, given.minutes * 60, given.parallel, given.cluster,
+        bad_days=() if given.cluster else _possible(given.bad_days), longest=given.longest, pace=given.pace,
+    )  # fmt: skip
+    report = storm(weather, given.folder)
     print(report.line(), flush=True)
     return 1 if report.violations else 0
+
+
+def _possible(kinds: list[str]) -> tuple[str, ...]:
+    if not outages.is_isolated() and set(kinds) & set(outages.OF_THE_DISK):
+        outages.say_disk_skipped()
+        kinds = [kind for kind in kinds if kind not in outages.OF_THE_DISK]
+    if not clock_jumps.WORKS and "clock-jumps" in kinds:
+        print("SKIPPED clock-jumps: the clock of one process can be set on x86-64 only")
+        kinds = [kind for kind in kinds if kind != "clock-jumps"]
+    return tuple(kinds)
 
 
 if __name__ == "__main__":

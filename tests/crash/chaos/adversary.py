@@ -3,38 +3,58 @@
 from __future__ import annotations
 
 import contextlib
+import math
+import random
+import shutil
+import subprocess
 import threading
 import time
+from dataclasses import replace
 from pathlib import Path
 
 from agents import stormy
-from crash.chaos.blows import ROLES, Blow, blows
-from crash.chaos.weather import Report, Weather
+from crash.chaos.blows import REMOTE, ROLES, Blow, bad_days, blows
+from crash.chaos.weather import Report, Times
+from crash.outages import OF_THE_DISK, Site, clocks_off, damage, kill, stopped
 from nats_servers import Cluster, NatsServer
 
 from agentbook import crashlab
 from agentbook import open as open_book
 from agentbook.crashlab import HolderProcess
-from agentbook.errors import JournalUnavailable, ServerError
+from agentbook.errors import JournalFull, JournalUnavailable, ServerError
+from agentbook.jetstream import embedded
 from agentbook.jetstream.refusals import ApiError
 from agentbook.jetstream.streams import HISTORY, JOURNAL, RUNS, TASKS
 from agentbook.settings import Settings
+
+Servers = NatsServer | Cluster | Site
+
+AWAY = (JournalUnavailable, JournalFull, ServerError, TimeoutError)
+"""With which a caller is let go while the server cannot serve."""
+
+_BLOWS_A_DAY = 8
+"""Blows from one bad day to the next."""
+
+_OVERDUE = 120.0
+"""Seconds after which a run is left in peace until it ends."""
 
 
 class Adversary(threading.Thread):
     """Deals the blows of a schedule to the fleet and its servers, until it is told to stop."""
 
-    def __init__(self, weather: Weather, settings: Settings, servers: NatsServer | Cluster, report: Report) -> None:
+    def __init__(self, settings: Settings, servers: Servers, folder: Path, report: Report, times: Times) -> None:
         super().__init__(name="adversary")
-        self._weather = weather
+        self._weather = report.weather
+        self._report = report
+        self._times = times
+        self._folder = folder
         self._settings = settings
         self._servers = servers
         self._dealt = report.dealt
         self._calm = threading.Event()
         self._over = threading.Event()
         self._written = 0
-        self._log = servers_folder(servers) / "blows.log"
-        self.trouble: BaseException | None = None
+        self._log = folder / "blows.log"
         self._members = [self._begin(who, None) for who in range(len(ROLES))]
         self._book = open_book(url_of(servers), settings=settings, engine=False)
 
@@ -49,6 +69,7 @@ class Adversary(threading.Thread):
         )
 
     def run(self) -> None:
+        days = bad_days(self._weather.seed, self._weather.bad_days)
         try:
             for number, blow in enumerate(blows(self._weather.seed, cluster=self._weather.cluster)):
                 self._wait_for(blow.after)
@@ -56,13 +77,21 @@ class Adversary(threading.Thread):
                     break
                 with self._log.open("a") as log:
                     log.write(f"{time.time():.3f} {number} at record {self._written}: {blow}\n")
-                self._deal(blow)
+                self._times.blow = math.inf
+                if self._weather.bad_days and (number + 1) % _BLOWS_A_DAY == 0:
+                    self._times.bad_day = math.inf
+                    self._bad_day(*next(days))
+                    self._times.bad_day = time.monotonic()
+                else:
+                    self._deal(blow)
+                self._times.blow = time.monotonic()
                 self._revive()
             # Who was begun with a fault may come to its failpoint only now.
             while not self._over.wait(0.5):
                 self._revive()
         except BaseException as trouble:
-            self.trouble = trouble
+            self._times.blow = self._times.bad_day = time.monotonic()
+            self._report.violated(f"the adversary cannot go on: {trouble!r}")
             raise
 
     def calm(self) -> None:
@@ -78,11 +107,22 @@ class Adversary(threading.Thread):
             member.end()
         self._book.close()
 
+    def _hold_off(self) -> None:
+        """While no run is under way, or one that is overdue or has seen a bad day: a kill could heal what is stuck."""
+        while not self._calm.is_set():
+            oldest = self._times.oldest_run
+            if oldest is not None and oldest > max(self._times.bad_day, time.monotonic() - _OVERDUE):
+                return
+            self._calm.wait(0.2)
+            self._revive(patience=3.0)
+
     def _wait_for(self, records: int) -> None:
         """Until so many records are written since the last blow: else the fleet would do nothing but begin."""
-        end = time.monotonic() + 10
-        while time.monotonic() < end and not self._calm.wait(0.1):
-            with contextlib.suppress(JournalUnavailable, ServerError):
+        for _ in range(100):
+            self._hold_off()
+            if self._calm.wait(0.1):
+                return
+            with contextlib.suppress(*AWAY):
                 now = self._book.service.call(newest, self._book.connection)
                 if now >= self._written + records:
                     self._written = now
@@ -94,7 +134,7 @@ class Adversary(threading.Thread):
         """Begin anew who has died at a failpoint, and wake who has stopped at one."""
         for who, member in enumerate(self._members):
             if member.process.poll() is not None:
-                self._dealt["died at a failpoint"] += 1
+                self._dealt["died at a failpoint" if member.state == "killed" else "could not open"] += 1
                 member.end()
                 self._members[who] = self._begin(who, None)
             elif member.state == "stalled":
@@ -120,8 +160,66 @@ class Adversary(threading.Thread):
                 self._book.service.call(step_down, self._book.connection, blow.share)
         self._dealt[f"{blow.kind} {role}" if blow.kind in ("kill", "stall") else blow.kind] += 1
 
+    def _bad_day(self, kind: str, dice: random.Random) -> None:
+        site, say = self._servers, self._report.say
+        seconds = self._weather.longest * dice.choice((0.04, 0.04, 0.3, 0.3, 0.3, 1))
+        members = {f"{ROLES[who]} {member.pid}": member.pid for who, member in enumerate(self._members)}
+        match kind:
+            case "supervisor-killed":
+                say(kind)
+                kill(site.pids()["supervisor"])
+            case "all-stopped":
+                pids = members | site.pids()
+                order = dice.sample(list(pids), len(pids))
+                say(f"{kind} for {seconds:.0f} s; woken: {', '.join(order)}")
+                with stopped(*(pids[name] for name in order), gap=dice.random()):
+                    time.sleep(seconds)
+            case "clock-jumps":
+                pids = members | site.pids()
+                whose = dice.choice((dice.sample(list(members), 1), list(members), ["server"], list(pids)))
+                hours = dice.choice((-1, 1)) * dice.choice((3, 40 * 24))  # past a time limit, or past the retention
+                say(f"{kind} for {seconds:.0f} s, by {hours} h: {', '.join(whose)}")
+                with clocks_off(*(pids[name] for name in whose), seconds=hours * 3600):
+                    time.sleep(seconds)
+            case "folder-copied":
+                say(kind)
+                self._open_a_copy(site)
+            case "consumer-damaged":
+                pattern = f"obs/*{dice.choice(('w-', 'w-', 'engine'))}*/{dice.choice(('o.dat', 'o.dat', 'meta.inf'))}"
+                with site.server_gone():
+                    file, cut = dice.choice(sorted(site.settings.dir.rglob(pattern))), dice.random() < 0.5
+                    say(f"{kind}: {file.parent.name}/{file.name} is {'cut' if cut else 'flipped'}")
+                    damage(file, cut=cut)
+            case _:
+                killed = kind in OF_THE_DISK and dice.random() < 0.4
+                say(f"{kind} for {seconds:.0f} s{', and the supervisor is killed' * killed}")
+                site.suffer(kind, seconds, kill_supervisor=killed)
+        self._dealt[kind] += 1
+
+    def _open_a_copy(self, site: Site) -> None:
+        """A worker on a copy of the folder finds a server of its own, and does nothing that nobody has asked for."""
+        settings, ledger = replace(site.settings, dir=self._folder / "copy"), self._folder / "copy" / "ledger"
+        with stopped(*site.pids().values()):
+            subprocess.run(["cp", "-a", site.settings.dir, settings.dir], check=True)
+        with (
+            crashlab.holder(*stormy.SERVED, settings=settings, environment={"FLEET_LEDGER": str(ledger)}),
+            open_book(settings=settings) as copy,
+        ):
+            assert embedded.status(settings).supervisor_pid != site.pids()["supervisor"], "a copy joined the original"
+            for info in copy.runs("completed", limit=3):
+                copy.purge(info.id)
+            time.sleep(4 * self._weather.ack_wait)
+        if ledger.exists():
+            self._report.violated(f"a copy went on unasked: {ledger.read_text().splitlines()}")
+        embedded.down(settings, force=True)
+        shutil.rmtree(settings.dir)
+
     def _strike_server(self, share: float) -> None:
         struck = self._servers
+        if isinstance(struck, Site):
+            with struck.server_gone():
+                time.sleep(0.2 + share * 2)
+            return
         if isinstance(struck, Cluster):
             struck = struck.servers[int(share * 3)]
         struck.kill()
@@ -168,9 +266,7 @@ async def duplicate(connection, share: float) -> None:
             await connection.publish_decided(event.subject, event.data)
 
 
-def url_of(servers: NatsServer | Cluster, first: int = 0) -> str:
-    return servers.url(first) if isinstance(servers, Cluster) else servers.target.url
-
-
-def servers_folder(servers: NatsServer | Cluster) -> Path:
-    return servers.servers[0].folder.parent if isinstance(servers, Cluster) else servers.folder
+def url_of(servers: Servers, who: int = 0) -> str | None:
+    if isinstance(servers, Site):
+        return servers.link.url if who in REMOTE else None
+    return servers.url(who) if isinstance(servers, Cluster) else servers.target.url

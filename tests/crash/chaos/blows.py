@@ -7,10 +7,17 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from crash.outages import OUTAGES
+
 from agentbook.crashlab import Fault
 
 ROLES = ("engine", "engine", "worker", "worker", "worker")
 """The members of a fleet."""
+
+REMOTE = (1, 3, 4)
+"""Those that are on another machine than an embedded server, and lose it with the network."""
+
+BAD_DAYS = (*OUTAGES, "supervisor-killed", "all-stopped", "clock-jumps", "folder-copied", "consumer-damaged")
 
 Kind = Literal["kill", "stall", "duplicate", "server", "leader"]
 
@@ -51,3 +58,11 @@ def blows(seed: int, *, cluster: bool) -> Iterator[Blow]:
         after, who, share = rng.randint(3, 12), rng.randrange(len(ROLES)), rng.random()
         fault = Fault(rng.choice(_AT[ROLES[who]]), rng.choice(("crash", "stall")), nth=rng.randint(1, 25))
         yield Blow(kind, after, who, share, fault if rng.random() < 0.5 else None)
+
+
+def bad_days(seed: int, kinds: tuple[str, ...]) -> Iterator[tuple[str, random.Random]]:
+    """Every kind in a random order, over and over; each with the dice for its details."""
+    rng = random.Random(f"{seed} bad days")
+    while kinds:
+        for kind in rng.sample(kinds, len(kinds)):
+            yield kind, random.Random(rng.random())

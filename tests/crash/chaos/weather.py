@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections import Counter
 from dataclasses import asdict, dataclass, field
 
@@ -16,6 +17,9 @@ class Weather:
         seconds: for how long runs are begun.
         parallel: how many are under way at once.
         ack_wait: seconds after which a task of a holder that stands still goes to another.
+        bad_days: the kinds of bad days that come between the blows; the server is a folder's embedded one then.
+        longest: seconds of the longest bad day. The default is over every deadline, and the server's memory of ids.
+        pace: runs begun in a minute, at most; 0 for no limit. Blows follow records, so they slow down with it.
     """
 
     seed: int
@@ -24,6 +28,23 @@ class Weather:
     parallel: int = 12
     cluster: bool = False
     ack_wait: float = 2.0
+    bad_days: tuple[str, ...] = ()
+    longest: float = 135.0
+    pace: float = 0.0
+
+
+@dataclass(slots=True)
+class Times:
+    """What the adversary and the people know of each other, by the steady clock.
+
+    Attributes:
+        blow, bad_day: when the last one was over; infinite while it lasts. A bad day is a blow too.
+        oldest_run: when the oldest run under way was begun; None if there is none.
+    """
+
+    blow: float = field(default_factory=time.monotonic)
+    bad_day: float = 0.0
+    oldest_run: float | None = None
 
 
 @dataclass(slots=True)
@@ -34,11 +55,20 @@ class Report:
     ended: Counter[str] = field(default_factory=Counter)
     dealt: Counter[str] = field(default_factory=Counter)
     takeovers: int = 0
+    effects: int = 0
     people: int = 0
     took: float = 0.0
     violations: list[str] = field(default_factory=list)
 
+    def violated(self, what: str) -> None:
+        self.violations.append(what)
+        self.say(f"VIOLATION: {what}")
+
+    def say(self, what: str) -> None:
+        so_far = f"{self.ended.total()} runs, {len(self.violations)} violations"
+        print(f"{time.strftime('%T')} [{so_far}] {what}", flush=True)
+
     def line(self) -> str:
-        counted = ("ended", "dealt", "takeovers", "people", "took", "violations")
+        counted = ("ended", "dealt", "takeovers", "effects", "people", "took", "violations")
         told = {name: getattr(self, name) for name in counted}
         return json.dumps({**asdict(self.weather), "ended_runs": self.ended.total(), **told})
