@@ -26,7 +26,14 @@ from typing import cast
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from agentbook.clock import TICK, Clock
-from agentbook.errors import ConfigError, JetStreamDisabled, ServerError, ServerNotFound, ServerTooOld
+from agentbook.errors import (
+    ConfigError,
+    JetStreamDisabled,
+    JournalUnavailable,
+    ServerError,
+    ServerNotFound,
+    ServerTooOld,
+)
 from agentbook.ids import text_token
 from agentbook.jetstream import reading
 from agentbook.jetstream.messages import Message, Target
@@ -48,7 +55,7 @@ from agentbook.jetstream.refusals import (
 )
 from agentbook.jetstream.requests import Api, Requests
 from agentbook.jetstream.server import Folder
-from agentbook.jetstream.streams import JOURNAL, TIMERS, Blobs, Names
+from agentbook.jetstream.streams import JOURNAL, MEMO, TIMERS, Blobs, Names
 from agentbook.jetstream.streams import provision as provision_streams
 from agentbook.jetstream.transport import ConnectFailed, Subscription, Transport
 from agentbook.settings import Settings
@@ -316,7 +323,16 @@ class Connection:
         """One message of a stream, which is given by its full name; see `reading.one`."""
         server = self._transport.info
         alone = bool(server.get("jetstream")) and "cluster" not in server
-        return await reading.one(self._requests, self.api, stream, which, alone=alone)
+        return await reading.one(self._requests, self.api, stream, which, alone=alone, await_disk=self._await_disk)
+
+    async def _await_disk(self) -> None:
+        """Store an empty message among the memos, under a name that no run can have, and remove it again."""
+        subject = self.names.memo("~", "disk")
+        try:
+            await self.publish_decided(subject, b"")
+        except (Undecided, StreamFull) as error:
+            raise JournalUnavailable(f"the server can neither read nor write: look at its disk ({error})") from error
+        await self.purge(MEMO, subject)
 
     def read(self, stream: str, subject: str, *, start: int = 1, upto: int | None = None) -> AsyncIterator[Stored]:
         """Messages of a subject (wildcards allowed) in order, in pages.

@@ -14,7 +14,7 @@ import json
 import logging
 import os
 import re
-from collections.abc import AsyncGenerator, AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -59,13 +59,19 @@ _SHORTEST = 0.01
 """Seconds that are worth a request."""
 
 
-async def one(requests: Requests, api: Api, stream: str, which: Json, *, alone: bool) -> Stored | None:
+async def one(
+    requests: Requests, api: Api, stream: str, which: Json, *, alone: bool, await_disk: Callable[[], Awaitable[None]]
+) -> Stored | None:
     """One message, by the word of the stream's leader.
+
+    A server that cannot read its disk says "no message" too, while its index in memory still counts the subject's
+    messages. Then a write tells an outage, which passes, from a damaged file.
 
     Args:
         which: ``last_by_subj``, ``seq``, or ``next_by_subj`` from a ``seq`` on.
         alone: whether a single server has all streams. Any replica answers a direct get, for half the price: there it
             is that one.
+        await_disk: returns once the server has stored something.
     """
     if alone:
         with suppress(Undecided, PermissionDenied):
@@ -73,6 +79,18 @@ async def one(requests: Requests, api: Api, stream: str, which: Json, *, alone: 
             # If the stream has a mirror, that may answer too, and may lack what the stream has.
             if found.block.startswith(f"Nats-Stream: {stream}\r\n".encode(), _place(found)):
                 return _stored(found)
+    if alone and "last_by_subj" in which:
+        with suppress(ApiError, PermissionDenied):  # the leader's answer below says what is the matter
+            info = await api.call(f"STREAM.INFO.{stream}", {"subjects_filter": which["last_by_subj"]})
+            if not cast("Json", info["state"]).get("subjects"):
+                return None
+            if (stored := await _from_leader(api, stream, which)) is not None:
+                return stored
+            await await_disk()
+    return await _from_leader(api, stream, which)
+
+
+async def _from_leader(api: Api, stream: str, which: Json) -> Stored | None:
     try:
         answer = await api.call(f"STREAM.MSG.GET.{stream}", which)
     except ApiError as error:

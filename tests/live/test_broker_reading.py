@@ -2,10 +2,12 @@
 
 import asyncio
 from contextlib import aclosing
+from dataclasses import replace
 
 import pytest
 from engine_driver import eventually
 
+from agentbook.errors import JournalUnavailable
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import ApiError, ShortRead
 from agentbook.jetstream.streams import JOURNAL, RUNS
@@ -40,6 +42,31 @@ async def test_a_read_of_5000_messages_between_others_is_whole_and_in_order(conn
     assert [int(stored.data) for stored in read] == list(range(1000, 5000))
     assert {stored.subject for stored in read} == {mine}
     assert await consumers(connection, JOURNAL) == 0
+
+
+async def test_what_the_server_cannot_read_counts_as_missing_only_while_its_disk_works(own_server):
+    settings = replace(own_server.settings, append_deadline=2)
+    connection = await connect(own_server.target, settings, provision=True)
+    subject, store = connection.names.journal("r", "s"), own_server.folder / "jetstream"
+    try:
+        await connection.publish(subject, b"the receipt")
+        await fill(connection, connection.names.journal("r", "other"), 10, size=10**6)  # its newest file stays open
+        own_server.stop()
+        own_server.start()  # with nothing in its cache
+        away = store.rename(own_server.folder / "away")
+        with pytest.raises(JournalUnavailable, match="look at its disk"):
+            await connection.last(JOURNAL, subject)
+        own_server.kill()
+        away.rename(store)
+        own_server.start()
+        assert (await connection.last(JOURNAL, subject)).data == b"the receipt"
+        own_server.stop()
+        own_server.start()
+        (block,) = store.rglob(f"*{JOURNAL}/msgs/1.blk")
+        block.write_bytes(block.read_bytes().replace(b"receipt", b"rubbish"))
+        assert await connection.last(JOURNAL, subject) is None
+    finally:
+        await connection.close()
 
 
 async def test_a_read_starts_and_ends_where_it_is_told(connection):
