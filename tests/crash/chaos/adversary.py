@@ -177,7 +177,9 @@ class Adversary(threading.Thread):
             case "clock-jumps":
                 pids = members | site.pids()
                 whose = dice.choice((dice.sample(list(members), 1), list(members), ["server"], list(pids)))
-                hours = dice.choice((-1, 1)) * dice.choice((3, 40 * 24))  # past a time limit, or past the retention
+                # The server's goes back first: a sleep that began while it was ahead would rightly last for hours.
+                sign = -1 if "server" in whose else dice.choice((-1, 1))
+                hours = sign * dice.choice((3, 40 * 24))  # past a time limit, or past the retention
                 say(f"{kind} for {seconds:.0f} s, by {hours} h: {', '.join(whose)}")
                 with clocks_off(*(pids[name] for name in whose), seconds=hours * 3600):
                     time.sleep(seconds)
