@@ -75,7 +75,7 @@ _FREE_SECONDS = 1.0
 open_books: list[Book] = []
 """Open books, oldest first. They are held here: a book nobody keeps a name for works on, and `current` finds it."""
 
-_lingering: dict[Book, concurrent.futures.Future[None]] = {}
+lingering: dict[Book, concurrent.futures.Future[None]] = {}
 """Closed books that still have results to store, each with the end of that work."""
 
 _LINES = 25
@@ -383,7 +383,7 @@ class Book(InCells, Starting, Showing):
                 self._shut(stopping, 0)
                 return
             tell(log, f"the book is closed, but goes on trying to store what it knows of {_named(runs)}.")
-            _lingering[self] = stopping
+            lingering[self] = stopping
             with contextlib.suppress(RuntimeError):  # Python is ending, and starts no thread: `_close_all` waits
                 threading.Thread(target=self._shut, args=(stopping, None), name="agentbook-close", daemon=True).start()
 
@@ -407,7 +407,7 @@ class Book(InCells, Starting, Showing):
         if self._lease is not None:
             self._lease.release()
         self._last_writers = []
-        _lingering.pop(self, None)
+        lingering.pop(self, None)
 
     async def _stop(self) -> None:
         if hasattr(self, "worker"):
@@ -515,7 +515,7 @@ def _close_all() -> None:
     for book in list(open_books):
         book.close()
     began = time.monotonic()
-    for book, stopping in list(_lingering.items()):
+    for book, stopping in list(lingering.items()):
         seconds = book.settings.append_deadline
         tell(log, f"waiting up to {seconds:g} s for the server before this process ends; Ctrl-C ends it now.")
         with contextlib.suppress(KeyboardInterrupt):
@@ -535,7 +535,7 @@ _inherited: list[Book] = []
 def _after_fork() -> None:
     _inherited.extend(open_books)
     open_books.clear()
-    _lingering.clear()
+    lingering.clear()
 
 
 system.after_fork(_after_fork)

@@ -19,6 +19,7 @@ import typer
 from agentbook import system
 from agentbook.book import Book
 from agentbook.book import open as open_book
+from agentbook.book.book import lingering
 from agentbook.book.code_loading import load_source
 from agentbook.cli.output import BAD_NEWS, Folder, Url, fail, say, settings_for, url_for
 from agentbook.errors import ConfigError, JournalUnavailable
@@ -85,11 +86,7 @@ def worker(
             fail(given_up)
             raise typer.Exit(BAD_NEWS)
         _drain(book, asked, drain, tell)
-        book.close()
-        if book.unrecorded and asked.times < 2:
-            fail("waiting until the server has stored the results in hand; stop again to give them up")
-        while book.unrecorded and asked.times < 2:
-            time.sleep(_TICK_SECONDS)
+        _close(book, asked)
     tell(f"worker {os.getpid()} stopped")
 
 
@@ -143,3 +140,15 @@ def _drain(book: Book, asked: _Asked, seconds: float, tell: Callable[[str], None
         time.sleep(_TICK_SECONDS)
     if drained.done() and (left := book.worker.holding):
         tell(f"given back: {', '.join(left)}")
+
+
+def _close(book: Book, asked: _Asked) -> None:
+    """Close the book, and wait until its results are stored, unless the process is asked to stop again."""
+    book.close()
+    if book in lingering and asked.times < 2:
+        fail("waiting until the server has stored the results in hand; stop again to give them up")
+    while book in lingering and asked.times < 2:
+        time.sleep(_TICK_SECONDS)
+    if lingering.pop(book, None) and (runs := book.unrecorded):
+        fail(f"results of {', '.join(runs)} are not stored: `agentbook pending` may ask you how those calls ended")
+        raise typer.Exit(BAD_NEWS)

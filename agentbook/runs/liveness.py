@@ -101,15 +101,18 @@ async def ask_holder(connection: Connection, run: str, step: str) -> Holder | St
         return Stalled()
 
 
-async def living_holder(connection: Connection, run: RunSnapshot) -> str | None:
+async def living_holder(connection: Connection, run: RunSnapshot, *, wait: bool = True) -> str | None:
     """Return the process that holds a cell's run; None if there is none, or it is dead.
 
     One that does not answer may only stand still, and counts as living.
+
+    Args:
+        wait: whether one that may be reconnecting is given the time for it.
     """
     if run.book is None:
         return None
     while True:
-        may_return = await _may_return(connection, run, next(iter(run.steps)))
+        may_return = wait and await _may_return(connection, run, next(iter(run.steps)))
         try:
             answer = await connection.request(connection.names.book(run.book), b"", SILENCE)
         except TimeoutError:

@@ -159,7 +159,7 @@ async def _in_doubt(connection: Connection, run: RunSnapshot) -> list[ResumeHalt
     """Return the steps of a cell's run with an unknown outcome: such a run does not pause for them."""
     (name,) = run.steps
     fold = await storage.fold_of(connection, run, name)
-    lives = await living_holder(connection, run) is not None
+    lives = await living_holder(connection, run, wait=False) is not None
 
     def under_way(named: NamedStep) -> bool:
         ours = fold.holder is not None and named.marker is not None and fold.holder.claim == named.marker.claim

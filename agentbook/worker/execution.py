@@ -375,6 +375,9 @@ class Execution:
                 raise
             if isinstance(self._signal, CancelSignal):
                 await context.close_cut_calls()
+            elif isinstance(self._signal, Stale):
+                with contextlib.suppress(Signal):  # the next attempt has claimed first
+                    await context.record_known()
             raise self._signal from None
         except Paused:
             stands = context.code is not None and context.code.stands

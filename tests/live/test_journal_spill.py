@@ -4,10 +4,11 @@ import asyncio
 
 import pytest
 from live.journal_steps import Step, outcome
+from processes import wait_until
 from pydantic_core import to_json
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
-from agentbook.errors import JournalTruncated, PayloadTooLarge, RunHalted
+from agentbook.errors import JournalTruncated, PayloadTooLarge
 from agentbook.jetstream.streams import JOURNAL, PAYLOADS, stream_name
 from agentbook.journal.payloads import filled, references
 from agentbook.journal.reader import FoldCache, audit, read_fold
@@ -119,16 +120,15 @@ async def test_every_field_that_can_be_large_comes_back(step, what):
     assert (await audit(step.connection, step.run, "agent"))[0]
 
 
-def test_with_the_object_store_full_the_call_ends_in_an_error_with_both_sizes_and_does_not_run_again(book):
-    fetches = Fetches()
+def test_with_the_object_store_full_a_result_and_a_models_answer_wait_for_room(book, caplog):
+    fetches, model = Fetches(), ScriptedModel([LARGE])
     book.service.call(limit_store, book.connection, 1_000_000)
-    run = book.start(fetches.agent("sorry"), "go", run_id="r")
-    assert run.wait(30) == "sorry"
-    assert fetches.starts == 1
-    (result,) = [record for record in run.journal() if record.kind == "tool.result"]
-    assert result.error.type == "PayloadTooLarge"
-    for said in ("fetch", "object store is full", "purge ended runs", f"{len(to_json(LARGE)):,} bytes", "262,144"):
-        assert said in result.error.message
+    runs = [book.start(fetches.agent("done"), "go"), book.start(Agent("writer", model=model), "go")]
+    wait_until(lambda: "purge ended runs" in caplog.text, 30)
+    book.service.call(limit_store, book.connection, -1)
+    assert [run.wait(30) for run in runs] == ["done", LARGE]
+    assert (fetches.starts, model.requests) == (1, 1)
+    assert [record.error for record in runs[0].journal() if record.kind == "tool.result"] == [None]
 
 
 @pytest.mark.anyio
@@ -162,15 +162,6 @@ async def test_what_an_interrupted_call_emitted_is_in_an_exported_and_a_new_atte
     closing = next(record for record in await step.records() if record.kind == "tool.result")
     assert list(references(closing).values()) == ["interrupted"]
     assert (await filled(step.connection, closing)).interrupted == result.interrupted
-
-
-def test_with_the_object_store_full_a_large_answer_of_a_model_halts_the_run_with_its_name(book):
-    model = ScriptedModel([LARGE])
-    book.service.call(limit_store, book.connection, 1_000_000)
-    run = book.start(Agent("clerk", model=model), "go", run_id="r")
-    with pytest.raises(RunHalted, match=r"PayloadTooLarge: the response of scripted .*object store is full.* bytes"):
-        run.wait(30)
-    assert model.requests == 1
 
 
 @pytest.mark.anyio
