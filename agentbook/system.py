@@ -58,6 +58,7 @@ _DETACHED = "AGENTBOOK_DETACHED"
 _PR_SET_PDEATHSIG = 1
 _FILE_SHARE_READ, _CREATE_ALWAYS, _OPEN_ALWAYS, _SHARING_VIOLATION = 1, 2, 4, 32
 _OWNER_AND_SYSTEM_ONLY = "D:P(A;;FA;;;OW)(A;;FA;;;SY)"
+_AT_FDCWD, _STATX_BTIME = -100, 0x800
 _JOB_EXTENDED_LIMITS, _JOB_KILL_ON_CLOSE, _JOB_SILENT_BREAKAWAY = 9, 0x2000, 0x1000
 
 
@@ -126,6 +127,23 @@ def replace(draft: Path, path: Path) -> None:
             return
         time.sleep(0.005)
     draft.replace(path)
+
+
+def birth(path: Path) -> int | None:
+    """Return a number that stays with a file when it is renamed or mounted again, and that no copy of it has.
+
+    None if there is no such file, or its file system has no such number.
+    """
+    if sys.platform != "linux":
+        return path.stat().st_ino or None if path.exists() else None
+    # Linux gives the inode of a deleted file to the next one. But nobody can set the time at which a file was made.
+    import ctypes
+
+    found = (ctypes.c_uint32 * 64)()  # struct statx: the first word says what is filled in; stx_btime is at byte 80
+    statx = getattr(ctypes.CDLL(None), "statx", None)
+    if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, found) or not found[0] & _STATX_BTIME:
+        return None
+    return ctypes.c_int64.from_buffer(found, 80).value * 10**9 + found[22] or None
 
 
 def listens(unix_socket: str) -> bool:

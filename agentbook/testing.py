@@ -158,6 +158,7 @@ class _Notebooks:
         """Make one, and name it in the environment that the kernel inherits."""
         folder = self._made.enter_context(tempfile.TemporaryDirectory(prefix="agentbook-"))
         environment = self._made.enter_context(pytest.MonkeyPatch.context())
+        environment.delenv("AGENTBOOK_URL", raising=False)
         environment.setenv("AGENTBOOK_DIR", f"{folder}/store")
         environment.setenv("AGENTBOOK_SERVER_GRACE", "2")
         environment.setenv(FORCED, "recorded")

@@ -28,7 +28,7 @@ PAGES = {
 }
 """The modules that people import from, and what they find there."""
 
-DOCUMENTS = {"guide": "GUIDE.md", "upgrading": "UPGRADING.md"}
+DOCUMENTS = {"guide": "GUIDE.md", "upgrading": "UPGRADING.md", "backup": "BACKUP.md"}
 """Pages that are no module."""
 
 

@@ -74,6 +74,7 @@ export class Asks {
     else if (ask.kind === "approval") answers.replaceChildren(now("Approve", { type: "approve" }), later(DENY));
     else if (ask.kind === "budget") answers.replaceChildren(later(RAISE));
     else if (ask.kind === "bound") answers.replaceChildren(later({ ...RAISE, ask: `the new ${ask.subject}` }));
+    else if (ask.kind === "suspended") answers.replaceChildren(now("Go on with it here", { type: "resume" }));
     else if (ask.kind === "parked") {
       const resume = now("Resume, with the code as it is now", { type: "resume" });
       answers.replaceChildren(resume, now("Begin the round again, as a new attempt", { type: "retry" }));

@@ -41,20 +41,23 @@ from agentbook.durable.passes import UserLoop
 from agentbook.errors import ConfigError, RunNotFound, UsageError
 from agentbook.ids import check_any_run_id, new_claim_id
 from agentbook.jetstream.connection import Connection, connect, parse
+from agentbook.jetstream.identity import copy_in
 from agentbook.jetstream.messages import Message, Target
+from agentbook.jetstream.server import Folder
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.writer import Writer
 from agentbook.models.model import answers_are
 from agentbook.notices import tell
 from agentbook.runs import control, storage
 from agentbook.runs.consumer import DeadLetter, dead_letters, replay_dead
+from agentbook.runs.copies import suspend_in_copy, warning_of
 from agentbook.runs.engine import Engine
 from agentbook.runs.pending import Waiting, waiting_for_people
 from agentbook.runs.retention import prune, purge
 from agentbook.runs.service_api import ServiceApi
 from agentbook.runs.snapshots import RunSnapshot, Status
 from agentbook.runs.timers import MemoryWaker, Waker, clock_of, use
-from agentbook.settings import Durability, Settings
+from agentbook.settings import Durability, Settings, url_from_environment
 from agentbook.views.untrusted_text import gist, visible
 from agentbook.views.words import instant, still_waits
 from agentbook.worker.execution import TAKEN
@@ -174,6 +177,8 @@ class Book(InCells, Starting, Showing):
 
     async def _open(self) -> None:
         self.connection = await connect(self.target, self.settings, provision=True)
+        if self.embedded:
+            await settle_copy(self.connection)
         connecting = connect(self.target, self.settings, outages=self.connection.outages)
         self._user_connection = await asyncio.wrap_future(self.user.submit(connecting))
         watches = self.connection.outages.watch(), self.connection.keep_time(), self._steady.keep()
@@ -444,7 +449,8 @@ def open(  # noqa: A001 - said as `agentbook.open`, like `gzip.open`
     """Open a book: on the embedded server of a folder, or on a server of yours.
 
     Args:
-        url: a NATS URL, or several with commas; None starts or joins the embedded server.
+        url: a NATS URL, or several with commas; None starts or joins the embedded server. But if `dir`,
+            `durability` and `settings` are left out too, the server that ``AGENTBOOK_URL`` names is meant, if any.
         dir: folder of the embedded server; default ``.agentbook``.
         durability: ``disk`` (the default) or ``process``; see `Settings`.
         namespace: prefix of all names on the server.
@@ -468,6 +474,8 @@ def open(  # noqa: A001 - said as `agentbook.open`, like `gzip.open`
         raise ConfigError("a waker has a clock: open(waker=MemoryWaker(clock))")
     if clock is not None:
         waker = MemoryWaker(clock)
+    if url is None and dir is None and durability is None and settings is None:
+        url = url_from_environment()
     given = {"dir": None if dir is None else Path(dir), "durability": durability, "namespace": namespace}
     chosen = {name: value for name, value in given.items() if value is not None}
     settings = replace(settings or Settings.from_environment(), **chosen)  # pyright: ignore[reportArgumentType]
@@ -479,6 +487,14 @@ def open(  # noqa: A001 - said as `agentbook.open`, like `gzip.open`
     if durability is not None or dir is not None:
         raise ConfigError("dir and durability belong to the embedded server: leave them out with a URL")
     return Book(parse(url), settings, None, engine=engine, waker=waker)
+
+
+async def settle_copy(connection: Connection) -> None:
+    """If the folder of the embedded server is a new copy, suspend its unfinished runs, and say so."""
+    copy = copy_in(Folder(connection.settings.dir))
+    if copy is not None and (count := await suspend_in_copy(connection, copy.id, copy.what)) is not None:
+        which = f" So its unfinished runs ({count:,}) are suspended until you resume them: see `agentbook pending`."
+        tell(log, f"{visible(warning_of(copy.what), 1000)}.{which if count else ''}")
 
 
 def _health(engine: Engine) -> str:

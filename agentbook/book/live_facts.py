@@ -166,6 +166,9 @@ def _ask(waiting: Waiting) -> Ask:
         case "unreadable":
             detail = f"{prose(waiting.cause, 2_000)} Next: {waiting.do}"
             return views.chat.Ask("unreadable", waiting.subject, "This run cannot be read.", detail, do=waiting.do)
+        case "suspended":
+            title = f"{name} does nothing here until you say so."
+            return views.chat.Ask("suspended", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)
         case "parked":
             title = prose(waiting.raised) or f"{name} cannot go on as it is."
             # The stored advice is for a script; here there is a button.

@@ -34,6 +34,7 @@ from agentbook.journal.records import FailedRequest, ModelResponse, Record
 from agentbook.journal.rollback import RollbackSummary, summarize
 from agentbook.runs import storage
 from agentbook.runs.children import children_in
+from agentbook.runs.control import refuse_suspended
 from agentbook.runs.effects import halts_of, raise_at_bound
 from agentbook.runs.inputs import queued
 from agentbook.runs.pending import Waiting, asked_by, questions_of, waiting_in
@@ -165,10 +166,11 @@ async def _settled(connection: Connection, run: str, until_pause: bool) -> RunSn
         snapshot = await until(
             connection,
             run,
-            lambda now: now.ended or now.status == "halted" or resting(now) or (until_pause and _waits(now)),
+            lambda now: now.ended or now.shown.status == "halted" or resting(now) or (until_pause and _waits(now)),
         )
         if snapshot.status == "purged":
             raise RunEnded(f"run {run} was purged: nothing of it is left")
+        refuse_suspended(snapshot)
         if resting(snapshot):
             if await nothing_queued(connection, snapshot):
                 return snapshot

@@ -178,7 +178,8 @@ class Run(Readable, Approving, Selecting):
 
         Returns:
             ``dispatched``, ``viewing`` (a live holder has it), ``ended``, or ``halted`` (its `max_iterations` or
-            `max_duration` is still too low).
+            `max_duration` is still too low). ``released`` for a run that was suspended in a copy of its book: it
+            runs, waits or is halted as it was then.
 
         Raises:
             ConfigError: a bound is no positive number.
@@ -189,7 +190,9 @@ class Run(Readable, Approving, Selecting):
         }  # fmt: skip
         bounds = bounds_in(asdict(budget) if budget else {}) | bounds_in(named)
         self.book.renew(self.id, resumed=True, force=force)
-        return self.book.service.call(control.resume, self.book.connection, self.id, force=force, bounds=bounds)
+        return self.book.service.call(
+            control.resume_by_person, self.book.connection, self.id, force=force, bounds=bounds
+        )
 
     def retry(self, step: str | None = None) -> None:
         """Begin the halted turn again, as a new attempt: safe calls run again, unsafe ones do not. See `resume`.
@@ -447,7 +450,7 @@ class Run(Readable, Approving, Selecting):
 
     def _standing(self) -> RunSnapshot:
         run = self._snapshot()
-        return self.book.service.call(inputs.as_it_stands, self.book.connection, run) if run.finishes else run
+        return self.book.service.call(inputs.as_it_stands, self.book.connection, run) if run.finishes else run.shown
 
     async def _known(self) -> RunFacts:
         return await facts_now(self.book, await self._load())

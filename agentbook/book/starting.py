@@ -89,7 +89,7 @@ class Serving:
             self._adopt(run.run, what, force=force)
             if run.run in book.worker.known.runs and (started is None or what is not started.what):
                 book.service.call(control.allow_as, book.connection, first_snapshot(what, run.run, None, book=book.id))
-        elif resumed and whose(run.origin, here()) != "other":
+        elif resumed and not run.suspended and whose(run.origin, here()) != "other":
             book.service.call(storage.change, book.connection, run.run, _for_any_code)
 
     def _take_up_finished(self, run_id: str) -> None:

@@ -108,10 +108,16 @@ def opened(folder: Path | None, url: str | None, *, new: bool = False) -> Genera
         UsageError: the folder has none; the command was probably typed in another folder than it was meant for.
     """
     settings, url = settings_for(folder), url_for(folder, url)
-    if url is None and not new and not EmbeddedFolder(settings.dir).config.exists():
+    if url is None and not new:
+        refuse_no_book(settings)
+    with open_book(url, settings=settings) as book:
+        yield book
+
+
+def refuse_no_book(settings: Settings) -> None:
+    """Raise UsageError if the folder has no book."""
+    if not EmbeddedFolder(settings.dir).config.exists():
         raise UsageError(
             f"there is no book in {settings.dir.absolute()}: go to the folder of your notebook or script, or name the "
             "book's with --dir. One is made by the first run, or by `agentbook up`."
         )
-    with open_book(url, settings=settings) as book:
-        yield book

@@ -38,6 +38,7 @@ from agentbook.errors import (
     Failure,
     FormatVersion,
     JournalError,
+    JournalTruncated,
     JournalUnavailable,
     MissingExtra,
     RunCancelledError,
@@ -46,7 +47,7 @@ from agentbook.errors import (
 )
 from agentbook.journal.check import CheckReport
 from agentbook.journal.records import Commit, Pause, Record
-from agentbook.runs import storage
+from agentbook.runs import copies, storage
 from agentbook.runs.limits_and_retries import bounds_in
 from agentbook.views.text import legend, render
 from agentbook.views.untrusted_text import prose, visible, whole
@@ -153,7 +154,8 @@ def attach(run: RunId, folder: Folder = None, url: Url = None, force: Force = Fa
 
 
 def resume(
-    runs: Annotated[list[str], typer.Argument(metavar="RUN…", help="The run's id, or several.", show_default=False)],
+    runs: Annotated[list[str] | None, typer.Argument(metavar="RUN…", help="The run's id, or several.")] = None,
+    suspended: Annotated[bool, typer.Option("--suspended", help="All that a copy or a restore has suspended.")] = False,
     folder: Folder = None,
     url: Url = None,
     force: Force = False,
@@ -165,6 +167,8 @@ def resume(
     max_model_calls: Annotated[float | None, typer.Option(help="It may have so many answers of models.")] = None,
 ) -> None:
     """Hand runs to free workers, unless live holders have them; one that has reached a bound needs a higher one."""
+    if bool(runs) == suspended:
+        raise UsageError("say which: `agentbook resume RUN`, or `agentbook resume --suspended`")
     bounds = bounds_in(
         {
             "max_iterations": max_iterations,
@@ -179,11 +183,20 @@ def resume(
         "dispatched": "dispatched: the next process that knows its agent goes on (run its script or notebook)",
         "viewing": "left alone: a live holder has it, or it waits; --force takes it over",
         "halted": "still halted: a bound is too low, and `agentbook pending` says which to raise",
+        "released": "no longer suspended: it goes on from where it was, once its script, cell or worker runs",
         "ended": "it has ended: nothing is left to do",
     }
     with opened(folder, url) as book:
+        if not (runs := runs or book.service.call(copies.suspended, book.connection)):
+            say("no run is suspended")
+        damaged = None
         for run in runs:
-            say(f"run {run}: {told[book.get(run).resume(force=force, budget=None, **bounds)]}")
+            try:
+                say(f"run {run}: {told[book.get(run).resume(force=force, budget=None, **bounds)]}")
+            except JournalTruncated as damage:  # the others go on all the same
+                damaged = bad_news(damage)
+    if damaged is not None:
+        raise damaged
 
 
 def retry(run: RunId, folder: Folder = None, url: Url = None) -> None:

@@ -38,7 +38,7 @@ from agentbook.ids import check_run_id, new_run_id
 from agentbook.jetstream import embedded
 from agentbook.jetstream.messages import Target
 from agentbook.models.model import answers_are
-from agentbook.settings import Settings
+from agentbook.settings import Settings, url_from_environment
 
 log = logging.getLogger(__name__)
 
@@ -261,7 +261,7 @@ def where(settings: Settings | None, url: str | None) -> tuple[Settings, str | N
     try:
         return joining(current())
     except UsageError:
-        return Settings.from_environment(), None
+        return Settings.from_environment(), url_from_environment()
 
 
 def joining(book: Book) -> tuple[Settings, str | None]:

@@ -46,6 +46,7 @@ class JournalRequest:
         forced: whether a person had this dispatch take the step from a holder that may be alive.
         book: the id of the book whose process keeps the code while the run waits.
         accepted: the sequence of the last record that the engine has heard of.
+        began_in: what the run's idempotency keys begin with, if it began in another book than this one.
     """
 
     place: Place
@@ -59,6 +60,7 @@ class JournalRequest:
     forced: bool = False
     book: str = ""
     accepted: int | None = None
+    began_in: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +134,8 @@ async def open_journal(
             await parent.confirm_tail()
         claim = _claim(request, fold)
         if fold.head is None:
-            claim = claim.model_copy(update={"book": await connection.book_id()})
+            began_in = request.began_in if parent is None else parent.book
+            claim = claim.model_copy(update={"book": began_in or await connection.book_id()})
         failpoint("before_claim", place.iteration)
         try:
             await writer.append_claim(claim)

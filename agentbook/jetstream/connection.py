@@ -34,7 +34,6 @@ from agentbook.errors import (
     ServerNotFound,
     ServerTooOld,
 )
-from agentbook.ids import text_token
 from agentbook.jetstream import reading
 from agentbook.jetstream.messages import Message, Target
 from agentbook.jetstream.outages import Outages, is_patient
@@ -55,7 +54,7 @@ from agentbook.jetstream.refusals import (
 )
 from agentbook.jetstream.requests import Api, Requests
 from agentbook.jetstream.server import Folder
-from agentbook.jetstream.streams import JOURNAL, MEMO, TIMERS, Blobs, Names
+from agentbook.jetstream.streams import MEMO, TIMERS, Blobs, Names, read_book_id
 from agentbook.jetstream.streams import provision as provision_streams
 from agentbook.jetstream.transport import ConnectFailed, Subscription, Transport
 from agentbook.settings import Settings
@@ -107,7 +106,6 @@ class Connection:
         self.url = target.url
         self.server_clock = outages.clock
         self.clock: Clock = outages.clock
-        self._folder = os.path.realpath(settings.dir) if target.embedded else ""
         self._book_id = ""
 
     async def book_id(self) -> str:
@@ -117,9 +115,7 @@ class Connection:
             JournalUnavailable: no answer before the append deadline.
         """
         if not self._book_id:
-            stream = self.names.stream(JOURNAL)
-            created = (await self.api.call(f"STREAM.INFO.{stream}"))["created"]  # in nanoseconds
-            self._book_id = text_token(f"{stream} {created} {self._folder}")[:16]
+            self._book_id = await read_book_id(self)
         return self._book_id
 
     async def read_clock(self) -> datetime:

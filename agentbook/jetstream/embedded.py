@@ -304,9 +304,8 @@ def _spawn(settings: Settings, folder: Folder) -> None:
 
 def _ask(folder: Folder, asked: Answer) -> tuple[socket.socket, Answer] | None:
     """Ask the folder's supervisor. None: there is none that answers."""
-    state = folder.read_state()
-    # The port of a supervisor that was killed may be anybody's by now.
-    if "lease_port" not in state or not folder.locked():
+    # The lock first: the port of a killed supervisor may be anybody's by now, and a new copy names the original's.
+    if not folder.locked() or "lease_port" not in (state := folder.read_state()):
         return None
     asking = socket.socket()
     try:

@@ -36,6 +36,12 @@ RUNS = "AGENT_RUNS"
 DEAD = "AGENT_DEAD"
 PAYLOADS = "agent-payloads"
 
+BOOK_ID = "agentbook.id"
+"""The note (`notes`) with the id of a book that began as a copy."""
+
+RESTORING = "agentbook.restoring"
+"""The note of a book whose restore has not come to its end."""
+
 _DAY = 86_400 * 10**9
 
 _NEWEST: Json = {"max_msgs_per_subject": 1}
@@ -195,31 +201,61 @@ async def provision(connection: Connection) -> None:
         ConfigError: one exists with a property that agentbook cannot work with.
         JournalUnavailable: JetStream did not answer before the append deadline.
     """
-    wanted = layout(connection.names)
-    tasks = [_ensure(connection, stream_name(connection.names, base), config) for base, config in wanted.items()]
+    tasks = [ensure(connection, base) for base in layout(connection.names)]
     for outcome in await asyncio.gather(*tasks, return_exceptions=True):
         if outcome is not None:
             raise outcome
 
 
-async def _ensure(connection: Connection, stream: str, wanted: Json) -> None:
+def configuration(connection: Connection, base: str) -> Json:
+    """All that a stream is created with."""
+    return {
+        "name": stream_name(connection.names, base),
+        "retention": "limits",
+        "storage": "file",
+        "compression": "s2",
+        "num_replicas": connection.settings.replicas,
+        **layout(connection.names)[base],
+    }
+
+
+async def read_book_id(connection: Connection) -> str:
+    """Return the id that is noted for a book; else one made of the nanosecond at which its journal was created."""
+    info = await connection.info(JOURNAL)
+    config = cast("Json", info["config"])
+    return _notes_in(config).get(BOOK_ID) or text_token(f"{config['name']} {info['created']}")[:16]
+
+
+async def notes(connection: Connection) -> dict[str, str]:
+    """Return what is noted of a book as a whole: the metadata of its journal's stream."""
+    return _notes_in(await _config(connection, connection.names.stream(JOURNAL)) or {})
+
+
+def _notes_in(config: Json) -> dict[str, str]:
+    return cast("dict[str, str]", config.get("metadata", {}))
+
+
+async def note(connection: Connection, more: dict[str, str]) -> None:
+    """Add to the `notes`, and give that stream the properties that agentbook relies on."""
+    config = cast("Json", (await connection.info(JOURNAL))["config"])
+    config |= layout(connection.names)[JOURNAL] | {"metadata": _notes_in(config) | more}
+    await connection.api.call(f"STREAM.UPDATE.{config['name']}", config)
+
+
+async def ensure(connection: Connection, base: str) -> None:
+    """Create one stream if it is missing, as `provision` does."""
+    stream, wanted = stream_name(connection.names, base), layout(connection.names)[base]
     existing = await _config(connection, stream)
     if existing is None:
-        body: Json = {
-            "name": stream,
-            "retention": "limits",
-            "storage": "file",
-            "compression": "s2",
-            "num_replicas": connection.settings.replicas,
-            **wanted,
-        }
         try:
-            await connection.api.call(f"STREAM.CREATE.{stream}", body, timeout=30.0)
+            await connection.api.call(f"STREAM.CREATE.{stream}", configuration(connection, base), timeout=30.0)
         except ApiError as error:
             if error.code != STREAM_EXISTS:
                 raise ConfigError(f"stream {stream} cannot be created: {error}") from None
             existing = await _config(connection, stream)
     if existing is not None:
+        if _notes_in(existing).get(RESTORING):
+            raise ConfigError("this book is not whole yet: wait for `agentbook restore` or `move`, or run it again")
         differences = mismatches(existing, wanted)
         if differences:
             raise ConfigError(

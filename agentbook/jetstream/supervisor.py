@@ -33,6 +33,7 @@ from typing import cast
 
 from agentbook import system
 from agentbook.errors import ServerError, StoreUnavailable
+from agentbook.jetstream import identity
 from agentbook.jetstream.server import Folder, NatsServer, explain
 
 LOST_RACE = "another supervisor has the folder"
@@ -296,11 +297,10 @@ def main() -> None:
     path, binary, durability, grace = sys.argv[1:]
     system.detach()
     folder = Folder(Path(path))
-    lock = folder.lock()
-    if lock is None:
-        _report({"error": LOST_RACE, "text": ""})
-        return
     try:
+        if (lock := identity.take(folder)) is None:
+            _report({"error": LOST_RACE, "text": ""})
+            return
         supervisor = Supervisor(folder, lock, binary, durability, float(grace))
     except (ServerError, OSError) as error:
         _report({"error": type(error).__name__, "text": str(error)})

@@ -46,7 +46,7 @@ async def act(run: Run, asked: Mapping[str, object]) -> bool:
             await control.resume(connection, run.id, bounds=bounds_in({subject: _said(asked)}))
         case "resume":
             await asyncio.to_thread(run.book.renew, run.id, resumed=True)
-            await control.resume(connection, run.id)
+            await control.resume_by_person(connection, run.id)
         case "stop":
             await control.cancel(connection, run.id, "stopped in the notebook")
         case "retry":

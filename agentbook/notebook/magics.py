@@ -48,6 +48,7 @@ _RESUMED = {
     "dispatched": "dispatched: the next free worker that knows its agent goes on",
     "viewing": "left alone: a live holder has it, or it waits; --force takes it over",
     "halted": "still halted: a bound is too low, and %pending says which to raise",
+    "released": "no longer suspended: it goes on here from where it was",
     "ended": "it has ended: nothing is left to do",
 }
 

@@ -18,9 +18,11 @@ from pydantic import JsonValue
 from agentbook.codec import digest, same
 from agentbook.errors import (
     HeldElsewhere,
+    JournalTruncated,
     NotHalted,
     RunConflict,
     RunEnded,
+    RunHalted,
     RunNotFound,
     UsageError,
 )
@@ -50,6 +52,7 @@ from agentbook.runs.transitions import (
     begun,
     dispatched,
     finish,
+    released,
     waiting,
     wanted,
     with_bounds,
@@ -61,7 +64,7 @@ _LOOK_SECONDS = 0.25
 _MISSED_LOOKS = 8
 """Looks in a row without a holder after which it counts as dead: after a restart of the server it comes back sooner."""
 
-Resumed = Literal["ended", "viewing", "dispatched", "halted"]
+Resumed = Literal["ended", "viewing", "dispatched", "halted", "released"]
 
 
 async def start(
@@ -210,7 +213,8 @@ async def end(connection: Connection, run: str, reason: str | None = None) -> Ve
     """Cancel a run, a sub-agent's too. See `cancel`."""
     while True:
         current = await _load(connection, run)
-        if not (await as_it_stands(connection, current.snapshot)).ended and not current.snapshot.rolling_back:
+        ending = current.snapshot.rolling_back and not current.snapshot.suspended
+        if not (await as_it_stands(connection, current.snapshot)).ended and not ending:
             why = None if reason is None else shortened(reason)
             final = Final(status="cancelled", reason=why, at=now_of(connection))
             saved = await storage.save(connection, finish(current.snapshot, final), current.seq)
@@ -236,7 +240,7 @@ async def resume(
 
     Returns:
         ``ended``, ``viewing`` (a live holder or a wait has it), ``dispatched`` (it is on its way) or ``halted`` (a
-        bound is still too low).
+        bound is still too low, or it is suspended: see `resume_by_person`).
 
     Raises:
         RunNotFound: there is no such run.
@@ -249,6 +253,8 @@ async def resume(
         if (await as_it_stands(connection, snapshot)).ended:
             await ensure(connection, current)
             return "ended"
+        if snapshot.suspended:
+            return "halted"
         open_steps = [name for name, step in snapshot.steps.items() if step.status not in (*TERMINAL, "pending")]
         found = {name: await holding_of(connection, snapshot, name) for name in open_steps}
         forced = [name for name, holding in found.items() if holding == "held" and force]
@@ -268,6 +274,52 @@ async def resume(
         if any(current.snapshot.steps[name].over for name in wanted):
             return "halted"
         return "dispatched" if wanted or coming else "viewing"
+
+
+async def resume_by_person(
+    connection: Connection, run: str, *, force: bool = False, bounds: Mapping[str, float] | None = None
+) -> Resumed:
+    """Resume a run because a person says so. Only that releases a suspended one, and then returns ``released``."""
+    if not (await _load(connection, run)).snapshot.suspended:
+        return await resume(connection, run, force=force, bounds=bounds)
+    if bounds:
+        await allow(connection, run, bounds)
+    await release(connection, run)
+    return "released"
+
+
+async def release(connection: Connection, run: str) -> None:
+    """Let a suspended run be what it was: running, waiting or halted. The runs that it has started come first.
+
+    Raises:
+        JournalTruncated: its files were copied at different moments, and do not fit together.
+    """
+    while (current := await _load(connection, run)).snapshot.suspended:
+        snapshot = current.snapshot
+        await _refuse_torn(connection, snapshot)
+        if snapshot.starts_from is not None:
+            async for other in storage.every(connection, snapshot.starts_from):
+                if other.started_by == run:
+                    await release(connection, other.run)
+        if (saved := await _go_on(connection, current, released(snapshot, now_of(connection)))) is not None:
+            await ensure(connection, saved)
+
+
+async def _refuse_torn(connection: Connection, run: RunSnapshot) -> None:
+    for name, step in run.steps.items():
+        fold = await read_fold(connection, run.run, name, step.head, FoldCache())
+        ahead = fold.holder is not None and fold.holder.dispatch > step.dispatch
+        if ahead or fold.upto < (step.accepted_seq or 0):
+            raise JournalTruncated(
+                f"run {run.run} moved on while its folder was being copied, and cannot go on in this copy. "
+                "Cancel it here, or copy the book with `agentbook backup`, which is safe while runs work"
+            )
+
+
+def refuse_suspended(run: RunSnapshot) -> None:
+    """Raise RunHalted if a run is suspended."""
+    if run.suspended:
+        raise RunHalted(run.run, run.why_suspended)
 
 
 async def _waits_with_other_code(connection: Connection, run: RunSnapshot, name: str, code: str | None) -> bool:
@@ -395,6 +447,7 @@ async def fail(connection: Connection, run: str, reason: str | None = None) -> N
         raise UsageError(f"run {run} is a sub-agent of run {root}, and ends with it: book.get({root!r}).fail()")
     while True:
         current = await _load(connection, run)
+        refuse_suspended(current.snapshot)
         snapshot = current.snapshot.shown
         name = next((name for name, step in snapshot.steps.items() if step.status == "halted"), None)
         if snapshot.ended:
@@ -426,6 +479,7 @@ async def retry(connection: Connection, run: str) -> Versioned:
     """
     while True:
         current = await _load(connection, run)
+        refuse_suspended(current.snapshot)
         snapshot = current.snapshot.shown
         if snapshot.ended:
             anew = "start it again under another id, which does everything again, payments too"
@@ -457,6 +511,11 @@ async def _dispatch_again(
 ) -> Versioned | None:
     """Save the run with a next dispatch of these steps; None if another writer came first."""
     following = dispatched(current.snapshot, names, now_of(connection), new_attempt=new_attempt, forced=forced)
+    return await _go_on(connection, current, following)
+
+
+async def _go_on(connection: Connection, current: Versioned, following: RunSnapshot) -> Versioned | None:
+    """Save a run that stood still, with its timers and what was said to it; None if another writer came first."""
     saved = await storage.save(connection, following, current.seq)
     if saved is not None:
         failpoint("after_save")
@@ -499,6 +558,7 @@ async def take_up(connection: Connection, first: RunSnapshot, *, takeover: bool 
     Raises:
         ConfigError: the id cannot be used.
         HeldElsewhere: a book that lives has it.
+        RunHalted: it is suspended.
         RunConflict: the id is taken by another kind of run.
         RunEnded: the run of this id was purged.
     """
@@ -513,6 +573,7 @@ async def take_up(connection: Connection, first: RunSnapshot, *, takeover: bool 
             if current.snapshot.ended:
                 await ensure(connection, current)
                 return current
+            refuse_suspended(current.snapshot)
             holder = None if current.snapshot.book == first.book else await living_holder(connection, current.snapshot)
             if holder is not None and await _committed(connection, current.snapshot):
                 return current

@@ -63,7 +63,7 @@ async def ensure(connection: Connection, versioned: Versioned, *, new: bool = Fa
             async for child in cancel_children(connection, run):
                 await ensure(connection, child)
         await _publish_end(connection, run, new)
-    elif run.driver != "parent":
+    elif run.driver != "parent" and not run.suspended:
         for name, step in run.steps.items():
             # Before the next dispatch: its holder takes what is not done for not placed.
             await settle_committed(connection, run.run, name, step.placed)

@@ -43,7 +43,7 @@ class Waiting:
         kind: ``halt``: it is unknown how a call ended. ``approval``: may a call run? ``question``: any other one.
             ``budget``: the run has spent what it may. ``bound``: it has used up its turns or its time.
             ``parked``: it needs other code, or a new attempt. ``unreadable``: what is stored of it is damaged, or of
-            another version.
+            another version. ``suspended``: its book is a copy, or was moved.
         run: the run to answer; of a sub-agent, its root.
         subject: what is answered: the call's key, the question's id, the bound's name, the step's name of what
             is parked.
@@ -60,7 +60,7 @@ class Waiting:
         command: the same in a shell.
     """
 
-    kind: Literal["halt", "question", "approval", "budget", "bound", "parked", "unreadable"]
+    kind: Literal["halt", "question", "approval", "budget", "bound", "parked", "unreadable", "suspended"]
     run: str
     subject: str
     name: str
@@ -124,6 +124,11 @@ def _unreadable(run: str, name: str, since: str, error: JournalError) -> Waiting
 
 
 async def _waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[Waiting]:
+    if run.suspended:
+        do, command = f"book.get({run.run!r}).resume(), or .cancel()", _shell("resume", run.run)
+        command += f" (or {_shell('cancel', run.run)})"
+        yield Waiting("suspended", run.run, run.run, run.type, run.created, do, command, cause=run.suspended)
+        return
     for halt in await halts_of(connection, run) or ():
         yield _halt(run.run, halt)
     if run.driver == "cell":

@@ -104,7 +104,7 @@ class Reconciler:
             return
         if run.driver == "parent":
             await self._see_to_child(run)
-        if run.driver != "worker":
+        if run.driver != "worker" or run.suspended:
             return
         for name, step in run.steps.items():
             await self._see_to_step(Versioned(run, stored.seq), name, step, age, now)

@@ -218,6 +218,8 @@ class RunSnapshot(_SnapshotPart):
         finished_at: since when a run that `finishes` has nothing to answer (RFC 3339 UTC).
         trace: the W3C traceparent of whoever started it.
         budget: what it may spend, where that was said of this run; its agent may have bounds of its own.
+        suspended: why it does nothing here until a person resumes it: another copy of its book may go on with it.
+        began_in: in a copy, the id of the book in which it began; its idempotency keys begin with that.
         final: how it ended; of a saga that is rolled back, how it will end.
     """
 
@@ -241,6 +243,8 @@ class RunSnapshot(_SnapshotPart):
     saga: bool = False
     conversation: bool = False
     budget: Budget | None = None
+    suspended: str | None = None
+    began_in: str | None = None
     status: Status = "running"
     final: Final | None = None
     created: str
@@ -263,12 +267,25 @@ class RunSnapshot(_SnapshotPart):
 
     @property
     def shown(self) -> RunSnapshot:
-        """The run for people, to whom a finished one is completed: not to be saved."""
+        """The run for people, to whom a finished one is completed, and a suspended one halted: not to be saved."""
+        if self.suspended:
+            halted = {"status": "halted", "halt": self.why_suspended, "wait": None, "waits_for": None}
+            open_steps = {name: step for name, step in self.steps.items() if step.status not in (*TERMINAL, "pending")}
+            steps = self.steps | {name: step.model_copy(update=halted) for name, step in open_steps.items()}
+            return self.model_copy(update={"status": "halted", "steps": steps})
         if self.ended or not self.finished:
             return self
         step = self.steps[AGENT_STEP].model_copy(update={"status": "completed", "wait": None, "waits_for": None})
         final = Final(status="completed", journal_seq=step.accepted_seq, step=AGENT_STEP, at=self.finished_at)
         return self.model_copy(update={"status": "completed", "final": final, "steps": {AGENT_STEP: step}})
+
+    @property
+    def why_suspended(self) -> str:
+        """Why a suspended run stands still, and what to do."""
+        return (
+            f"{self.suspended}.\nTo go on with it here all the same: `agentbook resume {self.run}`, "
+            f"`%resume {self.run}` or book.get({self.run!r}).resume(). To drop it, cancel it: nothing is undone then."
+        )
 
     @property
     def shown_title(self) -> str:

@@ -135,21 +135,26 @@ async def every(
 
     One that cannot be read is left out, as by `unless_unreadable`.
     """
+    for stored in await newest(connection, after):
+        with unless_unreadable(run := stored.subject.rpartition(".")[2], unreadable):
+            yield decode_snapshot(stored.data, run)
+
+
+async def newest(connection: Connection, after: int = 0) -> list[Stored]:
+    """Return the same as it is stored."""
     subject = connection.names.run("*")
-    newest = await connection.last(RUNS, subject)
+    last = await connection.last(RUNS, subject)
     found: dict[str, Stored] = {}
     reached = after
     for pause in _BEHIND:
         async for stored in connection.read(RUNS, subject, start=reached + 1):
             # One that is saved while we read comes again.
             found[stored.subject], reached = stored, stored.seq
-        if newest is None or reached >= newest.seq:
+        if last is None or reached >= last.seq:
             break
         # Any replica answers a read, and one may be behind: a run that was begun just now must be there.
         await asyncio.sleep(pause)
-    for stored in found.values():
-        with unless_unreadable(run := stored.subject.rpartition(".")[2], unreadable):
-            yield decode_snapshot(stored.data, run)
+    return list(found.values())
 
 
 async def ids(connection: Connection) -> list[str]:

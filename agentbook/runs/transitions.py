@@ -20,7 +20,7 @@ from agentbook.runs.waking import Arrival, Wake, later, message_wakes, timer_is_
 
 Reason = Literal[
     "unknown_step", "run_ended", "step_ended", "superseded", "other_iteration", "other_attempt", "no_identity",
-    "stale_timer", "not_waited_for", "not_begun",
+    "stale_timer", "not_waited_for", "not_begun", "suspended",
 ]  # fmt: skip
 
 _UNDOING = RetryPolicy(max_attempts=1, delay=1.0, max_delay=60.0)
@@ -66,6 +66,8 @@ def advance(run: RunSnapshot, happened: StepEvent | Wake | Arrival, *, at: str, 
     match happened:
         case StepEvent():
             return _event(run, step, happened, at, legacy)
+        case _ if run.suspended:  # its timers are armed, and its inputs looked at, when it is released
+            return Dropped("suspended")
         case Wake():
             return _wake(run, step, happened, at)
         case Arrival():
@@ -271,13 +273,15 @@ def finish(run: RunSnapshot, final: Final, *, undone: bool = False) -> RunSnapsh
     rolled back first: it keeps `final` until its holder has undone what it did (`undone`).
     """
     assert not run.ended, f"run {run.run} has ended as {run.status}"
-    if run.undoes and not undone and final.status != "completed":
+    # A copy that is dropped must not take back what the original has done.
+    dropped = run.suspended and final.status == "cancelled"
+    if run.undoes and not undone and not dropped and final.status != "completed":
         return _rolled_back(run, final)
     steps = {
         name: step if step.status in TERMINAL else closed(step, final.status if name == final.step else "cancelled")
         for name, step in run.steps.items()
     }
-    return run.model_copy(update={"status": final.status, "final": final, "steps": steps})
+    return run.model_copy(update={"status": final.status, "final": final, "steps": steps, "suspended": None})
 
 
 def _rolled_back(run: RunSnapshot, final: Final) -> RunSnapshot:
@@ -491,6 +495,15 @@ _NEXT: dict[StepEventType, Callable[[Moment, StepEvent], RunSnapshot]] = {
     "step.paused": _paused,
     "step.resolved": lambda now, event: wanted(now),
 }
+
+
+def released(run: RunSnapshot, at: str) -> RunSnapshot:
+    """The run, no longer suspended. What was running is dispatched again, and its attempt's clock starts anew."""
+    run = run.model_copy(update={"suspended": None})
+    for name, step in run.steps.items():
+        if step.status == "running" and run.driver == "worker":
+            run = wanted(Moment(run, name, step.model_copy(update={"times_out": None}), at), supersedes=True)
+    return run
 
 
 def dispatched(

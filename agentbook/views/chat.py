@@ -56,7 +56,7 @@ from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.words import State, plural
 
 EntryKind = Literal["person", "agent", "call", "question", "note"]
-AskKind = Literal["halt", "question", "approval", "budget", "bound", "parked", "unreadable"]
+AskKind = Literal["halt", "question", "approval", "budget", "bound", "parked", "unreadable", "suspended"]
 Mode = Literal["steer", "follow_up"]
 
 YOU = "you"

@@ -243,7 +243,7 @@ async def claim_cell(loops: Loops, settings: Settings, worker: str, snapshot: Ru
     step = snapshot.steps[STEP]
     request = JournalRequest(
         Place(snapshot.run, STEP, step.iteration, step.attempt), dispatch=step.dispatch, delivery=1, worker=worker,
-        code=_CODE, head=step.head, accepted=step.accepted_seq, forced=step.forced,
+        code=_CODE, head=step.head, accepted=step.accepted_seq, forced=step.forced, began_in=snapshot.began_in,
     )  # fmt: skip
     limits = Limits(settings.append_deadline, None, settings.max_calls)
     turn = _CellTurn(

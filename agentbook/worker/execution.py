@@ -259,7 +259,9 @@ class Execution:
     def _is_done(self, snapshot: RunSnapshot) -> bool:
         """True if the run asks for nothing of this dispatch any more: it has another one, waits, or has ended."""
         step = snapshot.steps.get(self.dispatch.step)
-        return snapshot.ended or step is None or step.status != "running" or step.dispatch > self.dispatch.dispatch
+        if snapshot.ended or snapshot.suspended or step is None:
+            return True
+        return step.status != "running" or step.dispatch > self.dispatch.dispatch
 
     async def _held_elsewhere(self, connection: Connection) -> bool:
         """Ask whether a living holder has the step: then this delivery came late, and a claim would fence that holder.
@@ -395,6 +397,8 @@ class Execution:
 
     async def _task(self, snapshot: RunSnapshot) -> TurnTask:
         settings, request = self._settings, self._journal_request()
+        if snapshot.began_in:
+            request = replace(request, began_in=snapshot.began_in)
         if snapshot.rolling_back:
             # A call of unknown outcome stops the rollback when that comes to it, latest first: not its beginning.
             request = replace(request, halting=frozenset())

@@ -110,7 +110,8 @@ def test_two_leases_share_one_server_and_the_last_one_out_ends_it(settings, acqu
     assert not alive(server)
     assert embedded.status(settings) is None
     assert sorted(path.name for path in settings.dir.iterdir()) == [
-        ".gitignore", "jetstream", "keeper.lock", "server.conf", "server.log", "supervisor.json", "supervisor.lock",
+        ".gitignore", "identity.json", "identity.lock", "jetstream", "keeper.lock", "server.conf", "server.log",
+        "supervisor.json", "supervisor.lock",
     ]  # fmt: skip
 
 

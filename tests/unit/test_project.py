@@ -17,6 +17,7 @@ ROOT = Path(__file__).parents[2]
 TOP_LEVEL = {
     "agentbook", "notebooks", "widgets", "tests", "binder",
     "README.md", "ARCHITECTURE.md", "GUIDE.md", "UPGRADING.md", "CHANGELOG.md", "CONTRIBUTING.md", "LICENSE",
+    "BACKUP.md",
     "pyproject.toml", "Makefile",
 }  # fmt: skip
 

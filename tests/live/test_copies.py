@@ -1,0 +1,315 @@
+"""A book that exists twice: copied and moved folders, backups, and the move to a cluster."""
+
+import asyncio
+import json
+import os
+import shutil
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+
+import pytest
+from nats_servers import Cluster
+from processes import wait_until
+from typer.testing import CliRunner
+
+import agentbook
+from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
+from agentbook.book.starting import first_snapshot
+from agentbook.cli.app import app
+from agentbook.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, UsageError
+from agentbook.jetstream import embedded, identity, streams
+from agentbook.jetstream.server import Folder
+from agentbook.runs import control, storage
+from agentbook.settings import Settings
+
+pytestmark = pytest.mark.live
+
+LARGE = os.urandom(400_000).hex()
+paid = []
+
+
+@tool(replay="unsafe")
+async def pay(*, call: ToolCall) -> str:
+    """Pay."""
+    paid.append(call.key)
+    return "paid"
+
+
+payer = Agent("payer", model=ScriptedModel([ToolCall("pay", {}), "done"]), tools=[pay])
+
+
+@workflow()
+async def order(run, seconds):
+    large = await run.step("fetch", lambda: LARGE, replay="safe")
+    if seconds:
+        await run.sleep("nap", seconds)
+    else:
+        await run.ask("ok", "Pay?", bool)
+    await run.agent("pay", payer, "pay")
+    return large == LARGE
+
+
+@pytest.fixture
+def opened(tmp_path, monkeypatch):
+    """Opens the book of a folder in the test's own, which is the current one."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("AGENTBOOK_DURABILITY", "process")
+    paid.clear()
+    with ExitStack() as books:
+        yield lambda name: books.enter_context(agentbook.open(dir=tmp_path / name))
+    for folder in filter(os.path.isdir, tmp_path.iterdir()):
+        embedded.down(Settings(dir=folder), force=True)
+
+
+def command(*words):
+    done = CliRunner().invoke(app, words, catch_exceptions=False)
+    assert done.exit_code == 0, done.output
+    return done.output
+
+
+def waiting(book, run_id, seconds=0, what=order):
+    with pytest.raises(RunWaiting):
+        book.start(what, seconds, run_id=run_id).wait(30, until="pause")
+
+
+def queued(book, run_id):
+    """A run whose task no worker has taken."""
+    book.service.call(control.start, book.connection, first_snapshot(payer, run_id, "pay", book="gone"))
+
+
+async def enter(book):
+    async with book.run("cell"):
+        pass
+
+
+def id_of(book):
+    return book.service.call(book.connection.book_id)
+
+
+def keys():
+    """The book's id in the key of each payment, by its run."""
+    found = {key.split(".")[1].partition("~")[0]: key.split(".")[0] for key in paid}
+    assert len(found) == len(paid)
+    return found
+
+
+def served(path):
+    """What a supervisor that starts in a folder takes it for: a copy, or None."""
+    folder = Folder(path)
+    os.close(identity.take(folder))
+    folder.config.write_text(f"jetstream {{ store_dir: {json.dumps(str(path))}, }}")
+    return identity.copy_in(folder)
+
+
+def copy_if_there(old, new):
+    with suppress(FileNotFoundError):  # a draft of the server
+        shutil.copy2(old, new)
+
+
+def linked(old, new):
+    new.symlink_to(old)
+
+
+def to_another_disk(old, new):
+    shutil.copytree(old, new)
+    shutil.rmtree(old)
+
+
+@pytest.fixture
+def original(tmp_path):
+    (tmp_path / "one" / "jetstream").mkdir(parents=True)
+    assert served(tmp_path / "one") is None
+    # File times have a grain of some milliseconds, and no real server starts within one.
+    made = (tmp_path / "one" / "server.conf").stat().st_mtime_ns
+    wait_until(lambda: tmp_path.touch() or tmp_path.stat().st_mtime_ns > made)
+    return tmp_path / "one"
+
+
+@pytest.mark.parametrize("of_0_1", [False, True])
+@pytest.mark.parametrize("how", [shutil.copytree, os.rename, to_another_disk, linked])
+def test_a_folder_is_a_copy_only_if_its_original_is_left(original, tmp_path, how, of_0_1):
+    if of_0_1:
+        (original / "identity.json").unlink()
+    how(original, tmp_path / "two")
+    found = served(tmp_path / "two")
+    assert (found is not None) == (how is shutil.copytree)
+    assert served(tmp_path / "two") == found
+
+
+def test_a_copy_in_the_place_of_its_original_is_one_and_so_is_a_copy_of_that(original, tmp_path):
+    original.rename(tmp_path / "aside")
+    shutil.copytree(tmp_path / "aside", original)
+    first = served(original)
+    assert "put in its place" in first.what
+    assert served(tmp_path / "aside") is None
+    assert served(shutil.copytree(original, tmp_path / "third")).id != first.id
+
+
+def test_the_unfinished_runs_of_a_copy_do_nothing_until_a_person_resumes_them(opened, caplog):
+    book = opened("one")
+    waiting(book, "asks")
+    queued(book, "queued")
+    book.service.call(
+        control.take_up, book.connection, control.first_of_cell("cell", book="gone", created=book.runs()[0].created)
+    )
+    waiting(book, "sleeps", 2)
+    old = id_of(book)
+    book.close()  # its server runs on
+    shutil.copytree("one", "two", copy_function=copy_if_there)
+    with ThreadPoolExecutor() as threads:
+        copy, other = threads.map(opened, ["two", "two"])
+    assert copy.target == other.target
+    assert copy.target.url != book.target.url
+    assert copy.target.password != book.target.password
+    assert "a copy made on" in caplog.text
+
+    copy.register(order, payer)
+    copy.get("asks").answer("ok", True)
+    for run in (copy.start(order, 0, run_id="asks"), copy.attach("sleeps"), copy.attach("queued", force=True)):
+        with pytest.raises(RunHalted, match="may be done twice here"):
+            run.wait(30)
+        assert run.status == "halted"
+        assert "a copy made on" in run.timeline.head.headline
+    with pytest.raises(RunHalted, match="%resume cell"):
+        asyncio.run(enter(copy))
+    assert copy.start(order, 2, run_id="new").wait(30)  # by then the older sleep is over too
+    assert keys() == {"new": id_of(other)} != {"new": old}
+    assert [each.kind for each in copy.pending()] == ["suspended"] * 4
+
+    assert {copy.get(each.run).resume() for each in copy.pending()} == {"released"}
+    asyncio.run(enter(opened("two")))  # it is not suspended a second time
+    assert all(copy.get(run).wait(30) and copy.get(run).check() for run in ("asks", "sleeps", "queued"))
+    assert keys() == {"new": id_of(copy), "asks": old, "sleeps": old, "queued": old}
+
+
+def test_a_saga_that_is_cancelled_in_a_copy_undoes_nothing(opened):
+    @workflow()
+    async def trip(run, _):
+        async with run.saga() as saga:
+            await saga.do("book", lambda: "room", undo=lambda *_: paid.append("refund"))
+            await run.ask("ok", "Go?", bool)
+
+    waiting(opened("one"), "trip", what=trip)
+    shutil.copytree("one", "two", copy_function=copy_if_there)
+    run = opened("two").start(trip, 0, run_id="trip")
+    run.cancel()
+    assert (run.status, paid) == ("cancelled", [])
+
+
+def suspend(book, run_id, **more):
+    changes = {"suspended": "a copy", **more}
+    book.service.call(storage.change, book.connection, run_id, lambda run: run.model_copy(update=changes))
+
+
+def test_a_run_is_released_with_the_runs_that_it_started_and_keeps_its_code(book):
+    for run_id, more in {"above": {"starts_from": 0}, "below": {"started_by": "above"}, "other": {}}.items():
+        queued(book, run_id)
+        suspend(book, run_id, **more)
+    book.get("above").resume()
+    assert [each.run for each in book.pending()] == ["other"]
+    assert book.service.call(storage.load, book.connection, "above").snapshot.pin_of("agent") == payer.pin
+
+
+@pytest.mark.parametrize("torn", [{"dispatch": 0}, {"accepted_seq": 1000}])
+def test_a_run_whose_snapshot_and_journal_were_copied_at_different_moments_is_refused(book, torn):
+    waiting(book, "asks")
+    step = book.service.call(storage.load, book.connection, "asks").snapshot.steps["main"]
+    suspend(book, "asks", steps={"main": step.model_copy(update=torn)})
+    with pytest.raises(JournalTruncated, match="being copied"):
+        book.get("asks").resume()
+
+
+def test_a_folder_that_is_moved_under_its_server_goes_on_with_its_id(opened, tmp_path):
+    book = opened("one")
+    waiting(book, "asks")
+    old = id_of(book)
+    book.close()
+    (tmp_path / "one").rename("two")
+    moved = opened("two")
+    run = moved.start(order, 0, run_id="asks")
+    run.answer("ok", True)
+    assert run.wait(30)
+    assert keys() == {"asks": old} == {"asks": id_of(moved)}
+    assert not (tmp_path / "one").exists()
+
+
+def test_a_backup_of_runs_at_work_is_restored_as_a_crash_would_have_left_each(opened, tmp_path):
+    enough = threading.Event()
+
+    @workflow()
+    async def busy(run, _):
+        while not await run.step("look", enough.is_set, replay="safe"):
+            await run.agent("help", helper, "hi")
+        return "over"
+
+    @tool(replay="safe")
+    async def look() -> str:
+        """Look."""
+        return "seen"
+
+    async def model(request):
+        return "over" if enough.is_set() else ToolCall("look", {})
+
+    helper = Agent("helper", model=model, tools=[look], max_iterations=10_000)
+    book = opened("one")
+    runs = [book.start(what, "hi") for what in (busy, helper) * 3]
+    wait_until(lambda: runs[-1].info.turns > 2)
+    command("backup", "book.zip", "--dir", "one")
+    enough.set()
+    with pytest.raises(UsageError, match="is open"):
+        command("restore", "book.zip", "--dir", "one", "--replace")
+    old = id_of(book)
+    book.close()
+    with pytest.raises(UsageError, match="--replace"):
+        command("restore", "book.zip", "--dir", "one")
+    damaged = bytearray((tmp_path / "book.zip").read_bytes())
+    damaged[200] ^= 1
+    (tmp_path / "bad.zip").write_bytes(damaged)
+    with pytest.raises(UsageError, match="damaged"):
+        command("restore", "bad.zip", "--dir", "one", "--replace")
+
+    assert "suspended: 6 runs" in command("restore", "book.zip", "--dir", "one", "--replace")
+    command("resume", "--suspended", "--dir", "one")
+    book = opened("one")
+    book.register(busy, helper)
+    assert [book.get(run.id).wait(30) for run in runs] == ["over"] * 6
+    assert all(book.get(run.id).check() for run in runs)
+    assert id_of(book) != old
+
+
+def test_no_book_opens_on_half_a_restore(book):
+    book.service.call(streams.note, book.connection, {streams.RESTORING: "yes"})
+    with pytest.raises(ConfigError, match="not whole yet"):
+        agentbook.open(settings=book.settings)
+    book.service.call(streams.note, book.connection, {streams.RESTORING: ""})
+
+
+def test_a_book_that_is_moved_to_a_cluster_goes_on_there_and_only_there(opened, tmp_path, monkeypatch, request):
+    cluster = Cluster(tmp_path / "cluster")
+    request.addfinalizer(cluster.kill)
+    monkeypatch.setenv("AGENTBOOK_URL", cluster.start().url())
+    book = opened(".agentbook")
+    waiting(book, "asks")
+    queued(book, "queued")
+    for text in ("one", "two"):
+        book.get("queued").steer(text)
+    with pytest.raises(UsageError, match="is open"):
+        command("move")
+    waiting(book, "sleeps", 2)
+    old = id_of(book)
+    book.close()
+
+    assert "going on there: 3 runs" in command("move")
+    left = opened(".agentbook")
+    left.register(order, payer)
+    with agentbook.open() as moved:
+        assert not moved.embedded
+        for base in (streams.JOURNAL, streams.RUNS):
+            assert len(moved.service.call(moved.connection.info, base)["cluster"]["replicas"]) == 2
+        moved.register(order, payer)
+        moved.get("asks").answer("ok", True)
+        assert all(moved.get(run).wait(40) and moved.get(run).check() for run in ("asks", "sleeps", "queued"))
+        assert [each.content for each in moved.get("queued").inputs()] == ["one", "two"]
+    assert keys() == {"asks": old, "sleeps": old, "queued": old}
+    assert ["was moved to" in each.cause for each in left.pending()] == [True] * 3
