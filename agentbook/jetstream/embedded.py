@@ -130,16 +130,17 @@ class Lease:
         try:
             if not folder.state_file.exists():
                 raise FileNotFoundError(errno.ENOENT, "")
-            if folder.read_state().get("password") != self.target.password:
-                folder.check()
-                raise StoreUnavailable(
-                    f"{folder.path} is not the folder that was opened: bring that one back, or open the book again"
-                )
+            self._refuse_another(folder.read_state())
             if start and not folder.locked():
                 folder.check()
                 _spawn(self._settings, folder)
             if (found := _lease(self._settings, folder)) is not None:
-                self._socket, answer = found
+                held, answer = found
+                with contextlib.ExitStack() as refused:
+                    refused.enter_context(held)
+                    self._refuse_another(answer)  # a copy has the original's password until it is first served
+                    refused.pop_all()
+                self._socket = held
                 self._take(answer)
                 return True
         except (ServerError, ConfigError) as error:
@@ -147,6 +148,13 @@ class Lease:
         except OSError as error:
             self.trouble = explain(folder.path, error)
         return False
+
+    def _refuse_another(self, said: Answer) -> None:
+        if said.get("password") != self.target.password:
+            self._folder.check()
+            raise StoreUnavailable(
+                f"{self.dir} is not the folder that was opened: bring that one back, or open the book again"
+            )
 
     def forget(self) -> None:
         """In a forked child: the lease is the parent's, not ours to keep alive."""

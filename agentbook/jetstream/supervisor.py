@@ -254,7 +254,9 @@ class Supervisor:
     def _answer(self, client: _Client, asked: dict[str, object]) -> None:
         if not secrets.compare_digest(str(asked["key"]), self._key):
             raise ValueError("not the key of this folder")
-        if self._trouble and asked["op"] != "down" and self._folder.owns(self._lock):
+        if not self._folder.owns(self._lock):
+            raise ValueError("the folder was moved: this supervisor ends, and the next one serves it where it is")
+        if self._trouble and asked["op"] != "down":
             self._restart()  # Whoever asks may have mended it just now.
         if asked["op"] == "lease":
             wanted = asked["durability"]

@@ -234,6 +234,16 @@ def test_a_folder_that_is_moved_under_its_server_goes_on_with_its_id(opened, tmp
     assert not (tmp_path / "one").exists()
 
 
+def test_an_open_book_does_not_go_on_in_a_copy_that_is_put_in_its_place(opened, tmp_path):
+    book = opened("one")
+    shutil.copytree("one", "two", copy_function=copy_if_there)
+    (tmp_path / "one").rename("aside")
+    (tmp_path / "two").rename("one")
+    lease, password = book.target.lease, book.target.password
+    wait_until(lambda: "not the folder that was opened" in lease.trouble or lease.target.password != password)
+    assert lease.target.password == password
+
+
 def test_a_backup_of_runs_at_work_is_restored_as_a_crash_would_have_left_each(opened, tmp_path):
     enough = threading.Event()
 
