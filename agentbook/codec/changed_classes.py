@@ -13,7 +13,7 @@ from pydantic import BaseModel, JsonValue
 
 from agentbook.codec.encoding import encode
 from agentbook.codec.objects import fields_of
-from agentbook.codec.scalars import TAG, Fields, known_class
+from agentbook.codec.scalars import TAG, TYPES, Fields, known_class
 from agentbook.codec.schemas import canonical, equal
 from agentbook.errors import ValueNotJournalable
 
@@ -49,6 +49,7 @@ def as_of(stored: JsonValue, classes: Classes) -> JsonValue:
     name = None if cls is None else next((name for name in classes if known_class(name) is cls), None)
     if name is None:
         return then
+    then.pop(TYPES, None)
     fields = cast("Fields", then.get("fields", {}))
     for field in [field for field in fields if field not in classes[name] and _is_left_out(cls, stored, field)]:
         del fields[field]

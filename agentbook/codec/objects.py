@@ -18,7 +18,8 @@ import pydantic  # what is written as pydantic.… is loaded when it is first us
 from pydantic import BaseModel, JsonValue, TypeAdapter
 from pydantic_core import PydanticUndefined
 
-from agentbook.codec.scalars import TAG, Fields, Part, Unstorable, Whole, class_name, find_class
+from agentbook.codec.field_types import checksums, misfits
+from agentbook.codec.scalars import TAG, TYPES, Fields, Part, Unstorable, Whole, class_name, find_class
 from agentbook.errors import JournalError, ValueNotJournalable
 
 
@@ -39,7 +40,7 @@ def to_stored(value: Any, part: Part) -> Fields | None:
         if getattr(value, "__dict__", None):
             raise Unstorable(f"this {cls.__name__} has attributes beside its fields")
         fields: Fields = {name: part(item, f".{name}") for name, item in zip(cls._fields, value, strict=True)}
-        return {TAG: "namedtuple", "class": class_name(cls), "fields": fields}
+        return {TAG: "namedtuple", "class": class_name(cls), **_with_types(cls, fields)}
     elif isinstance(value, pydantic.AnyUrl):
         return {TAG: "url", "class": class_name(cls), "value": str(value)}
     elif is_validated(cls):
@@ -129,7 +130,7 @@ def is_namedtuple(cls: type) -> bool:
 def _namedtuple_from_stored(stored: Fields, whole: Whole) -> object:
     cls: Any = find_class(stored["class"], is_namedtuple)
     fields = _decoded(stored["fields"], whole)
-    values = _completed(stored["class"], fields, fields_of(cls))
+    values = _completed(cls, stored, fields, fields_of(cls))
     return cast(Any, tuple).__new__(cls, [values[name] for name in cls._fields])
 
 
@@ -139,7 +140,7 @@ def _dataclass_to_stored(value: Any, part: Part) -> Fields:
     _check_layout(cls)
     _check_state(value, names)
     fields: Fields = {name: part(getattr(value, name), f".{name}") for name in names}
-    return {TAG: "dataclass", "class": class_name(cls), "fields": fields}
+    return {TAG: "dataclass", "class": class_name(cls), **_with_types(cls, fields)}
 
 
 def _check_layout(cls: type) -> None:
@@ -166,7 +167,7 @@ def _check_state(value: object, names: Iterable[str]) -> None:
 def _dataclass_from_stored(stored: Fields, whole: Whole) -> object:
     cls = find_class(stored["class"], dataclasses.is_dataclass)
     value = cast(object, cast(Any, object).__new__(cls))
-    for name, item in _completed(stored["class"], _decoded(stored["fields"], whole), fields_of(cls)).items():
+    for name, item in _completed(cls, stored, _decoded(stored["fields"], whole), fields_of(cls)).items():
         object.__setattr__(value, name, item)
     return value
 
@@ -212,7 +213,7 @@ def _model_parts(value: BaseModel, part: Part) -> Fields:
     if missing:
         raise Unstorable(f"this {cls.__name__} was constructed without {', '.join(missing)}")
     _check_state(value, [*names, *BaseModel.__slots__])
-    parts: Fields = {"fields": {name: part(value.__dict__[name], f".{name}") for name in names}}
+    parts = _with_types(cls, {name: part(value.__dict__[name], f".{name}") for name in names})
     unset = sorted(set(names) - value.model_fields_set)
     if unset:
         parts["unset"] = [*unset]
@@ -231,8 +232,11 @@ def _model_from_stored(stored: Fields, whole: Whole) -> BaseModel:
     # A field that nobody gave a value may be one that the class does not have here.
     stored_fields = cast(Fields, stored["fields"])
     given = {name: whole(item) for name, item in stored_fields.items() if name in declared or name not in unset}
-    fields = _completed(stored["class"], given, declared)
     extra: dict[str, object] = whole(stored.get("extra", {}))
+    takes_extra = cls.model_config.get("extra") == "allow"
+    # What was extra may be a field now, or have no place any more.
+    given |= {name: extra.pop(name) for name in [*extra] if name not in given and (name in declared or not takes_extra)}
+    fields = _completed(cls, stored, given, declared)
     defaults = {name: attribute.get_default() for name, attribute in cls.__private_attributes__.items()}
     private: dict[str, object] = {**defaults, **whole(stored.get("private", {}))}
     private = {name: item for name, item in private.items() if item is not PydanticUndefined}
@@ -240,9 +244,15 @@ def _model_from_stored(stored: Fields, whole: Whole) -> BaseModel:
     object.__setattr__(value, "__dict__", fields)
     object.__setattr__(value, "__pydantic_fields_set__", ({*given} - {*unset}) | {*extra})
     if not cls.__pydantic_root_model__:
-        object.__setattr__(value, "__pydantic_extra__", extra if cls.model_config.get("extra") == "allow" else None)
+        object.__setattr__(value, "__pydantic_extra__", extra if takes_extra else None)
         object.__setattr__(value, "__pydantic_private__", private if cls.__private_attributes__ else None)
     return value
+
+
+def _with_types(cls: type, fields: Fields) -> Fields:
+    if cls.__module__.startswith("agentbook."):
+        return {"fields": fields}  # ours read what any earlier version wrote
+    return {"fields": fields, TYPES: checksums(cls, tuple(fields))}
 
 
 def _decoded(stored: JsonValue, whole: Whole) -> dict[str, object]:
@@ -259,15 +269,20 @@ def _default(defaults: Mapping[str, object], name: str) -> Callable[[], object] 
 
 
 def _completed(
-    name: JsonValue, given: dict[str, object], declared: Mapping[str, Callable[[], object] | None]
+    cls: type, stored: Fields, given: dict[str, object], declared: Mapping[str, Callable[[], object] | None]
 ) -> dict[str, object]:
     """What was stored, in the class's order, with the defaults of fields that the class has gained since."""
     unknown = sorted(set(given) - set(declared))
     missing = sorted(field for field, default in declared.items() if default is None and field not in given)
-    if unknown or missing:
-        changes = [f"no field {field} any more" for field in unknown]
+    # Version 0.1 stored no types.
+    changes = misfits(cls, given, cast(Fields, stored["fields"]), str(stored[TYPES])) if TYPES in stored else []
+    if unknown or missing or changes:
+        changes += [f"no field {field} any more" for field in unknown]
         changes += [f"a new field {field} without a default" for field in missing]
-        raise JournalError(f"a stored value is of class {name}, which has changed since: it has {', '.join(changes)}")
+        raise JournalError(
+            f"a stored value is of class {stored['class']}, which has changed since: it has {', '.join(changes)}. "
+            "Bring the old definition back, or let the class take the old values too."
+        )
     return {
         field: given[field] if field in given else cast(Callable[[], object], default)()
         for field, default in declared.items()

@@ -69,6 +69,9 @@ STORED_AS = {
 
 _PRESENT = {stored: present for present, stored in STORED_AS.items()}
 
+TYPES = "types"
+"""Where the stored form of an object says which types its fields were declared with. It is no part of the value."""
+
 NOTEBOOK = "__agentbook_notebook__"
 """The module in which a worker runs the cells of a notebook."""
 

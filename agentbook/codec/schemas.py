@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Never, cast
 from pydantic import JsonValue
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
-from agentbook.codec.scalars import spelled_out
+from agentbook.codec.scalars import TAG, TYPES, spelled_out
 from agentbook.errors import ValueNotJournalable
 
 if TYPE_CHECKING:
@@ -173,6 +173,8 @@ def _normal_object(value: dict[str, JsonValue]) -> JsonValue:
     except _NotJson as error:
         error.steps.append(f".{key}")
         raise
+    if TYPES in normal and "class" in normal and any(key.endswith(TAG) for key in normal):
+        del normal[TYPES]  # also of a stored form that was encoded again, as in a conversation
     items = normal.get("items")
     if type(items) is list and normal.get("$type") == "dict":
         # A dictionary whose keys are not text is stored as pairs; their order is no part of its value either.

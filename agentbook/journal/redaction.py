@@ -21,7 +21,7 @@ from typing import cast
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
 
-from agentbook.codec.scalars import FROM_STORED, TAG, Fields, bytes_to_text
+from agentbook.codec.scalars import FROM_STORED, TAG, TYPES, Fields, bytes_to_text
 from agentbook.errors import ConfigError
 
 log = logging.getLogger(__name__)
@@ -38,7 +38,7 @@ _OWN = frozenset(
 )  # fmt: skip
 """Fields by which a record is read and its calls are told apart: no values of a tool, a model or a person."""
 
-_OF_CODEC = frozenset({TAG, "class", "kind", "zone", "dtype", "unset", "factory"})
+_OF_CODEC = frozenset({TAG, "class", "kind", "zone", "dtype", "unset", "factory", TYPES})
 """The same of a stored form."""
 
 _BINARY = ("bytes", "bytearray", "numpy.array")
@@ -56,7 +56,7 @@ class Redactor:
 
     def __init__(self, variables: Iterable[str] = (), environ: Mapping[str, str] | None = None) -> None:
         self._secrets: dict[str, _Secret] = {}
-        self._adding = threading.Lock()
+        self._adding = threading.RLock()  # a finalizer may log at any moment, and that asks for the secrets
         self._variables = tuple(variables)
         self._environ = os.environ if environ is None else environ
         self._too_short: set[str] = set()

@@ -245,7 +245,7 @@ class ReadOnlyWriter(Writer):
             raise self._drift("nothing more before the end of the round", _told(record))
         hidden = {"output": self.redactor.value(record.output), "state": self.redactor.value(record.state)}
         recorded, ours = self._end, record.model_copy(update=hidden)
-        if (recorded.action, recorded.output) != (ours.action, ours.output):
+        if recorded.action != ours.action or not codec.equal(recorded.output, ours.output):
             raise self._drift(_told(recorded), _told(ours))
         if self._strict and self._state(recorded) != self._state(ours):
             raise self._drift(f"the state {_shown(recorded.state)}", _shown(ours.state))

@@ -9,18 +9,19 @@ import sys
 import zoneinfo
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from fractions import Fraction
 from ipaddress import ip_address, ip_network
 from pathlib import Path, PurePosixPath, PureWindowsPath
 from types import MappingProxyType, SimpleNamespace
-from typing import Annotated, Any, Literal, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import arrow  # JupyterLab brings it
+import pydantic
 import pytest
 from dateutil import tz
 from dateutil.relativedelta import relativedelta
@@ -55,7 +56,7 @@ from unit.codec_types import (
     through_the_journal,
 )
 
-from agentbook.codec import decode, encode
+from agentbook.codec import decode, encode, equal
 from agentbook.codec.annotations import fault_of_output, fault_of_result
 from agentbook.codec.scalars import MAX_DEPTH
 from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
@@ -513,3 +514,58 @@ def test_a_type_whose_values_may_be_stored_is_not_refused():
     kinds = [Any, object, None, Row, Path, Basket, Weather, Pair, HttpUrl, JsonValue, Literal["a"], Annotated[int, []]]
     for annotation in [*kinds, Mapping[str, Sequence[Color]], tuple[int, ...], Counter[str], BaseModel]:
         assert fault_of_result(annotation) == fault_of_output(annotation) == ""
+
+
+@pytest.fixture(params=["dataclass", "pydantic", "pydantic dataclass", "named tuple"])
+def edited(request, monkeypatch):
+    """Define the class `Edited` anew, with a field of this type."""
+
+    def define(hint):
+        if request.param == "pydantic":
+            made = pydantic.create_model("Edited", field=(hint, ...))
+        else:
+            made = (NamedTuple if request.param == "named tuple" else make_dataclass)("Edited", [("field", hint)])
+        if request.param == "pydantic dataclass":
+            made = pydantic.dataclasses.dataclass(made)
+        made.__module__ = __name__
+        monkeypatch.setitem(globals(), "Edited", made)
+        return made
+
+    return define
+
+
+@pytest.mark.parametrize(
+    ("before", "value", "now"),
+    [
+        (int, 5, str), (str, "5", int), (float, 9.5, Decimal), (Decimal, Decimal(9), float), (int, 1, bool),
+        (str, "2026-01-01", date), (str, "red", Color), (int | None, None, int), (str, "a", list[str]),
+        (list[int], [1], list[str]), (dict[str, list[int]], {"a": [1]}, dict[str, set[int]]), (dict, {"x": 1}, Point),
+        (Point, Point(1), Item), (tuple, (1, 2), Pair), (Literal["a", "b"], "b", Literal["a"]), ("int", 5, "str"),
+        (int, -1, Annotated[int, pydantic.Field(gt=0)]), (list[dict], [{"name": "a"}], list[Item]),
+        (list[Decimal], [Decimal(9)], list[float]),
+    ],
+)  # fmt: skip
+def test_a_field_that_its_new_type_does_not_take_is_refused(edited, before, value, now):
+    stored = encode({"nested": [edited(before)(field=value)]})
+    edited(now)
+    with pytest.raises(JournalError, match="a field field that does not take the stored"):
+        decode(stored)
+
+
+@pytest.mark.parametrize(
+    ("before", "value", "now"),
+    [(int, 5, float), (int, 5, int | None), (list[int], [1], Sequence[int]), (Point, Point(1), Point | Item)],
+)
+def test_a_field_that_its_new_type_takes_is_the_same_value(edited, before, value, now):
+    stored = encode(edited(before)(field=value))
+    edited(now)
+    assert decode(stored).field == value
+    assert equal(encode(stored), encode(encode(decode(stored))))
+
+
+def test_a_field_that_never_was_of_its_type_comes_back_and_so_does_what_was_stored_without_types():
+    stored = encode(Point("one"))
+    assert decode(stored).x == "one"
+    del stored["types"]
+    assert decode(stored).x == "one"
+    assert equal(stored, encode(Point("one")))
