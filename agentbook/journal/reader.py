@@ -6,8 +6,10 @@ run cannot go on safely (`JournalTruncated`): an empty journal would make every 
 
 from __future__ import annotations
 
+import asyncio
 from collections import OrderedDict
 from typing import cast
+from weakref import WeakKeyDictionary
 
 from pydantic_core import from_json
 
@@ -33,6 +35,13 @@ from agentbook.journal.records import (
 )
 
 _LOST = "It cannot be resumed safely: restore a backup, or see what it has done and start it under another id."
+_LONG = 50  # steps and questions
+_LOOKED_AT = 4
+_looked_at: WeakKeyDictionary[Connection, dict[str, tuple[Fold, Stored]]] = WeakKeyDictionary()
+"""The folds of the long journals that were looked at last, each with the record that it ends at."""
+
+_AT_ONCE = 500
+"""Records that are worked on before the loop's other tasks have their turn."""
 
 _CACHED_FOLDS = 256
 _KEPT = (Commit, StepValue, StepError, Answer, Resolution)
@@ -100,6 +109,33 @@ async def read_fold(
     return fold if fold is not None else await _from_head(connection, subject, run, tail, head)
 
 
+async def look_at_fold(connection: Connection, run: str, step: str, head: int | None) -> Fold:
+    """The fold of a step, for somebody who only looks, again and again: of a long journal, only what is new is read.
+
+    It is shared: nothing may change it, and it may grow at any await. Arguments and errors as for `read_fold`.
+    """
+    known = _looked_at.setdefault(connection, {})
+    subject = connection.names.journal(run, step)
+    fold = None
+    if subject in known:
+        # Taken out, so that nobody else adds to it meanwhile.
+        kept, last = known.pop(subject)
+        tail = await connection.last(JOURNAL, subject)
+        if tail is not None and tail.seq >= last.seq:
+            rest = [tail] if tail.seq == last.seq else await _read(connection, subject, tail, last.seq)
+            if rest[0].data == last.data:
+                await _add(connection, fold := kept, rest[1:])
+                known[subject] = fold, tail
+    if fold is None:
+        fold = await read_fold(connection, run, step, head, FoldCache())
+        long = len(fold.facts.steps) + len(fold.facts.questions) > _LONG
+        if long and (last := await connection.at(JOURNAL, fold.upto)) is not None:
+            known[subject] = fold, last
+    if len(known) > _LOOKED_AT:
+        del known[next(iter(known))]
+    return fold
+
+
 async def read_journal(connection: Connection, run: str, step: str, *, start: int = 1) -> list[Record]:
     """Read a step's journal up to its present tail, without a claim.
 
@@ -110,7 +146,16 @@ async def read_journal(connection: Connection, run: str, step: str, *, start: in
     tail = await connection.last(JOURNAL, subject)
     if tail is None or tail.seq < start:
         return []
-    return [decode(stored.data, stored.seq) for stored in await _read(connection, subject, tail, start)]
+    return await _decoded(await _read(connection, subject, tail, start))
+
+
+async def _decoded(stored: list[Stored]) -> list[Record]:
+    records: list[Record] = []
+    for message in stored:
+        records.append(decode(message.data, message.seq))
+        if len(records) % _AT_ONCE == 0:
+            await asyncio.sleep(0)
+    return records
 
 
 async def _from_memo(
@@ -173,7 +218,7 @@ async def _from_head(connection: Connection, subject: str, run: str, tail: Store
 
 async def _add(connection: Connection, fold: Fold, stored: list[Stored], before: Record | None = None) -> None:
     """Fold records, with the large values of those that still matter."""
-    records = [decode(message.data, message.seq) for message in stored]
+    records = await _decoded(stored)
     commits = [record for record in records if isinstance(record, Commit) and record.advancing]
     last = commits[-1] if commits else None
     full = (last.snapshot or last.seq) if last is not None else 0
@@ -221,13 +266,13 @@ async def audit(
         except JournalTruncated as error:
             records.append(record)
             missing.append(Violation("large values present", record.seq, str(error), (record,)))
-    report = check(records, turns=turns, settled=settled)
+    report = await asyncio.to_thread(check, records, turns=turns, settled=settled)
     if not report or missing:
         # What a memo says of a broken journal proves nothing.
         found = tuple(sorted((*missing, *report.violations), key=lambda violation: violation.seq))
         return CheckReport(report.records, found), records
     memo = await read_memo(connection, run, step, remembered)
-    found = () if memo is None else _memo(records, memo.upto, memo.claim, memo.n, memo.fold)
+    found = () if memo is None else await asyncio.to_thread(_memo, records, memo.upto, memo.claim, memo.n, memo.fold)
     return CheckReport(report.records, found), records
 
 

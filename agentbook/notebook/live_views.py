@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import cast
 
 from pydantic import JsonValue
@@ -46,6 +47,7 @@ log = logging.getLogger(__name__)
 _BATCH_SECONDS = 0.025  # from one look at a run to the next: what comes meanwhile is shown together
 _SHARE = 5  # a look computes for at most one part of so many: a long run must not keep its own loop busy
 _LOOK_SECONDS = 1.0
+_LONG = 1000  # records from which on views are built in a thread: the loop has heartbeats to send
 _FINISHED_SECONDS = 20.0  # a notebook has many finished runs, and what takes one up again is announced
 _SAVED_SECONDS = 0.1  # for so long after a save was announced it is looked for: it is stored a moment later
 _ANSWER_SECONDS = 0.01
@@ -83,6 +85,7 @@ class LiveRun:
         self.book = book
         self.records: dict[int, Record] = {}
         self._growing = Growing()
+        self._building = asyncio.Lock()  # no record is added meanwhile
         self._views: dict[LiveView, asyncio.Event] = {}
         self._changed = asyncio.Event()
         self._still: list[Callable[[], None]] = []
@@ -201,7 +204,7 @@ class LiveRun:
 
     async def _rest(self) -> None:
         """Wait until something has happened, and in any case as long as the last look asks for."""
-        rested = self._began + max(_BATCH_SECONDS, min(_SHARE * min(self._took), _LOOK_SECONDS))
+        rested = self._began + max(_BATCH_SECONDS, _SHARE * min(self._took))
         idle = self._snapshot is not None and self._snapshot.finished and self._began > self._happened + _LOOK_SECONDS
         pause = _FINISHED_SECONDS if idle else _LOOK_SECONDS
         with suppress(TimeoutError):
@@ -215,7 +218,7 @@ class LiveRun:
         start = max(self.records, default=0) + 1
         try:
             async for stored in connection.read(JOURNAL, connection.names.journal(self.run, "*"), start=start):
-                self._take(stored)
+                await self._take(stored)
         except JournalError as error:
             log.debug("run %s: not read to its end yet: %s", self.run, error)
 
@@ -225,16 +228,17 @@ class LiveRun:
         records = connection.follow(JOURNAL, connection.names.journal(self.run, "*"), start=start)
         async with aclosing(records):  # pyright: ignore[reportArgumentType] - it is an async generator
             async for stored in records:
-                self._take(stored)
+                await self._take(stored)
                 self.happens()
 
-    def _take(self, stored: Stored) -> None:
-        if stored.seq in self.records:
-            return
-        record = self.records[stored.seq] = decode(stored.data, stored.seq)
-        self._growing.add(record)
-        for view in self._views:
-            view.recorded(record)
+    async def _take(self, stored: Stored) -> None:
+        async with self._building:
+            if stored.seq in self.records:
+                return
+            record = self.records[stored.seq] = decode(stored.data, stored.seq)
+            self._growing.add(record)
+            for view in self._views:
+                view.recorded(record)
 
     async def _look_at_connection(self) -> None:
         """Tell when the server goes and when it is there again."""
@@ -264,14 +268,16 @@ class LiveRun:
         known, views = facts(self.book, run, await self._who(run)), list(self._views)
         for view in views:
             await view.look(run)
+        async with self._building:
+            build = partial(self._build, known, views)
+            timeline, took = await asyncio.to_thread(build) if len(self.records) > _LONG else build()
         if not self.book.connection.connected:
             return True  # what was read before must not take the place of the line that says so
         complete, begun = self._caught_up(run.shown), time.thread_time()
-        timeline = self._growing.build(known)
         for view in views:
             view.tell(view.rebuild(known, timeline))
         # Of the last two: one may have met the collection of garbage.
-        self._took = (self._took[1], time.thread_time() - begun)
+        self._took = (self._took[1], took + time.thread_time() - begun)
         if complete or not run.shown.ended:
             for view in views:
                 self._views[view].set()
@@ -279,6 +285,14 @@ class LiveRun:
             calm = time.monotonic() > self._happened + _LOOK_SECONDS
             self._tell_still(run, lost=calm and (known.nobody or known.silent))
         return not (run.ended and complete and len(views) == len(self._views))
+
+    def _build(self, known: RunFacts, views: Sequence[LiveView]) -> tuple[Timeline, float]:
+        """Return the timeline, and the seconds of computing that it and the views have taken."""
+        begun = time.thread_time()
+        timeline = self._growing.build(known)
+        for view in views:
+            view.prepare(known, timeline)
+        return timeline, time.thread_time() - begun
 
     async def _load(self) -> RunSnapshot:
         """The run as it stands; read only where it may have moved, since most records move nothing."""
@@ -377,6 +391,9 @@ class LiveView(ABC):
     async def look(self, run: RunSnapshot) -> None:  # noqa: B027 - most views show what is recorded
         """Read what it shows beside the journal, if that may have changed."""
 
+    def prepare(self, facts: RunFacts, timeline: Timeline) -> None:  # noqa: B027 - most views show the timeline
+        """Compute what takes long of the next `rebuild`; maybe in another thread."""
+
     @abstractmethod
     def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[Told]:
         """Build what is shown of the run anew. Returns what changed."""
@@ -419,7 +436,7 @@ class LiveTimeline(LiveView):
         return self._say(timeline)
 
     def _say(self, timeline: Timeline) -> list[views_timeline.Message]:
-        changed = views_timeline.changes(self._timeline, timeline)
+        changed = views_timeline.changes(self._timeline, timeline) if self._listeners else []
         self._timeline = timeline
         return changed
 
@@ -430,6 +447,7 @@ class LiveChat(LiveView):
     def __init__(self, live: LiveRun) -> None:
         super().__init__(live)
         self._chat = Chat(Head(live.run, None, "unknown", "unknown", "chat", False), (), box=Box(None, ""))
+        self._prepared = self._chat
         self._transcript = Transcript()
         self._input: JsonValue = None
         self._large: deque[Record] = deque()
@@ -453,7 +471,7 @@ class LiveChat(LiveView):
         return self._say(replace(self._chat, frame=replace(self._chat.frame, state=GONE, tone="bad", since=None)))
 
     def _say(self, chat: Chat) -> list[Told]:
-        changed = chat_display.changes(self._chat, chat)
+        changed = chat_display.changes(self._chat, chat) if self._listeners else []
         self._chat = chat
         return changed
 
@@ -507,9 +525,12 @@ class LiveChat(LiveView):
         self._shown = shown
         return changed
 
-    def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[Told]:
+    def prepare(self, facts: RunFacts, timeline: Timeline) -> None:
         facts = replace(facts, input=self._input or facts.input)
-        changed = self._say(chat_of(self._transcript, timeline, facts, *self._beside))
+        self._prepared = chat_of(self._transcript, timeline, facts, *self._beside)
+
+    def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[Told]:
+        changed = self._say(self._prepared)
         if self._chat.frame.tone == "busy" and time.monotonic() > self._alive + _ALIVE_SECONDS:
             self._alive = time.monotonic()
             changed.append({"type": "alive"})

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
@@ -158,9 +159,10 @@ async def _answer_timeline(
     request = str(asked.get("id"))
     if asked.get("type") == "snapshot":
         timeline = await live.snapshot()
+        opening = await asyncio.to_thread(views_timeline.snapshot, timeline, request, live.fresh())
         live.listen(key, tell)
         selection.listen(key, lambda seq: send(graph.select(seq)))
-        send(views_timeline.snapshot(timeline, request, live.fresh()))
+        tell([opening, *views_timeline.changes(timeline, live.timeline)])
     elif asked.get("type") == "record":
         seq = asked.get("seq")
         record = live.live.records.get(seq) if isinstance(seq, int) else None
@@ -413,13 +415,14 @@ class GraphWidget(LiveWidget):
             except TimeoutError:
                 pass
             self._dirty.clear()
+            began = time.monotonic()
             drawn = await self._drawn()
             if drawn != self._sent:
                 self._sent = drawn
                 self.send(drawn)
             if self._live.timeline.head.status in TERMINAL and not self._dirty.is_set():
                 return
-            await asyncio.sleep(_CALM_SECONDS)
+            await asyncio.sleep(max(_CALM_SECONDS, 2 * (time.monotonic() - began)))  # a long run takes long to draw
 
     async def _drawn(self) -> dict[str, Any]:
         timeline = self._live.timeline

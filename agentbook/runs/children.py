@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterable
 
 from agentbook.errors import JournalError, RunCancelledError, RunEnded
 from agentbook.jetstream.connection import Connection
-from agentbook.journal.reader import FoldCache, read_fold, read_journal
+from agentbook.journal.reader import look_at_fold, read_journal
 from agentbook.journal.records import Record, StepAttempt, ToolIntent
 from agentbook.runs import storage
 from agentbook.runs.snapshots import Final, RunSnapshot
@@ -75,7 +75,7 @@ async def open_children(connection: Connection, run: RunSnapshot) -> list[str]:
     found: dict[str, None] = {}
     for name, step in run.steps.items():
         try:
-            fold = await read_fold(connection, run.run, name, step.head, FoldCache())
+            fold = await look_at_fold(connection, run.run, name, step.head)
         except (JournalError, RunEnded) as error:
             log.warning("the sub-agents of run %s are not known: %s", run.run, error)
             continue

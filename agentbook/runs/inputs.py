@@ -40,7 +40,7 @@ from agentbook.jetstream.refusals import Stored
 from agentbook.jetstream.streams import INPUTS
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import spilled, unspilled
-from agentbook.journal.reader import FoldCache, read_fold
+from agentbook.journal.reader import look_at_fold
 from agentbook.journal.records import InputPlaced, timestamp
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.replay_rules import key_of_approval
@@ -661,7 +661,7 @@ async def check_asked(connection: Connection, run: RunSnapshot, step: str, quest
     asking = run_of(key)
     below = asking.startswith(f"{run.run}~")
     where = (asking, AGENT_STEP, None) if below else (run.run, step, run.steps[step].head)
-    fold = await read_fold(connection, *where, FoldCache())
+    fold = await look_at_fold(connection, *where)
     if question not in fold.facts.questions:
         raise UsageError(
             f"run {run.run} asks for no approval of {key!r}: see what waits with book.pending() or `agentbook pending`"

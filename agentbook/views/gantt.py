@@ -3,16 +3,20 @@
 It is built from the chips of a timeline, so that both say the same of a call, and shown as SVG with the same as a
 table. The instants come from the clocks of the machines that wrote the records: they place a bar, and never put
 anything in order. A long time in which nothing ran is drawn short and says how long it was, because an hour's wait
-would make everything else invisible.
+would make everything else invisible. Of a long run, the first, the last and the slowest calls and those that went wrong
+have a line each; the calls between them share lines.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
+from heapq import nlargest
 from html import escape
-from itertools import pairwise
+from itertools import groupby, pairwise
+from typing import NamedTuple
 
 from agentbook.journal.records import Record
 from agentbook.views.html import SCOPE, legend, stylesheet
@@ -23,7 +27,13 @@ from agentbook.views.words import KINDS, STATES, State, duration, plural
 MOST_LINES = 160
 """More calls than that are not looked at one by one."""
 
+_ALONE = 12  # of a long run: the first calls, the last, the slowest, and those that went wrong
+_GROUPS = 30
+_MOST_SPANS = 8
+_MOST_CUTS = 40
+
 _OPEN = 1 << 62
+_WRONG: frozenset[State] = frozenset({"error", "unknown", "interrupted", "reran"})
 _CALLS: frozenset[ChipKind] = frozenset({"model", "tool", "agent", "step"})
 
 _LEFT, _WIDTH, _ROW, _TOP = 210, 760, 22, 26
@@ -57,6 +67,7 @@ class Span:
         holder: which of the run's holders, counted from 1.
         seq: the record it shows.
         began: the record with which it was started here; None if that is the same one, or nothing was.
+        estimated: its start is not recorded, as of a safe step: the record before it stands for that.
     """
 
     begin: float
@@ -66,16 +77,18 @@ class Span:
     holder: int
     seq: int | None
     began: int | None = None
+    estimated: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class CallLine:
-    """One call.
+    """One call, or in a long run several that follow each other.
 
     Attributes:
         depth: how many sub-agents it is under.
         turn: the turn it belongs to.
         beside: names of calls that were under way together with it, as the order of the records tells it.
+        calls: how many it stands for.
     """
 
     name: str
@@ -85,6 +98,12 @@ class CallLine:
     spans: tuple[Span, ...]
     depth: int = 0
     beside: tuple[str, ...] = ()
+    calls: int = 1
+
+    @property
+    def took(self) -> float:
+        """Milliseconds for which it ran."""
+        return sum(span.end - span.begin for span in self.spans)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +144,9 @@ class Gantt:
         lines: its calls in order, those of a sub-agent under the call that began it.
         holdings: who held it, in order.
         rests: when nobody did.
-        left_out: calls of a long run that are not among `lines`.
+        calls: how many the run itself has made.
+        worked: milliseconds that they took, one after the other; those of sub-agents are within their call's.
+        at_once: the most of them that ran at the same time.
 
     Example:
         >>> run.gantt()                  # the picture, in a notebook
@@ -137,17 +158,14 @@ class Gantt:
     lines: tuple[CallLine, ...]
     holdings: tuple[ClaimSpan, ...]
     rests: tuple[Rest, ...]
-    left_out: int = 0
+    calls: int
+    worked: float
+    at_once: int
 
     @property
     def total(self) -> float:
         """Milliseconds from the first record to the last thing seen."""
         return max((held.end for held in self.holdings), default=0.0)
-
-    @property
-    def worked(self) -> float:
-        """Milliseconds that calls took, one after the other; those of sub-agents are within their call's."""
-        return sum(span.end - span.begin for line in self.lines if not line.depth for span in line.spans)
 
     @property
     def rested(self) -> float:
@@ -160,15 +178,15 @@ class Gantt:
         return max((held.number for held in self.holdings), default=0)
 
     @property
-    def at_once(self) -> int:
-        """The most calls that ran at the same time."""
-        return most_at_once([span for line in self.lines if not line.depth for span in line.spans])
+    def left_out(self) -> int:
+        """How many calls of a long run have no line of their own."""
+        return sum(line.calls for line in self.lines if line.calls > 1)
 
     def text(self, *, times: bool = True) -> str:
         """As plain text.
 
         Args:
-            times: with durations; without them the text is the same whenever the run is made again.
+            times: with durations; without them the text of a short run is the same whenever it is made again.
         """
 
         return render_text(self, times=times)
@@ -182,7 +200,7 @@ class Gantt:
         return self.text()
 
     def __repr__(self) -> str:
-        return f"<gantt of {self.run}: {len(self.lines) + self.left_out} calls, {self.holders} holders>"
+        return f"<gantt of {self.run}: {sum(line.calls for line in self.lines)} calls, {self.holders} holders>"
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
 
@@ -206,12 +224,59 @@ def gantt(
     """
     clock = _Clock(records, now=now)
     holdings = _holdings(timeline, clock)
-    lines = list(_lines(timeline, clock, holdings, child, 0))
-    half = MOST_LINES // 2
-    left_out = max(0, len(lines) - MOST_LINES)
-    shown = [*lines[:half], *lines[-half:]] if left_out else lines
+    calls = list(_lines(timeline, clock, holdings, child, 0))
+    its_own = [call.line for call in calls if not call.line.depth]
     held = tuple(holdings.values())
-    return Gantt(timeline.head.run, timeline.head.agent, tuple(shown), held, tuple(_rests(held, timeline)), left_out)
+    return Gantt(
+        timeline.head.run, timeline.head.agent, tuple(_shown(calls)), held, tuple(_rests(held, timeline)),
+        calls=len(its_own), worked=sum(line.took for line in its_own),
+        at_once=most_at_once([span for line in its_own for span in line.spans]),
+    )  # fmt: skip
+
+
+class _Call(NamedTuple):
+    """A call, and those of its turn that were under way for more than one record."""
+
+    line: CallLine
+    lasting: Sequence[tuple[int, int, int, CallLine]]  # holder, first record, last record, call
+
+
+def _shown(calls: Sequence[_Call]) -> Iterator[CallLine]:
+    places = range(len(calls))
+    alone = set(places)
+    if len(calls) > MOST_LINES:
+        wrong = [at for at in places if any(span.state in _WRONG for span in calls[at].line.spans)]
+        slowest = nlargest(_ALONE, places, key=lambda at: calls[at].line.took)
+        alone = {*places[:_ALONE], *places[-_ALONE:], *wrong[-_ALONE:], *slowest}
+    for _, together in groupby(places, lambda at: -1 - at if at in alone else at * _GROUPS // len(calls)):
+        group = [calls[at] for at in together]
+        yield _alone(group[0]) if len(group) == 1 else _as_one([call.line for call in group])
+
+
+def _alone(call: _Call) -> CallLine:
+    line, spans = call.line, call.line.spans
+    if len(spans) > _MOST_SPANS:
+        spans = (*spans[: _MOST_SPANS // 2], *spans[-_MOST_SPANS // 2 :])
+    mine = [(span.holder, _first(span), _last(span)) for span in spans if _first(span) < _last(span)]
+    others = {
+        id(other): other.name
+        for holder, first, last, other in call.lasting
+        for my_holder, my_first, my_last in mine
+        if holder == my_holder and first < my_last and my_first < last and other is not line
+    }
+    return replace(line, spans=spans, beside=tuple(others.values()))
+
+
+def _as_one(lines: Sequence[CallLine]) -> CallLine:
+    first, last = lines[0], lines[-1]
+    spans = [span for line in lines for span in line.spans if span.state != "replayed"] or first.spans
+    states = Counter[State](span.state for span in spans)
+    note = ", ".join(f"{count:,} {STATES[state].word}" for state, count in states.items())
+    begin, end = min(span.begin for span in spans), max(span.end for span in spans)
+    span = Span(begin, end, states.most_common(1)[0][0], note, spans[0].holder, None)
+    turn = first.turn if first.turn == last.turn else f"{first.turn} to {last.turn}"
+    depth = min(line.depth for line in lines)
+    return CallLine(f"{first.name} … {last.name}", first.kind, None, turn, (span,), depth, calls=len(lines))
 
 
 class _Clock:
@@ -221,6 +286,7 @@ class _Clock:
         instants = {record.seq: datetime.fromisoformat(record.at) for record in records if record.at}
         self.origin = origin or min(instants.values(), default=None)
         self.at = {seq: self._since(instant) for seq, instant in instants.items()}
+        self.before = {seq: self.at[before] for before, seq in pairwise(self.at)}
         self.last = max(self.at.values(), default=0.0)
         if now is not None and self.origin is not None:
             self.last = max(self.last, self._since(datetime.fromisoformat(now)))
@@ -265,11 +331,13 @@ def _rests(held: Sequence[ClaimSpan], timeline: Timeline) -> Iterator[Rest]:
 
 def _lines(
     timeline: Timeline, clock: _Clock, holdings: dict[str, ClaimSpan], child: Child, depth: int
-) -> Iterator[CallLine]:
+) -> Iterator[_Call]:
     for block in timeline.blocks:
         calls = list(_calls(block, clock, holdings, depth))
+        spans = ((span.holder, _first(span), _last(span), line) for line, _ in calls for span in line.spans)
+        lasting = [each for each in spans if each[1] < each[2]]
         for line, run in calls:
-            yield replace(line, beside=tuple(_beside(line, [other for other, _ in calls])))
+            yield _Call(line, lasting)
             known = child(run) if run is not None else None
             if known is None:
                 continue
@@ -282,8 +350,12 @@ def _calls(
     block: Block, clock: _Clock, holdings: dict[str, ClaimSpan], depth: int
 ) -> Iterator[tuple[CallLine, str | None]]:
     """The calls of a turn in order, each with the run of its sub-agent."""
-    for column in range(len(block.columns)):
-        met = [(chip, row) for row in block.rows for chip in row.chips if chip.column == column and chip.kind in _CALLS]
+    columns: list[list[tuple[Chip, Row]]] = [[] for _ in block.columns]
+    for row in block.rows:
+        for chip in row.chips:
+            if chip.kind in _CALLS:
+                columns[chip.column].append((chip, row))
+    for met in columns:
         spans = tuple(_span(chip, row, clock, holdings) for chip, row in met if row.claim in holdings)
         if not spans:
             continue
@@ -303,20 +375,13 @@ def _span(chip: Chip, row: Row, clock: _Clock, holdings: dict[str, ClaimSpan]) -
         begin = end
     elif chip.began is not None and chip.began > row.seq:
         begin = clock.of(chip.began, end)
+    elif chip.kind == "step" and chip.declared == "safe":
+        begin = min(clock.before.get(chip.seq or 0, end), end)
+        return Span(begin, end, chip.state, chip.note, holding.number, chip.seq, estimated=True)
     else:
         begin = max(holding.begin, end - (chip.ms or 0.0))
     began = chip.began if chip.began is not None and chip.began > row.seq else None
     return Span(min(begin, end), end, chip.state, chip.note, holding.number, chip.seq, began)
-
-
-def _beside(line: CallLine, others: Iterable[CallLine]) -> Iterator[str]:
-    for other in others:
-        if other is not line and any(
-            one.holder == two.holder and max(_first(one), _first(two)) < min(_last(one), _last(two))
-            for one in line.spans
-            for two in other.spans
-        ):
-            yield other.name
 
 
 def _first(span: Span) -> int:
@@ -364,10 +429,7 @@ def draw(gantt: Gantt) -> str:
         rows += 1
     picture += [_words(0, _TOP + at * _ROW + 15, "holders" if not at else "", "dim") for at in range(len(bands))]
     turn = ""
-    for at, line in enumerate(gantt.lines):
-        if gantt.left_out and at == len(gantt.lines) // 2:
-            picture.append(_words(0, _TOP + rows * _ROW + 15, f"… {gantt.left_out:,} more calls …", "dim"))
-            rows += 1
+    for line in gantt.lines:
         y = _TOP + rows * _ROW
         if line.turn != turn and not line.depth:
             turn = line.turn
@@ -401,7 +463,8 @@ class _Scale:
             seen = max(seen, end)
         self.total = max(gantt.total, seen, 1.0)
         work = self.total - sum(end - begin for begin, end in gaps)
-        self.cuts = [gap for gap in gaps if gap[1] - gap[0] > max(work, 200.0)]
+        longest = nlargest(_MOST_CUTS, gaps, key=lambda gap: gap[1] - gap[0])
+        self.cuts = sorted(gap for gap in longest if gap[1] - gap[0] > max(work, 200.0))
         shown = self.total - sum(end - begin for begin, end in self.cuts)
         room = max(_WIDTH - _CUT * len(self.cuts), _WIDTH / 4)
         self.cut = (_WIDTH - room) / len(self.cuts) if self.cuts else 0.0
@@ -422,7 +485,13 @@ class _Scale:
             yield (
                 f"<g><title>{escape(f'nothing ran for {duration(end - begin)}')}</title>"
                 f'<rect x="{x:.1f}" y="16" width="{self.cut:.1f}" height="{height - 18}" {_paint("line", 0.35)}/>'
-                + _words(x + self.cut / 2, 12, f"⋯ {duration(end - begin)}", "dim", anchor="middle")
+                + _words(
+                    x + self.cut / 2,
+                    12,
+                    f"⋯ {duration(end - begin)}" if self.cut > _CUT / 2 else "⋯",
+                    "dim",
+                    anchor="middle",
+                )
                 + "</g>"
             )
         edges = [0.0, *(edge for cut in self.cuts for edge in cut), self.total]
@@ -457,7 +526,8 @@ def _bands(gantt: Gantt, scale: _Scale) -> list[list[ClaimSpan]]:
         before = bands[row][-1] if bands[row] else None
         if (
             before is not None
-            and (before.number, before.ended, held.ended) == (held.number, "committed", "committed")
+            and before.number == held.number
+            and before.ended == held.ended != "lost"
             and scale.x(held.end) - scale.x(before.end) < _APART
         ):
             turn = f"{before.turn.partition(' to ')[0]} to {held.turn}"
@@ -502,11 +572,12 @@ def _svg_span(scale: _Scale, span: Span, line: CallLine, y: int, room: float) ->
     width = max(end - x, 2.5)
     sign = STATES[span.state].sign
     took = duration(lasted) if lasted >= 1 and span.state not in ("replayed", "interrupted") else ""
+    took = took and "≈ " * span.estimated + took
     note = took if span.state == "ran" and took else f"{sign} {took}".rstrip()
     if x + width + 4 + len(note) * _NOTE > room:
         note = sign if x + width + 14 < room else ""
     dash = ' stroke-dasharray="3 2"' if span.state in ("unknown", "running", "replayed") else ""
-    opacity = 0.25 if dash else 0.8
+    opacity = 0.25 if dash else 0.8 if line.calls == 1 else 0.4
     title = f"{line.name}: holder {span.holder} {told(span)} · {span.note}{beside(line)}"
     return (
         f'<g><title>{escape(title)}</title><rect x="{x:.1f}" y="{y + 4}" width="{width:.1f}" height="{_ROW - 8}" rx="2"'
@@ -526,7 +597,7 @@ def _table(gantt: Gantt) -> str:
     head = "".join(
         f'<th scope="col">{name}</th>' for name in ("round", "call", "what each holder did", "together with")
     )
-    more = f"<p>{gantt.left_out:,} calls in the middle are left out.</p>" if gantt.left_out else ""
+    more = f"<p>{gantt.left_out:,} calls share lines: run.frame() has each.</p>" if gantt.left_out else ""
     return (
         f'<details class="ab-words"><summary>as a table</summary>{more}<table class="ab-list"><thead><tr>{head}</tr>'
         f"</thead><tbody>{rows}</tbody></table></details>"
@@ -559,9 +630,7 @@ def render_text(gantt: Gantt, *, times: bool) -> str:
     if gantt.holders > _MOST:
         lines.append(f"  … {plural(gantt.holders - _MOST, 'more holder')}")
     turn = ""
-    for at, line in enumerate(gantt.lines):
-        if gantt.left_out and at == len(gantt.lines) // 2:
-            lines.append(f"… {plural(gantt.left_out, 'more call')} …")
+    for line in gantt.lines:
         if line.turn != turn and not line.depth:
             turn = line.turn
             lines.append(turn)
@@ -571,7 +640,7 @@ def render_text(gantt: Gantt, *, times: bool) -> str:
 
 def summary(gantt: Gantt, *, times: bool = True) -> list[str]:
     """What there is to say of all of it, in pieces."""
-    calls = plural(sum(not line.depth for line in gantt.lines) + gantt.left_out, "call")
+    calls = plural(gantt.calls, "call")
     holders = plural(gantt.holders, "holder")
     if not times:
         return [calls, holders]
@@ -585,6 +654,8 @@ def summary(gantt: Gantt, *, times: bool = True) -> list[str]:
 
 def named(line: CallLine) -> str:
     """A call by its kind, name and declaration."""
+    if line.calls > 1:
+        return f"{line.calls:,} × {line.name}"
     return KINDS.get(line.kind, "") + line.name + (f" {line.declared}" if line.declared else "")
 
 
@@ -602,12 +673,14 @@ def told(span: Span, *, times: bool = True) -> str:
     if not times:
         return f"{word.sign} {word.word}"
     lasted = span.end - span.begin
-    return f"{word.sign} {word.word}" + (f" {duration(lasted)}" if span.state != "replayed" and lasted else "")
+    return f"{word.sign} {word.word}" + (
+        f" {'≈ ' * span.estimated}{duration(lasted)}" if span.state != "replayed" and lasted else ""
+    )
 
 
 def _spans(line: CallLine, times: bool) -> Iterator[str]:
     for span in line.spans:
-        yield f"holder {span.holder} {told(span, times=times)}"
+        yield f"holder {span.holder} {told(span, times=times)}" + (f" ({span.note})" if line.calls > 1 else "")
 
 
 def _held(gantt: Gantt, number: int, times: bool) -> str:

@@ -48,6 +48,7 @@ MERMAID_NODES = 60
 _MAX_NODES = 240
 _KEPT_FIRST, _KEPT_LAST = 8, 16
 _CALLS_IN_A_TURN = 32
+_EDGE_ROWS = 3
 _KINDS_IN_A_FOLD = 4
 _BADLY = ("failed", "aborted", "cancelled")
 _ENDS = ("completed", "aborted", "failed", "cut", "cancelled")
@@ -214,8 +215,8 @@ def draw(timeline: Timeline) -> RunGraph:
         (_quiet, _MAX_NODES),
     )
     for fold, limit in folds:
-        graph = _Drawing(timeline).finish(fold(blocks))
-        if len(graph.nodes) <= limit:
+        segments = fold(blocks)
+        if len(segments) <= limit and len((graph := _Drawing(timeline).finish(segments)).nodes) <= limit:
             return graph
     return _Drawing(timeline).finish(_ends(_quiet(blocks)))
 
@@ -235,6 +236,8 @@ def _quiet(blocks: Sequence[Block]) -> list[Segment]:
 
 def _ends(segments: Sequence[Segment]) -> list[Segment]:
     middle = [block for segment in segments[_KEPT_FIRST:-_KEPT_LAST] for block in segment.blocks]
+    if not middle:
+        return list(segments)
     return [*segments[:_KEPT_FIRST], Segment(middle, alike=False), *segments[-_KEPT_LAST:]]
 
 
@@ -341,8 +344,12 @@ class _Drawing:
         block, last, count = segment.blocks[0], segment.blocks[-1], len(segment.blocks)
         before = len(self.nodes)
         self.turn = block.id
+        middle = block.rows[_EDGE_ROWS:-_EDGE_ROWS] if len(block.rows) > 4 * _EDGE_ROWS else ()
         for number, row in enumerate(block.rows):
-            self._row(row, block, number)
+            if not _EDGE_ROWS <= number < _EDGE_ROWS + len(middle):
+                self._row(row, block, number)
+            elif number == _EDGE_ROWS:
+                self._fold(f"taken up {len(middle):,} more times", middle)
         title = block.title if count == 1 else f"rounds {block.iteration + 1}–{last.iteration + 1} · ×{count}"
         if before == len(self.nodes):
             self.add("fold", "no call yet" if block.outcome == "running" else "no call")
@@ -412,14 +419,16 @@ class _Drawing:
                 pass
 
     def _folded(self, blocks: Sequence[Block]) -> None:
-        calls = Counter(
-            chip.name for block in blocks for row in block.rows for chip in row.chips if own(chip, row)
-        ).most_common(_KINDS_IN_A_FOLD)
-        takeovers = sum(row.fence is not None and not row.fence.closed for block in blocks for row in block.rows)
         self.turn = blocks[0].id
+        title = f"rounds {blocks[0].iteration + 1}–{blocks[-1].iteration + 1} · ×{len(blocks)}"
+        self._fold(title, [row for block in blocks for row in block.rows])
+
+    def _fold(self, title: str, rows: Sequence[Row]) -> None:
+        calls = Counter(chip.name for row in rows for chip in row.chips if own(chip, row)).most_common(_KINDS_IN_A_FOLD)
+        takeovers = sum(row.fence is not None and not row.fence.closed for row in rows)
         self.add(
             "fold",
-            f"rounds {blocks[0].iteration + 1}–{blocks[-1].iteration + 1} · ×{len(blocks)}",
+            title,
             ", ".join(f"{name} ×{count}" for name, count in calls),
             plural(takeovers, "takeover") if takeovers else "",
         )

@@ -15,10 +15,11 @@ from collections.abc import Collection, Iterator, Sequence
 from html import escape
 
 from agentbook.views.timeline import Head, Timeline
-from agentbook.views.timeline_types import Block, Chip, Fence, Row, own, signs
+from agentbook.views.timeline_types import Block, Chip, Fence, Row, outer_rows, own, signs
 from agentbook.views.words import DECIDED_BY_DECLARATION, KINDS, MARKS, STATES, TERMS, plural
 
 _SHOWN_IN_FULL = 3
+_EDGE_ROWS = 10
 _MAX_GRIDS = 24
 _MAX_COLUMNS = 32
 _MAX_LINES = 60
@@ -235,8 +236,8 @@ def _story(block: Block) -> str:
 def _grid(block: Block) -> str:
     if block.plain:
         return _list(block)
-    columns = _shown_columns(len(block.columns))
-    return f'<table class="ab-grid"><tbody>{"".join(_row(block, row, columns) for row in block.rows)}</tbody></table>'
+    columns, rows = _shown_columns(len(block.columns)), outer_rows(block, _EDGE_ROWS)
+    return f'<table class="ab-grid"><tbody>{"".join(_row(block, row, columns) for row in rows)}</tbody></table>'
 
 
 def _list(block: Block) -> str:

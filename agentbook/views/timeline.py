@@ -40,7 +40,7 @@ from agentbook.runs.snapshots import TERMINAL, RunSnapshot
 from agentbook.views import words
 from agentbook.views.run_facts import Index, RunFacts, StepFacts
 from agentbook.views.timeline_turns import TurnBlock
-from agentbook.views.timeline_types import Block, Chip, Outcome, to_json
+from agentbook.views.timeline_types import Block, Chip, Outcome, outer_rows, to_json
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.words import Tone, plural, spans, vocabulary
 
@@ -421,6 +421,8 @@ def changes(old: Timeline, new: Timeline) -> list[Message]:
 
 
 def _sent(block: Block) -> JsonValue:
+    if len(block.rows) > COLUMNS:
+        block = replace(block, rows=outer_rows(block, COLUMNS // 2 + 1))  # a question is answered in the next row
     start, end = COLUMNS // 2, len(block.columns) - COLUMNS // 2
     if end <= start:
         return to_json(block)

@@ -138,6 +138,7 @@ class Slots:
     """
 
     reached: dict[str, Order] = field(default_factory=dict[str, Order])
+    _written: dict[str, set[Order]] = field(default_factory=dict[str, set[Order]])
     _places: list[Slot] = field(default_factory=list[Slot])
     _same: int = 0  # how many of the first places have nothing new since they were shown
     _cursor: int = 0  # the place before which the cursor stood then
@@ -162,6 +163,7 @@ class Slots:
         slot.records.append(record)
         self._same = min(self._same, self._place(slot.order))
         self._of_record[record.seq] = slot
+        self._written.setdefault(record.claim, set()).add(slot.order)
         self.reached[record.claim] = max(slot.order, self.reached.get(record.claim, slot.order))
         if slot.position is not None:
             self._edge = max(self._edge, slot.position + 1)
@@ -197,6 +199,10 @@ class Slots:
         if cursor is not None and ("call", cursor) not in self._table:
             places.insert(at, Slot("call", (cursor, 1, 0), f"position {cursor}", cursor))
         return places, same
+
+    def written_by(self, claim: str) -> set[Order]:
+        """The orders of the columns in which a claim has written."""
+        return self._written.get(claim, set())
 
     def _place(self, order: Order) -> int:
         return bisect_left(self._places, order, key=_order)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 
@@ -35,6 +35,9 @@ _NOTHING_REACHED = (-2, 0, 0)
 _LAST_IN_ORDER = 1 << 62
 _ORDER, _COLUMN = attrgetter("order"), attrgetter("column")
 _EDGE = 12  # calls at either end of a long turn that its line names
+
+_REPLAYED = 30_000
+"""About so many replayed calls are told of one turn, those of its newest holders: each may have replayed all."""
 
 _OUTCOMES: dict[str, Outcome] = {
     "continue": "committed", "complete": "completed", "abort": "aborted", "fail": "failed"
@@ -99,9 +102,13 @@ class TurnBlock:
         held = [lane(claim, own, found, facts) for claim, own in self._claims.items()]
         places, same = self._slots.shown(held[-1].cursor(facts))
         self._columns = (*self._columns[:same], *(slot.column for slot in places[same:]))
+        replaying = [each.claim for each in held if _meets_others(each, found)]
+        in_full = set(replaying[-max(2, _REPLAYED // (len(places) + 1)) :])
         for each in held:
             wrote = self._slots.reached.get(each.claim, _NOTHING_REACHED)
-            self._shown[each.claim] = _row_chips(each, self._shown.get(each.claim), places, same, wrote, found, facts)
+            only = None if each.claim in in_full else self._slots.written_by(each.claim)
+            shown = self._shown.get(each.claim)
+            self._shown[each.claim] = _row_chips(each, shown, places, same, wrote, only, found, facts)
         rows = tuple(
             _row(each, held[at - 1] if at else None, self._shown[each.claim].chips, self._columns, found, facts)
             for at, each in enumerate(held)
@@ -129,6 +136,13 @@ class TurnBlock:
             story=story(rows),
             plain=all(_plain(row, found) for row in rows),
         )
+
+
+def _meets_others(lane: Lane, found: Index) -> bool:
+    """True if a row may show what others have recorded: code that went on where it stood has replayed nothing."""
+    in_place = lane.claim in found.claims and found.claims[lane.claim].in_place
+    halted = isinstance(lane.ending, Pause) and lane.ending.reason == "halt"
+    return lane.said is None and (not in_place or halted or lane.state == "live")
 
 
 def _failed(records: Sequence[Record]) -> str:
@@ -171,14 +185,16 @@ def _made_here(chip: Chip, lane: Lane) -> bool:
 
 
 def _row_chips(
-    lane: Lane, shown: _ShownRow | None, places: Sequence[Slot], same: int, wrote: Order, found: Index, facts: RunFacts
-) -> _ShownRow:
+    lane: Lane, shown: _ShownRow | None, places: Sequence[Slot], same: int, wrote: Order,
+    only: Collection[Order] | None, found: Index, facts: RunFacts,
+) -> _ShownRow:  # fmt: skip
     """Make the chips of a holder.
 
     Args:
         shown: the same as it was shown last.
         same: how many of the first places have not changed since then.
         wrote: the last column in which it has written.
+        only: the columns to look at; None for all.
     """
     cursor = lane.cursor(facts)
     reach = wrote if cursor is None else max(wrote, (cursor, 0, _LAST_IN_ORDER))
@@ -187,12 +203,18 @@ def _row_chips(
     live, halted, asleep = lane.state == "live", pause == "halt", spent or pause in ("sleep", "question")
     over = facts.status in TERMINAL
     in_place = lane.claim in found.claims and found.claims[lane.claim].in_place
-    made_from = (live, halted, asleep, over, lane.ending is None, cursor is None)
+    made_from = (live, halted, asleep, over, lane.ending is None, cursor is None, only is None)
     start, chips = 0, list[Chip]()
     if shown is not None and shown.made_from == made_from:
         start = min(same, shown.unchanged(wrote, cursor, places))
         chips += shown.chips[: bisect_left(shown.chips, start, key=_COLUMN)]
-    for column, slot in enumerate(places[start:], start):
+    if only is None:
+        columns = range(start, len(places))
+    else:
+        new = [order for order in only if order >= places[start].order] if start < len(places) else []
+        columns = sorted(bisect_left(places, order, key=_ORDER) for order in new)
+    for column in columns:
+        slot = places[column]
         here = cursor is not None and slot.position == cursor
         # A holder that ended its turn or paused had gone through all that was recorded.
         # A cursor counts calls: it says nothing of what the code has asked for by its name.
@@ -209,7 +231,7 @@ def _row_chips(
                 halted=halted, asleep=asleep, over=over, cursor=here, call=call, first=first, in_place=in_place,
                 claimed=lane.records[0].at,
             )  # fmt: skip
-            made = slot.chips[lane.claim] = made_of, None if lane.said is not None and not own else _chip(visit)
+            made = slot.chips[lane.claim] = made_of, _chip(visit)
         if (chip := made[1]) is not None:
             chips.append(chip)
     return _ShownRow(made_from, wrote, cursor, tuple(chips))

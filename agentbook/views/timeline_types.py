@@ -8,7 +8,7 @@ a plain value: `to_json` of it is what a widget gets, and a block can be sent al
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass, fields, is_dataclass, replace
 from functools import cache
 from itertools import compress, count
 from operator import is_not
@@ -187,6 +187,17 @@ def signs(blocks: Iterable[Block]) -> set[str]:
     rows = [row for block in blocks for row in block.rows]
     shown = {sign for row in rows for chip in row.chips for sign in (chip.state, chip.kind)}
     return shown | {row.mark.kind for row in rows if row.mark is not None}
+
+
+def outer_rows(block: Block, edge: int) -> tuple[Row, ...]:
+    """The first and the last so many rows of a turn. The line above the last ones says how many are left out."""
+    hidden = len(block.rows) - 2 * edge
+    if hidden < 2:
+        return block.rows
+    after, *rest = block.rows[-edge:]
+    fence = after.fence or Fence(True, "", after.seq)
+    fence = replace(fence, text=f"… taken up {hidden:,} more times … {fence.text}")
+    return (*block.rows[:edge], replace(after, fence=fence), *rest)
 
 
 def own(chip: Chip, row: Row) -> bool:

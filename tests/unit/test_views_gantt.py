@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cProfile
 import re
 from datetime import datetime, timedelta
 from xml.etree import ElementTree
@@ -10,8 +11,9 @@ import pytest
 import views_stories as stories
 from views_stories import Story
 
-from agentbook.journal.records import Record, Wait, timestamp
+from agentbook.journal.records import Record, StepValue, Wait, timestamp
 from agentbook.views.gantt import MOST_LINES, Gantt, gantt
+from agentbook.views.graph import draw
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import build
 
@@ -140,11 +142,44 @@ def test_hostile_names_are_text_in_the_picture_and_in_the_table(name):
     html.encode()
 
 
-def test_a_long_run_is_cut_in_the_middle_and_says_so():
+def test_a_long_run_shows_its_slowest_calls_and_those_that_failed_and_counts_all():
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    for at in range(500):
+        story.add(StepValue(name=f"page {at}", value=at))
+        if at == 300:
+            story.error(story.intent(0, "pay"), "Declined", "no")
+    picture = drawn(story, {each.seq: each.seq + 60 * (each.seq >= 252) for each in story.records})
+    alone = {line.name: line.took for line in picture.lines if line.calls == 1}
+    assert (alone["page 250"], alone["pay"], picture.worked) == (61_000, 1000, 561_000)
+    assert "nothing ran" not in picture.to_svg()
+
+
+@pytest.mark.parametrize("holders", [1, 300])
+def test_the_views_of_a_long_turn_grow_no_faster_than_it_does_and_stay_short(holders):
+    def calls_made(times):
+        story = Story()
+        for holder in range(1 if holders == 1 else holders * times // 3):
+            story.claim("kernel 1", f"{holder:04x}")
+            story.records[-1] = story.records[-1].model_copy(update={"in_place": bool(holder)})
+            for at in range(100 * times if holders == 1 else 1):
+                story.tool(holder + at, f"page {holder + at}")
+            story.pause("question")
+        with cProfile.Profile() as profile:
+            timeline = build(story.records)
+            for view in (timeline, draw(timeline), gantt(timeline, story.records)):
+                assert str(view).count("\n") < 300
+        assert len(draw(timeline).nodes) < 60
+        return sum(each.callcount for each in profile.getstats())
+
+    assert calls_made(6) < 3.5 * calls_made(2)
+
+
+def test_the_calls_of_a_long_run_share_lines():
     picture = drawn(stories.many_turns(2000))
-    assert len(picture.lines) == MOST_LINES
-    assert picture.left_out == 6000 - MOST_LINES
-    assert "… 5,840 more calls …" in picture.to_svg()
+    assert len(picture.lines) <= MOST_LINES
+    assert sum(line.calls for line in picture.lines) == 6000
+    assert "200 × " in picture.to_svg()
     assert "6,000 calls" in picture.text()
     assert len(picture._repr_mimebundle_()["text/html"]) < 200_000
 
