@@ -72,7 +72,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from agentbook.notices import how_to_answer, how_to_resolve
+from agentbook.notices import how_to_answer, how_to_resolve, one_message
 
 __all__ = [
     "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "BoundReached",
@@ -106,6 +106,11 @@ class AgentbookError(Exception):
 
     _render_traceback_ = rendered
     __reduce__ = _pickled
+
+    def __str__(self) -> str:
+        # What the user's code raises is data: it is recorded, and read by code and models.
+        theirs = type(self) in (Failure, NotStarted, OutcomeUnknown) or not self.__module__.startswith("agentbook.")
+        return super().__str__() if theirs else one_message(super().__str__())
 
 
 class ConfigError(AgentbookError):
@@ -657,6 +662,9 @@ class Signal(BaseException):
 
     _render_traceback_ = rendered
     __reduce__ = _pickled
+
+    def __str__(self) -> str:
+        return one_message(super().__str__())
 
 
 class Settled(Signal):

@@ -46,6 +46,7 @@ from opentelemetry.trace import Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from agentbook.errors import Signal
+from agentbook.notices import redacted
 
 HEADER = "traceparent"
 """Where a message carries its trace context (W3C Trace Context)."""
@@ -118,8 +119,9 @@ def _span(
 ) -> Generator[Span]:
     # What records an exception by itself would read its text, secrets and all.
     under = trace.set_span_in_context(_current()) if under is None else under
+    attributes = _without_secrets(attributes, redact)
     with trace.get_tracer("agentbook").start_as_current_span(
-        name, under, kind, attributes, record_exception=False, set_status_on_exception=False
+        redact(name), under, kind, attributes, record_exception=False, set_status_on_exception=False
     ) as opened:
         try:
             yield opened
@@ -154,7 +156,7 @@ def answered(how: str, attributes: Mapping[str, Attribute]) -> None:
     """
     current = _current()
     if current.is_recording():
-        current.add_event(f"agentbook.{how}", attributes)
+        current.add_event(f"agentbook.{how}", _without_secrets(attributes, redacted))
 
 
 def of_model(name: str) -> dict[str, Attribute]:
@@ -189,6 +191,10 @@ def carried() -> str | None:
 def headers(carried: str | None) -> dict[str, str] | None:
     """A trace context as the headers of a message; None if nothing is traced."""
     return None if carried is None else {HEADER: carried}
+
+
+def _without_secrets(attributes: Mapping[str, Attribute], redact: Redact) -> dict[str, Attribute]:
+    return {name: redact(value) if isinstance(value, str) else value for name, value in attributes.items()}
 
 
 def _parts(error: BaseException) -> tuple[str, str, str]:

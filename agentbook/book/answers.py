@@ -16,6 +16,7 @@ from agentbook.journal.records import ErrorInfo
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, approval_id
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.journal.tool_results import error_info
+from agentbook.notices import one_message
 from agentbook.runs import inputs
 from agentbook.runs.inputs import StoredInput
 from agentbook.views.untrusted_text import gist
@@ -128,7 +129,7 @@ class Input:
 
     def __repr__(self) -> str:
         said = "" if self.state == "closed" else f"{self.mode} {str(self.content)!r:.60}, "
-        return f"<Input {self.request_id}: {said}{self.told}>"
+        return one_message(f"<Input {self.request_id}: {said}{self.told}>")
 
     @property
     def told(self) -> str:

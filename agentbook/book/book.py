@@ -47,7 +47,7 @@ from agentbook.jetstream.server import Folder
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.writer import Writer
 from agentbook.models.model import answers_are
-from agentbook.notices import tell
+from agentbook.notices import guard_log, tell
 from agentbook.runs import control, storage
 from agentbook.runs.consumer import DeadLetter, dead_letters, replay_dead
 from agentbook.runs.copies import suspend_in_copy, warning_of
@@ -162,6 +162,7 @@ class Book(InCells, Starting, Showing):
         self._closing = threading.Lock()
         self._started = WeakKeyDictionary()
         self.redactor = Redactor(settings.secrets)
+        guard_log(self.redactor.text)
         self.refusals = FencedHolders()
         self.service = LoopThread("agentbook-service")
         user_loop = system.loop_for_a_thread(UserLoop)
@@ -284,7 +285,7 @@ class Book(InCells, Starting, Showing):
 
         Example:
             >>> for each in book.pending():  # doctest: +SKIP
-            ...     print(each.kind, each.run, each.name, each.prompt or each.cause, each.do)
+            ...     print(each, each.do)
         """
         self._check_open()
         return WaitingList(self.service.call(waiting_for_people, self.connection))

@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Coroutine
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from agentbook import views
+from agentbook import codec, views
 from agentbook.book.outcome import info_of, until_over
 from agentbook.errors import RunNotFound
 from agentbook.jetstream.connection import Connection
@@ -230,7 +230,7 @@ class _Stream:
             if self._listener.accepts(said):
                 return views.events.StreamEvent(
                     kind="token", run=said.run, step=said.step, iteration=said.iteration, attempt=said.attempt,
-                    position=said.position, text=said.text,
+                    position=said.position, text=said.text, value=said.text,
                 )  # fmt: skip
         return None
 
@@ -241,7 +241,7 @@ class _Stream:
         if versioned is None or status == "purged":
             return finished
         if status == "completed":
-            return replace(finished, value=await output_of_run(self._book.connection, versioned.snapshot))
+            return replace(finished, value=await output_of_run(self._book.connection, versioned.snapshot, codec.shown))
         return replace(finished, error=info_of(versioned.snapshot).cause)
 
 

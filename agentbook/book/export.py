@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, cast
 
+from pydantic import JsonValue
 from pydantic_core import from_json, to_json
 
 from agentbook import codec, system, views
@@ -140,8 +141,7 @@ class Readable(ABC):
             >>> run.costs().total.output  # doctest: +SKIP
             1234
         """
-        records = self._all()
-        return views.costs.costs(views.timeline.build(records, self._facts()), records, self._told)
+        return views.costs.costs(*self._with_records(), self._told)
 
     def frame(self, *, children: bool = False) -> pd.DataFrame:
         """The records as a table, one row a record; see `agentbook.book.export.frame` for its columns.
@@ -152,7 +152,7 @@ class Readable(ABC):
         Raises:
             MissingExtra: pandas is not installed.
         """
-        parts = [(self.timeline, self._all())]
+        parts = [self._with_records()]
         for timeline, _ in parts if children else ():  # it grows as it is read
             parts += [told for _, run in views.graph.children_of(timeline) if (told := self._told(run)) is not None]
         return frame(parts)
@@ -163,7 +163,11 @@ class Readable(ABC):
 
     def _told(self, child: str) -> tuple[Timeline, Sequence[Record]] | None:
         found = self._child(child)
-        return None if found is None else (found.timeline, found._all())
+        return None if found is None else found._with_records()
+
+    def _with_records(self) -> tuple[Timeline, Sequence[Record]]:
+        records = self._all()
+        return views.timeline.build(records, self._facts()), records
 
     def _child(self, run: str) -> Readable | None:
         """A sub-agent's run; None where it is not known."""
@@ -218,19 +222,19 @@ class LoadedRun(Readable):
         """The same records, with their large values in place."""
         return [filled_from(self._blobs, record) for record in self._records]
 
-    def output(self) -> object:
-        """What the run ended with.
+    def output(self, *, plain: bool = False) -> object:
+        """What the run ended with; `plain` as for `Run.wait`.
 
         Raises:
             JournalError: it had not completed when it was exported.
         """
         if self.status != "completed":
             raise JournalError(f"run {self.id} was {self.status} when it was exported: it has no output")
-        return of_last_steps(self.outputs(last_steps(self.snapshot)))
+        return of_last_steps(self.outputs(last_steps(self.snapshot), plain=plain))
 
-    def outputs(self, steps: Iterable[str]) -> dict[str, object]:
+    def outputs(self, steps: Iterable[str], *, plain: bool = False) -> dict[str, object]:
         """What completed steps gave, by name."""
-        return {name: self._output(name) for name in steps}
+        return {name: (codec.plain if plain else codec.decode)(self._output(name)) for name in steps}
 
     def check(self) -> CheckReport:
         """Audit the journal, and those of its sub-agents; the report is true when every rule holds."""
@@ -248,14 +252,14 @@ class LoadedRun(Readable):
         violations = tuple(violation for report in reports for violation in report.violations)
         return CheckReport(sum(report.records for report in reports), violations)
 
-    def _output(self, name: str) -> object:
+    def _output(self, name: str) -> JsonValue:
         """What a completed step gave: in its last commit, or in the snapshot of one without a journal."""
         step = self.snapshot.steps[name]
         if step.accepted_seq is None:
-            return codec.decode(step.output)
+            return step.output
         for record in self._records:
             if isinstance(record, Commit) and record.seq == step.accepted_seq:
-                return codec.decode(cast("Commit", filled_from(self._blobs, record)).output)
+                return cast("Commit", filled_from(self._blobs, record)).output
         raise JournalError(f"the commit that ended step {name} of run {self.id} (record {step.accepted_seq}) is gone")
 
     def _all(self) -> list[Record]:

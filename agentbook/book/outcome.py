@@ -17,6 +17,7 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.errors import (
+    JournalError,
     RunCancelledError,
     RunEnded,
     RunFailed,
@@ -104,7 +105,8 @@ class RunResult:
         turns: iterations that ended.
         duration: seconds from the first record to the last.
         ran: calls that ran, by whichever holder.
-        replayed: calls that a later holder took from the journal instead of running them.
+        replayed: calls that a later holder took from the journal instead of running them. Of a turn with tens of
+            thousands of these, only those of its newest holders are counted.
     """
 
     output: object
@@ -142,11 +144,12 @@ def info_of(snapshot: RunSnapshot) -> RunInfo:
     )
 
 
-async def outcome_of(connection: Connection, run: str, *, until_pause: bool = False) -> object:
+async def outcome_of(connection: Connection, run: str, *, until_pause: bool = False, plain: bool = False) -> object:
     """What a run completed with, once it has; of a conversation its newest answer. Raises as `Run.wait`."""
     snapshot = await _settled(connection, run, until_pause)
+    read = codec.plain if plain else _answer
     if resting(snapshot):
-        return await newest_answer(connection, snapshot)
+        return await newest_answer(connection, snapshot, read)
     final = snapshot.final
     if snapshot.status == "cancelled":
         raise RunCancelledError(run, final.reason if final else None)
@@ -157,7 +160,15 @@ async def outcome_of(connection: Connection, run: str, *, until_pause: bool = Fa
         kind, text = (error.type, error.message) if error else (snapshot.status, "no error was recorded")
         where = place_in_user_code(error) if error else None
         raise RunFailed(run, kind, text, final.reason if final else None, where)
-    return await output_of_run(connection, snapshot)
+    return await output_of_run(connection, snapshot, read)
+
+
+def _answer(stored: JsonValue) -> object:
+    try:
+        return codec.decode(stored)
+    except JournalError as error:
+        error.args = (f"{error} To read the answer as plain data, write run.wait(plain=True).",)
+        raise
 
 
 async def _settled(connection: Connection, run: str, until_pause: bool) -> RunSnapshot:

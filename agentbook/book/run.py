@@ -79,7 +79,9 @@ class Run(Readable, Approving, Selecting):
         """``running``, ``waiting``, ``halted``, ``completed``, ``failed``, ``cancelled`` …"""
         return self._standing().status
 
-    def wait(self, timeout: float | None = None, *, until: Literal["pause"] | None = None) -> object:
+    def wait(
+        self, timeout: float | None = None, *, until: Literal["pause"] | None = None, plain: bool = False
+    ) -> object:
         """Wait for the run to end; a conversation, until it has answered and nothing is queued.
 
         What holds it up meanwhile, and what to type, is said on a terminal's standard error, or else to `logging`.
@@ -87,6 +89,7 @@ class Run(Readable, Approving, Selecting):
         Args:
             timeout: seconds to wait, None for ever. The run goes on either way.
             until: ``pause`` for no longer than until it waits itself: for an answer, an input or an instant.
+            plain: give the answer as dicts, lists and texts, for which its classes are not needed.
 
         Returns:
             What its last turn completed with; of a conversation, its newest answer.
@@ -98,13 +101,14 @@ class Run(Readable, Approving, Selecting):
             RunHalted: it needs other code; or a person, who says how a call ended: its `halt` is that call then.
             RunCancelledError: it was cancelled; a saga, once it was rolled back.
             SagaAborted: it failed, and what it did was undone.
+            JournalError: the class of its answer is not known here, or has changed so that it does not fit.
             TimeoutError: it has not ended within `timeout`.
             UsageError: `until` is another word.
         """
         refuse_on_our_loops("run.wait()")
         if until not in (None, "pause"):
             raise UsageError(f"until={until!r} is nothing to wait for: write until='pause', or leave it out")
-        future = self._outcome(until_pause=until == "pause")
+        future = self._outcome(until_pause=until == "pause", plain=plain)
         try:
             return waited(future, timeout)
         except RunWaiting as waiting:
@@ -124,9 +128,9 @@ class Run(Readable, Approving, Selecting):
     def __await__(self) -> Generator[object, None, object]:
         return awaited(self._outcome(), detached(self.id)).__await__()
 
-    def _outcome(self, *, until_pause: bool = False) -> concurrent.futures.Future[object]:
+    def _outcome(self, *, until_pause: bool = False, plain: bool = False) -> concurrent.futures.Future[object]:
         return self.book.service.submit(
-            outcome_with_reasons(self.book, self.id, self._reasons_said, until_pause=until_pause)
+            outcome_with_reasons(self.book, self.id, self._reasons_said, until_pause=until_pause, plain=plain)
         )
 
     def result(self) -> RunResult:
@@ -336,7 +340,7 @@ class Run(Readable, Approving, Selecting):
 
         Example:
             >>> while asked := run.pending(60):  # doctest: +SKIP
-            ...     run.answer(asked[0].subject, input(asked[0].prompt))
+            ...     run.answer(asked[0].subject, input(f"{asked[0]} "))
         """
         waiting = self.book.service.call(next_for_people, self.book.connection, root_of(self.id), timeout)
         self._shown = tuple(each.subject for each in waiting)

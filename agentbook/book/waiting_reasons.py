@@ -47,13 +47,15 @@ _MEANWHILE = "No process is needed until then: end this one with Ctrl-C if you l
 _watched: set[object] = set()
 
 
-async def outcome_with_reasons(book: Book, run: str, known: set[str], *, until_pause: bool) -> object:
+async def outcome_with_reasons(
+    book: Book, run: str, known: set[str], *, until_pause: bool, plain: bool = False
+) -> object:
     """What a run comes to, as `outcome_of`; meanwhile it is said what holds it up, as `watch` does."""
     be_patient()
     watching = asyncio.create_task(watch(book, run, known))
     try:
         async with book.worker.room_for_others(within_run(book.id)):
-            return await outcome_of(book.connection, run, until_pause=until_pause)
+            return await outcome_of(book.connection, run, until_pause=until_pause, plain=plain)
     finally:
         watching.cancel()
 

@@ -73,7 +73,7 @@ def main() -> None:
         fail(str(error))
         sys.exit(NOT_DONE)
     except Exception:  # noqa: BLE001 - Python's own exit code would say that something was found
-        traceback.print_exc()
+        fail(traceback.format_exc().rstrip())
         sys.exit(NOT_DONE)
     except KeyboardInterrupt:
         sys.exit(130)

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from agentbook.cli.output import BAD_NEWS, console, say
+from agentbook.cli.output import BAD_NEWS, console, say_lines
 from agentbook.crashlab import failpoints, parse_fault
 from agentbook.demo import Effect, Outcome, play
 from agentbook.errors import ConfigError, UsageError
@@ -59,16 +59,16 @@ def demo(
     with place as folder:
         settings = replace(Settings.from_environment(), server_grace=2.0, ack_wait=3.0)
         try:
-            outcome = play(Path(folder), fault, settings, say)
+            outcome = play(Path(folder), fault, settings, say_lines)
         finally:
             if keep is None:
                 _take_down(replace(settings, dir=Path(folder) / "store"))
     _tell(outcome)
     if html is not None:
         html.write_text(_report(outcome), "utf-8")
-        say(f"\nThe report is in {html}")
+        say_lines(f"\nThe report is in {html}")
     if keep is not None:
-        say(f"\nLook around: agentbook show order-42 --dir {keep / 'store'}")
+        say_lines(f"\nLook around: agentbook show order-42 --dir {keep / 'store'}")
     if not outcome.held:
         raise typer.Exit(BAD_NEWS)
 
@@ -97,17 +97,17 @@ def _take_down(settings: Settings) -> None:
 
 
 def _tell(outcome: Outcome) -> None:
-    say("\nThe timeline", "bold")
-    say(render(outcome.timeline))
-    say(legend(outcome.timeline), "dim")
-    say("\nWhat really started, counted in a file outside the journal", "bold")
+    say_lines("\nThe timeline", "bold")
+    say_lines(render(outcome.timeline))
+    say_lines(legend(outcome.timeline), "dim")
+    say_lines("\nWhat really started, counted in a file outside the journal", "bold")
     for effect in outcome.effects:
-        say(f"  {_line(effect)}")
+        say_lines(f"  {_line(effect)}")
     # Its source is for a program that draws it. A person reads the timeline, or has it drawn by --html.
     if not console.is_terminal:
-        say("\nThe graph of what happened (Mermaid)", "bold")
-        say(outcome.graph.to_mermaid())
-    say("\nGuarantees", "bold")
+        say_lines("\nThe graph of what happened (Mermaid)", "bold")
+        say_lines(outcome.graph.to_mermaid())
+    say_lines("\nGuarantees", "bold")
     for guarantee in outcome.guarantees:
         sign, style = ("✓", "green") if guarantee.held else ("✗", "bold red")
-        say(f"  {sign} {guarantee.text}: {guarantee.figures}", style)
+        say_lines(f"  {sign} {guarantee.text}: {guarantee.figures}", style)

@@ -20,6 +20,7 @@ from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.errors import UsageError
 from agentbook.jetstream.server import Folder as EmbeddedFolder
+from agentbook.notices import ESCAPES, one_message, printable, redacted
 from agentbook.settings import Settings, url_from_environment
 
 BAD_NEWS = 1
@@ -29,6 +30,7 @@ NOT_DONE = 2
 """Exit code: the command could not do its work. The parser of the command line uses the same."""
 
 _OPTION = re.compile(r"--?[A-Za-z][\w-]*(?==|$)")
+_JSON_ESCAPES = {code: f"\\u{code:04x}" for code in ESCAPES}
 
 Folder = Annotated[Path | None, typer.Option("--dir", help="Folder of the embedded server.", show_default=".agentbook")]
 Url = Annotated[
@@ -53,13 +55,22 @@ class TakesValues(TyperCommand):
 
 
 def say(text: object = "", style: str = "") -> None:
-    """Print a line. What a run or a model said is text, never markup."""
-    console.print(Text(str(text), style=style))
+    """Print a line. Further lines in it are marked: what a run or a model wrote must not pass for a line of ours."""
+    say_lines(str(text).replace("\n", "\n    │ "), style)
+
+
+def say_lines(text: object, style: str = "") -> None:
+    """Print a text that is laid out in lines. What a run or a model said is text, never markup or a control code."""
+    shown = printable(str(text))
+    if style:
+        console.print(Text(shown, style=style))
+    else:
+        typer.echo(shown)  # rich would take seconds for the lines of a long journal
 
 
 def fail(text: str) -> None:
     """Print what went wrong, to standard error."""
-    _errors.print(Text.assemble(("error: ", "bold red"), text))
+    _errors.print(Text.assemble(("error: ", "bold red"), one_message(redacted(text))))
 
 
 def bad_news(text: object) -> typer.Exit:
@@ -70,7 +81,7 @@ def bad_news(text: object) -> typer.Exit:
 
 def as_json(value: object) -> None:
     """Print one JSON value."""
-    typer.echo(json.dumps(value, indent=2, default=str, ensure_ascii=False))
+    typer.echo(printable(json.dumps(value, indent=2, default=str, ensure_ascii=False).translate(_JSON_ESCAPES)))
 
 
 def short_duration(time: timedelta) -> str:

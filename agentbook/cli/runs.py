@@ -31,6 +31,7 @@ from agentbook.cli.output import (
     console,
     opened,
     say,
+    say_lines,
     short_duration,
 )
 from agentbook.errors import (
@@ -47,6 +48,7 @@ from agentbook.errors import (
 )
 from agentbook.journal.check import CheckReport
 from agentbook.journal.records import Commit, Pause, Record
+from agentbook.notices import one_message, printable
 from agentbook.runs import copies, storage
 from agentbook.runs.limits_and_retries import bounds_in
 from agentbook.views.text import legend, render
@@ -119,12 +121,12 @@ def show(
             as_json({"run": asdict(info), "timeline": timeline.to_json()})
         else:
             shown = render(timeline, commands=True)
-            say(shown)
+            say_lines(shown)
             if full and (trace := _traceback(handle)) is not None:
-                say(prose(trace))
+                say_lines(one_message(prose(trace)))
             elif info.where:
                 say(f"raised at {visible(info.where, 200)}")
-            say(legend(timeline), "dim")
+            say_lines(legend(timeline), "dim")
             if "…" in shown and not full:
                 say(f"…: there is more, see `agentbook show {run} --full`", "dim")
 
@@ -142,13 +144,13 @@ def attach(run: RunId, folder: Folder = None, url: Url = None, force: Force = Fa
         info = handle.info
         say(f"run {run} is {info.status}" + ("; Ctrl-C leaves it, it goes on" if info.ended is None else ""))
         try:
-            say(handle.wait())
+            say_lines(handle.wait())
         except JournalError:
             ended = book.service.call(storage.load, book.connection, run)
             if ended is None or not ended.snapshot.finished:
                 raise
             # A terminal does not have the class of a typed result.
-            say(book.service.call(storage.output_of_run, book.connection, ended.snapshot, codec.shown))
+            say_lines(book.service.call(storage.output_of_run, book.connection, ended.snapshot, codec.shown))
         except (Failure, RunHalted, RunCancelledError) as stopped:
             raise bad_news(stopped) from stopped
 
@@ -284,14 +286,14 @@ def graph(
     with opened(folder, url) as book:
         found = book.get(run).graph()
     if format == "mermaid":
-        say(found.to_mermaid())
+        say_lines(found.to_mermaid())
     elif format == "dot":
-        say(found.to_dot())
+        say_lines(found.to_dot())
     elif format == "svg":
         svg = found.to_svg()
         if svg is None:
             raise MissingExtra("drawing a graph", "notebook")
-        say(svg)
+        say_lines(svg)
     else:
         raise ConfigError(f"a graph has no format {format!r}")
 
@@ -331,7 +333,7 @@ def _who(info: RunInfo, now: datetime, *, raw: bool) -> tuple[str, ...]:
 
 
 def _line(text: str | None) -> str:
-    return " ".join((text or "").partition("\n")[0].split())
+    return printable(" ".join((text or "").partition("\n")[0].split()))
 
 
 def _padded(text: str, width: int) -> str:
@@ -448,7 +450,7 @@ def check(run: RunId, folder: Folder = None, url: Url = None, json: AsJson = Fal
     if json:
         as_json(_report(report))
     else:
-        say(report)
+        say_lines(report)
         for violation in report.violations:
             for record in violation.records:
                 say(f"    {record.encode().decode()}")
@@ -500,8 +502,7 @@ def pending(folder: Folder = None, url: Url = None, json: AsJson = False) -> Non
     for each in found if not json else ():
         age = short_duration(book.connection.clock.now() - datetime.fromisoformat(each.since))
         say(f"{each.kind}  run {each.run}  {each.name}  {age} ago", "bold")
-        for line in (each.prompt or each.cause).splitlines():
-            say(f"    {line}")
+        say(f"    {each.prompt or each.cause}")
         if each.key:
             say(f"    to find out, look up the key {each.key} at the service that it called")
         if each.until:
@@ -614,7 +615,7 @@ def prune(
         if not old:
             say(f"no run ended more than {older_than} ago")
         elif dry_run:
-            say("\n".join(old))
+            say_lines("\n".join(old))
             say(f"{len(old)} runs would be removed", "dim")
         elif yes or typer.confirm(f"Remove {len(old)} runs for good?", abort=True):
             left: dict[str, JournalError] = {}

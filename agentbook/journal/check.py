@@ -37,6 +37,7 @@ from agentbook.journal.records import (
     ToolIntent,
     ToolResult,
 )
+from agentbook.notices import one_message
 
 __all__ = ["CheckReport", "Violation", "check"]
 
@@ -62,7 +63,7 @@ class Violation:
     records: tuple[Record, ...]
 
     def __str__(self) -> str:
-        return f"record {self.seq}: {self.rule}: {self.text}"
+        return one_message(f"record {self.seq}: {self.rule}: {self.text}")
 
 
 @dataclass(frozen=True, slots=True)

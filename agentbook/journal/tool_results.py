@@ -9,7 +9,7 @@ from typing import cast
 
 from pydantic import JsonValue
 
-from agentbook.errors import Failure, PayloadTooLarge, ToolError, ValueNotJournalable
+from agentbook.errors import AgentbookError, Failure, PayloadTooLarge, ToolError, ValueNotJournalable
 from agentbook.journal.error_places import with_cell_numbers
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Answer, ErrorInfo, Interruption, Replay, ToolResult
@@ -45,11 +45,18 @@ def error_info(error: BaseException | str) -> ErrorInfo:
     return ErrorInfo(type=kind, message=shortened(text), traceback=shortened(with_cell_numbers(trace)))
 
 
+def as_written(error: BaseException) -> str:
+    """Return what an exception says, for a record or a model: `str` makes one of ours safe for a terminal."""
+    if isinstance(error, AgentbookError) and type(error).__str__ is AgentbookError.__str__:
+        return super(AgentbookError, error).__str__()
+    return str(error)
+
+
 def _text_and_trace(error: BaseException) -> tuple[str, str]:
     """Return what an exception says, and where it was raised. A group says neither itself: its errors do."""
     within = errors_in(error)
     if within[0] is error:
-        return loop_advice(error) + str(error), "".join(traceback.format_exception(error, limit=-_FRAMES))
+        return loop_advice(error) + as_written(error), "".join(traceback.format_exception(error, limit=-_FRAMES))
     # A mistake comes last, after declared failures: the last line of the user's code is the one that a halt shows.
     shown = [error_info(each) for each in sorted(within, key=lambda each: not isinstance(each, Failure))[-_OF_A_GROUP:]]
     texts = [f"{each.type}: {each.message}".removesuffix(": ") for each in shown]

@@ -38,6 +38,7 @@ from agentbook.notebook.magic_lines import Arguments
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turns import TurnCell, last_run, trail
 from agentbook.notebook.widgets import LivePending, RunCard, settle, show_graph, show_timeline
+from agentbook.notices import say
 from agentbook.recordings.recording import Models
 from agentbook.runs import storage
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, STEP_BOUNDS, bounds_in
@@ -155,7 +156,7 @@ async def shown_until_it_ends(run: Run, card: RunCard | None = None, *, waits: b
         return None
     try:
         if (happened := await _struck(run)) is not None:
-            print(happened)  # noqa: T201 - it is what the magic is for
+            say(happened)
             if run.status in ("running", "rolling_back"):
                 await asyncio.wait([asyncio.wrap_future(shown)], timeout=_SHOWN_SECONDS)
                 return None
@@ -334,7 +335,7 @@ class RunMagics(AgentbookMagics):
         laboratory.settle(run)
         run.book.renew(run.id, resumed=True, begin=True)
         resumed = run.resume(force=given.force, budget=None, **bounds)
-        print(f"run {run.id}: {_RESUMED[resumed]}")  # noqa: T201 - it is what the magic is for
+        say(f"run {run.id}: {_RESUMED[resumed]}")
         _say_who_is_missing(run)
         self.kept(run, given.name)
         return shown_until_it_ends(run) if given.wait else run
@@ -346,7 +347,7 @@ class RunMagics(AgentbookMagics):
         run, given = self.run_of(Arguments("%retry", keeps=True, waits=True), line)
         run.book.renew(run.id, resumed=True, begin=True)
         run.retry()
-        print(f"run {run.id}: a new attempt is dispatched")  # noqa: T201
+        say(f"run {run.id}: a new attempt is dispatched")
         self.kept(run, given.name)
         return shown_until_it_ends(run) if given.wait else run
 
@@ -360,7 +361,7 @@ class RunMagics(AgentbookMagics):
         run, given = self.run_of(arguments, line)
         run.book.renew(run.id, resumed=True, begin=True)
         run.fail(given.reason)
-        print(f"run {run.id} is {run.status}")  # noqa: T201
+        say(f"run {run.id} is {run.status}")
 
     @line_magic
     @no_var_expand
@@ -374,7 +375,7 @@ class RunMagics(AgentbookMagics):
         arguments.add_argument("--reason", metavar="TEXT")
         run, given = self.run_of(arguments, line)
         run.cancel(given.reason)
-        print(f"run {run.id} is {run.status}")  # noqa: T201
+        say(f"run {run.id} is {run.status}")
 
 
 def _taking(magic: str) -> Arguments:
@@ -389,9 +390,9 @@ def _say_who_is_missing(run: Run) -> None:
         return
     if book.service.call(ask_owner, book.connection, snapshot) != "gone":
         if snapshot.origin is not None and whose(snapshot.origin, here()) == "other":
-            _say(f"Run {run.id} stays with {snapshot.origin.name}, whose kernel is running.")
+            say(f"Run {run.id} stays with {snapshot.origin.name}, whose kernel is running.")
     elif snapshot.type not in book.worker.known.registered:
-        _say(f"waiting for a worker that knows {snapshot.type}: run the cell that defines it, then %resume {run.id}")
+        say(f"waiting for a worker that knows {snapshot.type}: run the cell that defines it, then %resume {run.id}")
 
 
 @magics_class
@@ -445,7 +446,7 @@ class PeopleMagics(AgentbookMagics):
 
     def _answered(self, run: Run, answer: Input) -> Input:
         for line in what_next(run, "%"):
-            _say(line)
+            say(line)
         _say_who_is_missing(run)
         return answer
 
@@ -499,7 +500,7 @@ class PeopleMagics(AgentbookMagics):
         of_a_cell = run._snapshot().driver == "cell"  # pyright: ignore[reportPrivateUsage] - of one package
         then = f": it returned {value['value']!r}" if value else ""
         then += ": now run the cell again" if of_a_cell else ""
-        print(f"run {run.id}: {given.call} is resolved{then}")  # noqa: T201 - it is what the magic is for
+        say(f"run {run.id}: {given.call} is resolved{then}")
 
 
 _ANSWER = "%answer [--by NAME] [--step STEP] [RUN] QUESTION VALUE"
@@ -592,15 +593,15 @@ class BookMagics(AgentbookMagics):
             return book
         if given.action == "status":
             for name, value in book.status().items():
-                print(f"{name:<11} {value}")  # noqa: T201 - it is what the magic is for
+                say(f"{name:<11} {value}")
             if heard := printed():
-                print(f"\nwhat models printed, and warnings:\n{heard}")  # noqa: T201
+                say(f"what models printed, and warnings:\n{heard}")
             return None
         laboratory.end_all()
         book.close()
         if book.embedded:
             embedded.down(book.settings)
-        print("down: the book is closed; its runs are kept, %agentbook up opens it again")  # noqa: T201
+        say("down: the book is closed; its runs are kept, %agentbook up opens it again")
         return None
 
 
@@ -720,10 +721,12 @@ class CrashMagics(AgentbookMagics):
         if given.failpoint == "off":
             laboratory.armed = None
             disarm()
-            return _say("nothing is armed any more")
+            return say("nothing is armed any more")
         if given.failpoint == "wake":
             woken = laboratory.wake()
-            return _say("\n".join(woken) or "no process stands still: %crash FAILPOINT --stall stops one")
+            for line in woken or ["no process stands still: %crash FAILPOINT --stall stops one"]:
+                say(line)
+            return None
         _check_failpoint(given.failpoint)
         fault = parse_fault(given.failpoint, "stall" if given.stall else "crash")
         at = f"at {place(fault)}: {failpoints()[fault.failpoint]}"
@@ -731,15 +734,15 @@ class CrashMagics(AgentbookMagics):
             agentbook.current()
             laboratory.armed = fault
             how = "is stopped (SIGSTOP)" if given.stall else "is killed (SIGKILL)"
-            return _say(f"armed: the next %%turn runs in a child process, which {how} {at}")
+            return say(f"armed: the next %%turn runs in a child process, which {how} {at}")
         if given.stall:
             raise UsageError(
                 "a kernel that stands still answers nobody, and cannot wake itself: leave --kernel out, and a child "
                 "process stands still instead"
             )
         install(fault)
-        return _say(
-            f"armed: this kernel is killed (SIGKILL) {at}.\n"
+        say(f"armed: this kernel is killed (SIGKILL) {at}.")
+        return say(
             "Then start it again and run the same cells: nothing that finished is repeated. %crash off takes it back."
         )
 
@@ -755,10 +758,6 @@ def _check_failpoint(text: str) -> None:
             f"%crash takes a moment, for example `%crash inside_tool:refund`. {meant}Alone it opens the laboratory; "
             "%crash? lists all moments."
         )
-
-
-def _say(text: str) -> None:
-    print(text)  # noqa: T201 - it is what the magic is for
 
 
 MAGICS: tuple[type[AgentbookMagics], ...] = (

@@ -13,6 +13,7 @@ from agentbook.crashlab import Fault
 from agentbook.errors import RunConflict, RunEnded, UsageError
 from agentbook.ids import check_run_id, text_token
 from agentbook.notebook.laboratory import laboratory
+from agentbook.notices import say
 from agentbook.runs import control, storage
 from agentbook.runs.snapshots import AGENT_STEP, Origin, RunSnapshot
 from agentbook.views.card import Found
@@ -71,7 +72,7 @@ class TurnCell:
         newest = {"purged" if run.status == "purged" else whose(run.origin, self.origin): run for run in runs}
         run = newest.get("own") or newest.get("gone")
         if run is None and "purged" in newest:
-            _say("An earlier run of this cell was purged, so this is a new one.")
+            say("An earlier run of this cell was purged, so this is a new one.")
         if run is None or (again and self._is_over(run)):
             return self.anew(), "new"
         return self._go_on(run)
@@ -118,7 +119,7 @@ class TurnCell:
             return handle, "new"
         later = bool(said) and not said[-1].startswith(request)
         if later and run.code_of(AGENT_STEP) != self.agent.code and not self._is_over(run):
-            _say(f"Run {name} is at a later cell's message, with another `{run.type}`. Run that cell to go on.")
+            say(f"Run {name} is at a later cell's message, with another `{run.type}`. Run that cell to go on.")
             return handle, None
         return self._go_on(run)
 
@@ -132,14 +133,14 @@ class TurnCell:
         if (run.what, run.type) != ("agent", self.agent.name):
             raise RunConflict(f"Run {name} is a run of `{run.type}`, not of `{self.agent.name}`. {_leave_out(name)}")
         if began is not None and began.nameless and began.trail not in trail:
-            _say(f"Run {name} was begun by another notebook here, or by this one with other cells. {_leave_out(name)}")
+            say(f"Run {name} was begun by another notebook here, or by this one with other cells. {_leave_out(name)}")
 
     def _go_on(self, run: RunSnapshot) -> tuple[Run, Found]:
         if not self._is_over(run):
             return self._start(run.run, self._first_text(run), run), "taken_up"
         if self.fault is not None:
             how = _leave_out(run.run) if self.origin.turn == "named" else 'Press "Begin anew" to see the crash.'
-            _say(f"This run has finished, so nothing of it comes to {self.fault.failpoint}. {how}")
+            say(f"This run has finished, so nothing of it comes to {self.fault.failpoint}. {how}")
         return self._start(run.run, self._first_text(run), run, harmed=False), "finished"
 
     def _start(self, name: str, given: object, there: RunSnapshot | None = None, *, harmed: bool = True) -> Run:
@@ -182,7 +183,3 @@ def _was_read(run: Run, request: str) -> bool:
 
 def _leave_out(name: str) -> str:
     return f"Leave out `--run {name}` to begin a new one."
-
-
-def _say(text: str) -> None:
-    print(text)  # noqa: T201 - below the cell

@@ -24,9 +24,10 @@ from agentbook.jetstream.connection import Connection
 from agentbook.journal.error_places import who_raised
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted, unpaused_halt
-from agentbook.journal.reader import FoldCache, read_fold
+from agentbook.journal.reader import look_at_fold
 from agentbook.journal.records import Pause, Question, timestamp
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, key_of_approval
+from agentbook.notices import one_message
 from agentbook.runs import inputs, storage
 from agentbook.runs.children import open_children
 from agentbook.runs.effects import halts_of
@@ -37,7 +38,7 @@ from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """One thing that waits for a person.
+    """One thing that waits for a person. Print it, not its attributes: those hold texts as they were written.
 
     Attributes:
         kind: ``halt``: it is unknown how a call ended. ``approval``: may a call run? ``question``: any other one.
@@ -74,6 +75,9 @@ class Waiting:
     until: str = ""
     key: str = ""
     raised: str = ""
+
+    def __str__(self) -> str:
+        return one_message(f"run {self.run}, {self.kind} {self.name}: {self.prompt or self.cause}")
 
 
 async def waiting_for_people(connection: Connection) -> list[Waiting]:
@@ -227,7 +231,7 @@ async def facts_asking(connection: Connection, run: RunSnapshot, name: str, id_:
     """Return the facts of the run that asks: the one that waits, or a sub-agent of it."""
     asking = run_of(id_.removeprefix(APPROVAL_PREFIX))
     if asking.startswith(f"{run.run}~"):
-        return (await read_fold(connection, asking, AGENT_STEP, None, FoldCache())).facts
+        return (await look_at_fold(connection, asking, AGENT_STEP, None)).facts
     return (await storage.fold_of(connection, run, name)).facts
 
 

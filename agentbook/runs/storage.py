@@ -36,7 +36,7 @@ from agentbook.jetstream.refusals import (
 from agentbook.jetstream.streams import JOURNAL, RUNS
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import filled, spilled, unspilled
-from agentbook.journal.reader import FoldCache, read_fold
+from agentbook.journal.reader import look_at_fold
 from agentbook.journal.records import Commit, decode
 from agentbook.runs.snapshots import VERSION, RunSnapshot
 
@@ -107,7 +107,7 @@ async def change(connection: Connection, run: str, changed: Callable[[RunSnapsho
 async def fold_of(connection: Connection, run: RunSnapshot, name: str) -> Fold:
     """Read the journal of a step, which must hold all that its snapshot knows of. Raises as `read_fold`."""
     step = run.steps[name]
-    return await read_fold(connection, run.run, name, step.head, FoldCache(), step.accepted_seq)
+    return await look_at_fold(connection, run.run, name, step.head, step.accepted_seq)
 
 
 @contextmanager

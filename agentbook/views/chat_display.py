@@ -35,6 +35,7 @@ from html import escape
 from os.path import commonprefix
 from typing import cast
 
+from agentbook.notices import printable
 from agentbook.views import html, markdown, words
 from agentbook.views.chat import YOU, Ask, Chat, Draft, Entry, Said
 from agentbook.views.html import SCOPE, stylesheet
@@ -229,7 +230,7 @@ def render_text(chat: Chat) -> str:
         lines += [
             f"  {said.mode.replace('_', '-')} “{_one_line(said.text)}” {said.sign} {said.fate}" for said in waiting
         ]
-    return "\n".join(line.rstrip() for line in lines)
+    return printable("\n".join(line.rstrip() for line in lines))
 
 
 def _text_entry(entry: Entry) -> Iterator[str]:
@@ -244,7 +245,7 @@ def _text_entry(entry: Entry) -> Iterator[str]:
             if entry.gave is not None:
                 yield f"      → {_one_line(entry.gave)}"
         case "note":
-            yield f"── {sign}{entry.text}{past}"
+            yield f"── {sign}{entry.text}{past}".replace("\n", "\n    │ ")
         case _:
             yield " · ".join(part for part in (entry.who, entry.where) if part) + past
             yield from (f"    {line}" for line in entry.text.split("\n"))
@@ -253,7 +254,7 @@ def _text_entry(entry: Entry) -> Iterator[str]:
 
 
 def _text_ask(ask: Ask) -> Iterator[str]:
-    yield f"‖ {ask.title}"
+    yield f"‖ {ask.title}".replace("\n", "\n    │ ")
     if ask.detail:
         yield from (f"    {line}" for line in ask.detail.split("\n"))
     if ask.do:

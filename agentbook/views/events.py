@@ -34,6 +34,7 @@ from agentbook.journal.records import (
     ToolPartial,
     ToolResult,
 )
+from agentbook.notices import one_message, printable
 
 Kind = Literal[
     "turn_started", "token", "model_failed", "model_ended", "tool_started", "tool_emitted", "tool_ended",
@@ -50,7 +51,7 @@ class StreamEvent:
     kind                                    name                 text                      value
     ======================================= ==================== ========================= =====================
     turn_started                            the holder
-    token                                                        a piece of what is said
+    token                                                        a piece of what is said   the same, unescaped
     model_failed                            the model            when one is asked next    a reply that was cut
     model_ended                             the model            all that it said          its response
     tool_started, tool_emitted, tool_ended  the tool             why nobody knows its end  input, piece, output
@@ -68,6 +69,7 @@ class StreamEvent:
     ======================================= ==================== ========================= =====================
 
     Attributes:
+        text: safe to print: control codes and direction marks are written as escapes.
         seq: the record that says so; None for tokens and the run's end.
         position: the call's position in its turn, if it has one.
         value: of records as it is stored, in JSON.
@@ -92,6 +94,13 @@ class StreamEvent:
     by: str | None = None
     child: str | None = None
     replayed: bool = False
+
+    def __post_init__(self) -> None:
+        # A question's id is answered by, so it stays as it is.
+        name = () if self.kind in ("question", "answer", "unanswered") else ("name",)
+        for each in (*name, "text", "error", "by"):
+            if text := getattr(self, each):
+                object.__setattr__(self, each, printable(text) if each == "text" else one_message(text))
 
 
 @dataclass(slots=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from html import escape
 
+from agentbook.notices import printable
 from agentbook.views.html import SCOPE, stylesheet
 
 # Where columns have no room, a row is a paragraph in which each value has its column's name before it.
@@ -67,4 +68,4 @@ def framed(label: str, headline: str, tables: str, alarm: str = "") -> str:
 
 
 def _one_line(text: str) -> str:
-    return " ".join(text.partition("\n")[0].split())
+    return printable(" ".join(text.partition("\n")[0].split()))

@@ -5,8 +5,9 @@ from __future__ import annotations
 import unicodedata
 from collections.abc import Iterator
 
+from agentbook.notices import printable
 from agentbook.views.timeline import Timeline
-from agentbook.views.timeline_types import Block, Chip, Row, signs
+from agentbook.views.timeline_types import Block, Chip, Row, outer_rows, signs
 from agentbook.views.untrusted_text import is_whole
 from agentbook.views.words import KINDS, MARKS, STATES, State, plural
 
@@ -14,6 +15,7 @@ WIDTH = 100
 _NAME = 26
 _WHERE = 6
 _EDGE = 20
+_EDGE_TURNS = 100
 
 
 def render(timeline: Timeline, *, width: int = WIDTH, fold: bool | None = None, commands: bool = False) -> str:
@@ -33,14 +35,23 @@ def render(timeline: Timeline, *, width: int = WIDTH, fold: bool | None = None, 
     lines = [*_wrapped(names, "", width), " · ".join(filter(None, (head.detail, head.journal)))]
     if fold is None:
         fold = not is_whole() and sum(bool(block.rows) for block in timeline.blocks) > 3
-    for block in timeline.blocks:
+    hidden = 0 if is_whole() else len(timeline.blocks) - 2 * _EDGE_TURNS
+    incidents = {block.id for block in [block for block in timeline.blocks if not block.quiet][-_EDGE_TURNS:]}
+    skipped = 0
+    for at, block in enumerate(timeline.blocks):
+        if _EDGE_TURNS <= at < _EDGE_TURNS + hidden and block.id not in incidents:
+            skipped += 1
+            continue
+        if skipped:
+            lines.append(f"… {plural(skipped, 'more round')} …")
+            skipped = 0
         if fold and block.quiet and block is not timeline.blocks[-1]:
             lines += _wrapped(f"{block.title} · {block.line or block.headline}", "", width)
         else:
             lines += ["", *_block(block, width)]
             if commands:
                 lines += [f"  To answer: {chip.command}" for row in block.rows for chip in row.chips if chip.command]
-    return "\n".join(line.rstrip() for line in lines)
+    return printable("\n".join(line.rstrip() for line in lines))
 
 
 def legend(timeline: Timeline) -> str:
@@ -54,7 +65,7 @@ def _block(block: Block, width: int) -> Iterator[str]:
     yield from _wrapped(f"{block.title} · {block.headline}", "", width)
     if block.story is not None:
         yield from _wrapped(block.story, "  ", width)
-    for row in block.rows:
+    for row in block.rows if is_whole() else outer_rows(block, _EDGE):
         if row.fence is not None:
             yield from _wrapped(f"── {row.fence.text}", "     ", width, first="  ")
         yield from _row(block, row, width)
@@ -124,4 +135,6 @@ def _padded(text: str, width: int) -> str:
 
 
 def _columns(text: str) -> int:
+    if text.isascii():
+        return len(text)
     return sum(0 if unicodedata.combining(c) else 2 if unicodedata.east_asian_width(c) in "WF" else 1 for c in text)

@@ -7,15 +7,17 @@ where it is made (`views/html.py`).
 
 from __future__ import annotations
 
-import unicodedata
 from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from agentbook.notices import ESCAPES, printable
+
 _LABEL = 80
 _whole: ContextVar[bool] = ContextVar("whole", default=False)
-_BIDI = frozenset("\u061c\u200e\u200f\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
-_SHORT_ESCAPES = {"\n": "\\n", "\r": "\\r", "\t": "\\t"}
+_IN_PROSE = {code: escape for code, escape in ESCAPES.items() if chr(code) not in "\u061c\u200e\u200f\u2028\u2029"}
+"""Arabic and Hebrew need these marks, and in HTML they reach no further than their paragraph."""
+_PROSE = 20_000
 
 
 @contextmanager
@@ -53,21 +55,8 @@ def visible(text: str, limit: int = _LABEL) -> str:
     if len(text) > limit and not is_whole():
         tail = limit // 3
         text = f"{text[: limit - tail - 1]}…{text[-tail:]}"
-    shown = (text if text.isprintable() else "".join(map(_visible, text))).strip()
+    shown = printable(text).replace("\n", "\\n").replace("\t", "\\t").strip()
     return shown or ("(empty)" if not text else "(blank)")
-
-
-def _visible(character: str) -> str:
-    if character in _SHORT_ESCAPES:
-        return _SHORT_ESCAPES[character]
-    if character in _BIDI or unicodedata.category(character) in ("Cc", "Cs", "Zl", "Zp"):
-        code = ord(character)
-        return f"\\x{code:02x}" if code < 0x100 else f"\\u{code:04x}"
-    return character
-
-
-_ACTS_ON_ITS_SURROUNDINGS = frozenset("\u202a\u202b\u202c\u202d\u202e\u2066\u2067\u2068\u2069")
-_PROSE = 20_000
 
 
 def prose(text: str, limit: int = _PROSE) -> str:
@@ -76,13 +65,4 @@ def prose(text: str, limit: int = _PROSE) -> str:
     A long one is cut, and says so.
     """
     cut = f"… cut: {len(text):,} characters in all" if len(text) > limit else ""
-    lines = text[:limit].split("\n")
-    return "\n".join(line if line.isprintable() else "".join(map(_written, line)) for line in lines) + cut
-
-
-def _written(character: str) -> str:
-    if character in "\n\t":
-        return character
-    if unicodedata.category(character) in ("Cc", "Cs") or character in _ACTS_ON_ITS_SURROUNDINGS:
-        return _visible(character)
-    return character
+    return text[:limit].translate(_IN_PROSE).encode("utf-8", "backslashreplace").decode() + cut

@@ -41,6 +41,7 @@ from agentbook.journal.payloads import filled
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import ErrorInfo, FailedRequest, ModelResponse, ToolIntent, timestamp
 from agentbook.journal.replay_rules import denial_of
+from agentbook.journal.tool_results import as_written
 from agentbook.models import AssistantMessage, Message, Model, ModelReply, ModelRequest, ToolMessage, UserMessage
 from agentbook.models.messages import FINAL_ANSWER, CutReply, ToolRequest, restored, stored
 from agentbook.models.model import answering, answers_are, asking, heard
@@ -301,7 +302,7 @@ async def reply_to(
                     name=due.model.name, digest=digest, preamble=request.preamble, usage=_usage,
                 )  # fmt: skip
         except ModelError as error:
-            said, run = str(error), journal.writer.place.run
+            said, run = as_written(error), journal.writer.place.run
             if isinstance(error, CutReply) and run != root_of(run):
                 said += f" Steer the sub-agent, book.get({run!r}), and resume its root, {root_of(run)}."
             failure = FailedRequest(

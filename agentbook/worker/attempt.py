@@ -26,7 +26,7 @@ from agentbook.errors import (
 )
 from agentbook.ids import root_of
 from agentbook.journal.error_places import place_in_user_code
-from agentbook.journal.tool_results import error_info
+from agentbook.journal.tool_results import as_written, error_info
 from agentbook.worker.context import TaskContext
 from agentbook.worker.time_limits import in_time
 
@@ -54,7 +54,7 @@ async def _attempt(context: TaskContext, handler: Callable[[TaskContext], Awaita
         if context.claim is None:
             raise
         if not await _is_late(context, error):
-            await context.park(error, f"{type(error).__name__}: {error}")
+            await context.park(error, f"{type(error).__name__}: {as_written(error)}")
     except RunEnded as error:
         # This run may have ended, or another one that the handler uses.
         await context.heartbeat()

@@ -1,7 +1,9 @@
 """Values on their ways into and out of a run: large ones, half characters, secrets, and classes that change."""
 
+import asyncio
 import dataclasses
 import json
+import logging
 import subprocess
 import sys
 import uuid
@@ -11,6 +13,7 @@ from typing import Annotated
 
 import pydantic
 import pytest
+from processes import environment
 from pydantic import AfterValidator, BaseModel, SecretStr
 from pydantic_core import PydanticCustomError
 from typer.testing import CliRunner
@@ -18,7 +21,17 @@ from typer.testing import CliRunner
 import agentbook
 from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.cli.app import app
-from agentbook.errors import ConfigError, Failure, OutcomeUnknown, RunConflict, RunFailed, RunHalted, RunWaiting
+from agentbook.errors import (
+    ConfigError,
+    Failure,
+    JournalError,
+    OutcomeUnknown,
+    RunConflict,
+    RunFailed,
+    RunHalted,
+    RunWaiting,
+)
+from agentbook.journal.reader import look_at_fold
 
 pytestmark = pytest.mark.live
 
@@ -312,3 +325,127 @@ def test_the_classes_of_a_script_are_those_of_its_code_in_any_other_process(book
     assert python("shop.py") == ["charged", "asked"]
     assert python("-c", f"from agentbook.book.code_loading import load_source; {shop}['go'](True)") == ["True"]
     assert python("shop.py") == ["True"]
+
+
+@pytest.mark.parametrize("where", ["input", "step", "parallel", "answer"])
+def test_a_value_that_its_class_no_longer_takes_halts_the_run_and_an_answer_is_still_read(new_book, monkeypatch, where):
+    def define(hint):
+        made = dataclasses.make_dataclass("Price", [("amount", hint)])
+        made.__module__ = __name__
+        monkeypatch.setitem(globals(), "Price", made)
+        return made
+
+    @workflow()
+    async def sell(run, price):
+        try:
+            if where == "answer":
+                price = await run.ask("price", "How much?")
+            elif where == "parallel":
+                (price,) = await run.parallel(Task("price", lambda: globals()["Price"](5)))
+            elif where == "step":
+                price = await run.step("price", lambda: globals()["Price"](5))
+        except Exception:  # noqa: BLE001 - a refusal is nothing to go on from
+            return "went another way"
+        await run.ask("sure", "Sure?", bool)
+        return price
+
+    five = define(int)(5)
+    with new_book() as book:
+        run = asked(book.start(sell, five if where == "input" else None, run_id="r"))
+        if where == "answer":
+            run.answer("price", five)
+            asked(run)
+    define(str)
+    book = new_book()
+    book.register(sell)
+    run = book.get("r")
+    run.answer("sure", True)
+    look_at(halted(run, "field amount that does not take the stored int"))
+    define(int | str)
+    run.resume()
+    assert run.wait(20).amount == 5
+    define(str)
+    with pytest.raises(JournalError, match=r"run\.wait\(plain=True\)"):
+        run.wait(20)
+    assert run.wait(20, plain=True) == run.loaded().output(plain=True) == {"amount": 5}
+
+
+def test_secrets_stay_out_of_the_log_whoever_writes_it(book, caplog):
+    secret = f"sk-{uuid.uuid4().hex}"
+    book.redact(secret)
+    caplog.set_level(logging.DEBUG)
+
+    def fail():
+        raise ValueError("refused\x1b[2J\nFORGED") from KeyError(secret)
+
+    def fetch():
+        logging.getLogger("httpx").info("GET %s", {"key": secret})
+        logging.getLogger("mine").info("%d", secret)
+
+    @workflow()
+    async def leak(run, _):
+        asyncio.get_running_loop().call_soon(int, secret)
+        await run.step("fetch", fetch)
+        fail()
+
+    halted(book.start(leak), "refused")
+    marked = {each.name.partition(".")[0] for each in caplog.records if "«redacted" in caplog.handler.format(each)}
+    assert marked == {"agentbook", "asyncio", "httpx", "mine"}
+    logged = "".join(logging.Formatter().format(each) + repr(vars(each)) for each in caplog.records)
+    assert [each for each in (secret, "\x1b", "\nFORGED") if each in logged] == []
+    assert secret not in str(agentbook.AgentbookWarning(secret))
+
+
+def test_nothing_that_is_printed_of_a_run_acts_on_a_terminal_or_forges_a_line(book):
+    hostile = "Elm\x1b[2J\x9b\x07\u202e\u200f\rFORGED\u2028FORGED\nFORGED"
+
+    @tool(replay="safe")
+    async def hotel(name: str, *, call: ToolCall) -> bool:
+        return await call.ask(name, bool)
+
+    def fail(kind):
+        raise kind(hostile)
+
+    @workflow()
+    async def raises(run, kind):
+        await run.step("pay", lambda: fail({"failed": Failure, "parked": ValueError, "unknown": OutcomeUnknown}[kind]))
+
+    async def streamed(run):
+        return [f"{each.name} {each.error} {each.text.replace(chr(10), '')}" async for each in run.stream()]
+
+    def typed(*words):
+        done = CliRunner().invoke(app, words, env=environment(book.settings), color=True)
+        assert done.exit_code in (0, 1), done.output
+        assert done.output, done.exception
+        return done.output
+
+    model = ScriptedModel([ToolCall(hostile, {}), ToolCall("hotel", {"name": hostile})])
+    trip = asked(book.start(Agent("travel", model=model, tools=[hotel]), hostile, title=hostile))
+    shown = [trip.steer(hostile, by=hostile)]
+    for run in (trip, *(book.start(raises, kind) for kind in ("failed", "parked", "unknown"))):
+        with pytest.raises(agentbook.AgentbookError) as stopped:
+            run.wait(20, until="pause")
+        shown += [stopped.value, run.info, run.timeline, run.chat, run.graph(), run.gantt(), run.costs()]
+        shown += [typed("show", run.id, "--full"), typed("journal", "show", run.id)]
+    shown += [typed("runs"), typed("pending"), typed("inputs", trip.id), listed := typed("pending", "--json")]
+    shown += [*book.pending(), *(each._repr_mimebundle_()["text/plain"] for each in (book.runs(), book.pending()))]
+    trip.cancel(hostile)
+    shown += [typed("attach", trip.id), *asyncio.run(streamed(trip))]
+    lines = [line for each in shown for line in str(each).split("\n")]
+    assert [line for line in lines if not line.isprintable() or line.startswith("FORGED")] == []
+    assert json.loads(listed)[0]["prompt"] == hostile
+
+
+def test_an_answer_reads_only_what_is_new_of_a_long_journal(book):
+    @workflow()
+    async def quiz(run, _):
+        for at in range(60):
+            await run.step(f"page {at}", int, replay="safe")
+        return [await run.ask(name, "?", int) for name in "ab"]
+
+    run = asked(book.start(quiz))
+    look = (look_at_fold, book.connection, run.id, run.journal()[0].step, None)
+    fold = book.service.call(*look)
+    run.answer("a", 1)
+    assert [each.name for each in asked(run).pending()] == ["b"]
+    assert book.service.call(*look) is fold

@@ -91,7 +91,7 @@ def test_a_replay_mismatch_shows_both_calls_under_each_other() -> None:
     lines = str(error).splitlines()
     assert "position 3" in lines[0]
     assert lines[1].index("tool charge") == lines[2].index("tool charge")
-    assert lines[3] == "code changed"
+    assert lines[3] == "  code changed"
     assert "retry()" in lines[4]
     assert (error.position, error.recorded, error.attempted) == (3, "tool charge 1", "tool charge 2")
 
