@@ -43,7 +43,8 @@ def printable(text: str) -> str:
 def one_message(text: str) -> str:
     """Return a `printable` text whose further lines are indented, so that none passes for a message of its own."""
     first, *further = printable(text).split("\n")
-    return "\n".join([first, *(line if line[:2] in ("", "  ") else f"  {line}" for line in further)])
+    indent = "" if all(line[:2] in ("", "  ") for line in further) else "  "
+    return "\n".join([first, *(line and indent + line for line in further)])
 
 
 def say(text: object) -> None:
