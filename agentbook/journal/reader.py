@@ -109,29 +109,34 @@ async def read_fold(
     return fold if fold is not None else await _from_head(connection, subject, run, tail, head)
 
 
-async def look_at_fold(connection: Connection, run: str, step: str, head: int | None) -> Fold:
+async def look_at_fold(
+    connection: Connection, run: str, step: str, head: int | None, accepted: int | None = None
+) -> Fold:
     """The fold of a step, for somebody who only looks, again and again: of a long journal, only what is new is read.
 
     It is shared: nothing may change it, and it may grow at any await. Arguments and errors as for `read_fold`.
     """
     known = _looked_at.setdefault(connection, {})
     subject = connection.names.journal(run, step)
-    fold = None
-    if subject in known:
-        # Taken out, so that nobody else adds to it meanwhile.
-        kept, last = known.pop(subject)
+    while (kept := known.get(subject)) is not None:
+        fold, last = kept
         tail = await connection.last(JOURNAL, subject)
-        if tail is not None and tail.seq >= last.seq:
-            rest = [tail] if tail.seq == last.seq else await _read(connection, subject, tail, last.seq)
-            if rest[0].data == last.data:
-                await _add(connection, fold := kept, rest[1:])
-                known[subject] = fold, tail
-    if fold is None:
-        fold = await read_fold(connection, run, step, head, FoldCache())
-        long = len(fold.facts.steps) + len(fold.facts.questions) > _LONG
-        if long and (last := await connection.at(JOURNAL, fold.upto)) is not None:
-            known[subject] = fold, last
-    if len(known) > _LOOKED_AT:
+        if tail is None or tail.seq < max(last.seq, accepted or 0):
+            break
+        rest = [tail] if tail.seq == last.seq else await _read(connection, subject, tail, last.seq)
+        if rest[0].data != last.data or isinstance(decode(tail.data, tail.seq), Purged):
+            break
+        if known.get(subject) is kept:  # else somebody has added to it meanwhile
+            del known[subject]
+            await _add(connection, fold, rest[1:], decode(last.data, last.seq))
+            known[subject] = kept if tail.seq == last.seq else (fold, tail)
+            return fold
+    known.pop(subject, None)
+    fold = await read_fold(connection, run, step, head, FoldCache(), accepted)
+    long = len(fold.facts.steps) + len(fold.facts.questions) > _LONG
+    if long and (last := await connection.at(JOURNAL, fold.upto)) is not None:
+        known[subject] = fold, last
+    while len(known) > _LOOKED_AT:
         del known[next(iter(known))]
     return fold
 

@@ -205,7 +205,10 @@ class LiveRun:
     async def _rest(self) -> None:
         """Wait until something has happened, and in any case as long as the last look asks for."""
         rested = self._began + max(_BATCH_SECONDS, _SHARE * min(self._took))
-        idle = self._snapshot is not None and self._snapshot.finished and self._began > self._happened + _LOOK_SECONDS
+        run = self._snapshot
+        # A look at a long run costs too much to take one each second while it waits.
+        still = run is not None and (run.finished or (len(self.records) > _LONG and run.status not in _AT_WORK))
+        idle = still and self._began > self._happened + _LOOK_SECONDS
         pause = _FINISHED_SECONDS if idle else _LOOK_SECONDS
         with suppress(TimeoutError):
             async with asyncio.timeout(_BATCH_SECONDS if self._is_saved() else pause):
@@ -554,8 +557,8 @@ class LiveChat(LiveView):
         self._moved, self._looked = False, now
         connection = self.live.book.connection
         try:
-            # The run's other views wait for this.
-            async with asyncio.timeout(_LOOK_SECONDS):
+            # The run's other views wait for this. The first look reads the whole journal.
+            async with asyncio.timeout(_LOOK_SECONDS * (1 + len(self.live.records) / _LONG)):
                 self._beside = (await inputs_of(connection, run), await asks_of(connection, run))
         except (AgentbookError, TimeoutError) as error:
             self._moved = True

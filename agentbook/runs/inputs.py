@@ -583,8 +583,12 @@ async def arrivals(connection: Connection, run: RunSnapshot) -> list[Arrival]:
     for name, step in run.steps.items():
         if step.status != "waiting" or step.wait is None or not (step.wait.modes or step.wait.questions):
             continue
-        modes = {*(step.wait.modes or ()), *(["answer"] if step.wait.questions else ())}
-        there = [Arrival(run.run, name, *each) for each in await queued(connection, run.run, name, modes)]
+        if not step.wait.modes and len(asked := step.wait.questions or ()) == 1:
+            # Without reading the answers to all earlier questions.
+            given = [await get(connection, run.run, name, f"{ANSWER}{id_}") for id_ in asked]
+        else:
+            given = await listed(connection, run.run, name)
+        there = [Arrival(run.run, name, each.mode, each.request_id) for each in given if each and each.unread]
         found += [arrival for arrival in there if message_wakes(step, arrival)][:1]
     return found
 

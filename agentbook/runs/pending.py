@@ -153,7 +153,8 @@ async def _wanted(connection: Connection, run: RunSnapshot, name: str, step: Ste
     """Return the ids of the questions that a step waits for."""
     if run.driver == "cell" and not run.ended:
         # It waits in place, and its snapshot does not say for what.
-        own = (await storage.fold_of(connection, run, name)).facts.questions
+        facts = (await storage.fold_of(connection, run, name)).facts
+        own = [id_ for id_ in facts.questions if id_ not in facts.answers and id_ not in facts.closed]
         return [*own, *(id_ for child in await _agents_of_cell(connection, run) for id_ in asked_by(child))]
     return (step.wait.questions if step.status == "waiting" and step.wait is not None else None) or []
 

@@ -94,7 +94,7 @@ def test_a_request_that_has_changed_is_refused_with_what_changed(book, recording
     with pytest.raises(RunHalted) as halted:
         replayed(book, recording, instructions="Be brief.\nBe kind.", tools=(renamed, refund)).wait(20)
     told = str(halted.value)
-    assert "the instructions:\n  + Be kind." in told
+    assert "the instructions:\n    + Be kind." in told
     assert "tool search:" in told
     assert "Parcels that match." in told
     assert "tool refund" not in told
