@@ -146,7 +146,7 @@ def _close(book: Book, asked: _Asked) -> None:
     """Close the book, and wait until its results are stored, unless the process is asked to stop again."""
     book.close()
     if book in lingering and asked.times < 2:
-        fail("waiting until the server has stored the results in hand; stop again to give them up")
+        say("waiting until the server has stored the results in hand; stop again to give them up")
     while book in lingering and asked.times < 2:
         time.sleep(_TICK_SECONDS)
     if lingering.pop(book, None) and (runs := book.unrecorded):

@@ -267,8 +267,8 @@ class Execution:
         """Ask whether a living holder has the step: then this delivery came late, and a claim would fence that holder.
 
         The message may have waited in a process that stood still, or the holder's heartbeat was late. A holder that
-        does not answer is fenced: the answer is advice, the fence is what keeps two holders apart. But after an
-        outage it is given time to come back, since it may have results in its hands.
+        does not answer is fenced: the answer is advice, the fence is what keeps two holders apart. But after an outage
+        it is given time to come back, since it may have results in its hands.
         """
         self._asking = True  # our own answer would hide the other one's
         try:
@@ -318,10 +318,6 @@ class Execution:
         except (Settled, Paused, RunEnded) as ended:
             if not isinstance(ended, Paused):
                 log.info("run %s: its holder has stopped: %r", self.run, ended)
-            if ended is self._signal and (tail := await self._tail()) is not None and tail.claim != self._claim():
-                # It has heard of the end of its successor's work before it ran into the fence.
-                await self._announce_fenced(fenced := fenced_by(tail))
-                log.info("run %s: %s", self.run, fenced)
             ended.__traceback__ = None  # the code that waits keeps the signal, and with it all that it passed through
             return Settlement.ACK
         except JournalError as error:
@@ -371,6 +367,7 @@ class Execution:
             if self._signal is None and not self._stopping and isinstance(error, asyncio.CancelledError):
                 await self._cancelled_itself(context, error)
                 return
+            self._work = None  # each heartbeat cancels it again, which must not cut what is recorded now
             # A handler that swallowed the cancellation ends by the signal of its next call.
             if self._signal is None:
                 await context.record_known()

@@ -15,7 +15,8 @@ import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.durable.call_types import PreparedCall
 from agentbook.jetstream.connection import connect
-from agentbook.jetstream.streams import JOURNAL, PAYLOADS, TASKS, stream_name
+from agentbook.jetstream.streams import HISTORY, JOURNAL, PAYLOADS, TASKS, stream_name
+from agentbook.runs.engine import DURABLE, MAX_DELIVERED
 
 pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.anyio]
 
@@ -95,6 +96,11 @@ async def ends(*work):
         return await asyncio.gather(*work, return_exceptions=True)
 
 
+async def cell(book):
+    async with book.run("cell") as run:
+        return await run.step("pay", pay, "cell")
+
+
 def ask(book, operation, body=None):
     return book.service.call(book.connection.api.call, operation, body)
 
@@ -103,14 +109,10 @@ async def test_results_outlast_an_outage_and_so_do_those_who_wait_for_them(own_s
     book = await books()
     runs = [book.start(order, 1), book.start(order, LARGE), book.start(clerk, "go"), book.start(thinker, "go")]
 
-    async def cell():
-        async with book.run("cell") as run:
-            return await run.step("pay", pay, "cell")
-
     async def streamed():
         return [event async for event in runs[2].stream()][-1].value
 
-    waiting = asyncio.create_task(ends(*runs, cell(), streamed()))
+    waiting = asyncio.create_task(ends(*runs, cell(book), streamed()))
     await until(lambda: len(bank.paid) == 5)
     own_server.kill()
     bank.open.set()
@@ -126,15 +128,20 @@ async def test_results_outlast_an_outage_and_so_do_those_who_wait_for_them(own_s
 async def test_results_wait_for_room(books, caplog):
     book = await books()
     runs = [book.start(order, 1), book.start(order, LARGE)]
-    await until(lambda: len(bank.paid) == 2)
+    cancelled = book.start(clerk, "go")
+    await until(lambda: len(bank.paid) == 3)
     streams = [ask(book, f"STREAM.INFO.{stream_name(book.connection.names, base)}") for base in (JOURNAL, PAYLOADS)]
     for each in streams:
         ask(book, f"STREAM.UPDATE.{each['config']['name']}", each["config"] | {"max_bytes": each["state"]["bytes"] + 9})
     bank.open.set()
+    await until(lambda: cancelled.id in book.unrecorded)
+    cancelled.cancel()
     await until(lambda: "raise the stream's limit" in caplog.text)
     for each in streams:
         ask(book, f"STREAM.UPDATE.{each['config']['name']}", each["config"])
     assert await ends(*runs) == [1, LARGE]
+    await until(lambda: not book.worker.holding)
+    assert [record.output for record in cancelled.journal() if record.kind == "tool.result"] == ["r"]
 
 
 async def test_who_is_back_first_leaves_the_others_their_runs(own_server, books):
@@ -179,15 +186,38 @@ async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, m
     work = {"a": (order, LARGE), "b": (clerk, "go")}
     for name, what in work.items():
         book.start(*what, run_id=name)
-    await until(lambda: len(bank.paid) == 2)
+    paying = asyncio.create_task(outcome(cell(book)))
+    await until(lambda: len(bank.paid) == 3)
     own_server.kill()
     bank.open.set()
-    await until(lambda: book.unrecorded == ["a", "b"])
+    await until(lambda: book.unrecorded == ["a", "b", "cell"])
     book.close()
     own_server.start()
     await until(book.service.loop.is_closed)
     book = await books()
     assert await ends(*(book.start(*what, run_id=name) for name, what in work.items())) == [LARGE, "paid"]
+    assert await ends(cell(book)) == ["r"]
+    await paying
+
+
+async def test_deliveries_that_an_outage_has_used_up_make_no_dead_letter(own_server):
+    with agentbook.open(own_server.target.url, settings=own_server.settings, engine=False) as book:
+        bank.open.set()
+        run, connection = book.start(order, 1), book.connection
+
+        async def used_up():
+            await connection.ensure_consumer(HISTORY, DURABLE, filters=[connection.names.history(">")], ack_wait=1)
+            puller = await connection.pull(HISTORY, DURABLE)
+            for _ in range(MAX_DELIVERED):
+                await (await puller.fetch(1, 10))[0].nak()
+
+        own_server.kill()
+        own_server.start()
+        book.service.call(used_up)
+        book.service.submit(book.engine.run())
+        await until(lambda: book.dead_letters() or run.status == "completed")
+        book.service.call(book.engine.stop)
+        assert not book.dead_letters()
 
 
 async def test_a_holder_that_leaves_says_which_call_never_began(server, settings, connection):

@@ -712,6 +712,20 @@ _WAITS = (
 
 _OUTAGES = (
     Guard(
+        "a second cancellation cuts no record",
+        "worker/execution.py",
+        "self._work = None  #",
+        "pass  #",
+        "crash/test_outages.py::test_results_wait_for_room",
+    ),
+    Guard(
+        "an outage makes no dead letter",
+        "runs/engine.py",
+        " and not (outages.seen or outages.recent)",
+        "",
+        "crash/test_outages.py::test_deliveries_that_an_outage_has_used_up_make_no_dead_letter",
+    ),
+    Guard(
         "a holder has no deadline",
         "jetstream/requests.py",
         "        if is_patient():\n            return math.inf\n",
