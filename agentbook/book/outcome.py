@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, NoReturn, cast
@@ -302,11 +303,12 @@ async def until(connection: Connection, run: str, reached: Callable[[RunSnapshot
 
     Raises:
         RunNotFound: there is no such run.
+        JournalError: it waits for an answer that nobody can give, since its journal cannot be read.
     """
     async with connection.notices(connection.names.run(run)) as heard:
         _waiting.add(heard)
         try:
-            pause = _SOON_SECONDS
+            pause, read = _SOON_SECONDS, 0
             while True:
                 # Cleared before the look: what is announced while we look must not be lost.
                 heard.clear()
@@ -315,6 +317,10 @@ async def until(connection: Connection, run: str, reached: Callable[[RunSnapshot
                     raise RunNotFound(f"there is no run {run!r} in this book")
                 if reached(versioned.snapshot):
                     return versioned.snapshot
+                if pause >= _POLL_SECONDS and read != versioned.seq and asked_by(versioned.snapshot):
+                    read = versioned.seq
+                    with suppress(RunEnded):  # purged just now: the next look tells
+                        await questions_of(connection, versioned.snapshot)
                 try:
                     async with asyncio.timeout(pause):
                         await heard.wait()

@@ -102,6 +102,7 @@ class Run(Readable, Approving, Selecting):
             RunCancelledError: it was cancelled; a saga, once it was rolled back.
             SagaAborted: it failed, and what it did was undone.
             JournalError: the class of its answer is not known here, or has changed so that it does not fit.
+            JournalTruncated: its journal is damaged.
             TimeoutError: it has not ended within `timeout`.
             UsageError: `until` is another word.
         """
@@ -119,7 +120,9 @@ class Run(Readable, Approving, Selecting):
         except concurrent.futures.TimeoutError:
             if future.done():
                 raise  # the run's own error, not ours
-            raise TimeoutError(f"run {self.id} has not ended within {timeout:g} s; it goes on") from None
+            trouble = self.book.connection.trouble
+            why = f"it stands still, since {trouble}" if trouble else "it goes on"
+            raise TimeoutError(f"run {self.id} has not ended within {timeout:g} s; {why}") from None
         except KeyboardInterrupt:
             raise interrupted(detached(self.id)) from None
         finally:

@@ -15,11 +15,11 @@ import typer
 import agentbook
 from agentbook import system
 from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, opened, say, settings_for, url_for
-from agentbook.errors import ConfigError, MissingExtra, UsageError
+from agentbook.errors import ConfigError, MissingExtra, ServerError, UsageError
 from agentbook.jetstream import doctor as jetstream_doctor
 from agentbook.jetstream import embedded
-from agentbook.jetstream.connection import connect, parse
-from agentbook.settings import Settings
+from agentbook.jetstream.connection import parse
+from agentbook.runs.diagnosis import examine_runs
 
 _SIGNS = {"ok": ("✓", "green"), "warn": ("!", "yellow"), "fail": ("✗", "bold red")}
 
@@ -62,46 +62,54 @@ def down(
 
 
 def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
-    """Tell whether the folder's server runs, and who uses it; of a server of yours, whether it answers."""
-    settings = settings_for(folder)
-    if (url := url_for(folder, url)) is not None:
-        address = asyncio.run(_reached(url, settings))
-        if json:
-            as_json({"url": address})
-        else:
-            say(f"{address}  a server of yours, and it answers; `agentbook doctor` examines it")
-        return
-    found = embedded.status(settings)
+    """Tell whether the server works, who uses it, and why runs stand still. Exit 1 if something is broken."""
+    settings, url = settings_for(folder), url_for(folder, url)
+    checks = asyncio.run(jetstream_doctor.doctor(settings, url, more=examine_runs))
+    failed = {check.name: check for check in checks if check.verdict == "fail"}
+    trouble = "; ".join(f"{check.found}: {check.advice}" for check in failed.values())
+    facts: dict[str, object] = {}
+    lines: list[str] = []
+    if url is not None:
+        facts = {"url": parse(url).url}
+        if "connection" in failed:
+            raise ServerError(trouble)
+        lines = [f"{facts['url']}  a server of yours, and it answers; `agentbook doctor` examines it"]
+    elif "supervisor" not in failed and (found := embedded.status(settings)) is not None:
+        facts, users = asdict(found), ", ".join(map(str, found.leases)) or "nobody"
+        lines = [
+            f"{found.url}  durability {found.durability}  in {found.dir}",
+            f"supervisor {found.supervisor_pid}  server {found.server_pid or 'stopped'}  restarts {found.restarts}  "
+            f"used by {users}",
+        ]
+    elif not failed:
+        lines = [f"no server runs in {settings.dir}; `agentbook up` starts it, and so does opening a book"]
     if json:
-        as_json(None if found is None else asdict(found))
-    elif found is None:
-        say(f"no server runs in {settings.dir}; `agentbook up` starts it, and so does opening a book")
+        as_json({**facts, "trouble": trouble} if trouble else facts or None)
     else:
-        say(f"{found.url}  durability {found.durability}  in {found.dir}")
-        users = ", ".join(map(str, found.leases)) or "nobody"
-        say(f"supervisor {found.supervisor_pid}  server {found.server_pid}  restarts {found.restarts}  used by {users}")
-        if found.trouble:
-            say(found.trouble, "bold red")
-
-
-async def _reached(url: str, settings: Settings) -> str:
-    """Connect to a server, and change nothing on it. Return its address without the password."""
-    target = parse(url)
-    await (await connect(target, settings)).close()
-    return target.url
+        for line in lines:
+            say(line)
+        _say_checks(
+            [each for each in checks if each.verdict == "fail" or (each.name, each.verdict) == ("runs", "warn")]
+        )
+    if failed:
+        raise typer.Exit(BAD_NEWS)
 
 
 def doctor(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
-    """Examine the machine, the folder, the server and its streams. Exit 1 if something is broken."""
-    checks = asyncio.run(jetstream_doctor.doctor(settings_for(folder), url_for(folder, url)))
+    """Examine the machine, the folder, the server, its streams and the runs. Exit 1 if something is broken."""
+    checks = asyncio.run(jetstream_doctor.doctor(settings_for(folder), url_for(folder, url), more=examine_runs))
     if json:
         as_json([asdict(check) for check in checks])
     else:
-        for check in checks:
-            sign, style = _SIGNS[check.verdict]
-            say(f"{sign} {check.name}: {check.found}" + (f" — {check.advice}" if check.advice else ""), style)
+        _say_checks(checks)
     if any(check.verdict == "fail" for check in checks):
         raise typer.Exit(BAD_NEWS)
+
+
+def _say_checks(checks: list[jetstream_doctor.Check]) -> None:
+    for check in checks:
+        sign, style = _SIGNS[check.verdict]
+        say(f"{sign} {check.name}: {check.found}" + (f" — {check.advice}" if check.advice else ""), style)
 
 
 def add_lab(app: typer.Typer) -> None:

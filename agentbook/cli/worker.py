@@ -113,12 +113,12 @@ def _stops() -> Generator[_Asked]:
 
 def _watch(book: Book, asked: _Asked, broken: float, tell: Callable[[str], None]) -> str | None:
     """Wait until the process is asked to stop. Return what keeps it from working, if that lasts."""
-    connected = True
+    said = ""
     while not asked.times:
         time.sleep(_TICK_SECONDS)
-        if book.connection.connected != connected:
-            connected = not connected
-            tell("connected again" if connected else "the server does not answer; trying again")
+        if (trouble := book.connection.trouble) != said:
+            said = trouble
+            tell(trouble or "connected again")
         away = any(isinstance(error, JournalUnavailable) for error in book.worker.errors.values())
         if book.worker.broken_for > broken and not away and not book.unrecorded:
             errors = "; ".join(f"{kind}: {error}" for kind, error in book.worker.errors.items())

@@ -53,10 +53,9 @@ from agentbook.jetstream.refusals import (
     Undecided,
 )
 from agentbook.jetstream.requests import Api, Requests
-from agentbook.jetstream.server import Folder
 from agentbook.jetstream.streams import MEMO, TIMERS, Blobs, Names, read_book_id
 from agentbook.jetstream.streams import provision as provision_streams
-from agentbook.jetstream.transport import ConnectFailed, Subscription, Transport
+from agentbook.jetstream.transport import ConnectFailed, Inbox, Subscription, Transport
 from agentbook.settings import Settings
 
 __all__ = ["Connection", "Delivery", "Message", "Puller", "Subscription", "connect"]
@@ -76,6 +75,7 @@ _READ_CLOCK = 30.0
 """Seconds between two readings of the server's clock, while nothing happens."""
 
 _HINT = "start it with `nats-server -js`, or leave the URL out to use the embedded server"
+_SWITCHED_OFF = "If it had JetStream, it could not write: mend its disk or file permissions, then restart it"
 
 _PORTS = {"nats": 4222, "tls": 4222, "ws": 80, "wss": 443}
 _SHAPE = "write nats://user:password@host:4222 (or tls, ws, wss), several with commas"
@@ -99,8 +99,7 @@ class Connection:
     ) -> None:
         self._transport = transport
         self._requests = requests
-        folder = Folder(settings.dir) if target.embedded else None
-        self.api = Api(transport, requests, settings.append_deadline, outages, folder)
+        self.api = Api(transport, requests, settings.append_deadline, outages)
         self.names = Names(settings.namespace)
         self.settings = settings
         self.url = target.url
@@ -150,6 +149,11 @@ class Connection:
     @property
     def connected(self) -> bool:
         return self._transport.connected
+
+    @property
+    def trouble(self) -> str:
+        """Why the server does not serve its book now, and what to do; empty if nothing is known against it."""
+        return self.outages.trouble
 
     @property
     def outages(self) -> Outages:
@@ -228,9 +232,7 @@ class Connection:
                 if not is_patient():
                     raise
                 tries.error = StreamFull(f"no room on {subject} ({full}): purge ended runs or raise the stream's limit")
-        if hint := self.api.hint():
-            raise Undecided(f"{last}{hint}", last.code) from last
-        raise last
+        raise Undecided(self.outages.explain(last), last.code) from last
 
     async def send(self, subject: str, data: bytes) -> None:
         """Announce something on core NATS: it is not stored, and is lost while there is no connection."""
@@ -251,6 +253,16 @@ class Connection:
             return None
         except Undecided as undecided:
             raise TimeoutError(str(undecided)) from None
+
+    async def survey(self, subject: str, seconds: float) -> list[bytes]:
+        """Ask all that listen on a core subject, and return what they answer within so many seconds."""
+        inbox = await Inbox(self._transport).open()
+        try:
+            await self._transport.publish(subject, b"", inbox.subject)
+            await asyncio.sleep(seconds)
+        finally:
+            answers = await inbox.close()
+        return [answer.data for answer in answers if answer.status is None]
 
     async def respond(self, message: Message, data: bytes, headers: Mapping[str, str] | None = None) -> None:
         """Answer a message that expects one."""
@@ -448,13 +460,14 @@ async def connect(
     tell = on_status or _log_status
     # Errors arrive only once the transport is open, when `requests` exists.
     transport = Transport(tell, lambda text: requests.refused(text))
-    requests = Requests(transport)
+    outages = outages or Outages(transport, settings.ack_wait)
+    requests = Requests(transport, outages.deny)
     await check_tls(target, _CONNECT)
     try:
         await transport.open(target, name=f"agentbook {os.getpid()}", timeout=_CONNECT)
     except ConnectFailed as failed:
         raise why_refused(target, failed.causes, _CONNECT) from None
-    connection = Connection(transport, requests, target, settings, outages or Outages(transport, settings.ack_wait))
+    connection = Connection(transport, requests, target, settings, outages)
     try:
         await requests.open()
         await check_server(transport.info, connection.api, target.url)
@@ -498,10 +511,12 @@ async def check_server(info: Mapping[str, object], api: Api, url: str) -> None:
         await _ask(api, elects=bool(info.get("cluster")))
     except ApiError as error:
         if error.code in NOT_ENABLED:
-            raise JetStreamDisabled(f"the server at {url} has no JetStream for this account: {_HINT}") from None
+            raise JetStreamDisabled(
+                f"the server at {url} has no JetStream for this account: {_HINT}. {_SWITCHED_OFF}"
+            ) from None
         raise ServerError(f"the server at {url} refuses JetStream: {error}") from None
     except NoResponders:
-        raise JetStreamDisabled(f"the server at {url} runs without JetStream: {_HINT}") from None
+        raise JetStreamDisabled(f"the server at {url} runs without JetStream: {_HINT}. {_SWITCHED_OFF}") from None
     except PermissionDenied as denied:
         raise ServerError(f"the server at {url}: {denied}; grant it $JS.> and _INBOX.>") from None
     except Undecided as undecided:
@@ -583,16 +598,17 @@ def _why(target: Target, address: str, cause: Exception, timeout: float) -> tupl
         return ServerError, f"the server at {address} refuses {login}: check nats://user:password@host:port"
     if isinstance(cause, socket.gaierror):
         return ServerNotFound, f"the host of {address} is unknown: check its name"
-    if isinstance(cause, TimeoutError):
+    if isinstance(cause, TimeoutError) and not target.embedded:
         return (
             ServerNotFound,
-            f"nothing at {address} answers like a NATS server within {timeout:g} s: check host and port",
+            f"nothing at {address} answers like a NATS server within {timeout:g} s: check host, port and network",
         )
     if isinstance(cause, OSError):
         if target.embedded:
             return ServerNotFound, f"the embedded server at {address} does not answer: see `agentbook status`"
         return ServerNotFound, (
-            f"no server at {address} ({_short(cause)}): start one there, or leave the URL out to use the embedded one"
+            f"no server at {address} ({_short(cause)}): check the network, start one there, "
+            "or leave the URL out to use the embedded one"
         )
     if "INFO" in text:
         return ServerError, f"what listens at {address} is not a NATS server: check the port"

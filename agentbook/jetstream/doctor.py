@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import re
 import shutil
 import time
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Literal, cast
 
@@ -17,14 +20,26 @@ from agentbook.errors import AgentbookError, StoreUnavailable
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, check_version, connect, parse
 from agentbook.jetstream.messages import Target
-from agentbook.jetstream.refusals import STREAM_NOT_FOUND, ApiError, Undecided
+from agentbook.jetstream.refusals import (
+    GRANT,
+    MEND_SERVER,
+    STREAM_NOT_FOUND,
+    ApiError,
+    PermissionDenied,
+    PublishError,
+    StreamFull,
+    Undecided,
+)
 from agentbook.jetstream.server import LEAST_FREE, Folder, explain, find_server, server_version
-from agentbook.jetstream.streams import layout, mismatches, stream_name
+from agentbook.jetstream.streams import TASKS, layout, mismatches, not_served, stream_name
 from agentbook.settings import Settings
 
 Verdict = Literal["ok", "warn", "fail"]
 
 _LITTLE = 1_000_000_000
+_CONNECT_SECONDS = 6.0
+_WRITE_SECONDS = 3.0
+_PROBE = "~doctor"  # No run has this id.
 _SKEW = 1.0
 
 
@@ -45,16 +60,22 @@ class Check:
     advice: str = ""
 
 
-async def doctor(settings: Settings, url: str | None = None, *, start: bool = False) -> list[Check]:
-    """Look at everything a book depends on. Nothing is changed, and nothing raised.
+Examine = Callable[[Connection], Awaitable[list[Check]]]
+
+
+async def doctor(
+    settings: Settings, url: str | None = None, *, start: bool = False, more: Examine | None = None
+) -> list[Check]:
+    """Look at everything a book depends on. It takes seconds at most; no run is changed, and nothing raised.
 
     Args:
         url: the server to look at; None for the embedded one.
         start: start the embedded server if it does not run, and give it back afterwards.
+        more: looks at what is stored, if the server works.
     """
     if url is not None:
         try:
-            return await _server(parse(url), settings, embedded=False)
+            return await _server(parse(url), settings, more)
         except AgentbookError as error:
             return [_failed("url", error)]
     checks = [_binary(), _folder(settings), _disk(settings)]
@@ -64,7 +85,7 @@ async def doctor(settings: Settings, url: str | None = None, *, start: bool = Fa
     try:
         if start:
             lease = embedded.acquire(settings)
-        checks += await _embedded(settings)
+        checks += await _embedded(settings, more)
     except AgentbookError as error:
         checks.append(_failed("supervisor", error))
     finally:
@@ -93,7 +114,7 @@ def _folder(settings: Settings) -> Check:
             return _failed("folder", StoreUnavailable(explain(above, OSError(errno.EACCES, ""))))
         return Check("folder", "ok", f"{folder.path} does not exist yet; the first open creates it")
     try:
-        folder.prepare()
+        folder.check()
     except AgentbookError as error:
         return _failed("folder", error)
     return Check("folder", "ok", f"{folder.path} can be written to")
@@ -109,10 +130,11 @@ def _disk(settings: Settings) -> Check:
     return Check("disk", verdict, f"{free / 1e9:.1f} GB free", advice)
 
 
-async def _embedded(settings: Settings) -> list[Check]:
-    status = embedded.status(settings)
-    if status is None:
-        return [Check("supervisor", "warn", "not running", "the next open starts it, or `agentbook up`")]
+async def _embedded(settings: Settings, more: Examine | None) -> list[Check]:
+    if (running := embedded.examine(settings)) is None:
+        advice = "start your script, notebook or worker; after `agentbook up` the runs are examined too"
+        return [Check("supervisor", "warn", "not running, so no run goes on", advice)]
+    status, target = running
     used = len(status.leases)
     checks = [Check("supervisor", "ok", f"process {status.supervisor_pid}, {used} lease{'s' * (used != 1)}")]
     if status.server_pid is None:
@@ -121,11 +143,7 @@ async def _embedded(settings: Settings) -> list[Check]:
     advice = f"see why in {status.dir / 'server.log'}" if status.restarts else ""
     found = f"process {status.server_pid} at {status.url}, restarted {status.restarts} times"
     checks += [Check("server", verdict, found, advice), _durability(settings)]
-    lease = embedded.acquire(settings)
-    try:
-        return checks + await _server(lease.target, settings, embedded=True)
-    finally:
-        lease.release()
+    return checks + await _server(target, settings, more, status.server_pid)
 
 
 def _durability(settings: Settings) -> Check:
@@ -144,27 +162,80 @@ def _durability(settings: Settings) -> Check:
     )
 
 
-async def _server(target: Target, settings: Settings, *, embedded: bool) -> list[Check]:
+async def _server(target: Target, settings: Settings, more: Examine | None, pid: int | None = None) -> list[Check]:
     try:
-        connection = await connect(target, settings)
+        async with asyncio.timeout(_CONNECT_SECONDS * len(target.servers)):
+            impatient = replace(settings, append_deadline=_WRITE_SECONDS)
+            connection = await connect(target, impatient)
+    except TimeoutError:
+        advice = "check the network; of a cluster, more than half of the servers must run"
+        return [Check("connection", "fail", f"JetStream at {target.url} does not answer", advice)]
     except AgentbookError as error:
-        return [_failed("connection", error)]
+        check = _failed("connection", error)
+        return [check if pid is None else replace(check, advice=f"kill process {pid} by force: another is started")]
     try:
         version = str(connection.server_info.get("version", "unknown"))
         began = time.perf_counter()
         await connection.api.once("INFO")
         trip = (time.perf_counter() - began) * 1e3
         checks = [Check("connection", "ok", f"nats-server {version} with JetStream at {target.url}, {trip:.1f} ms")]
-        if not embedded:
+        if not target.embedded:
             checks.append(Check("durability", "warn", "set by the server's operator", "ask for sync_interval: always"))
-        return [*checks, *await _streams(connection)]
+        streams, complete = await _streams(connection)
+        checks += streams
+        if complete and not target.embedded:  # Of an embedded one its supervisor knows it.
+            checks += [await _permissions(connection), *await _write(connection)]
+        if complete and more is not None and all(check.verdict != "fail" for check in checks):
+            checks += await more(connection)
+        return checks
+    except PermissionDenied as error:
+        return [Check("permissions", "fail", str(error), GRANT)]
     except (AgentbookError, ApiError, Undecided) as error:
-        return [Check("connection", "fail", f"JetStream at {target.url} stopped answering ({error})", "try again")]
+        return [Check("connection", "fail", f"JetStream at {target.url} stopped answering ({error})", MEND_SERVER)]
     finally:
         await connection.close()
 
 
-async def _streams(connection: Connection) -> list[Check]:
+async def _permissions(connection: Connection) -> Check:
+    """Try each kind of subject that a book uses, in a way that stores nothing."""
+    names = connection.names
+    stored = [subject for config in layout(names).values() for subject in cast("list[str]", config["subjects"])]
+    core = names.subject("agent", "holder", ">")
+    of_api = (f"$JS.API.{each}.{names.stream(TASKS)}.>" for each in ("CONSUMER.MSG.NEXT", "DIRECT.GET"))
+    probes = {re.sub(r"[*>]", _PROBE, each): each for each in (*stored, core, *of_api, "$JS.ACK.>")}
+
+    async def publish(subject: str) -> None:
+        with suppress(PublishError):  # It must fail; `denied` tells whether for want of a permission.
+            await connection.publish(subject, b"", expect=2**62, timeout=0.2)
+
+    await asyncio.gather(*map(publish, probes))
+    for subject in (core, names.run("*")):
+        await connection.subscribe(re.sub(r"[*>]", _PROBE, subject), lambda _: asyncio.sleep(0))
+    if not (denied := connection.outages.denied):
+        return Check("permissions", "ok", "this user may use the subjects of a book")
+    spelled = {probe.lower(): subject for probe, subject in probes.items()}
+    lacks = (f"{verb} {spelled.get(probe, probe)}" for verb, _, probe in (each.rpartition(" ") for each in denied))
+    return Check("permissions", "fail", f"this user may not {', '.join(lacks)}", GRANT)
+
+
+async def _write(connection: Connection) -> list[Check]:
+    """Store a message that expires at once: a server that cannot write answers everything else as usual."""
+    subject = connection.names.journal(_PROBE, _PROBE)
+    try:
+        size = min(4096, connection.max_payload // 2)  # A few bytes still fit into a file on a full disk.
+        await connection.publish(subject, os.urandom(size), ttl="1s", timeout=_WRITE_SECONDS)
+    except PermissionDenied:
+        return []  # `_permissions` says so.
+    except StreamFull as error:
+        advice = "`agentbook prune` old runs, or raise the limit of the stream, the account or the server"
+        return [Check("writing", "fail", f"there is no room ({error})", advice)]
+    except PublishError:
+        return [Check("writing", "fail", "the server answers, but stores nothing", MEND_SERVER)]
+    return [Check("writing", "ok", "the server stores records")]
+
+
+async def _streams(connection: Connection) -> tuple[list[Check], bool]:
+    """Return what is found, and whether all streams are there."""
     wanted = layout(connection.names)
     missing: list[str] = []
     bad: list[str] = []
@@ -174,7 +245,9 @@ async def _streams(connection: Connection) -> list[Check]:
         try:
             answer = await connection.api.once(f"STREAM.INFO.{stream}")
         except ApiError as error:
-            (missing if error.code == STREAM_NOT_FOUND else bad).append(stream)
+            if error.code != STREAM_NOT_FOUND:
+                return [_failed("streams", not_served(stream, error))], False
+            missing.append(stream)
             continue
         clock = clock or _clock(answer.get("ts"))
         if differences := mismatches(cast("dict[str, object]", answer["config"]), config):
@@ -185,7 +258,7 @@ async def _streams(connection: Connection) -> list[Check]:
         check = Check("streams", "ok", f"{len(missing)} of {len(wanted)} not there yet; the next open creates them")
     else:
         check = Check("streams", "ok", f"all {len(wanted)} there, with the right properties")
-    return [check, *([clock] if clock else [])]
+    return [check, *([clock] if clock else [])], not (bad or missing)
 
 
 def _clock(stamp: object) -> Check | None:

@@ -32,6 +32,7 @@ Answer = dict[str, object]
 
 _START = 75.0
 _ANSWER = 10.0
+_LOOK = 3.0
 _AGAIN = 0.5
 
 # A supervisor outlives the book that started it: it gets what a process needs to run, no keys.
@@ -196,6 +197,27 @@ def status(settings: Settings) -> Status | None:
     return _status(Folder(settings.dir))
 
 
+def examine(settings: Settings) -> tuple[Status, Target] | None:
+    """The same with the way to the server, which a look does not keep running.
+
+    Raises:
+        ServerError: a supervisor has the folder, and does not answer within a few seconds.
+    """
+    folder = Folder(settings.dir)
+    folder.refuse_old_supervisor()
+    end = time.monotonic() + _LOOK
+    while (found := _ask(folder, {"op": "status"}, _LOOK)) is None:
+        if not folder.locked():
+            return None
+        if time.monotonic() > end:
+            pid = folder.read_state().get("keeper", "unknown")
+            raise ServerError(
+                f"process {pid} does not answer: if that lasts, kill it by force. Open books start another"
+            )
+        time.sleep(0.05)
+    return _described(folder, *found), _target(found[1])
+
+
 def down(settings: Settings, *, force: bool = False) -> bool:
     """Stop the folder's server, and wait until it is gone.
 
@@ -310,14 +332,14 @@ def _spawn(settings: Settings, folder: Folder) -> None:
         raise cast("type[ServerError]", kind)(str(outcome["text"]))
 
 
-def _ask(folder: Folder, asked: Answer) -> tuple[socket.socket, Answer] | None:
+def _ask(folder: Folder, asked: Answer, timeout: float = _ANSWER) -> tuple[socket.socket, Answer] | None:
     """Ask the folder's supervisor. None: there is none that answers."""
     # The lock first: the port of a killed supervisor may be anybody's by now, and a new copy names the original's.
     if not folder.locked() or "lease_port" not in (state := folder.read_state()):
         return None
     asking = socket.socket()
     try:
-        asking.settimeout(_ANSWER)
+        asking.settimeout(timeout)
         asking.connect(("127.0.0.1", state["lease_port"]))
         asking.sendall(json.dumps({**asked, "key": state["key"]}).encode() + b"\n")
         line = b""
@@ -340,9 +362,10 @@ def _ask(folder: Folder, asked: Answer) -> tuple[socket.socket, Answer] | None:
 
 def _status(folder: Folder) -> Status | None:
     found = _ask(folder, {"op": "status"})
-    if found is None:
-        return None
-    asking, answer = found
+    return None if found is None else _described(folder, *found)
+
+
+def _described(folder: Folder, asking: socket.socket, answer: Answer) -> Status:
     asking.close()
     return Status(
         dir=folder.path,

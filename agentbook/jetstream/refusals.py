@@ -18,6 +18,12 @@ from agentbook.jetstream.messages import decode_headers
 
 Json = dict[str, object]
 
+GRANT = "grant it in the server's configuration (UPGRADING.md, Access control)"
+MEND_SERVER = (
+    "see its log. If its disk is full or not writable, mend that and restart it; "
+    "of a cluster, more than half of the servers must run"
+)
+
 # The server's error codes, as in its errors.json. These a caller looks for in `ApiError.code`:
 CONSUMER_NOT_FOUND = 10014
 NO_MESSAGE = 10037

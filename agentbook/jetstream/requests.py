@@ -37,7 +37,6 @@ from agentbook.jetstream.refusals import (
     error_in,
     refusal,
 )
-from agentbook.jetstream.server import Folder
 from agentbook.jetstream.transport import Transport
 
 _DENIED = re.compile(r"permissions violation for (publish|subscription) to \"([^\"]+)\"", re.IGNORECASE)
@@ -97,8 +96,9 @@ class Requests:
     server denies the subject; here both end it at once.
     """
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, on_denied: Callable[[str], None]) -> None:
         self._transport = transport
+        self._on_denied = on_denied
         self._prefix = ""
         self._tokens = itertools.count()
         self._waiting: dict[str, _Waiting] = {}
@@ -177,6 +177,8 @@ class Requests:
         if match is None:
             return
         verb, subject = match[1].lower(), match[2].lower()
+        if not subject.startswith("$srv."):  # A book works without being found.
+            self._on_denied(f"{'publish' if verb == 'publish' else 'subscribe'} to {subject}")
         if verb == "subscription":
             if subject.startswith(self._prefix.lower()):
                 self._no_inbox = PermissionDenied(f"this user may not subscribe to {self._prefix}*")
@@ -198,12 +200,9 @@ class Requests:
 class Api:
     """JetStream requests, each tried until it is decided or its deadline has passed."""
 
-    def __init__(
-        self, transport: Transport, requests: Requests, deadline: float, outages: Outages, folder: Folder | None = None
-    ) -> None:
+    def __init__(self, transport: Transport, requests: Requests, deadline: float, outages: Outages) -> None:
         self._transport = transport
         self.outages = outages
-        self._folder = folder
         self._requests = requests
         self._deadline = deadline
 
@@ -250,7 +249,8 @@ class Api:
                 return await ask(left)
             except Undecided as undecided:
                 tries.error = undecided
-        raise JournalUnavailable(f"JetStream did not answer {what} in {self._deadline:g} s: {tries.error}{self.hint()}")
+        why = self.outages.explain(tries.error)
+        raise JournalUnavailable(f"JetStream did not answer {what} in {self._deadline:g} s: {why}")
 
     async def publish(self, subject: str, data: bytes, headers: Mapping[str, str] | None, timeout: float) -> Ack:
         """One try to store a message. Raises as `Connection.publish` does."""
@@ -260,12 +260,6 @@ class Api:
             code, error, text = error_in(answer)
             raise refusal(code, error, text, len(data), self._transport.max_payload)
         return Ack(seq=cast("int", answer["seq"]), duplicate=bool(answer.get("duplicate")))
-
-    def hint(self) -> str:
-        """Why an embedded server may not answer: with its disk full, it says nothing at all."""
-        if self._folder is not None and self._folder.full():
-            return f"; the disk of {self._folder.path} is full: free some space"
-        return ""
 
     def tries(self, deadline: float) -> Tries:
         """The seconds left before each try: at once, then with back-off.
@@ -305,7 +299,7 @@ class Tries:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(min(left, _LOOK_AGAIN)):
                         await self._transport.up.wait()
-            self._api.outages.failing(self._began, lambda: f"{self.error}{self._api.hint()}")
+            self._api.outages.failing(self._began, self.error)
             if (left := self._left()) > 0:
                 return left
         raise StopAsyncIteration

@@ -55,6 +55,7 @@ _CANNOT_WRITE = re.compile(
 )
 _DAMAGED_CONSUMER = (
     re.compile(r"(?:Error adding|Detected unsupported) consumer '\S+ > (\S+) > ([^']*)"),
+    re.compile(r"consumer '\S+ > (\S+) > (\S+)' delivered sequence \d+ past last"),
     re.compile(r"unmarshalling consumer metafile .*[\\/]([\w-]+)[\\/]+obs[\\/]+([\w-]+)[\\/]+meta"),
 )
 
@@ -127,7 +128,7 @@ class NatsServer:
         self._launch()
         if self._damaged:
             self.stop()
-            for stream, consumer in self._damaged:
+            for stream, consumer in set(self._damaged):
                 self._folder.remove_consumer(stream, consumer)
             self._launch()
 
@@ -433,13 +434,6 @@ class Folder:
                 size = log.tell()
             if size > _LOG_BYTES:
                 system.replace(self.log, self.log.with_suffix(".log.1"))
-
-    def full(self) -> bool:
-        """True while its disk has no room for a store."""
-        try:
-            return shutil.disk_usage(self.path).free < LEAST_FREE
-        except OSError:
-            return False
 
     def lock(self) -> int | None:
         """Take the folder for this process until it ends; None if another has it."""

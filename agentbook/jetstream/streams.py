@@ -270,11 +270,16 @@ async def _config(connection: Connection, stream: str) -> Json | None:
     except ApiError as error:
         if error.code == STREAM_NOT_FOUND:
             return None
-        raise StoreUnavailable(
-            f"the server does not serve stream {stream} ({error}): see its log. If it names a consumer, stop the "
-            f"server, delete that one's folder in streams/{stream}/obs, and start it again. No run is lost by that"
-        ) from None
+        raise not_served(stream, error) from None
     return cast("Json", answer["config"])
+
+
+def not_served(stream: str, error: ApiError) -> StoreUnavailable:
+    """Return the error for a stream that is there, but which the server has not loaded."""
+    return StoreUnavailable(
+        f"the server does not serve stream {stream}: {error}. See its log. If a consumer is named, stop the server, "
+        f"delete that one's folder in streams/{stream}/obs, and start it again. No run is lost by that"
+    )
 
 
 def mismatches(existing: Json, wanted: Json) -> list[str]:

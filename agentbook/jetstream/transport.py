@@ -127,6 +127,7 @@ class Transport:
         self._on_error = on_error
         self._connecting: list[Exception] | None = []
         self._tries = 1
+        self.login_refused = False
         self.reconnect_pause = 0.0
         self.up = asyncio.Event()
         self.on_drop: set[Callable[[], None]] = set()
@@ -299,6 +300,7 @@ class Transport:
                 raise _GiveUp
             return
         log.debug("nats: %s", error)
+        self.login_refused = "authorization" in str(error).lower()
         if (lease := self.target.lease) is not None and lease.target != self.target and not self.closed:
             self.target = lease.target  # Another program has taken the server's port.
             self._client.set_server_pool(self.target.servers)
@@ -312,6 +314,7 @@ class Transport:
             self._on_status("disconnected")
 
     async def _reconnected(self) -> None:
+        self.login_refused = False
         self.up.set()
         self._on_status("reconnected")
 

@@ -37,10 +37,11 @@ from agentbook.views import chat_display, markdown
 from agentbook.views import timeline as views_timeline
 from agentbook.views.chat import Ask, Box, Chat, Draft, Drafts, Said, Transcript, chat_of
 from agentbook.views.costs import tokens
-from agentbook.views.dashboard import GONE, Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
+from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import Growing, Head, Timeline
 from agentbook.views.timeline import Message as Told
+from agentbook.views.untrusted_text import visible
 
 log = logging.getLogger(__name__)
 
@@ -78,12 +79,14 @@ class LiveRun:
         run: the run's id.
         book: the book that it is in.
         records: its records so far, by sequence.
+        trouble: why the server does not serve, which each view says in its first line; empty if it does.
     """
 
     def __init__(self, book: Book, run: str) -> None:
         self.run = run
         self.book = book
         self.records: dict[int, Record] = {}
+        self.trouble = ""
         self._growing = Growing()
         self._building = asyncio.Lock()  # no record is added meanwhile
         self._views: dict[LiveView, asyncio.Event] = {}
@@ -245,12 +248,11 @@ class LiveRun:
 
     async def _look_at_connection(self) -> None:
         """Tell when the server goes and when it is there again."""
-        gone = False
         while True:
-            if gone is self.book.connection.connected:
-                gone = not gone
-                for view in self._views:
-                    view.tell(view.connection_changed(gone))
+            if (trouble := _trouble(self.book)) != self.trouble:
+                self.trouble = trouble
+                for view in self._views if trouble else ():  # Else the next look at the run says how it stands.
+                    view.tell(view.troubled())
                 self.happens()
             await asyncio.sleep(_CONNECTION_SECONDS)
 
@@ -274,8 +276,7 @@ class LiveRun:
         async with self._building:
             build = partial(self._build, known, views)
             timeline, took = await asyncio.to_thread(build) if len(self.records) > _LONG else build()
-        if not self.book.connection.connected:
-            return True  # what was read before must not take the place of the line that says so
+        self.trouble = "" if run.ended else _trouble(self.book)
         complete, begun = self._caught_up(run.shown), time.thread_time()
         for view in views:
             view.tell(view.rebuild(known, timeline))
@@ -340,6 +341,10 @@ class LiveRun:
         return last is None or last in self.records
 
 
+def _trouble(book: Book) -> str:
+    return visible(book.connection.trouble, 600)
+
+
 def _report(task: asyncio.Task[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         log.error("a live view ended: %s", error)
@@ -386,9 +391,8 @@ class LiveView(ABC):
     def recorded(self, record: Record) -> None:  # noqa: B027 - most views need not hear of each
         """One more record is here."""
 
-    def connection_changed(self, gone: bool) -> list[Told]:
-        """What it says of the server: one line, until there is a connection again."""
-        del gone
+    def troubled(self) -> list[Told]:
+        """Say why the server does not serve: no look at the run may come to that."""
         return []
 
     async def look(self, run: RunSnapshot) -> None:  # noqa: B027 - most views show what is recorded
@@ -429,16 +433,16 @@ class LiveTimeline(LiveView):
             found = record.seq
         return found
 
-    def connection_changed(self, gone: bool) -> list[views_timeline.Message]:
-        if not gone:
-            return []  # the next look at the run says how it stands
-        head = replace(self._timeline.head, headline=GONE, alarm=True, tone="bad", since=None)
-        return self._say(replace(self._timeline, head=head))
+    def troubled(self) -> list[views_timeline.Message]:
+        return self._say(self._timeline)
 
     def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[views_timeline.Message]:
         return self._say(timeline)
 
     def _say(self, timeline: Timeline) -> list[views_timeline.Message]:
+        if trouble := self.live.trouble:
+            head = replace(timeline.head, headline=trouble, alarm=True, tone="bad", since=None)
+            timeline = replace(timeline, head=head)
         changed = views_timeline.changes(self._timeline, timeline) if self._listeners else []
         self._timeline = timeline
         return changed
@@ -468,12 +472,12 @@ class LiveChat(LiveView):
         """The chat as it was built last."""
         return self._chat
 
-    def connection_changed(self, gone: bool) -> list[Told]:
-        if not gone:
-            return []
-        return self._say(replace(self._chat, frame=replace(self._chat.frame, state=GONE, tone="bad", since=None)))
+    def troubled(self) -> list[Told]:
+        return self._say(self._chat)
 
     def _say(self, chat: Chat) -> list[Told]:
+        if trouble := self.live.trouble:
+            chat = replace(chat, frame=replace(chat.frame, state=trouble, tone="bad", since=None))
         changed = chat_display.changes(self._chat, chat) if self._listeners else []
         self._chat = chat
         return changed
@@ -585,7 +589,7 @@ class LiveRuns:
         self._children: dict[str, list[str]] = {}  # root -> the runs of its sub-agents
         self._shown: dict[str, None] = {}
         self._reached = 0
-        self._gone = False
+        self._trouble = ""
         self._listeners: dict[int, RunsChanged] = {}
         self._changed = asyncio.Event()
         self._ready = asyncio.Event()
@@ -599,7 +603,7 @@ class LiveRuns:
 
     def now(self, limit: int, query: RunQuery) -> Dashboard:
         """The runs as they were read last."""
-        shown = dashboard(list(self._lines.values()), limit, query, gone=self._gone)
+        shown = dashboard(list(self._lines.values()), limit, query, trouble=self._trouble)
         # To be sorted by their tokens, all must be counted.
         wanted = dict.fromkeys(self._lines if query.by == "tokens" else (line.run for line in shown.lines))
         if not wanted.keys() <= self._shown.keys():
@@ -734,8 +738,8 @@ class LiveRuns:
 
     async def _look_at_connection(self) -> None:
         while True:
-            if self._gone is self._book.connection.connected:
-                self._gone = not self._gone
+            if (trouble := _trouble(self._book)) != self._trouble:
+                self._trouble = trouble
                 self._changed.set()
             await asyncio.sleep(_RUNS_LOOK_SECONDS)
 

@@ -33,9 +33,6 @@ from agentbook.views.timeline import Message, left_to_check
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.words import Tone, instant, plural, waiting
 
-GONE = "the server is gone, trying again"
-"""What every view says while there is no connection."""
-
 NO_RUNS = "no runs yet · %%turn AGENT in a cell begins one"
 
 NOTHING_PENDING = "nothing waits for a person"
@@ -138,7 +135,7 @@ class Dashboard:
         more: runs that are not among them.
         counts: how many runs have each status.
         people: how many of them wait for a person.
-        gone: there is no connection to the server.
+        trouble: why the server does not serve, and what to do; empty if it does.
         pending: it shows only what waits for a person.
     """
 
@@ -146,7 +143,7 @@ class Dashboard:
     more: int = 0
     counts: dict[str, int] = field(default_factory=dict[str, int])
     people: int = 0
-    gone: bool = False
+    trouble: str = ""
     pending: bool = False
 
     @property
@@ -160,8 +157,8 @@ class Dashboard:
     @property
     def alarm(self) -> str:
         """What is to be done, or is wrong; empty if nothing is."""
-        if self.gone:
-            return GONE
+        if self.trouble:
+            return self.trouble
         return f"{self.people:,} {'needs' if self.people == 1 else 'need'} you" if self.people else ""
 
     def to_json(self) -> dict[str, JsonValue]:
@@ -223,14 +220,14 @@ def in_one_line(value: JsonValue) -> str:
     return sentence(" ".join(value.split()), _LONGEST // 2) if value.strip() else ""
 
 
-def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None, *, gone: bool = False) -> Dashboard:
+def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None, *, trouble: str = "") -> Dashboard:
     """What is shown of these runs.
 
     Args:
         runs: all of them, in any order.
         limit: how many are shown: those that wait for a person first, then those under way, then the newest.
         query: what the reader looks for.
-        gone: there is no connection.
+        trouble: why the server does not serve.
     """
     query = query or RunQuery()
     found = sorted(filter(query.finds, runs), key=lambda line: line.created, reverse=True)
@@ -242,7 +239,9 @@ def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None
         kept = sorted(others, key=lambda line: line.status in TERMINAL)[: max(limit - len(needy), 0)]
         others = sorted(kept, key=lambda line: line.created, reverse=True)
     counts, people = Counter(line.status for line in runs), sum(line.person for line in runs)
-    return Dashboard((*needy, *others)[:limit], max(len(found) - limit, 0), dict(counts), people, gone, query.pending)
+    return Dashboard(
+        (*needy, *others)[:limit], max(len(found) - limit, 0), dict(counts), people, trouble, query.pending
+    )
 
 
 def line_to_json(line: RunLine) -> dict[str, JsonValue]:

@@ -7,11 +7,13 @@ import pytest
 from nats_servers import NatsServer
 from processes import wait_until
 
+import agentbook
 from agentbook import system
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.doctor import doctor
 from agentbook.jetstream.streams import JOURNAL
+from agentbook.runs.diagnosis import examine_runs
 from agentbook.settings import Settings
 
 pytestmark = pytest.mark.live
@@ -103,6 +105,51 @@ def test_a_url_is_looked_at_without_the_folder(settings, tmp_path):
         server.kill()
     assert "connection refused" in examine(settings, f"localhost:{server.port}")["connection"].found
     assert examine(settings, "http://x")["url"].verdict == "fail"
+
+
+def test_doctor_and_an_open_book_name_the_permission_that_a_user_lacks(settings, tmp_path):
+    user = 'user: u, password: p, permissions: {publish: {deny: ["journal.>", "$JS.ACK.>"]}}'
+    server = NatsServer(tmp_path / "nats", f"authorization {{ users: [{{{user}}}] }}").start()
+    try:
+        with agentbook.open(url := f"u:p@127.0.0.1:{server.port}", settings=settings) as book:
+            found = examine(settings, url)["permissions"].found
+            assert found == "this user may not publish to journal.*.*, publish to $JS.ACK.>"
+            book.start(asks, run_id="r")
+            wait_until(lambda: "this user may not publish to" in book.status()["trouble"])
+    finally:
+        server.kill()
+
+
+def test_a_server_that_answers_and_stores_nothing_fails(settings, tmp_path):
+    server = NatsServer(tmp_path / "nats", jetstream="max_file_store: 2K").start()
+    try:
+        asyncio.run(opened(server.target, settings, lambda it: it.publish("journal.r.s", bytes(4000))))
+        assert "no room" in examine(settings, server.target.url)["writing"].found
+    finally:
+        server.kill()
+
+
+@agentbook.workflow()
+async def asks(run, _):
+    return await run.ask("pay", "Pay?", bool)
+
+
+def test_runs_that_stand_still_are_named_with_their_reason(settings):
+    def found():
+        return {check.found for check in asyncio.run(doctor(settings, more=examine_runs)) if check.name == "runs"}
+
+    with agentbook.open(settings=settings) as book:
+        runs = [book.start(asks, run_id=name) for name in ("asking", "answered")]
+        wait_until(lambda: len(book.pending()) == 2)
+        book.service.call(book.worker.unregister, "asks")
+        runs[1].answer("pay", True)
+        wait_until(lambda: runs[1].status == "running")
+        book.service.call(book.connection.publish, book.connection.names.run("newer"), b'{"v": 99}')
+        assert found() == {
+            "1 waiting for a person (asking)",
+            "1 waiting for a free worker that has the code of asks (answered)",
+            "1 written by another version of agentbook (newer)",
+        }
 
 
 async def opened(target, settings, then=None):

@@ -12,9 +12,11 @@ import sys
 import pytest
 from nats_servers import NatsServer
 from processes import python, wait_until
+from typer.testing import CliRunner
 
 import agentbook
 from agentbook import system
+from agentbook.cli.app import app
 from agentbook.errors import RunWaiting, StoreUnavailable
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
@@ -226,7 +228,11 @@ def test_an_open_book_knows_why_its_server_cannot_serve_and_comes_back_with_it(t
         with bad_day(place / part):
             book.service.call(book.connection.send, book.connection.names.memo("r", "s"), b"1")
             wait_until(lambda: said in lease.trouble and not book.connection.connected)
+            with pytest.raises(TimeoutError, match=f"it stands still, since .*{said}"):
+                run.wait(0)
             if place.exists():
+                told = CliRunner().invoke(app, ["status", "--dir", str(place)])
+                assert (told.exit_code, said in told.output) == (1, True)
                 with pytest.raises(StoreUnavailable, match=said):
                     embedded.acquire(book.settings)
             if killed:

@@ -8,10 +8,13 @@ import pytest
 from processes import wait_until
 from typer.testing import CliRunner
 
+import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.cli.app import app
-from agentbook.errors import AlreadyAnswered, OutcomeUnknown, RunHalted, RunWaiting
+from agentbook.errors import AlreadyAnswered, JournalTruncated, OutcomeUnknown, RunHalted, RunWaiting
+from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.records import Pause, Question
+from agentbook.runs import storage
 
 pytestmark = pytest.mark.live
 
@@ -227,3 +230,36 @@ def test_a_halt_and_a_question_say_what_to_do_next(book):
     with pytest.raises(RunWaiting, match=r"run.approve\('a.agent.0.1'\).*agentbook approve a a.agent.0.1"):
         asked.wait(20, until="pause")
     assert [record.id for record in asked.journal() if isinstance(record, Question)] == ["approve:a.agent.0.1"]
+
+
+def test_runs_that_cannot_be_read_are_listed_as_such_and_hide_no_other(settings):
+    async def damage(connection):
+        names = connection.names
+        (step,) = (await storage.load(connection, "whole")).snapshot.steps
+        await connection.purge(JOURNAL, names.journal("head", step), keep=1)
+        last = json.loads((await connection.last(JOURNAL, names.journal("hole", step))).data)
+        await connection.publish(names.journal("hole", step), json.dumps({**last, "n": last["n"] + 2}).encode())
+        await connection.publish(names.journal("newer", step), b'{"v": 99}')
+        await connection.publish(names.run("garbled"), b"{")
+        # No record can be deleted: the snapshot is made to know of a later one.
+        ahead = json.loads((await storage.load(connection, "tail")).snapshot.encode())
+        ahead["steps"][step]["accepted_seq"] += 1
+        await connection.publish(names.run("tail"), json.dumps(ahead).encode())
+
+    damaged = ("head", "hole", "tail", "newer", "garbled")
+    with agentbook.open(settings=settings) as book:
+        runs = {name: book.start(asks, run_id=name) for name in (*damaged, "whole")}
+        wait_until(lambda: len(book.runs("waiting")) == len(runs))
+        book.service.call(damage, book.connection)
+        listed = {each.run: each.kind for each in book.pending()}
+        assert listed == {**dict.fromkeys(damaged, "unreadable"), "whole": "question"}
+        with pytest.raises(JournalTruncated, match="tail missing"):
+            runs["tail"].wait(20)
+        with pytest.raises(JournalTruncated):
+            runs["tail"].answer("colour", "red")
+        book.costs()
+        assert "head" in cli(book, "show", "head")
+        for name in ("newer", "head", "hole", "tail", "whole"):
+            runs[name].cancel()
+        wait_until(lambda: len(book.prune(0, dry_run=True)) == 5)
+        assert set(book.prune(0)) == {"head", "hole", "tail", "whole"}

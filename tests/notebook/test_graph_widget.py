@@ -112,7 +112,7 @@ for each in Path("/proc").glob("[0-9]*"):
 """
 
 HEADED = ("head", "runs", "graph")
-GONE = "the server is gone, trying again"
+GONE = "the server does not answer; trying again. If that lasts, `agentbook doctor` says why"
 
 
 def gone(kernel, comm):

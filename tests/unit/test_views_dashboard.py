@@ -12,7 +12,7 @@ from agentbook.journal.records import ErrorInfo, Wait
 from agentbook.runs.pending import Waiting
 from agentbook.runs.snapshots import Final, RunSnapshot, StepSnapshot
 from agentbook.views import dashboard as messages
-from agentbook.views.dashboard import GONE, NO_RUNS, Dashboard, RunLine, RunQuery, dashboard, line_of, order
+from agentbook.views.dashboard import NO_RUNS, Dashboard, RunLine, RunQuery, dashboard, line_of, order
 
 HOSTILE = '<img src=x onerror="alert(1)">\x1b[31m'
 
@@ -48,9 +48,9 @@ def test_filter_and_order_are_of_all_runs_not_of_those_that_were_shown():
 
 def test_an_empty_book_says_how_to_begin_and_a_dead_server_that_it_is_gone():
     assert str(Dashboard()) == f"runs · {NO_RUNS}"
-    gone = dashboard([line(1)], 5, gone=True)
-    assert gone.alarm == GONE
-    assert GONE in str(gone)
+    gone = dashboard([line(1)], 5, trouble="the disk is full")
+    assert gone.alarm == "the disk is full"
+    assert "the disk is full" in str(gone)
 
 
 def test_the_front_end_is_not_sent_what_there_is_not():
