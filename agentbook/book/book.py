@@ -360,10 +360,10 @@ class Book(InCells, Starting, Showing):
             "server": self.target.url,
             "embedded": self.embedded,
             "connected": self.connection.connected,
-            "trouble": self.connection.trouble or "none",
             "durability": self.settings.durability if self.embedded else "as the server has it",
             "engine": _health(self.engine) if self._with_engine else "left to others",
             **_working(self.worker),
+            "trouble": self.connection.trouble or "none",
         }
 
     def close(self) -> None:

@@ -241,10 +241,11 @@ class LiveRun:
         async with self._building:
             if stored.seq in self.records:
                 return
-            record = self.records[stored.seq] = decode(stored.data, stored.seq)
-            self._growing.add(record)
-            for view in self._views:
-                view.recorded(record)
+            with storage.unless_unreadable(self.run):
+                record = self.records[stored.seq] = decode(stored.data, stored.seq)
+                self._growing.add(record)
+                for view in self._views:
+                    view.recorded(record)
 
     async def _look_at_connection(self) -> None:
         """Tell when the server goes and when it is there again."""
