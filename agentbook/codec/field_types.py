@@ -14,7 +14,7 @@ import sys
 import typing
 import zlib
 from collections.abc import Iterable, Mapping
-from types import SimpleNamespace, UnionType
+from types import GenericAlias, SimpleNamespace, UnionType
 from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, PydanticUserError, TypeAdapter, ValidationError
@@ -72,7 +72,7 @@ def _converted(value: Any, taken: Any) -> str:
 @functools.lru_cache(maxsize=256)
 def _adapter(cls: type, name: str) -> TypeAdapter[Any]:
     # In a tuple, because a model or a dataclass by itself takes no configuration.
-    return TypeAdapter(tuple[_declared(cls, name)], config=ConfigDict(arbitrary_types_allowed=True))
+    return TypeAdapter(GenericAlias(tuple, _declared(cls, name)), config=ConfigDict(arbitrary_types_allowed=True))
 
 
 def _declared(cls: type, name: str) -> Any:
