@@ -127,6 +127,10 @@ class CodeTimers:
     def release(self) -> None:
         """Let them fire when they are due: the run goes on."""
         self._held = False
+        self.rearm()
+
+    def rearm(self) -> None:
+        """Set them anew, by what is left until they are due."""
         for timer, armed in list(self._armed.items()):
             if armed is not None:
                 armed.cancel()

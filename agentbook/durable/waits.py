@@ -315,7 +315,7 @@ class PauseCoordinator:
             return False
         if left < -_SOON:
             for timers in self._timers:
-                timers.release()  # they were set by the loop's clock, which has stood still since
+                timers.rearm()  # they were set by the loop's clock, which has stood still since
         with suppress(TimeoutError):
             async with asyncio.timeout(max(left, 0.0) + _SOON):
                 await self._change()
