@@ -20,7 +20,7 @@ from agentbook.runs.retention import Ages
 pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.skipif(not WORKS, reason="sets clocks on Linux, x86")]
 
 HOUR, YEAR = 3600, 365 * 86400
-LIMIT = 6
+LIMIT = 8
 
 WORKER = f"""
 import asyncio, sys, threading
@@ -136,6 +136,7 @@ def test_a_timeout_that_was_put_off_comes_all_the_same(place, jump):
     with own_server(place) as server, agentbook.open(server.target.url, settings=place.settings) as book:
         run = book.start(waits)
         set_clock(server.pid, jump)
+        book.service.call(book.connection.read_clock)
         with pytest.raises(agentbook.BoundReached):
             run.wait(20)
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -221,6 +222,19 @@ async def test_an_engine_looks_by_itself_and_by_the_servers_clock(connection):
     await engine.stop()
     await running
     assert engine.reconciler.counts == Counter(wedged=1)
+
+
+async def test_an_engine_purges_a_run_only_once_it_has_seen_the_retention_pass(connection):
+    current, _ = await start(connection, a_run())
+    by_a_late_clock = Final(status="cancelled", at=text(soon(-86400)))
+    await storage.save(connection, finish(current.snapshot, by_a_late_clock), current.seq)
+    engine = Engine(connection, replace(connection.settings, retention=0.5), reconcile_every=0.05)
+    running, earliest = asyncio.create_task(engine.run()), soon(0.5)
+    await asyncio.to_thread(wait_until, lambda: engine.reconciler.counts["purged"])
+    purged = soon(0)
+    await engine.stop()
+    await running
+    assert purged > earliest
 
 
 async def test_a_large_value_of_no_run_is_swept_and_one_of_a_run_or_just_stored_is_kept(connection):
