@@ -18,7 +18,7 @@ from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.book.starting import first_snapshot
 from agentbook.cli.app import app
 from agentbook.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, UsageError
-from agentbook.jetstream import embedded, identity, streams
+from agentbook.jetstream import embedded, identity, streams, transfer
 from agentbook.jetstream.server import Folder
 from agentbook.runs import control, storage
 from agentbook.settings import Settings
@@ -244,7 +244,7 @@ def test_an_open_book_does_not_go_on_in_a_copy_that_is_put_in_its_place(opened, 
     assert lease.target.password == password
 
 
-def test_a_backup_of_runs_at_work_is_restored_as_a_crash_would_have_left_each(opened, tmp_path):
+def test_a_backup_of_runs_at_work_is_restored_as_a_crash_would_have_left_each(opened, tmp_path, monkeypatch):
     enough = threading.Event()
 
     @workflow()
@@ -264,6 +264,13 @@ def test_a_backup_of_runs_at_work_is_restored_as_a_crash_would_have_left_each(op
     helper = Agent("helper", model=model, tools=[look], max_iterations=10_000)
     book = opened("one")
     runs = [book.start(what, "hi") for what in (busy, helper) * 3]
+
+    async def late(*arguments, download=transfer.download):
+        turns = runs[-1].info.turns
+        await asyncio.to_thread(wait_until, lambda: runs[-1].info.turns > turns + 1)
+        return await download(*arguments)
+
+    monkeypatch.setattr(transfer, "download", late)  # as of a large book: the runs move on while it is read
     wait_until(lambda: runs[-1].info.turns > 2)
     command("backup", "book.zip", "--dir", "one")
     enough.set()
