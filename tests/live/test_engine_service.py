@@ -163,7 +163,7 @@ async def dies_after_save(server, connection, what):
     child = await asyncio.create_subprocess_exec(
         sys.executable, "-c", textwrap.dedent(CHILD), connection.names.namespace, what, stdin=subprocess.PIPE
     )
-    await child.communicate(json.dumps(dataclasses.asdict(server.target)).encode())
+    await child.communicate(json.dumps(dataclasses.asdict(dataclasses.replace(server.target, lease=None))).encode())
     assert child.returncode == 77
 
 
