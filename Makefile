@@ -5,7 +5,7 @@ PYTHON ?= python3
 # More for pytest, for example: make test ARGS='-x -k fence'
 ARGS ?=
 
-BIN := $(VENV)/bin
+BIN := $(VENV)/$(if $(filter Windows_NT,$(OS)),Scripts,bin)
 INSTALLED := $(VENV)/.installed
 SUITE := $(wildcard tests notebooks)
 
@@ -24,7 +24,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows test notebooks notebooks-update docs e2e pictures crash programs bad-days chaos races leaks two-notebooks guards bench bench-quick bench-quick-ratios bench-peers demo lab
+.PHONY: setup lint types arrows test portable notebooks notebooks-update docs e2e pictures crash programs bad-days chaos races leaks two-notebooks guards bench bench-quick bench-quick-ratios bench-peers demo lab
 
 setup: $(INSTALLED)
 
@@ -47,6 +47,13 @@ arrows: setup
 test: setup lint types arrows
 	@$(NODE_TESTS)
 	$(PYTEST) $(ARGS) $(SUITE)
+
+# Where systems differ: processes, locks, files, sockets, kernels. The demo keeps the system's own text encoding.
+PORTABLE := $(wildcard tests/unit/test_codec_*.py) tests/unit/test_places.py \
+	$(patsubst %,tests/live/test_%.py,broker_embedded broker_store demo left_by_0_1 run) \
+	tests/crash/test_holders.py tests/notebook/test_kernel_killed.py tests/notebook/test_crashes.py
+portable: demo
+	PYTHONUTF8=1 $(PYTEST) $(ARGS) $(PORTABLE)
 
 notebooks: setup
 	$(PYTEST) $(ARGS) notebooks

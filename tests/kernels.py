@@ -16,6 +16,8 @@ import zmq
 from jupyter_client.connect import write_connection_file
 from jupyter_client.session import Session
 
+from agentbook import system
+
 TESTS = Path(__file__).parent
 WIDGET = "application/vnd.jupyter.widget-view+json"
 OUTPUTS = ("stream", "display_data", "update_display_data", "execute_result", "error", "clear_output")
@@ -61,6 +63,8 @@ class Kernel:
         }
         path = [environment.get("PYTHONPATH", ""), str(TESTS.parent), str(TESTS), os.environ.get("PYTHONPATH", "")]
         self._environment["PYTHONPATH"] = os.pathsep.join(filter(None, path))
+        if python == sys.executable:
+            self._python, self._environment = system.interpreter(self._environment)
         self._replies: dict[str, dict] = {}
         self._news = threading.Condition()
         self._process: subprocess.Popen | None = None

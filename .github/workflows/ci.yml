@@ -18,3 +18,21 @@ jobs:
         with:
           python-version: "3.11"
       - run: .ci/run
+  portable:
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [windows-latest, macos-latest, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 30
+    defaults:
+      run:
+        shell: bash
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          python-version: "3.12"
+      - if: runner.os == 'Windows'
+        run: command -v make || choco install make --no-progress
+      - run: make portable PYTHON=python

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-import signal
+import sys
 
 import pytest
 
@@ -93,7 +93,7 @@ def test_a_kernel_that_is_armed_dies_there_and_a_new_one_goes_on(kernel, ledger,
     told(kernel.execute("%crash after_intent:pay --kernel"))
     paid = ledger.count("pay")
     kernel.begin("%%turn holder --run selfmade --wait\nselfmade")
-    assert kernel.died() == -signal.SIGKILL
+    assert kernel.died() == (9 if sys.platform == "win32" else -9)
     assert ledger.count("pay") == paid
     kernel.stop()
     kernel.start()
