@@ -59,6 +59,7 @@ _PR_SET_PDEATHSIG = 1
 _FILE_SHARE_READ, _CREATE_ALWAYS, _OPEN_ALWAYS, _SHARING_VIOLATION = 1, 2, 4, 32
 _OWNER_AND_SYSTEM_ONLY = "D:P(A;;FA;;;OW)(A;;FA;;;SY)"
 _AT_FDCWD, _STATX_BTIME = -100, 0x800
+_THREAD_QUERY_INFORMATION, _THREAD_SUSPEND_COUNT = 0x40, 35
 _JOB_EXTENDED_LIMITS, _JOB_KILL_ON_CLOSE, _JOB_SILENT_BREAKAWAY = 9, 0x2000, 0x1000
 
 
@@ -236,6 +237,15 @@ if sys.platform == "win32":
             raise ctypes.WinError(ctypes.get_last_error())
         return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
 
+    def _suspended(thread: int) -> bool:
+        import ctypes
+
+        handle = ctypes.c_void_p(ctypes.windll.kernel32.OpenThread(_THREAD_QUERY_INFORMATION, False, thread))
+        count = ctypes.c_uint32()  # It stays 0 if the thread has ended.
+        ctypes.windll.ntdll.NtQueryInformationThread(handle, _THREAD_SUSPEND_COUNT, ctypes.byref(count), 4, None)
+        ctypes.windll.kernel32.CloseHandle(handle)
+        return count.value > 0
+
     class _JobChild(subprocess.Popen[bytes]):
         """A child in this process's job object. If it is killed, its return code is the same as on other systems."""
 
@@ -280,6 +290,18 @@ def stand_still() -> None:
     else:
         # To this thread: sent to the process, it lets this one run on until another thread has taken it.
         signal.pthread_kill(threading.get_ident(), signal.SIGSTOP)
+
+
+def stands_still(pid: int) -> bool:
+    """Tell whether a process is stopped."""
+    import psutil
+
+    try:
+        if sys.platform == "win32":  # It stops threads, not processes.
+            return {_suspended(thread.id) for thread in psutil.Process(pid).threads()} == {True}
+        return psutil.Process(pid).status() == psutil.STATUS_STOPPED
+    except psutil.Error:
+        return False  # It is ending.
 
 
 def end_with_stdin() -> None:

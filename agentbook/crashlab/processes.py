@@ -104,7 +104,7 @@ class HolderProcess:
         code = self.process.poll()
         if code is not None:
             return "killed" if code == system.KILLED else "ended"
-        return "stalled" if _stands_still(self.pid) else "running"
+        return "stalled" if system.stands_still(self.pid) else "running"
 
     @property
     def last_words(self) -> str:
@@ -245,13 +245,6 @@ def _variables() -> dict[str, str]:
             return dict(os.environ)
         except (KeyError, RuntimeError) as changed:
             log.debug("read again: %r", changed)
-
-
-def _stands_still(pid: int) -> bool:
-    try:
-        return psutil.Process(pid).status() == psutil.STATUS_STOPPED
-    except psutil.NoSuchProcess:
-        return False  # it ended just now
 
 
 def where(settings: Settings | None, url: str | None) -> tuple[Settings, str | None]:
