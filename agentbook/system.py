@@ -382,7 +382,11 @@ def running(name: str) -> list[Program] | None:
     processes = list(psutil.process_iter())
     for each in processes:
         with contextlib.suppress(psutil.Error, OSError):
-            if each.name().startswith(name):
+            try:
+                called = each.name()
+            except OSError:  # Wine tells no names.
+                called = Path(*each.cmdline()[:1]).name
+            if called.startswith(name):
                 # Windows finds open files by a search through those of all processes, which takes seconds.
                 files = [] if sys.platform == "win32" else [file.path for file in each.open_files()]
                 found.append(Program(each.pid, each.cmdline(), Path(each.cwd()), files))

@@ -23,7 +23,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -50,7 +49,7 @@ _LOG_BYTES = 4_000_000
 
 _CANNOT_WRITE = re.compile(
     r"critical write error|disabling JetStream|will be DISABLED|no space left|not enough space|quota exceeded"
-    r"|jetstream[\\/].*(read-only file system|permission denied|operation not permitted)",
+    r"|jetstream[\\/].*(read-only file system|permission denied|operation not permitted|access is denied)",
     re.IGNORECASE,
 )
 _DAMAGED_CONSUMER = (
@@ -404,8 +403,12 @@ class Folder:
             for path in (self.path, self.store, *self.store.rglob("*")):
                 if not os.access(path, os.R_OK | os.W_OK) and path.exists():
                     raise StoreUnavailable(explain(path, OSError(errno.EACCES, "")))
-            with tempfile.TemporaryFile(dir=self.path) as probe:
-                probe.write(b"x" * 4096)
+            # Not by `tempfile`: on Windows it tries names without end in a folder that it may not write to.
+            probe = self.path / f".probe-{secrets.token_hex(8)}"
+            try:
+                probe.write_bytes(b"x" * 4096)
+            finally:
+                probe.unlink(missing_ok=True)
         except OSError as error:
             raise StoreUnavailable(explain(self.path, error)) from None
 

@@ -195,6 +195,7 @@ def trace(frame, event, _):
     if event == "return" and frame.f_code.co_qualname == moment:
         print(moment, flush=True)
         os.kill(os.getpid(), 9)
+    frame.f_trace_lines = False
     return trace
 sys.settrace(trace)
 supervisor.main()
@@ -206,7 +207,7 @@ def servers_after_a_kill(settings, moment):
     folder = Folder(settings.dir)
     folder.prepare()
     with python(KILLED_SUPERVISOR, str(folder.path), str(find_server()), "process", "1", moment) as supervisor:
-        assert supervisor.stdout.read().strip() == moment
+        assert supervisor.stdout.readline().strip() == moment
     wait_until(lambda: not folder.locked())
     return naming(folder.config)
 
