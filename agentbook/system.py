@@ -57,7 +57,7 @@ _ORPHAN_MS = 5000
 _DETACHED = "AGENTBOOK_DETACHED"
 _PR_SET_PDEATHSIG = 1
 _FILE_SHARE_READ, _CREATE_ALWAYS, _OPEN_ALWAYS, _SHARING_VIOLATION = 1, 2, 4, 32
-_OWNER_AND_SYSTEM_ONLY = "D:P(A;;FA;;;OW)(A;;FA;;;SY)"
+_OWN_TOKEN, _TOKEN_USER = -4, 1
 _AT_FDCWD, _STATX_BTIME = -100, 0x800
 _THREAD_QUERY_INFORMATION, _THREAD_SUSPEND_COUNT = 0x40, 35
 _JOB_EXTENDED_LIMITS, _JOB_KILL_ON_CLOSE, _JOB_SILENT_BREAKAWAY = 9, 0x2000, 0x1000
@@ -105,17 +105,7 @@ def locked(path: Path) -> bool:
 def create_private(path: Path) -> int:
     """Create a file that only its user can read, whatever its folder allows, and return a descriptor to write to."""
     if sys.platform == "win32":
-        import ctypes
-
-        rights = ctypes.c_void_p()
-        parse = ctypes.windll.advapi32.ConvertStringSecurityDescriptorToSecurityDescriptorW
-        if not parse(_OWNER_AND_SYSTEM_ONLY, 1, ctypes.byref(rights), None):
-            raise ctypes.WinError()
-        attributes = (ctypes.c_void_p * 3)(3 * ctypes.sizeof(rights), rights, None)  # SECURITY_ATTRIBUTES
-        try:
-            return _create_file(path, _winapi.GENERIC_WRITE, _CREATE_ALWAYS, attributes)
-        finally:
-            ctypes.windll.kernel32.LocalFree(rights)
+        return _create_file(path, _winapi.GENERIC_WRITE, _CREATE_ALWAYS, _for_this_user_only())
     return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
 
 
@@ -236,6 +226,23 @@ if sys.platform == "win32":
         if (handle := create(str(path), rights, _FILE_SHARE_READ, attributes, how, 0, None)) == -1:
             raise ctypes.WinError(ctypes.get_last_error())
         return msvcrt.open_osfhandle(handle, os.O_NOINHERIT)
+
+    @functools.cache
+    def _for_this_user_only() -> object:
+        """Make SECURITY_ATTRIBUTES. Not for a file's owner: in an administrator's terminal, that is a group."""
+        import ctypes
+        from ctypes import byref, c_void_p
+
+        api = ctypes.windll.advapi32
+        user, size, name, rights = (c_void_p * 32)(), ctypes.c_uint32(), ctypes.c_wchar_p(), c_void_p()
+        parse = api.ConvertStringSecurityDescriptorToSecurityDescriptorW
+        if not (
+            api.GetTokenInformation(c_void_p(_OWN_TOKEN), _TOKEN_USER, user, ctypes.sizeof(user), byref(size))
+            and api.ConvertSidToStringSidW(c_void_p(user[0]), byref(name))
+            and parse(f"D:P(A;;FA;;;{name.value})", 1, byref(rights), None)
+        ):
+            raise ctypes.WinError()
+        return (c_void_p * 3)(3 * ctypes.sizeof(rights), rights, None)
 
     def _suspended(thread: int) -> bool:
         import ctypes
