@@ -72,7 +72,8 @@ def _converted(value: Any, taken: Any) -> str:
 @functools.lru_cache(maxsize=256)
 def _adapter(cls: type, name: str) -> TypeAdapter[Any]:
     # In a tuple, because a model or a dataclass by itself takes no configuration.
-    return TypeAdapter(GenericAlias(tuple, _declared(cls, name)), config=ConfigDict(arbitrary_types_allowed=True))
+    wrapped: Any = GenericAlias(tuple, _declared(cls, name))
+    return TypeAdapter(wrapped, config=ConfigDict(arbitrary_types_allowed=True))
 
 
 def _declared(cls: type, name: str) -> Any:
