@@ -70,7 +70,7 @@ class World:
     """
 
     numbered = False
-    settings, names, max_payload = Settings(), Names(None), 1 << 20
+    settings, names, max_payload, server_life = Settings(), Names(None), 1 << 20, ""
 
     def __init__(self):
         self.stored, self.effects, self.truth, self.seen, self.attempt, self.moments = [], [], {}, [], 1, []
