@@ -160,7 +160,7 @@ class Proxy:
 async def through_proxy(server, settings):
     """A proxy, and a connection that goes through it."""
     async with Proxy(server.target) as proxy:
-        connection = await connect(dataclasses.replace(server.target, url=proxy.url), settings)
+        connection = await connect(dataclasses.replace(server.target, url=proxy.url, lease=None), settings)
         try:
             yield proxy, connection
         finally:
