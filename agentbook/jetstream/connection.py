@@ -40,6 +40,7 @@ from agentbook.jetstream.outages import Outages, is_patient
 from agentbook.jetstream.reading import Delivery, Puller, follow
 from agentbook.jetstream.refusals import (
     CONSUMER_NOT_FOUND,
+    MEND_SERVER,
     NO_MESSAGE,
     NOT_ENABLED,
     Ack,
@@ -520,7 +521,7 @@ async def check_server(info: Mapping[str, object], api: Api, url: str) -> None:
     except PermissionDenied as denied:
         raise ServerError(f"the server at {url}: {denied}; grant it $JS.> and _INBOX.>") from None
     except Undecided as undecided:
-        raise ServerError(f"JetStream at {url} does not answer: {undecided}") from None
+        raise ServerError(f"JetStream at {url} does not answer ({undecided}): {MEND_SERVER}") from None
 
 
 async def _ask(api: Api, *, elects: bool) -> None:
