@@ -143,6 +143,7 @@ class Transport:
         if target.url.startswith("ws"):
             speak_websockets()
         self.target = target
+        self._leased = target.lease and target.lease.target
         try:
             await self._client.connect(
                 target.servers,
@@ -301,8 +302,8 @@ class Transport:
             return
         log.debug("nats: %s", error)
         self.login_refused = "authorization" in str(error).lower()
-        if (lease := self.target.lease) is not None and lease.target != self.target and not self.closed:
-            self.target = lease.target  # Another program has taken the server's port.
+        if (lease := self.target.lease) is not None and lease.target != self._leased and not self.closed:
+            self.target = self._leased = lease.target  # Another program has taken the server's port.
             self._client.set_server_pool(self.target.servers)
         self._on_error(str(error))
 
