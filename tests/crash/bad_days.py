@@ -126,7 +126,9 @@ def _start_scripts(day: Day, site: Site, ends: ExitStack) -> dict[str, int]:
     for place, name in enumerate(("script", "second")[: day.scripts]):
         numbers = [str(number) for number in range(day.runs) if number * day.scripts // day.runs == place]
         command = [sys.executable, "-m", "agents.shop", *numbers]
-        script = ends.enter_context(subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=sys.stderr))
+        # Linux shares a busy processor out by sessions.
+        script = subprocess.Popen(command, env=variables, stdin=subprocess.PIPE, stdout=2, start_new_session=True)
+        ends.enter_context(script)
         ends.callback(script.kill)
         pids[name] = script.pid
     return pids
@@ -206,8 +208,7 @@ def _line(day: Day, outcome: Outcome) -> str:
     return _row(day, (getattr(outcome, name) for name in _COLUMNS), "WRONG" if outcome.wrong else "right")
 
 
-def _play_and_tell(day: Day) -> Outcome:
-    folder = Path(tempfile.mkdtemp(prefix="bad-day."))
+def _play_and_tell(day: Day, folder: Path) -> Outcome:
     outcome = play(day, folder)
     if outcome.wrong:
         (folder / "wrong").write_text("\n".join(outcome.wrong))
@@ -223,7 +224,7 @@ def main() -> int:
     """A line for each day when it is over, and a table at the end; 1 if anything is wrong."""
     parser = argparse.ArgumentParser(prog="make bad-days", description=__doc__)
     parser.add_argument("words", nargs="*", help="only the days with all these in their names: disk-full 40s")
-    parser.add_argument("--stagger", type=float, default=8.0, help="seconds between the beginnings of two days")
+    parser.add_argument("--stagger", type=float, default=6.0, help="seconds between two beginnings, at least")
     parser.add_argument("--short", action="store_true", help="ten runs; outages and deadlines are a fifth as long")
     parser.add_argument("--day", type=json.loads, help=argparse.SUPPRESS)
     given = parser.parse_args()
@@ -244,8 +245,12 @@ def main() -> int:
     played = {}
     with ThreadPoolExecutor(len(DAYS)) as pool:
         for day in sorted(days, key=lambda day: -day.seconds):
-            played[day] = pool.submit(_play_and_tell, day)
+            folder = Path(tempfile.mkdtemp(prefix="bad-day."))
+            played[day] = pool.submit(_play_and_tell, day, folder)
             time.sleep(given.stagger)
+            # Only once this one sleeps: on a busy machine the beginnings would pile up.
+            while not (played[day].done() or (folder / "struck").exists()):
+                time.sleep(0.2)
     print("", _row("", _COLUMNS), *(_line(day, played[day].result()) for day in days), sep="\n")
     wrong = sum(bool(each.result().wrong) for each in played.values())
     print(f"{len(days) - wrong} days right, {wrong} wrong")

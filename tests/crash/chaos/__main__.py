@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import random
 import shutil
 import subprocess
@@ -42,6 +43,9 @@ def main() -> int:
         given.seed, given.runs, given.minutes * 60, given.parallel, given.cluster,
         bad_days=() if given.cluster else _possible(given.bad_days), longest=given.longest, pace=given.pace,
     )  # fmt: skip
+    # The members say much while they are struck: that goes to a file, and only this process's errors are shown.
+    sys.stderr = os.fdopen(os.dup(2), "w", buffering=1)
+    os.dup2(os.open(given.folder / "fleet.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600), 2)
     report = storm(weather, given.folder)
     print(report.line(), flush=True)
     return 1 if report.violations else 0
