@@ -91,7 +91,7 @@ programs: setup
 bad-days: setup
 	cd tests && ../$(BIN)/python -m crash.bad_days $(ARGS)
 
-# For longer than in the suite, and with bad days. SEED repeats a schedule; PACE is runs a minute, at most;
+# For longer than in the suite, and with bad days. SEED repeats a schedule; PACE is runs a minute, roughly;
 # CLUSTER=1 is three servers and three replicas.
 PACE ?= 0
 SEED ?=

@@ -17,7 +17,7 @@ DAYS = [
     short("disk-read-only"),
     short("disk-gone"),
     short("server-gone", scripts=2),
-    short("network-silent"),
+    short("network-cut"),
     short("stopped", woken=("script", "supervisor", "server")),
 ]
 

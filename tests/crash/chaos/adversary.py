@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import random
 import shutil
 import subprocess
@@ -77,9 +76,10 @@ class Adversary(threading.Thread):
                     break
                 with self._log.open("a") as log:
                     log.write(f"{time.time():.3f} {number} at record {self._written}: {blow}\n")
-                self._times.blow = math.inf
+                self._times.blow = time.monotonic() + self._weather.longest + _OVERDUE
                 if self._weather.bad_days and (number + 1) % _BLOWS_A_DAY == 0:
-                    self._times.bad_day = math.inf
+                    self._times.bad_day, self._times.next_batch = self._times.blow, 0.0
+                    time.sleep(0.5 + 1.5 * blow.share)  # into the middle of that batch
                     self._bad_day(*next(days))
                     self._times.bad_day = time.monotonic()
                 else:
@@ -203,6 +203,7 @@ class Adversary(threading.Thread):
         settings, ledger = replace(site.settings, dir=self._folder / "copy"), self._folder / "copy" / "ledger"
         with stopped(*site.pids().values()):
             subprocess.run(["cp", "-a", site.settings.dir, settings.dir], check=True)
+        ledger.touch()
         with (
             crashlab.holder(*stormy.SERVED, settings=settings, environment={"FLEET_LEDGER": str(ledger)}),
             open_book(settings=settings) as copy,
@@ -211,8 +212,9 @@ class Adversary(threading.Thread):
             for info in copy.runs("completed", limit=3):
                 copy.purge(info.id)
             time.sleep(4 * self._weather.ack_wait)
-        if ledger.exists():
-            self._report.violated(f"a copy went on unasked: {ledger.read_text().splitlines()}")
+            went_on = [info.id for info in copy.runs() if info.ended is None and info.status != "halted"]
+        if went_on := went_on + ledger.read_text().splitlines():
+            self._report.violated(f"a copy went on unasked: {went_on}")
         embedded.down(settings, force=True)
         shutil.rmtree(settings.dir)
 

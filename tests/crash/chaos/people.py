@@ -93,7 +93,6 @@ class People:
         self._ledger = Ledger(folder / "ledger", report)
         self._report = report
         self._begun = 0
-        self._next_batch = 0.0
         self._asked: dict[tuple[str, str, str], float] = {}
         self.casts: dict[str, Cast] = {}
         self.kept: list[str] = []
@@ -102,9 +101,10 @@ class People:
     def begin(self) -> None:
         """Begin runs until as many are under way as may be. At a pace they come in batches: a blow shall meet many."""
         if self._weather.pace:
-            if time.monotonic() < self._next_batch:
+            if time.monotonic() < self._times.next_batch:
                 return
-            self._next_batch = time.monotonic() + 60 * (self._weather.parallel - len(self.casts)) / self._weather.pace
+            batch = self._weather.parallel - len(self.casts)
+            self._times.next_batch = time.monotonic() + 60 * batch / self._weather.pace
         while len(self.casts) < self._weather.parallel and not self.all_begun:
             cast = cast_of(self._weather.seed, self._begun)
             what = stormy.KINDS[cast.kind]

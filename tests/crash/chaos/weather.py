@@ -19,7 +19,7 @@ class Weather:
         ack_wait: seconds after which a task of a holder that stands still goes to another.
         bad_days: the kinds of bad days that come between the blows; the server is a folder's embedded one then.
         longest: seconds of the longest bad day. The default is over every deadline, and the server's memory of ids.
-        pace: runs begun in a minute, at most; 0 for no limit. Blows follow records, so they slow down with it.
+        pace: runs begun in a minute, roughly; 0 for no limit. Blows follow records, so they slow down with it.
     """
 
     seed: int
@@ -38,13 +38,15 @@ class Times:
     """What the adversary and the people know of each other, by the steady clock.
 
     Attributes:
-        blow, bad_day: when the last one was over; infinite while it lasts. A bad day is a blow too.
+        blow, bad_day: when the last one was over; while it lasts, when it must be. A bad day is a blow too.
         oldest_run: when the oldest run under way was begun; None if there is none.
+        next_batch: when runs are begun next, at a pace.
     """
 
     blow: float = field(default_factory=time.monotonic)
     bad_day: float = 0.0
     oldest_run: float | None = None
+    next_batch: float = 0.0
 
 
 @dataclass(slots=True)
