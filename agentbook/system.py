@@ -211,7 +211,8 @@ def start_child(command: Sequence[str], *, locks: Sequence[int] = (), **options:
         import ctypes
 
         options["preexec_fn"] = functools.partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, signal.SIGTERM)
-    return subprocess.Popen(command, text=False, start_new_session=True, pass_fds=locks, **options)  # noqa: S603 - the caller answers for the command
+    child: subprocess.Popen[Any] = subprocess.Popen(command, start_new_session=True, pass_fds=locks, **options)  # noqa: S603 - the caller answers for the command
+    return child
 
 
 if sys.platform == "win32":
