@@ -40,6 +40,7 @@ AT_ONCE = 1000
 
 _SETTLED_SECONDS = 60.0
 _LATE_SECONDS = 30.0
+_OVERSLEPT_SECONDS = 5.0
 
 Happened = Callable[[StepEvent | Wake], Awaitable[None]]
 
@@ -124,7 +125,11 @@ class Reconciler:
         elif step.status == "halted" and age > self.settled:
             await self._see_to_halt(snapshot, name, step)
         for wake in timers_of(snapshot, name, step, earlier=True):
-            if _seconds_since(wake.until, self._by_their_clock(now)) > self.late:
+            overdue = _seconds_since(wake.until, self._by_their_clock(now))
+            if overdue > _OVERSLEPT_SECONDS:
+                # Perhaps before this process began: nothing else would tell it so.
+                self.connection.server_clock.has_leapt = True
+            if overdue > self.late:
                 await self.happened(wake)
                 self.counts["late"] += 1
             else:

@@ -37,7 +37,7 @@ class Day:
 
     Attributes:
         outage: one of the `OUTAGES`, or ``stopped``: every process stands still.
-        woken: the order in which they go on then.
+        woken: the order in which they go on then, `gap` seconds apart.
         scripts: processes that serve the same code; each starts its share of the runs.
         deadline: seconds of the settings `append_deadline` and `ack_wait`.
         patience: seconds without a payment or an end, outside the outage, after which the runs count as stuck.
@@ -47,6 +47,7 @@ class Day:
     seconds: float
     kill_supervisor: bool = False
     woken: tuple[str, ...] = ()
+    gap: float = 2.0
     scripts: int = 1
     runs: int = 50
     deadline: float = 30.0
@@ -145,7 +146,7 @@ def _live_through(day: Day, site: Site) -> Outcome:
         assert _comes(lambda: held <= set(_noted("paid")), day.patience), f"not gone on: {_noted('ended')}"
         print(time.strftime("%F %T"), "the outage begins", pids, file=sys.stderr)
         if day.outage == "stopped":
-            with outages.stopped(*(pids[name] for name in day.woken), gap=day.deadline / 15):
+            with outages.stopped(*(pids[name] for name in day.woken), gap=day.gap):
                 Path("struck").touch()
                 time.sleep(day.seconds)
         else:

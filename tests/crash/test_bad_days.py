@@ -18,7 +18,7 @@ DAYS = [
     short("disk-gone"),
     short("server-gone", scripts=2),
     short("network-cut"),
-    short("stopped", woken=("script", "supervisor", "server")),
+    short("stopped", seconds=2, woken=("script", "supervisor", "server"), gap=4),
 ]
 
 

@@ -143,6 +143,20 @@ def test_a_timeout_that_was_put_off_comes_all_the_same(place, jump):
 
 @pytest.mark.parametrize("suspend", [HOUR])
 @cell
+def test_a_book_that_is_opened_after_a_suspend_learns_of_it_from_a_late_timer(place, suspend):
+    with own_server(place) as server:
+        with agentbook.open(server.target.url, settings=place.settings) as book:
+            book.start(naps, suspend / 2)
+            timers = book.connection.names.subject("timer", ">")
+            wait_until(lambda: book.service.call(book.connection.count, "SLEEP_TIMERS", timers))
+        set_clock(server.pid, suspend)
+        with agentbook.open(server.target.url, settings=place.settings) as book:
+            book.service.call(book.engine.reconciler.look, book.connection.clock.now())
+            book.start(naps, 1).wait(20)
+
+
+@pytest.mark.parametrize("suspend", [HOUR])
+@cell
 def test_sleeps_end_in_time_after_a_suspend(place, suspend):
     with own_server(place) as server, agentbook.open(server.target.url, settings=place.settings) as book:
         runs = [book.start(naps, seconds) for seconds in (suspend / 2, suspend + 2, 2 * suspend)]

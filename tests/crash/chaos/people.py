@@ -24,8 +24,8 @@ from agentbook.journal.records import Claim, Record, StepAttempt, StepError, Ste
 from agentbook.runs import storage
 from agentbook.runs.pending import Waiting, waiting_in
 
-STUCK = 180.0
-"""Seconds without a blow after which a run that has not ended never will. It needs two or three."""
+STUCK = 240.0
+"""Seconds without a blow after which a run that has not ended never will. Two lost timers can take 180."""
 
 
 class Ledger:
