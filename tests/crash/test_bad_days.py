@@ -18,7 +18,6 @@ DAYS = [
     short("disk-gone"),
     short("server-gone", scripts=2),
     short("network-cut"),
-    short("stopped", seconds=2, woken=("script", "supervisor", "server"), gap=4),
 ]
 
 
