@@ -310,6 +310,8 @@ def _scalar_to_stored(value: Any, part: Part) -> Fields:
     elif dtype.kind in "SU":
         # numpy's own `str` and `item` drop NULs at the end.
         item = bytes(value) if dtype.kind == "S" else str.__str__(value)
+    elif dtype.char in "gG":  # On Windows and Apple's chips it is no wider than a float, yet its `item` is itself.
+        raise Unstorable("a numpy longdouble has no stored form; convert it with .astype(…)")
     else:
         item = value.item()
     return {TAG: "numpy.scalar", "dtype": dtype.str, "value": part(item, "")}
