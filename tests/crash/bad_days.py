@@ -230,6 +230,7 @@ def main() -> int:
     parser.add_argument("--day", type=json.loads, help=argparse.SUPPRESS)
     given = parser.parse_args()
     if given.day:
+        outages.switch_loopback_on()
         day = Day(**given.day)
         with Site(Path.cwd(), Settings(ack_wait=day.deadline)) as site:
             print(json.dumps(asdict(_live_through(day, site))), flush=True)

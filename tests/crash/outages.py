@@ -57,6 +57,13 @@ def is_isolated() -> bool:
     return _ISOLATED in os.environ
 
 
+def switch_loopback_on() -> None:
+    """The first thing for an `isolated` process to do: its network begins without."""
+    if is_isolated():
+        with socket.socket() as any_socket:
+            fcntl.ioctl(any_socket, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
+
+
 def say_disk_skipped() -> None:
     """Say that the outages of the disk are left out; or fail, if `AGENTBOOK_REQUIRE` names root."""
     if "root" in os.environ.get("AGENTBOOK_REQUIRE", "").replace(",", " ").split():
@@ -220,8 +227,6 @@ class Site(ExitStack):
         self.settings = replace(settings, dir=folder / "disk" / "book")
         (folder / "disk").mkdir()
         if is_isolated():
-            with socket.socket() as any_socket:
-                fcntl.ioctl(any_socket, _SIOCSIFFLAGS, struct.pack("16sH22x", b"lo", _IFF_UP))
             self.disk = Disk(folder / "disk")
         self.callback(embedded.down, self.settings, force=True)
         self.callback(self._keep_log)

@@ -38,6 +38,7 @@ def main() -> int:
         if not (code or given.keep):
             shutil.rmtree(folder)
         return code
+    outages.switch_loopback_on()
     print(f"chaos: seed {given.seed}{', three servers' if given.cluster else ''}, in {given.folder}", flush=True)
     weather = Weather(
         given.seed, given.runs, given.minutes * 60, given.parallel, given.cluster,
