@@ -82,6 +82,8 @@ class TurnSpan:
         span: the one that is open now.
     """
 
+    __slots__ = ("span",)
+
     def __init__(self) -> None:
         self.span: Span = INVALID_SPAN
 

@@ -75,6 +75,8 @@ class CodeTimers:
         changed: called when one has fired, or was cancelled.
     """
 
+    __slots__ = ("_armed", "_clock", "_held", "_loop", "changed", "expired")
+
     def __init__(self, clock: Clock) -> None:
         self.expired: Callable[[CodeTimer], object] = CodeTimer.fire
         self.changed: Callable[[], object] = lambda: None

@@ -575,6 +575,8 @@ class WorkflowContext:
                 await self._waits.give_up_again(calls[0].name, whole=whole)
             while True:
                 ends = await run()
+                if len(ends) == 1 and ends[0].record is not None:
+                    break
                 parallel.failures(ends)
                 if not parallel.halts(ends):
                     break

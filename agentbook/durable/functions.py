@@ -21,6 +21,7 @@ from types import MappingProxyType
 from typing import NamedTuple, Protocol, cast, get_args, runtime_checkable
 
 from pydantic import JsonValue
+from pydantic_core import to_json
 
 from agentbook import codec
 from agentbook.durable.held_values import has_stored_form, held_by
@@ -230,6 +231,10 @@ def _told_apart_by(
     firm: dict[str, object], args: tuple[object, ...], kwargs: Mapping[str, object]
 ) -> tuple[str, str, list[object], JsonValue]:
     """Return what tells a call from others of its name: see `digest`, `plain`, `loose` and `typed` of `StepCall`."""
+    if not firm and not kwargs and all(map(_is_simple, args)):
+        # As below, but quicker: every step pays it, also in a replay.
+        digest = hashlib.sha256(to_json((args, {}))).hexdigest()
+        return digest, digest, [], None
     given: object = [list(args), dict(kwargs)]
     try:
         stored = codec.encode(given, "arguments")
@@ -245,6 +250,13 @@ def _told_apart_by(
         stored = codec.encode(given, "arguments")
         digest = codec.digest(stored)
     return digest, plain, unstored, None if stored is given else stored
+
+
+def _is_simple(value: object) -> bool:
+    """True if every writer of JSON spells it as `codec.canonical` does."""
+    if type(value) is str:
+        return value.isascii() and value.isprintable()
+    return type(value) is int and value.bit_length() < 53
 
 
 def _text(value: object) -> str:
@@ -265,10 +277,12 @@ def qualified(function: Callable[..., object]) -> str:
 def identity(function: Callable[..., object]) -> str:
     """Return what tells a function from others: its name, and of a lambda, which has none, its code."""
     name = qualified(function)
+    if "<lambda>" not in name:
+        return name
     while isinstance(function, functools.partial):
         function = cast("Callable[..., object]", function.func)
     code = getattr(function, "__code__", None)
-    if code is None or "<lambda>" not in name:
+    if code is None:
         return name
     constants = [each for each in code.co_consts if not isinstance(each, types.CodeType)]
     return f"{name} {hashlib.sha256(repr((code.co_code, code.co_names, constants)).encode()).hexdigest()[:8]}"
@@ -285,6 +299,8 @@ async def call(function: Function, args: Sequence[object], kwargs: Mapping[str, 
 
 def returns(function: Function) -> object:
     """The annotation of what a function returns; None if there is none that can be read here."""
+    if type(function) is types.FunctionType:
+        return _returns(function)
     plain = _plain(function)
     return _returns(plain if inspect.isroutine(plain) else type(plain).__call__)
 

@@ -128,6 +128,8 @@ class Branch:
 class Times:
     """The recorded calls of one kind, by what code asks for, and the names that the journal has for them."""
 
+    __slots__ = ("_names", "_taken")
+
     def __init__(self, recorded: Iterable[tuple[str, str, str | None]]) -> None:
         """Of a journal.
 
@@ -185,7 +187,7 @@ class code_of:  # noqa: N801 - used as a function
 
 
 def library(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
-    """TimeMark a method that a run's code calls, and that is not its code: tasks and timers in it are no branch's."""
+    """Mark a method that a run's code calls, and that is not its code: tasks and timers in it are no branch's."""
 
     @functools.wraps(method)
     async def call(*args: P.args, **kwargs: P.kwargs) -> T:
@@ -263,6 +265,12 @@ class Pass:
         work: of each step that it has asked for, by its name in the journal: its function, and its loose values.
     """
 
+    __slots__ = (
+        "_began", "_born", "_cell", "_clock", "_errors", "_fired", "_given", "_giving", "_left", "_loose", "_marks",
+        "_moves", "_tried", "_waiting", "_within", "alive", "given_up", "now", "over", "root", "since", "timers",
+        "unasked", "work",
+    )  # fmt: skip
+
     def __init__(
         self, recorded: Iterable[int] = (), unasked: Mapping[str, tuple[int, ...]] | None = None, *, since: int = 0,
         fired: Mapping[str, int] | None = None, clock: Clock | None = None, began: datetime | None = None,
@@ -286,11 +294,11 @@ class Pass:
         self.root = self.alive[()] = Branch(self)
         self.now = began or clock.now()
         self.timers = CodeTimers(clock)
-        self.given_up: list[GivenUp] = []
+        self.given_up: tuple[GivenUp, ...] = ()
         self.work: dict[str, tuple[str, Hashable]] = {}
         self._clock = clock
         self._began, self._born = clock.now(), time.monotonic()
-        self._marks = sorted(marks)
+        self._marks = tuple(sorted(marks))
         self._tried = max(tried or self.now, self._marks[0].at if self._marks else self.now)
         self._fired = dict(fired or {})
         self._within: dict[str, Branch] = {}
@@ -299,13 +307,15 @@ class Pass:
         self._given: dict[int, None] = {}
         self._errors: list[tuple[int, Branch]] = []
         self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._loose: LooseValues | None = None
         self._moves = 0
         self._giving: asyncio.Task[None] | None = None
 
-    @functools.cached_property
+    @property
     def loose(self) -> LooseValues:
         """Tells apart what its calls bring along, and the journal does not know them by."""
-        return LooseValues(in_cell=self._cell is not None)
+        self._loose = self._loose or LooseValues(in_cell=self._cell is not None)
+        return self._loose
 
     @property
     def age(self) -> float:

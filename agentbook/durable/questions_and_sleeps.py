@@ -40,6 +40,11 @@ _GRACE = 1.0
 class QuestionsAndSleeps:
     """The questions and sleeps of one `WorkflowContext`."""
 
+    __slots__ = (
+        "_asker", "_askers", "_checks", "_context", "_journal", "_made_timers", "_named", "_pausing", "_questions",
+        "_writing",
+    )  # fmt: skip
+
     def __init__(
         self, journal: Journal, named: NamedRecords, context: ExecutionContext, pausing: PauseCoordinator,
         checks: UsageChecks, asker: Callable[[], tuple[Pass, Branch]],
@@ -60,12 +65,18 @@ class QuestionsAndSleeps:
             (each.id, each.asked or each.id, waits.question_digest(each.prompt, each.schema_))
             for each in facts.questions.values()
         )
-        self._timers = Times(
-            (each.name, each.asked or each.name, str(each.branch) if each.v > 1 else None)
-            for each in facts.timers.values()
-        )
+        self._made_timers: Times | None = None
         self._askers: Counter[str] = Counter()
         self._writing: dict[str, asyncio.Task[object]] = {}
+
+    @property
+    def _timers(self) -> Times:
+        # Made for the runs that sleep.
+        self._made_timers = self._made_timers or Times(
+            (each.name, each.asked or each.name, str(each.branch) if each.v > 1 else None)
+            for each in self._named.facts.timers.values()
+        )
+        return self._made_timers
 
     async def ask(self, name: str, prompt: str, schema: object) -> object:
         """As `WorkflowContext.ask`."""
@@ -240,12 +251,12 @@ class QuestionsAndSleeps:
     def give_up(self, now: Pass, branch: Branch, name: str) -> None:
         """Note that a call of a cell was cancelled. Until something stands on that, the cell may be run anew."""
         if self._context.waiting == "in_place":
-            now.given_up.append(GivenUp(name, branch, now.age))
+            now.given_up += (GivenUp(name, branch, now.age),)
 
     async def stand(self, now: Pass, branch: Branch) -> None:
         """Record what a cell has given up, and close its questions: what is done now stands on that."""
         known = [each for each in now.given_up if branch.knows(each.branch)]
-        now.given_up = [each for each in now.given_up if each not in known]
+        now.given_up = tuple(each for each in now.given_up if each not in known)
         for name, _, waited in known:
             if self._patience(name) is None and name not in self._named.facts.answers:
                 await self._named.store_fired(code=f"around {name}", waited=waited)

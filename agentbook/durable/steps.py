@@ -71,6 +71,8 @@ class Steps:
         in_flight: the steps whose functions run now, by name.
     """
 
+    __slots__ = ("_classes", "_context", "_detach", "_journal", "_named", "_on_end", "_times", "in_flight")
+
     def __init__(
         self, journal: Journal, named: NamedRecords, context: ExecutionContext, on_end: Callable[[], None]
     ) -> None:
@@ -97,12 +99,13 @@ class Steps:
 
     def learn_names(self) -> None:
         """Learn from the journal which steps there are, and by what code asks for them."""
-        steps = ((name, step) for name, step in self.facts.steps.items() if step.saga != name)
+        steps = self.facts.steps
         # Equal calls are numbered in their order: charge, charge·2. Records do not tell: one may be tried again.
-        recorded = sorted(steps, key=lambda each: (len(each[0]), each[0]))
-        self._times = Times((name, step.asked, step.args) for name, step in recorded)
+        recorded = [(name, step) for name in sorted(sorted(steps), key=len) if (step := steps[name]).saga != name]
+        self._times = Times([(name, step.asked, step.args) for name, step in recorded])
         for _, step in recorded:
-            self._learn_classes(step.asked, step.classes)
+            if classes := step.classes:
+                self._learn_classes(step.asked, classes)
 
     def _learn_classes(self, asked: str, classes: Classes) -> None:
         if classes and classes not in self._classes.setdefault(asked, []):
@@ -137,6 +140,8 @@ class Steps:
         call, classes = (call, None) if call.typed is None else self._as_recorded(call)
         function = identity(call.function)
         call, name = self._name(call, now, branch, (function, now.loose.key(call.loose) if call.loose else ()))
+        if name == call.name and (step := self.facts.steps.get(name)) is not None and step.value is not None:
+            return call  # nothing will be written of it
         told = told_of(name, call.asked, branch)
         told["args"] = call.digest
         if classes:

@@ -58,6 +58,11 @@ class PauseCoordinator:
         slot: of a tool call, its place among those that may run at once: it is free while the call waits.
     """
 
+    __slots__ = (
+        "_blocked", "_calls", "_closed", "_in_flight", "_nested_halts", "_outer", "_pausing", "_signal", "_timers",
+        "_waits", "_watching", "journal", "slot",
+    )  # fmt: skip
+
     def __init__(
         self, journal: Journal, in_flight: Collection[str] = (), timers: CodeTimers | None = None,
         outer: PauseCoordinator | None = None,
@@ -503,6 +508,8 @@ def answer_value(answer: Answer, schema: object) -> object:
 
 class UsageChecks:
     """The checks that refuse a call of a run before anything is written."""
+
+    __slots__ = ("_context", "_journal")
 
     def __init__(self, journal: Journal, context: ExecutionContext) -> None:
         self._journal = journal

@@ -11,7 +11,6 @@ them into an error that says what to do.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import NamedTuple, cast
 
 from agentbook.jetstream.messages import decode_headers
@@ -55,8 +54,7 @@ class Ack(NamedTuple):
     duplicate: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Stored:
+class Stored(NamedTuple):
     """A message as a stream holds it.
 
     Attributes:

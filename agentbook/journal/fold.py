@@ -145,7 +145,7 @@ class Fold:
         self.bytes_since += size
         self.bytes_since_memo += size + _READ_OVERHEAD
         self.claims_in_row = self._claims_in_row(record)
-        resumed = isinstance(self.closed_by, Pause) and self.closed_by.reason == "parked"
+        resumed = type(self.closed_by) is Pause and self.closed_by.reason == "parked"
         if record.kind in FENCING:
             self.fence = record.claim
             if not isinstance(record, Resolution | StepRuling):
@@ -157,6 +157,8 @@ class Fold:
             self.intents = {}
         past = self.attempt(record.attempt)
         match record:
+            case _ if record.kind in ("step.attempt", "step.value"):
+                self.facts.add(record)  # most records, and each class that does not match takes its time
             case Claim():
                 if self.holder is not None and record.attempt > self.holder.attempt:
                     self.facts.tried, resumed = record.seq, True
@@ -202,9 +204,9 @@ class Fold:
 
     def _claims_in_row(self, record: Record) -> int:
         """Return the length of the row of claims that this record ends. Any progress of a holder breaks the row."""
-        if isinstance(record, FailedRequest):
+        if type(record) is FailedRequest:
             return self.claims_in_row  # a request in vain is no progress
-        if not isinstance(record, Claim):
+        if type(record) is not Claim:
             return 0
         # A person's takeover begins a new row. Only with its first claim: if its own holders die, that counts.
         taken_over = record.forced and (self.holder is None or self.holder.dispatch != record.dispatch)

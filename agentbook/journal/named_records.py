@@ -43,6 +43,8 @@ class NamedRecords:
         writer: the claim's writer.
     """
 
+    __slots__ = ("_once", "writer")
+
     def __init__(self, writer: Writer) -> None:
         self.writer = writer
         # Held from looking for a name until its record is written, so that two tasks do not both write it.

@@ -7,8 +7,7 @@ run cannot go on safely (`JournalTruncated`): an empty journal would make every 
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
-from typing import cast
+from typing import Generic, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from pydantic_core import from_json
@@ -25,6 +24,7 @@ from agentbook.journal.records import (
     Answer,
     Claim,
     Commit,
+    Pause,
     Purged,
     Record,
     Resolution,
@@ -33,6 +33,9 @@ from agentbook.journal.records import (
     StepValue,
     decode,
 )
+
+K = TypeVar("K")
+V = TypeVar("V")
 
 _LOST = "It cannot be resumed safely: restore a backup, or see what it has done and start it under another id."
 _LONG = 50  # steps and questions
@@ -44,33 +47,54 @@ _AT_ONCE = 500
 """Records that are worked on before the loop's other tasks have their turn."""
 
 _CACHED_FOLDS = 256
+_CACHED_WAITING = 32
 _KEPT = (Commit, StepValue, StepError, Answer, Resolution)
 """Records whose values matter after their iteration has ended."""
 
 
-class FoldCache:
-    """The folds this worker's own commits and pauses left, by step; the oldest go first.
+class RunCache(Generic[K, V]):
+    """Something of each run that was here lately; the oldest go first.
+
+    Runs that wait have a few places of their own: there may be thousands, and they must not push out those that work.
+    """
+
+    def __init__(self, size: int) -> None:
+        self._size = size
+        self._working: dict[K, V] = {}
+        self._waiting: dict[K, V] = {}
+
+    def __contains__(self, key: K) -> bool:
+        return key in self._working or key in self._waiting
+
+    def put(self, key: K, value: V, *, waits: bool) -> None:
+        """Keep a value in place of the one before."""
+        self.pop(key)
+        kept, size = (self._waiting, _CACHED_WAITING) if waits else (self._working, self._size)
+        kept[key] = value
+        if len(kept) > size:
+            del kept[next(iter(kept))]
+
+    def pop(self, key: K) -> V | None:
+        """Take a value out; None if it is not here."""
+        return self._working.pop(key) if key in self._working else self._waiting.pop(key, None)
+
+
+class FoldCache(RunCache[tuple[str, str], Fold]):
+    """The folds this worker's own commits and pauses left, by step.
 
     One is used only if the journal's tail is still the record it ends at.
     """
 
     def __init__(self, size: int = _CACHED_FOLDS) -> None:
-        self._size = size
-        self._folds: OrderedDict[tuple[str, str], Fold] = OrderedDict()
+        super().__init__(size)
 
     def keep(self, run: str, step: str, fold: Fold) -> None:
         """Keep a fold whose writer has written its last record."""
-        self._folds[run, step] = fold
-        self._folds.move_to_end((run, step))
-        while len(self._folds) > self._size:
-            self._folds.popitem(last=False)
-
-    def __contains__(self, key: tuple[str, str]) -> bool:
-        return key in self._folds
+        self.put((run, step), fold, waits=isinstance(fold.closed_by, Pause))
 
     def take(self, run: str, step: str, tail: int) -> Fold | None:
         """The fold up to `tail`, if it is here; it is handed over, not shared."""
-        fold = self._folds.pop((run, step), None)
+        fold = self.pop((run, step))
         return fold if fold is not None and fold.upto == tail else None
 
 
@@ -224,7 +248,7 @@ async def _from_head(connection: Connection, subject: str, run: str, tail: Store
 async def _add(connection: Connection, fold: Fold, stored: list[Stored], before: Record | None = None) -> None:
     """Fold records, with the large values of those that still matter."""
     records = await _decoded(stored)
-    commits = [record for record in records if isinstance(record, Commit) and record.advancing]
+    commits = [record for record in records if record.kind == "commit" and record.advancing]
     last = commits[-1] if commits else None
     full = (last.snapshot or last.seq) if last is not None else 0
     done = last.iteration if last is not None else -1
@@ -232,7 +256,7 @@ async def _add(connection: Connection, fold: Fold, stored: list[Stored], before:
         if record.n and before is not None and (before.claim, before.n + 1) != (record.claim, record.n):
             raise JournalTruncated(f"records of run {record.run} are missing before record {record.seq}. {_LOST}")
         before = record
-        if isinstance(record, Commit) and record.seq < full:
+        if record.seq < full and isinstance(record, Commit):
             # A later full state stands for it.
             record = record.model_copy(update={"state": None, "snapshot": None})
         elif b'"$blob"' in message.data and (

@@ -36,6 +36,10 @@ def timestamp(instant: datetime) -> str:
     return instant.isoformat(timespec="milliseconds").removesuffix("+00:00") + "Z"
 
 
+def _no_numbers() -> list[int]:
+    return []  # calling `list[int]` takes ten times as long, for each record
+
+
 class Part(BaseModel, frozen=True):
     """A piece of a record."""
 
@@ -269,7 +273,7 @@ class _Named(Envelope, frozen=True):
     of_2: ClassVar[frozenset[str]] = frozenset({"asked", "branch", "after", "raised", "classes"})
 
     asked: str | None = None
-    branch: list[int] = Field(default_factory=list[int])
+    branch: list[int] = Field(default_factory=_no_numbers)
     classes: dict[str, list[str]] | None = None
 
 
@@ -287,7 +291,7 @@ class StepAttempt(_Named, frozen=True):
     name: str
     replay: Replay
     args: str
-    after: list[int] = Field(default_factory=list[int])
+    after: list[int] = Field(default_factory=_no_numbers)
     function: str | None = None
     child: str | None = None
     saga: str | None = None
@@ -367,7 +371,7 @@ class Question(_Named, frozen=True):
     schema_: JsonValue = Field(alias="schema")
     digest: str | None = None
     until: str | None = None
-    after: list[int] = Field(default_factory=list[int])
+    after: list[int] = Field(default_factory=_no_numbers)
 
 
 class Answer(Envelope, frozen=True):

@@ -112,7 +112,7 @@ class Redactor:
         Raises:
             ConfigError: it holds one.
         """
-        if (marked := self.text(name)) != name:
+        if len(name) >= SHORTEST and (marked := self.text(name)) != name:
             raise ConfigError(f"the name {marked!r} holds a secret, and names are stored as they are: leave it out")
 
     def begun(self, text: str) -> int:

@@ -265,6 +265,8 @@ class AnswersFromInputs:
     Those of a sub-agent are given to its root, which is the run that waits for them.
     """
 
+    __slots__ = ("_connection", "_run", "_step")
+
     def __init__(self, connection: Connection, run: str, step: str) -> None:
         self._connection = connection
         root, _, below = run.partition("~")

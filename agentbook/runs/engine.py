@@ -20,6 +20,7 @@ from agentbook.failpoints import failpoint
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.reading import Delivery
 from agentbook.jetstream.streams import HISTORY, INPUTS, JOURNAL, TIMERS
+from agentbook.journal.reader import RunCache
 from agentbook.journal.records import Commit, Pause, timestamp
 from agentbook.journal.records import decode as decode_record
 from agentbook.runs import control, storage
@@ -80,7 +81,7 @@ class Engine:
         self._running = False
         self._trouble: BaseException | None = None
         self._consumers: list[Consumer] = []
-        self._known: dict[str, Versioned] = {}
+        self._known = RunCache[str, Versioned](_KNOWN)
         self.counts: Counter[str] = Counter()
         self.reconciler = Reconciler(connection, self._happened, settings.retention, Counter())
         if self._legacy:
@@ -273,7 +274,7 @@ class Engine:
         Args:
             again: whether another engine may have been at it, and have died between its save and the effects.
         """
-        known = self._known.pop(happened.run, None)
+        known = self._known.pop(happened.run)
         while True:
             current = known or await storage.load(self._connection, happened.run)
             if current is None:
@@ -317,9 +318,7 @@ class Engine:
     def keep(self, saved: Versioned) -> None:
         """Remember a run as this process has just saved it: its next event need not read it again."""
         if not saved.snapshot.ended:
-            self._known[saved.snapshot.run] = saved
-            if len(self._known) > _KNOWN:
-                del self._known[next(iter(self._known))]
+            self._known.put(saved.snapshot.run, saved, waits=saved.snapshot.status != "running")
 
     async def _too_late(self, arrival: Arrival, run: Versioned) -> None:
         """An input that was stored as its step ended does not stay queued; whoever sent it may have died."""

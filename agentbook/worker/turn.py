@@ -262,7 +262,7 @@ class Turn:
         fold = self._journal.writer.fold
         self._paused = fold.upto, fold.closed_by.reason if isinstance(fold.closed_by, Pause) else ""
         self._journal.rest()
-        self._task = replace(self._task, snapshot=_NO_RUN, results={})
+        self._task = replace(self._task, snapshot=_NO_RUN)
         self._observe, self._held_elsewhere, self._preview = _ignore, _nobody, None
 
     async def go_on(self, task: TurnTask, observe: Callable[[CallProgress], None]) -> bool:
@@ -308,13 +308,13 @@ class Turn:
 
     def _equip(self, journal: Journal) -> None:
         """Let the journal's calls be approved, and its tools ask, sleep and run steps."""
-        self._durable = context = self._execution_context()
+        self._durable = self._execution_context()
+        journal.answers = self._durable.answers
+        journal.inside = self._within_tool
 
-        def within_tool(key: str, name: str, declared: Replay) -> ToolContext:
-            return ToolContext(journal, context, key, name, declared)
-
-        journal.answers = context.answers
-        journal.inside = within_tool
+    def _within_tool(self, key: str, name: str, declared: Replay) -> ToolContext:
+        assert self._journal is not None, "a tool runs"
+        return ToolContext(self._journal, self._durable, key, name, declared)
 
     def _execution_context(self) -> ExecutionContext:
         marked = self._task.snapshot.steps[self.step].saga
@@ -503,6 +503,8 @@ def superseded(snapshot: RunSnapshot, step: str, request: JournalRequest, *, jou
 
 class SagaMark:
     """The mark in a run's snapshot that a step is within a saga: what ends the run must have it undone first."""
+
+    __slots__ = ("_connection", "_marked", "_moving", "_run", "_step")
 
     def __init__(self, connection: Connection, run: str, step: str, *, marked: bool) -> None:
         self._connection = connection

@@ -33,6 +33,12 @@ async def waits(ctx: agentbook.TaskContext) -> None:
         await ctx.complete()
 
 
+@agentbook.workflow("bench-asks")
+async def asks(run: agentbook.WorkflowContext, _: None) -> bool:
+    """Its code stands in memory while it waits, which that of `waits` does not."""
+    return await run.ask("go", "Go on?", bool)
+
+
 class Peer(peer.Peer):
     """As `peer.Peer`; without an address it brings up the embedded server of its folder."""
 
@@ -76,9 +82,10 @@ class Peer(peer.Peer):
         known.keep(run, "main", journal.writer.fold)
         return took
 
-    async def crowd(self, run: str, n: int) -> dict[str, object]:
+    async def crowd(self, run: str, n: int, code: bool = False) -> dict[str, object]:
         """Start runs that wait."""
-        runs = [await asyncio.to_thread(self._book.start, waits, run_id=f"{run}-{at}") for at in range(n)]
+        what = asks if code else waits
+        runs = [await asyncio.to_thread(self._book.start, what, run_id=f"{run}-{at}") for at in range(n)]
         await asyncio.to_thread(_all_wait, runs)
         return {}
 

@@ -172,7 +172,13 @@ def w9(folder: Path, runs: int, trials: int, seconds: float) -> dict[str, Figure
         time.sleep(seconds)
         idle = {name: (_computed(pid) - idle[name]) / seconds * 100 for name, pid in pids.items()}
         beside = [peer.do("beside", run=f"beside-{turn}") for turn in range(trials)]
-    found = {f"w9_{name}_kib": Figures("KiB a waiting run", [held[name]]) for name in pids}
+    with Bench(folder / "code", "process") as bench:
+        peer = bench.peer("ours")
+        peer.do("crowd", run="first", n=trials + 1, code=True)
+        empty = _memory(peer.pid)
+        peer.do("crowd", run="asks", n=runs, code=True)
+        held["code"] = (_memory(peer.pid) - empty) / runs
+    found = {f"w9_{name}_kib": Figures("KiB a waiting run", [each]) for name, each in held.items()}
     found |= {f"w9_{name}_idle": Figures("% of a core, idle", [idle[name]]) for name in pids}
     for name, unit in (("start", "ms to start a run"), ("wake", "ms to wake a run")):
         values = [each[name] * 1e3 for each in beside]
