@@ -7,12 +7,13 @@ import random
 from decimal import Decimal
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic_core import from_json, to_json
 from unit.codec_types import Color, Frozen, Pair, Point, spelled
 
 from agentbook.codec import canonical, decode, digest, encode, equal
+from agentbook.durable.functions import step_call
 from agentbook.errors import ValueNotJournalable
 
 texts = st.text(st.characters(exclude_categories=()), max_size=8)
@@ -183,3 +184,10 @@ def test_large_shuffled_objects_are_equal():
     shuffled = keys[:]
     random.Random(1).shuffle(shuffled)
     assert equal(dict.fromkeys(keys, 1), dict.fromkeys(shuffled, 1.0))
+
+
+@given(st.lists(st.text(st.characters(max_codepoint=200)) | numbers | st.booleans(), max_size=3))
+@example(["\x7f"])
+@example(['"\\/<', -1])
+def test_a_steps_arguments_are_known_by_their_canonical_form_however_simple_they_are(args):
+    assert step_call("step", print, tuple(args)).digest == digest(encode([args, {}]))

@@ -11,6 +11,7 @@ from unit.test_journal_replay import asks, play, tales
 from agentbook.journal import memo
 from agentbook.journal.checkpoints import store
 from agentbook.journal.fold import Fold
+from agentbook.journal.reader import RunCache
 from agentbook.journal.records import (
     Answer,
     Claim,
@@ -318,3 +319,13 @@ def test_a_memo_of_another_version_is_none():
     assert memo.parse(written) is not None
     for version in (1, 3):
         assert memo.parse(written.replace(b'"v":2', b'"v":%d' % version)) is None
+
+
+def test_thousands_of_waiting_runs_take_few_places_in_a_cache_and_none_of_a_working_one():
+    cache = RunCache[int, str](256)
+    cache.put(-1, "works", waits=False)
+    for run in range(2000):
+        cache.put(run, "works", waits=False)
+        cache.put(run, "waits", waits=True)
+    assert sum(run in cache for run in range(2000)) == 32
+    assert (cache.pop(-1), cache.pop(1999), cache.pop(1999)) == ("works", "waits", None)
