@@ -26,7 +26,6 @@ from agentbook.runs.inputs import StoredInput
 from agentbook.runs.liveness import FencedNotice, Holder, Stalled, ask_holder
 from agentbook.runs.pending import Waiting, waiting_in
 from agentbook.runs.snapshots import RunSnapshot
-from agentbook.views.chat import SIGNS
 from agentbook.views.untrusted_text import prose, visible
 from agentbook.views.words import LARGE_INPUT, input_note, instant, still_waits
 
@@ -127,7 +126,7 @@ def _said(given: StoredInput, text: str) -> Said:
         mode=given.mode,
         text=text,
         state=given.state,
-        sign=SIGNS[given.state],
+        sign=views.chat.SIGNS[given.state],
         fate=input_note(given.mode, given.state, given.iteration, given.position),
         by=None if given.by is None else visible(given.by, 60),
         open=given.state == "queued",

@@ -43,9 +43,8 @@ from agentbook.runs.pending import Waiting, asked_by, questions_of, waiting_in
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.storage import Read, output_of, output_of_run
 from agentbook.usage import amounts
-from agentbook.views.timeline import left_to_check
 from agentbook.views.untrusted_text import gist
-from agentbook.views.words import status, waiting
+from agentbook.views.words import left_to_check, status, waiting
 
 if TYPE_CHECKING:
     from agentbook.views.timeline import Timeline

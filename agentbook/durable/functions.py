@@ -198,7 +198,7 @@ def check_unique(names: list[str]) -> None:
     Raises:
         ConfigError: there are two. Nothing was written.
     """
-    twice = sorted({name for name in names if names.count(name) > 1})
+    twice = sorted(name for name, count in collections.Counter(names).items() if count > 1)
     if twice:
         raise ConfigError(
             f"two tasks are called {', '.join(map(repr, twice))}: a task is known by its name, so give each its own"

@@ -63,7 +63,7 @@ class Names:
 
     def subject(self, *tokens: str | int) -> str:
         """A subject of these tokens, under the namespace."""
-        path = ".".join(str(token) for token in tokens)
+        path = ".".join(map(str, tokens))
         return path if self.namespace is None else f"{self.namespace}.{path}"
 
     def journal(self, run: str, step: str) -> str:

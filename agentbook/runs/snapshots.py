@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import PurePath
 from typing import Literal
 
-from pydantic import BaseModel, ConfigDict, JsonValue
+from pydantic import BaseModel, ConfigDict, Field, JsonValue
 
 from agentbook.ids import is_made_up
 from agentbook.journal.records import ErrorInfo, Overrun, Wait
@@ -147,7 +147,7 @@ class StepSnapshot(_SnapshotPart):
 
     status: StepStatus = "running"
     task: str | None = None
-    after: list[str] = []
+    after: list[str] = Field(default_factory=list)
     retry: RetryPolicy | None = None
     timeout: float | None = None
     self_timed: bool = False
@@ -173,8 +173,8 @@ class StepSnapshot(_SnapshotPart):
     first_dispatch: str | None = None
     times_out: Timeout | None = None
     saga: bool = False
-    placed: list[str] = []
-    doubts: list[str] = []
+    placed: list[str] = Field(default_factory=list)
+    doubts: list[str] = Field(default_factory=list)
     state: JsonValue = None
     output: JsonValue = None
 
@@ -226,7 +226,7 @@ class RunSnapshot(_SnapshotPart):
     v: int = VERSION
     run: str
     title: str | None = None
-    labels: dict[str, str] = {}
+    labels: dict[str, str] = Field(default_factory=dict)
     what: WhatKind
     type: str
     driver: Driver = "worker"
@@ -235,7 +235,7 @@ class RunSnapshot(_SnapshotPart):
     started_by: str | None = None
     starts_from: int | None = None
     origin: Origin | None = None
-    taken_by: dict[str, str] = {}
+    taken_by: dict[str, str] = Field(default_factory=dict)
     finished_at: str | None = None
     trace: str | None = None
     code: str | None = None

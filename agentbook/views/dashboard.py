@@ -29,9 +29,9 @@ from pydantic_core import to_jsonable_python
 from agentbook.runs.snapshots import TERMINAL, RunSnapshot
 from agentbook.views import tables, words
 from agentbook.views.chat import Ask
-from agentbook.views.timeline import Message, left_to_check
+from agentbook.views.timeline import Message
 from agentbook.views.untrusted_text import sentence, visible
-from agentbook.views.words import Tone, instant, plural, waiting
+from agentbook.views.words import Tone, instant, left_to_check, plural, waiting
 
 NO_RUNS = "no runs yet · %%turn AGENT in a cell begins one"
 

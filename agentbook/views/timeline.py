@@ -36,7 +36,7 @@ from pydantic_core import from_json
 from agentbook.journal.fold import may_have_happened
 from agentbook.journal.records import Commit, InputPlaced, Record, ToolIntent, ToolResult
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.runs.snapshots import TERMINAL, RunSnapshot
+from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
 from agentbook.views.run_facts import Index, RunFacts, StepFacts
 from agentbook.views.timeline_turns import TurnBlock
@@ -445,9 +445,3 @@ def record(stored: Record, request: str, call: Sequence[tuple[str, str]] = ()) -
 def error(request: str, message: str) -> Message:
     """The answer to a question that could not be answered."""
     return {"type": "error", "id": request, "message": message}
-
-
-def left_to_check(run: RunSnapshot) -> str | None:
-    """Return which calls of a completed run may have happened, in words, from its snapshot alone."""
-    calls = [name for step in run.steps.values() for name in step.doubts if run.status == "completed"]
-    return words.calls_to_check(calls)

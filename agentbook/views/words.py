@@ -22,7 +22,7 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import Answer, Claim, Commit, ErrorInfo, Pause, Resolution, Wait
-from agentbook.runs.snapshots import StepSnapshot
+from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.views.untrusted_text import gist, prose, sentence, visible
 
 State = Literal[
@@ -530,6 +530,12 @@ def does_not_answer(holder: str) -> str:
 def violations(count: int) -> str:
     """What the check of a journal found."""
     return f"check ✗ {plural(count, 'violation')}" if count else JOURNAL_CHECKED
+
+
+def left_to_check(run: RunSnapshot) -> str | None:
+    """Return which calls of a completed run may have happened, in words, from its snapshot alone."""
+    calls = [name for step in run.steps.values() for name in step.doubts if run.status == "completed"]
+    return calls_to_check(calls)
 
 
 def calls_to_check(calls: Sequence[str]) -> str | None:

@@ -108,6 +108,11 @@ def test_no_book_and_no_answer_loads_the_jsonschema_of_the_notebooks_packages() 
     assert not any(name.partition(".")[0] in ("jsonschema", "referencing", "rfc3987_syntax") for name in loaded)
 
 
+def test_a_book_loads_no_view_before_one_is_looked_at() -> None:
+    loaded = set(python("import sys, agentbook.book; print(*sys.modules)").split())
+    views = {name.rpartition(".")[2] for name in loaded if name.startswith("agentbook.views.")}
+    assert views == {"untrusted_text", "words"}
+
 
 def test_import_takes_less_than_a_quarter_of_a_second() -> None:
     code = "from time import perf_counter as now; t = now(); import agentbook; print(now() - t)"
