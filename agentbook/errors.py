@@ -140,7 +140,7 @@ class ServerTooOld(ServerError):
     def __init__(self, version: str, needed: str) -> None:
         super().__init__(
             f"nats-server {version} is too old: agentbook needs {needed} or newer (message schedules). "
-            "Upgrade the server, or leave the URL out to use the embedded one."
+            "Upgrade the server, or leave the URL out to use the embedded one, which has runs of its own."
         )
         self.version = version
         self.needed = needed

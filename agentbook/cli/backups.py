@@ -80,9 +80,11 @@ def move(
         async with _source(folder, url) as (old, place), _destination(old.settings, to, replicas) as (new, there):
             contents, going = await backups.move(old, new, place, replace=overwrite)
             say(f"{_runs(len(contents.trees))} moved to {there}")
-            say(f"Unfinished, and going on there: {_runs(len(going))}. In {place} they are kept, suspended.")
+            if going:
+                say(f"Going on at the new server: {_runs(len(going))}. In {place} they are kept, suspended.")
             if standing := await suspended(new):
-                say(f"Suspended there too: {_runs(len(standing))}. `agentbook pending` lists them.")
+                how = "`agentbook pending` says why, `agentbook resume --suspended` lets them go on"
+                say(f"Suspended at the new server too: {_runs(len(standing))}. {how}.")
             say("Now start your workers, scripts or notebooks with AGENTBOOK_URL set to the new server.")
 
     asyncio.run(work())

@@ -62,7 +62,10 @@ def down(
 
 
 def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
-    """Tell whether the server works, who uses it, and why runs stand still. Exit 1 if something is broken."""
+    """Tell whether the server works, who uses it, and why runs stand still.
+
+    Exit 1 if something is broken, 2 if the server at the URL cannot be used at all.
+    """
     settings, url = settings_for(folder), url_for(folder, url)
     checks = asyncio.run(jetstream_doctor.doctor(settings, url, more=examine_runs))
     failed = {check.name: check for check in checks if check.verdict == "fail"}

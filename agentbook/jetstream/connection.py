@@ -130,6 +130,8 @@ class Connection:
     async def _read_clock(self, timeout: float = 5.0) -> None:
         asked = time.monotonic()
         answer = await self.api.once(f"STREAM.INFO.{self.names.stream(TIMERS)}", timeout=timeout)
+        if "ts" not in answer:
+            raise Undecided("the server is too old to tell its time")
         self.server_clock.set(datetime.fromisoformat(cast("str", answer["ts"])), asked)
 
     async def keep_time(self) -> None:
@@ -154,6 +156,11 @@ class Connection:
     @property
     def trouble(self) -> str:
         """Why the server does not serve its book now, and what to do; empty if nothing is known against it."""
+        try:
+            if self.connected:  # perhaps to another server than at first
+                check_version(str(self.server_info.get("version", "0")))
+        except ServerTooOld as error:
+            return str(error)
         return self.outages.trouble
 
     @property
@@ -602,7 +609,8 @@ def _why(target: Target, address: str, cause: Exception, timeout: float) -> tupl
     if isinstance(cause, TimeoutError) and not target.embedded:
         return (
             ServerNotFound,
-            f"nothing at {address} answers like a NATS server within {timeout:g} s: check host, port and network",
+            f"nothing at {address} answers like a NATS server within {timeout:g} s: "
+            "check that it runs and is not frozen, then host, port and network",
         )
     if isinstance(cause, OSError):
         if target.embedded:

@@ -180,7 +180,8 @@ async def _server(target: Target, settings: Settings, more: Examine | None, pid:
         trip = (time.perf_counter() - began) * 1e3
         checks = [Check("connection", "ok", f"nats-server {version} with JetStream at {target.url}, {trip:.1f} ms")]
         if not target.embedded:
-            checks.append(Check("durability", "warn", "set by the server's operator", "ask for sync_interval: always"))
+            advice = "see that each server's configuration has sync_interval: always"
+            checks.append(Check("durability", "warn", "cannot be checked from here", advice))
         streams, complete = await _streams(connection)
         checks += streams
         if complete and not target.embedded:  # Of an embedded one its supervisor knows it.

@@ -22,7 +22,8 @@ async def in_a_copy(connection: Connection, run: RunSnapshot, why: str, book_id:
     """Return a run as a copy of its book has it. A sub-agent stays as it is: only its root drives it."""
     if run.parent is not None or (await as_it_stands(connection, run)).ended:
         return run
-    return run.model_copy(update={"suspended": why, "began_in": run.began_in or book_id})
+    # An earlier reason stays: it says since when the run may have gone on elsewhere.
+    return run.model_copy(update={"suspended": run.suspended or why, "began_in": run.began_in or book_id})
 
 
 async def suspend_in_copy(connection: Connection, copy: str, what: str) -> int | None:

@@ -41,6 +41,7 @@ from agentbook.jetstream.streams import JOURNAL
 from agentbook.jetstream.transport import Subscription
 from agentbook.journal.records import Record, decode
 from agentbook.journal.writer import KEEPER, Place, Writer, fenced_by
+from agentbook.notices import tell
 from agentbook.runs import storage
 from agentbook.runs.consumer import SERVERS_FAULT
 from agentbook.runs.events import Dispatch
@@ -235,7 +236,10 @@ class Execution:
             f"book.start(…, run_id={self.run!r}), or run its cell again. Or, if your workers (`agentbook worker`, "
             f"book.register) have the right code now: `agentbook resume {self.run}`. Nothing that finished is repeated."
         )
-        return Settlement.ACK if await self._save_halted(current, why) else Settlement.HAND_ON
+        if not await self._save_halted(current, why):
+            return Settlement.HAND_ON
+        tell(log, f"run {self.run} is halted: no process has its code. `agentbook pending` says what to do.")
+        return Settlement.ACK
 
     async def _hand_over(self, book: str) -> bool:
         """Offer the task to another book. Raises TimeoutError if that does not say whether it takes it."""

@@ -21,6 +21,7 @@ from agentbook.errors import ConfigError, JournalTruncated, RunHalted, RunWaitin
 from agentbook.jetstream import embedded, identity, streams, transfer
 from agentbook.jetstream.server import Folder
 from agentbook.runs import control, storage
+from agentbook.runs.copies import in_a_copy
 from agentbook.settings import Settings
 
 pytestmark = pytest.mark.live
@@ -295,6 +296,14 @@ def test_a_backup_of_runs_at_work_is_restored_as_a_crash_would_have_left_each(op
     assert id_of(book) != old
 
 
+def test_a_copy_of_a_copy_still_says_since_when_a_run_may_have_gone_on_elsewhere(book):
+    waiting(book, "asks")
+    run = book.service.call(storage.load, book.connection, "asks").snapshot
+    for why in ("made on Monday", "made on Friday"):
+        run = book.service.call(in_a_copy, book.connection, run, why, "id")
+    assert run.suspended == "made on Monday"
+
+
 def test_no_book_opens_on_half_a_restore(book):
     book.service.call(streams.note, book.connection, {streams.RESTORING: "yes"})
     with pytest.raises(ConfigError, match="not whole yet"):
@@ -317,7 +326,7 @@ def test_a_book_that_is_moved_to_a_cluster_goes_on_there_and_only_there(opened, 
     old = id_of(book)
     book.close()
 
-    assert "going on there: 3 runs" in command("move")
+    assert "Going on at the new server: 3 runs" in command("move")
     left = opened(".agentbook")
     left.register(order, payer)
     with agentbook.open() as moved:
