@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import re
 import secrets
 import tempfile
 from collections import defaultdict
@@ -41,6 +42,7 @@ from agentbook.runs.liveness import SILENCE
 log = logging.getLogger(__name__)
 
 _CONTENTS = "book.json"
+_HEADERS = ("Agentbook-", "Nats-TTL")
 _NO_PEERS = 10005
 _AT_ONCE = 32
 """Runs that are restored side by side."""
@@ -58,8 +60,14 @@ class _Entry(_Part):
 
     @classmethod
     def of(cls, stored: Stored) -> _Entry:
-        kept = {name: text for name, text in stored.headers.items() if name.startswith(("Agentbook-", "Nats-TTL"))}
+        kept = {name: text for name, text in stored.headers.items() if name.startswith(_HEADERS)}
         return cls(subject=stored.subject, data=stored.data, seq=stored.seq, headers=kept)
+
+    def lies_under(self, prefix: str) -> bool:
+        """False if publishing it could do more than store it there: the server takes its orders as messages too."""
+        known = all(name.startswith(_HEADERS) and name.isprintable() for name in self.headers)
+        one_line = not re.search(r"[\r\n]", "".join(self.headers.values()))
+        return known and one_line and re.fullmatch(rf"{re.escape(prefix)}\.\S+", self.subject) is not None
 
 
 class _Tree(_Part):
@@ -192,13 +200,27 @@ def contents_of(file: Path) -> Contents:
         with ZipFile(file) as archive:
             if (damaged := archive.testzip()) is not None:
                 raise BadZipFile(damaged)
-            return Contents.model_validate_json(archive.read(_CONTENTS))
+            contents = Contents.model_validate_json(archive.read(_CONTENTS))
+            if not _is_a_book(contents) or contents.states.keys() - archive.namelist():
+                raise BadZipFile(_CONTENTS)
+            return contents
     except OSError as error:
         raise UsageError(f"{file} cannot be read: {error.strerror}") from error
     except (BadZipFile, zlib_error, KeyError, ValueError) as error:
         raise UsageError(
             f"{file} is damaged, or was not made by `agentbook backup` of this version. Nothing was changed"
         ) from error
+
+
+def _is_a_book(contents: Contents) -> bool:
+    """True if it has a book's streams, and nothing that would be sent elsewhere."""
+    under, trees = streams.Names(contents.namespace).subject, contents.trees.values()
+    return (
+        list(contents.states) == [JOURNAL, PAYLOADS]
+        and all(entry.lies_under(under("run")) for tree in trees for entry in tree.runs.values())
+        and all(entry.lies_under(under("input")) for tree in trees for entry in tree.inputs.values())
+        and all(entry.lies_under(under("dead")) for entry in contents.dead)
+    )
 
 
 async def restore(connection: Connection, file: Path | IO[bytes], contents: Contents, *, replace: bool) -> list[str]:

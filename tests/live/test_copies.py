@@ -7,6 +7,7 @@ import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from zipfile import ZipFile
 
 import pytest
 from nats_servers import Cluster
@@ -302,6 +303,31 @@ def test_a_copy_of_a_copy_still_says_since_when_a_run_may_have_gone_on_elsewhere
     for why in ("made on Monday", "made on Friday"):
         run = book.service.call(in_a_copy, book.connection, run, why, "id")
     assert run.suspended == "made on Monday"
+
+
+@pytest.fixture
+def backed_up(opened):
+    """The closed book `one` with a waiting run, and `book.zip` of it."""
+    with opened("one") as book:
+        waiting(book, "asks")
+    command("backup", "book.zip", "--dir", "one")
+
+
+def test_a_forged_backup_gives_the_server_no_orders_and_deletes_nothing(opened, backed_up):
+    orders = {"subject": "$JS.API.STREAM.DELETE.AGENT_RUNS", "data": "", "seq": 1, "headers": {}}
+    letters = [
+        orders,
+        orders | {"subject": "dead.x 0\r\n\r\nPUB other"},
+        orders | {"subject": "dead.x", "headers": {"Nats-Rollup": "all"}},
+    ]
+    for forged in [*({"dead": [each]} for each in letters), {"trees": {"x": {"runs": {"x": orders}}}}, {"states": {}}]:
+        with ZipFile("book.zip") as good, ZipFile("bad.zip", "w") as bad:
+            for name in good.namelist():
+                data = good.read(name)
+                bad.writestr(name, json.dumps(json.loads(data) | forged) if name == "book.json" else data)
+        with pytest.raises(UsageError, match="Nothing was changed"):
+            command("restore", "bad.zip", "--dir", "one", "--replace")
+    assert opened("one").get("asks").status == "waiting"
 
 
 def test_no_book_opens_on_half_a_restore(book):
