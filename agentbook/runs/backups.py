@@ -32,7 +32,7 @@ from agentbook.ids import root_of
 from agentbook.jetstream import streams, transfer
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import STREAM_NOT_FOUND, ApiError, Json, PublishError, Stored
-from agentbook.jetstream.streams import BOOK_ID, DEAD, INPUTS, JOURNAL, PAYLOADS, RESTORING, RUNS, stream_name
+from agentbook.jetstream.streams import BOOK_ID, DEAD, INPUTS, JOURNAL, MEMO, PAYLOADS, RESTORING, RUNS, stream_name
 from agentbook.notices import tell
 from agentbook.runs import control, storage
 from agentbook.runs.copies import in_a_copy, suspended, warning_of
@@ -242,6 +242,7 @@ async def restore(connection: Connection, file: Path | IO[bytes], contents: Cont
                 config |= {"deny_delete": False, "metadata": {RESTORING: "yes"}}
             with archive.open(base) as member:
                 await transfer.upload(connection, config, state, member)
+        await _delete(connection, MEMO)  # now the journal has the note
         for base in streams.layout(connection.names).keys() - contents.states.keys():
             await streams.ensure(connection, base)
         seq, records = contents.upto, connection.names.journal("*", "*")
@@ -266,10 +267,20 @@ async def _make_room(connection: Connection, replace: bool) -> None:
             "a book with runs is there already. Choose another folder or server, or add --replace, which "
             "deletes that book for good"
         )
+    # The cache keeps books out while there is no journal to bear the note. And a server that cannot make such a stream
+    # says so before anything is lost.
+    await _delete(connection, MEMO)
+    config = streams.configuration(connection, MEMO) | {"metadata": {RESTORING: "yes"}}
+    await connection.api.call(f"STREAM.CREATE.{config['name']}", config, timeout=30.0)
     # The runs first: none may be left without its journal.
     for base in dict.fromkeys([RUNS, *streams.layout(connection.names)]):
-        if await _state(connection, base):
-            await connection.api.call(f"STREAM.DELETE.{stream_name(connection.names, base)}", timeout=30.0)
+        if base != MEMO:
+            await _delete(connection, base)
+
+
+async def _delete(connection: Connection, base: str) -> None:
+    if await _state(connection, base):
+        await connection.api.call(f"STREAM.DELETE.{stream_name(connection.names, base)}", timeout=30.0)
 
 
 async def _put_tree(connection: Connection, tree: _Tree, contents: Contents) -> None:

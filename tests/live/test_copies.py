@@ -18,7 +18,7 @@ import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.book.starting import first_snapshot
 from agentbook.cli.app import app
-from agentbook.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, UsageError
+from agentbook.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, ServerError, UsageError
 from agentbook.jetstream import embedded, identity, streams, transfer
 from agentbook.jetstream.server import Folder
 from agentbook.runs import control, storage
@@ -328,6 +328,26 @@ def test_a_forged_backup_gives_the_server_no_orders_and_deletes_nothing(opened, 
         with pytest.raises(UsageError, match="Nothing was changed"):
             command("restore", "bad.zip", "--dir", "one", "--replace")
     assert opened("one").get("asks").status == "waiting"
+
+
+def test_a_restore_with_more_replicas_than_servers_deletes_nothing(opened, backed_up):
+    with pytest.raises(ServerError, match="not restored"):
+        command("restore", "book.zip", "--dir", "one", "--replace", "--replicas", "3")
+    assert opened("one").get("asks").status == "waiting"
+
+
+def test_a_restore_that_stops_in_its_first_upload_leaves_no_empty_book(opened, backed_up, monkeypatch):
+    async def silent(*_):
+        raise TimeoutError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(transfer, "upload", silent)
+        with pytest.raises(ServerError, match="not restored"):
+            command("restore", "book.zip", "--dir", "one", "--replace")
+    with pytest.raises(ConfigError, match="not whole yet"):
+        opened("one")
+    command("restore", "book.zip", "--dir", "one")
+    assert opened("one").get("asks").status == "halted"
 
 
 def test_no_book_opens_on_half_a_restore(book):
