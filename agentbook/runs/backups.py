@@ -43,6 +43,9 @@ log = logging.getLogger(__name__)
 
 _CONTENTS = "book.json"
 _HEADERS = ("Agentbook-", "Nats-TTL")
+_MOVED_TO = "agentbook.moved-to"
+"""The note with the id of the book in which the runs of this one may have gone on."""
+
 _NO_PEERS = 10005
 _AT_ONCE = 32
 """Runs that are restored side by side."""
@@ -319,6 +322,12 @@ async def move(old: Connection, new: Connection, place: str, *, replace: bool) -
     await _refuse_if_open(old, f"in {place}")
     if await _state(new, JOURNAL) and await old.book_id() == await new.book_id():
         raise UsageError(f"the book is on {new.url} already. To move that of a folder, name it: --dir .agentbook")
+    moved_to = (await streams.notes(old)).get(_MOVED_TO)
+    if moved_to and moved_to == (await streams.notes(new)).get(BOOK_ID):
+        raise UsageError(
+            f"the book in {place} was moved to {new.url} already: after a second move, what its runs have done there "
+            "would be done twice. If some stand still there, `agentbook resume --suspended` lets them go on"
+        )
     before = [await _last(old, base) for base in (JOURNAL, RUNS, INPUTS)]
     with tempfile.TemporaryFile() as file:
         contents = await _write(old, file, place)
@@ -330,6 +339,7 @@ async def move(old: Connection, new: Connection, place: str, *, replace: bool) -
     why = f"this book was moved to {new.url} on {await _now(new)}; runs that go on there would be done twice here"
     for run in unfinished:
         await storage.change(old, run, lambda there: there.model_copy(update={"suspended": why}))
+    await streams.note(old, {_MOVED_TO: await streams.read_book_id(new)})
     going: list[str] = []
     for run in (run for run in unfinished if run not in stay):
         try:

@@ -10,7 +10,7 @@ from contextlib import ExitStack, suppress
 from zipfile import ZipFile
 
 import pytest
-from nats_servers import Cluster
+from nats_servers import Cluster, NatsServer
 from processes import wait_until
 from typer.testing import CliRunner
 
@@ -348,6 +348,16 @@ def test_a_restore_that_stops_in_its_first_upload_leaves_no_empty_book(opened, b
         opened("one")
     command("restore", "book.zip", "--dir", "one")
     assert opened("one").get("asks").status == "halted"
+
+
+def test_a_second_move_does_not_undo_what_was_done_since_the_first(opened, backed_up, tmp_path, request):
+    (tmp_path / "server").mkdir()
+    server = NatsServer(tmp_path / "server").start()
+    request.addfinalizer(server.kill)
+    command("move", url := f"127.0.0.1:{server.port}", "--dir", "one")
+    for more in ([], ["--replace"]):
+        with pytest.raises(UsageError, match=r"was moved to .* already"):
+            command("move", url, "--dir", "one", *more)
 
 
 def test_no_book_opens_on_half_a_restore(book):
