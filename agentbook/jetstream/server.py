@@ -57,6 +57,8 @@ _DAMAGED_CONSUMER = (
     re.compile(r"consumer '\S+ > (\S+) > (\S+)' delivered sequence \d+ past last"),
     re.compile(r"unmarshalling consumer metafile .*[\\/]([\w-]+)[\\/]+obs[\\/]+([\w-]+)[\\/]+meta"),
 )
+_VALUE = re.compile(r""""([^"\n]*)"|'([^'\n]*)'|([^\s"',;:={}]+)""")
+"""A word in a server's configuration, with quotes or without."""
 
 State = dict[str, object]
 
@@ -286,20 +288,22 @@ def users_of(folder: Folder) -> list[int]:
     """The nats-servers that serve a folder's store. Empty where the system does not tell."""
     within = str(folder.store.resolve()) + os.sep
     # A server without streams, or one that has been idle for minutes, has no file open: its configuration tells.
-    named = re.compile(r"[\\/]+".join(map(re.escape, folder.path.as_posix().split("/"))) + r"(?![\w.-])")
+    path = r"[\\/]+".join(map(re.escape, folder.path.as_posix().split("/")))
+    named = re.compile(rf"(-[\w-]+=)?{path}([\\/]+(jetstream|server\.conf))?[\\/]*")
     return [
         server.pid
         for server in system.running("nats-server") or []
         if any(file.startswith(within) for file in server.files)
-        or any(named.search(argument) or _names(server.folder / argument, named) for argument in server.arguments[1:])
+        or any(named.fullmatch(word) or _names(server.folder / word, named) for word in server.arguments[1:])
     ]
 
 
 def _names(config: Path, folder: re.Pattern[str]) -> bool:
     try:
-        return bool(config.suffix and config.is_file() and folder.search(config.read_text("utf-8", "replace")))
+        text = config.read_text("utf-8", "replace") if config.suffix and config.is_file() else ""
     except OSError:
         return False
+    return any(folder.fullmatch("".join(value)) for value in _VALUE.findall(text))
 
 
 def _free(port: int) -> bool:

@@ -20,7 +20,7 @@ from agentbook.book.starting import first_snapshot
 from agentbook.cli.app import app
 from agentbook.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, ServerError, UsageError
 from agentbook.jetstream import embedded, identity, streams, transfer
-from agentbook.jetstream.server import Folder
+from agentbook.jetstream.server import Folder, users_of
 from agentbook.runs import control, storage
 from agentbook.runs.copies import in_a_copy
 from agentbook.settings import Settings
@@ -358,6 +358,13 @@ def test_a_second_move_does_not_undo_what_was_done_since_the_first(opened, backe
     for more in ([], ["--replace"]):
         with pytest.raises(UsageError, match=r"was moved to .* already"):
             command("move", url, "--dir", "one", *more)
+
+
+def test_the_server_of_a_folder_with_a_similar_path_is_not_taken_for_this_ones(opened, tmp_path):
+    opened("one copy")
+    assert users_of(Folder(tmp_path / "one copy"))
+    for other in (tmp_path / "one", tmp_path, tmp_path.parents[-1] / tmp_path.name / "one copy"):
+        assert not users_of(Folder(other))
 
 
 def test_no_book_opens_on_half_a_restore(book):
