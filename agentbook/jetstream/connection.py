@@ -619,8 +619,11 @@ def _why(target: Target, address: str, cause: Exception, timeout: float) -> tupl
             f"no server at {address} ({_short(cause)}): check the network, start one there, "
             "or leave the URL out to use the embedded one"
         )
-    if "INFO" in text:
-        return ServerError, f"what listens at {address} is not a NATS server: check the port"
+    if "INFO" in text:  # nats.py says the same of another greeting and of none
+        return ServerError, (
+            f"what listens at {address} is not a NATS server, or is a proxy whose server is down: "
+            "check that the server runs, and the port"
+        )
     return ServerError, f"the server at {address} refuses us: {text or type(cause).__name__}"
 
 

@@ -186,6 +186,11 @@ async def test_what_listens_is_no_nats_server():
         assert "is not a NATS server" in await refused(address)
 
 
+async def test_a_proxy_whose_server_is_down_hangs_up():
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as proxy:
+        assert "a proxy whose server is down" in await refused(f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
+
+
 async def test_what_listens_says_nothing(monkeypatch):
     monkeypatch.setattr("agentbook.jetstream.connection._CONNECT", 0.3)
     async with listener(b"") as address:
