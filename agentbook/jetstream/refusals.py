@@ -11,6 +11,7 @@ them into an error that says what to do.
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple, cast
 
 from agentbook.jetstream.messages import decode_headers
@@ -33,6 +34,11 @@ STREAM_NOT_FOUND = 10059
 CONSUMER_EXISTS = (10148, 10105)
 OUT_OF_SERVICE = (*NOT_ENABLED, 10118, 10194)
 """JetStream is off, or a stream is offline: what a server answers that cannot use its store."""
+DISK_FAULT = re.compile(
+    "no space left|not enough space|quota exceeded|read-only file system|permission denied|operation not permitted"
+    "|Access is denied|input/output error|no such file or directory"
+)
+"""In the text of an answer, whatever its code: the server's disk has failed it, and it may succeed later."""
 
 # These answer a publish, and `refusal` says what they mean.
 _SEQUENCE = (10071, 10164)

@@ -25,6 +25,7 @@ from agentbook.errors import JournalUnavailable
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.outages import Outages, is_patient
 from agentbook.jetstream.refusals import (
+    DISK_FAULT,
     NOT_ENABLED,
     OUT_OF_SERVICE,
     STREAM_NOT_FOUND,
@@ -220,7 +221,7 @@ class Api:
             code, error, text = error_in(answer)
             # A server that has started without its store knows no stream. Only INFO asks whether there is one.
             away = error in OUT_OF_SERVICE or (error == STREAM_NOT_FOUND and ".INFO." not in operation)
-            if (code == 503 and error not in NOT_ENABLED) or (away and is_patient()):
+            if (code == 503 and error not in NOT_ENABLED) or DISK_FAULT.search(text) or (away and is_patient()):
                 raise Undecided(text, error)
             raise ApiError(text, error)
         return answer
