@@ -230,7 +230,9 @@ async def replay_dead(connection: Connection, seq: int) -> str:
     """
     stored = await connection.at(DEAD, seq) if 0 < seq < _SEQUENCES else None
     subject = stored.headers.get("Agentbook-Subject") if stored is not None else None
-    if stored is None or subject is None:
+    ours = tuple(connection.names.subject(kind, "") for kind in ("history", "wake", "input"))
+    # It may have come with a backup, and the server takes its orders as messages too.
+    if stored is None or subject is None or not subject.startswith(ours) or subject.split() != [subject]:
         raise UsageError(f"there is no dead letter {seq}: see `agentbook dead list`")
     # Its own id is one the server may still remember as a repeat; this one makes a replay sent twice harmless.
     await store(connection, subject, stored.data, what=f"dead letter {seq}", msg_id=f"replay.{seq}")

@@ -10,7 +10,14 @@ import time
 import pytest
 from nats_servers import NatsServer
 
-from agentbook.errors import ConfigError, JetStreamDisabled, ServerError, ServerNotFound, ServerTooOld
+from agentbook.errors import (
+    ConfigError,
+    JetStreamDisabled,
+    JournalUnavailable,
+    ServerError,
+    ServerNotFound,
+    ServerTooOld,
+)
 from agentbook.jetstream import streams
 from agentbook.jetstream.connection import connect, parse
 from agentbook.jetstream.streams import JOURNAL, MEMO, PAYLOADS, TIMERS, layout, provision, stream_name
@@ -328,3 +335,16 @@ async def test_a_schedule_fires_in_the_timers_stream(connection):
     assert (delivery.subject, delivery.data) == (wake, b"wake up")
     await delivery.ack()
     await puller.close()
+
+
+async def test_a_request_that_the_servers_disk_fails_is_an_outage_and_no_refusal(tmp_path, request):
+    server = NatsServer(tmp_path / "nats").start()
+    request.addfinalizer(server.kill)
+    connection = await connect(server.target, Settings(append_deadline=1), provision=True)
+    try:
+        await connection.publish("memo.r.main", b"x")
+        shutil.rmtree(next(server.folder.rglob(MEMO)))
+        (failed,) = await asyncio.gather(connection.api.call(f"STREAM.PURGE.{MEMO}"), return_exceptions=True)
+    finally:
+        await connection.close()
+    assert isinstance(failed, JournalUnavailable)

@@ -429,3 +429,10 @@ async def test_many_runs_move_at_once(connection):
                     break
         await eventually(lambda: idle(connection))
     assert engine.counts["accepted"] == len(names)
+
+
+async def test_a_dead_letter_is_put_back_nowhere_but_among_the_books_own_messages(connection):
+    elsewhere = {"Agentbook-Subject": connection.names.memo("r", "main")}
+    letter = await connection.publish(connection.names.dead("r"), b"", headers=elsewhere)
+    with pytest.raises(UsageError, match="no dead letter"):
+        await replay_dead(connection, letter.seq)
