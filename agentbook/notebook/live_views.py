@@ -343,7 +343,8 @@ class LiveRun:
 
 
 def _trouble(book: Book) -> str:
-    return visible(book.connection.trouble, 600)
+    trouble = book.connection.trouble
+    return trouble and visible(trouble, 600)
 
 
 def _report(task: asyncio.Task[None]) -> None:
