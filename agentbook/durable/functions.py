@@ -24,6 +24,7 @@ from pydantic import JsonValue
 from pydantic_core import to_json
 
 from agentbook import codec
+from agentbook.codec.annotations import fault_of_result
 from agentbook.durable.held_values import has_stored_form, held_by
 from agentbook.errors import ConfigError, ValueNotJournalable
 from agentbook.journal.error_outcomes import ErrorTypes
@@ -190,6 +191,15 @@ def check_name(what: str, name: str) -> str:
     except UnicodeEncodeError:
         raise ConfigError(f"the name of a {what}, {name!r}, holds half a character (a lone surrogate)") from None
     return name
+
+
+def check_returns(call: StepCall) -> None:
+    """Raise ConfigError if the annotation of a step's function says that its value could not be stored."""
+    if call.returns is not None and (fault := fault_of_result(call.returns)):
+        raise ConfigError(
+            f"step {call.asked!r} was not started: what the return annotation of its function names cannot be stored: "
+            f"{fault}"
+        )
 
 
 def check_unique(names: list[str]) -> None:

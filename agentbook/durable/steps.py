@@ -21,7 +21,6 @@ from typing import Literal, NamedTuple, Protocol
 
 from agentbook import codec, tracing
 from agentbook.clock import Clock, SystemClock
-from agentbook.codec.annotations import fault_of_result
 from agentbook.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.codec.exceptions import error_from_stored, error_to_stored
 from agentbook.durable.call_types import Answers, no_answers, verdict_of
@@ -31,6 +30,7 @@ from agentbook.durable.functions import (
     StepCall,
     arguments_digest,
     call,
+    check_returns,
     has_filled,
     identity,
     name_of,
@@ -132,7 +132,7 @@ class Steps:
         """
         if call.is_event:
             if call.name not in self.facts.steps:
-                _check_returns(call)
+                check_returns(call)
             which = {"function": identity(call.function)} if call.replay == "unsafe" else {}
             return call._replace(told={"args": call.digest, "after": [], **which}, since=now.since)
         branch = self.branch(now)
@@ -180,7 +180,7 @@ class Steps:
         if is_new:
             if unsafe and now.unasked:
                 self._refuse_renamed(call, now, branch)
-            _check_returns(call)
+            check_returns(call)
             self._named.writer.redactor.refuse_in_name(call.asked.removeprefix(self._context.prefix))
             if self._times.is_taken(call.asked) and not any(now.work.get(name) == work for name in names):
                 self._refuse_used_key(call)
@@ -505,14 +505,6 @@ class Steps:
 
     def _report(self, name: str, how: StepProgressKind) -> None:
         self._context.observe(StepProgress(name, how))
-
-
-def _check_returns(call: StepCall) -> None:
-    if call.returns is not None and (fault := fault_of_result(call.returns)):
-        raise ConfigError(
-            f"step {call.asked!r} was not started: what the return annotation of its function names cannot be stored: "
-            f"{fault}"
-        )
 
 
 class StepOutcome(NamedTuple):

@@ -23,7 +23,18 @@ class UserCode:
         over: True once it has returned or raised.
     """
 
-    __slots__ = ("_early", "_error", "_left", "_on_early", "_pinned", "_task", "_waiters", "gone", "over")
+    __slots__ = (
+        "__weakref__",
+        "_early",
+        "_error",
+        "_left",
+        "_on_early",
+        "_pinned",
+        "_task",
+        "_waiters",
+        "gone",
+        "over",
+    )
 
     def __init__(self, work: Awaitable[None], on_early: Callable[[], object]) -> None:
         """Start the code.
