@@ -108,7 +108,8 @@ class UserCode:
 
     async def cancel(self) -> None:
         """Cancel the code, because its run was cancelled: its `finally` runs."""
-        self._pin(False)
+        self._pin(True)  # it may refuse to end, and still be there when its loop closes
+        self._task.add_done_callback(lambda _: self._pin(False))
         self._task.cancel()
         await asyncio.wait({self._task})
 
