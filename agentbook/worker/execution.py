@@ -180,7 +180,8 @@ class Execution:
             )
         if not first:
             if await self._held_elsewhere(self._loops.service):
-                return Settlement.LEAVE
+                # A worker that stops has not waited for the answer: the next one asks again.
+                return Settlement.NAK if self._stopping else Settlement.LEAVE
             await self._answer_questions(wait=True)
         beating = asyncio.create_task(self._heartbeats(heartbeat), name=f"heartbeat {self.run}")
         try:
