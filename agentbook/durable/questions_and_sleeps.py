@@ -7,7 +7,6 @@ An answer and a time-out race for one place, and the first stands. `waits.py` pa
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Coroutine
 from datetime import datetime, timedelta
 from typing import TypeVar, cast
@@ -66,7 +65,7 @@ class QuestionsAndSleeps:
             for each in facts.questions.values()
         )
         self._made_timers: Times | None = None
-        self._askers: Counter[str] = Counter()
+        self._askers: list[str] = []
         self._writing: dict[str, asyncio.Task[object]] = {}
 
     @property
@@ -96,7 +95,7 @@ class QuestionsAndSleeps:
                 await self.stand(now, branch)
                 if (due := now.timers.due_for(branch)) is not None:
                     told["until"] = timestamp(due)
-            self._askers[id_] += 1
+            self._askers.append(id_)
             try:
                 if id_ not in self._named.facts.questions:
                     await self._write(id_, self._named.put_question(id_, prompt, wanted, asked=told))
@@ -106,7 +105,7 @@ class QuestionsAndSleeps:
             except asyncio.CancelledError:
                 # By a time-out of the code, or because a sibling has failed: the answer or that, whichever is first.
                 await self._pausing.admitted()
-                if self._journal.stopped or self._askers[id_] > 1:
+                if self._journal.stopped or self._askers.count(id_) > 1:
                     raise  # another task waits on for the same answer
                 answer = await self._last_answer(id_)
                 if answer is None:
@@ -117,7 +116,7 @@ class QuestionsAndSleeps:
                     raise
                 await now.turn(answer.seq, answer.at)
             finally:
-                self._askers[id_] -= 1
+                self._askers.remove(id_)
             return waits.answer_value(answer, schema)
 
     def _question_digest(self, asked: str, prompt: str, schema: JsonValue) -> str:

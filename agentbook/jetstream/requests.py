@@ -315,6 +315,6 @@ class Tries:
 
 
 def json_object(data: bytes) -> Json:
-    value: object = from_json(data)
+    value: object = from_json(data, cache_strings="keys")  # its values are instants, which never come again
     assert isinstance(value, dict)
     return cast("Json", value)

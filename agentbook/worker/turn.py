@@ -412,7 +412,7 @@ class Turn:
         if not isinstance(record, Commit) or record.action in ("continue", "fail"):
             # Of a run that has ended nobody opens the journal again.
             await self._journal.writer.remember()
-        self._cache.keep(self.run, self.step, self._journal.writer.fold)
+            self._cache.keep(self.run, self.step, self._journal.writer.fold)
 
     async def _end_without_journal(self, kind: StepEventType, **fields: object) -> None:
         """End the turn of a handler without a journal: its event is all there is."""
