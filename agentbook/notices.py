@@ -97,7 +97,7 @@ def _cleaned(record: logging.LogRecord, formatter: logging.Formatter) -> logging
         whole.maxstring = whole.maxother = sys.maxsize
         message = whole.repr((record.msg, record.args))
     if (clean := indented(redacted(message))) != message:
-        record.msg, record.args = clean, ()
+        record.msg, record.args = _in_parts(record, clean)
     if isinstance(record.exc_info, tuple):
         trace = formatter.formatException(record.exc_info)
         if (clean := safe(redacted(trace))) != trace:
@@ -106,6 +106,16 @@ def _cleaned(record: logging.LogRecord, formatter: logging.Formatter) -> logging
             record.exc_text = clean
     record.stack_info = record.stack_info and redacted(record.stack_info)
     return record
+
+
+def _in_parts(record: logging.LogRecord, clean: str) -> tuple[object, tuple[object, ...]]:
+    """Return a message and arguments that come to a clean text. Formatters such as uvicorn's read the arguments."""
+    plain = isinstance(record.args, tuple) and all(type(each) in (str, int, float) for each in record.args)
+    args = tuple(redacted(each) if isinstance(each, str) else each for each in record.args or ()) if plain else ()
+    try:
+        return (record.msg, args) if args and str(record.msg) % args == clean else (clean, ())
+    except (TypeError, ValueError):  # they do not fit the message
+        return clean, ()
 
 
 def tell(log: logging.Logger, line: str, *, warning: bool = True) -> None:

@@ -3,6 +3,7 @@
 import base64
 import html
 import json
+import logging
 from urllib.parse import quote, quote_plus
 from uuid import UUID
 
@@ -12,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from unit.test_journal_records import KINDS, seqs, stamp
 
-from agentbook import codec
+from agentbook import codec, notices
 from agentbook.errors import ConfigError
 from agentbook.journal.records import ErrorInfo, ToolResult, decode
 from agentbook.journal.redaction import Redactor
@@ -188,3 +189,15 @@ def test_a_mark_stays_as_it_is_though_a_secret_is_one_of_its_words():
     secrets = Redactor()
     secrets.add("secret")
     assert secrets.text(secrets.text("a secret")) == "a «redacted: secret»"
+
+
+def test_a_formatter_that_reads_the_arguments_of_a_record_gets_them_without_the_secret(caplog):
+    from uvicorn.logging import AccessFormatter
+
+    redactor = Redactor()
+    redactor.add("sk-in-an-address", "KEY")
+    notices.guard_log(redactor.text)
+    logging.getLogger("access").warning('%s - "%s %s HTTP/%s" %d', "me", "GET", "/?k=sk-in-an-address", "1.1", 200)
+    (record,) = caplog.records
+    assert len(record.args) == 5
+    assert AccessFormatter("%(request_line)s").format(record) == "GET /?k=«redacted: KEY» HTTP/1.1"
