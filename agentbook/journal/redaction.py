@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import functools
+import html
 import json
 import logging
 import os
@@ -240,8 +241,6 @@ def _longest_word(text: str) -> str:
 
 def _escapes(character: str) -> tuple[str, ...]:
     """Return the ways in which a character may be written, the longest first and itself last."""
-    import html  # half a megabyte of entities, for books that have secrets
-
     if character.isascii() and character.isalnum():
         return (character,)
     data, number = character.encode("utf-8", "surrogateescape"), ord(character)

@@ -9,6 +9,7 @@ even at the end of the process (`_pin`).
 from __future__ import annotations
 
 import asyncio
+import ctypes
 from collections.abc import Awaitable, Callable
 
 from agentbook.durable.passes import UserLoop
@@ -127,8 +128,6 @@ class UserCode:
     def _pin(self, pinned: bool) -> None:
         """Keep Python from deleting the code, and all that it refers to, while it stands."""
         if pinned != self._pinned:
-            import ctypes
-
             self._pinned = pinned
             change = ctypes.pythonapi.Py_IncRef if pinned else ctypes.pythonapi.Py_DecRef
             change(ctypes.py_object(self))
