@@ -114,7 +114,7 @@ def _in_parts(record: logging.LogRecord, clean: str) -> tuple[object, tuple[obje
     args = tuple(redacted(each) if isinstance(each, str) else each for each in record.args or ()) if plain else ()
     try:
         return (record.msg, args) if args and str(record.msg) % args == clean else (clean, ())
-    except (TypeError, ValueError):  # they do not fit the message
+    except (TypeError, ValueError, OverflowError):  # they do not fit the message
         return clean, ()
 
 

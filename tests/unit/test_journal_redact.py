@@ -201,3 +201,12 @@ def test_a_formatter_that_reads_the_arguments_of_a_record_gets_them_without_the_
     (record,) = caplog.records
     assert len(record.args) == 5
     assert AccessFormatter("%(request_line)s").format(record) == "GET /?k=«redacted: KEY» HTTP/1.1"
+
+
+@pytest.mark.parametrize("number", ["text", float("nan"), float("inf")])
+def test_a_record_whose_arguments_do_not_fit_is_made_without_the_secret(number):
+    redactor = Redactor()
+    redactor.add("sk-in-an-address", "KEY")
+    notices.guard_log(redactor.text)
+    record = logging.getLogRecordFactory()("any", logging.WARNING, "", 0, "%s %d", ("sk-in-an-address", number), None)
+    assert "«redacted: KEY»" in record.getMessage()
