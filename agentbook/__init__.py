@@ -28,9 +28,10 @@ if TYPE_CHECKING:
     from agentbook.book import Book, Input, Run, current, load
     from agentbook.book import open as open  # noqa: A004 - said as `agentbook.open`, like `gzip.open`
     from agentbook.clock import Clock, SettableClock
-    from agentbook.durable.call_types import ToolCall, did_not_happen, happened, unknown
+    from agentbook.durable.call_types import ToolCall, ToolOutcome, did_not_happen, happened, unknown
     from agentbook.durable.context import WorkflowContext
     from agentbook.durable.functions import Task
+    from agentbook.durable.journal import Journal
     from agentbook.durable.parallel import TasksFailed
     from agentbook.durable.saga import Saga
     from agentbook.mcp import mcp_tools
@@ -51,14 +52,14 @@ __all__ = [
     "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "Book", "BoundReached", "Budget",
     "BudgetExceeded", "CancelSignal", "Clock", "ConfigError", "Failure", "Fenced", "FormatVersion", "HaltInFlight",
     "HaltTooYoung", "Handler", "HeldElsewhere", "Image", "Input", "InputsFull", "InputsQueued", "InvalidInput",
-    "InvalidOutput", "JournalError", "JournalFull", "JournalTruncated", "JournalUnavailable",
+    "InvalidOutput", "Journal", "JournalError", "JournalFull", "JournalTruncated", "JournalUnavailable",
     "LoopBounds", "MemoryWaker", "MissingExtra", "ModelError", "ModelReply", "ModelRequest", "NotHalted",
     "NotRecorded", "NotStarted", "OutcomeUnknown", "Paused", "PayloadTooLarge", "ProviderModel", "QuestionPending",
     "RecordedModel", "ReplayMismatch", "ResumeHalt", "RetryPolicy", "Run", "RunCancelledError", "RunConflict",
     "RunEnded", "RunFailed", "RunHalted", "RunNotFound", "RunWaiting", "Saga", "SagaAborted", "ScriptedModel",
     "ServerError", "ServerNotFound", "ServerTooOld", "SettableClock", "Settings", "Signal", "Sleeping",
     "StepMismatch", "StepSpec", "StoreUnavailable", "StreamEvent", "Task", "TaskContext", "TasksFailed",
-    "Tool", "ToolCall",
+    "Tool", "ToolCall", "ToolOutcome",
     "ToolError", "UsageError", "ValueNotJournalable", "Waker", "Workflow", "WorkflowContext", "WrongAnswer",
     "__version__", "current", "did_not_happen", "handler", "happened", "load", "mcp_tools", "record", "sub_agent",
     "tool", "unknown", "workflow",
@@ -74,6 +75,7 @@ _HOME = {
     "Handler": "agentbook.authoring",
     "Image": "agentbook.models",
     "Input": "agentbook.book",
+    "Journal": "agentbook.durable.journal",
     "LoopBounds": "agentbook.runs.limits_and_retries",
     "MemoryWaker": "agentbook.runs.timers",
     "ModelReply": "agentbook.models",
@@ -93,6 +95,7 @@ _HOME = {
     "TasksFailed": "agentbook.durable.parallel",
     "Tool": "agentbook.authoring",
     "ToolCall": "agentbook.durable.call_types",
+    "ToolOutcome": "agentbook.durable.call_types",
     "Waker": "agentbook.runs.timers",
     "Workflow": "agentbook.authoring",
     "WorkflowContext": "agentbook.durable.context",

@@ -28,6 +28,9 @@ PAGES = {
 }
 """The modules that people import from, and what they find there."""
 
+OF_A_JOURNAL = {"model", "position", "tool"}
+"""What is public of `Journal`."""
+
 DOCUMENTS = {"guide": "GUIDE.md", "upgrading": "UPGRADING.md", "backup": "BACKUP.md"}
 """Pages that are no module."""
 
@@ -40,6 +43,9 @@ def build(into: Path) -> None:
         for value in (getattr(module, each) for each in shown):
             if isinstance(value, type):
                 _gather(value)
+    for name, member in pdoc.doc.Module.from_name("agentbook").members["Journal"].members.items():
+        if name not in OF_A_JOURNAL:
+            member.docstring = "@private"
     for name, path in DOCUMENTS.items():
         page = sys.modules[name] = ModuleType(name, _linked((ROOT / path).read_text("utf-8")))
         page.__spec__ = ModuleSpec(name, None)

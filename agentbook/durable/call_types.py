@@ -284,9 +284,9 @@ class ToolOutcome:
     Attributes:
         name: the tool's name.
         output: what it returned, decoded from the journal.
-        error: what it raised.
-        interrupted: why its outcome is unknown, and what it had emitted.
-        how: how this holder came by it.
+        error: what it raised, as the texts ``type`` and ``message``.
+        interrupted: set if it may or may not have happened: ``cause`` says why, ``partial`` is what it had emitted.
+        how: how this process came by it, for example ``ran`` or ``replayed``.
     """
 
     name: str

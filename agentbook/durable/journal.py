@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Literal, TypeVar, cast
 
 from pydantic import JsonValue
 
@@ -69,6 +69,8 @@ from agentbook.usage import Spent
 if TYPE_CHECKING:
     from agentbook.durable.waits import PauseCoordinator
 
+Response = TypeVar("Response")
+
 _NOTHING = Fold()
 """In place of what a journal holds, while its code waits."""
 
@@ -83,29 +85,34 @@ _DRIFT = (ReplayMismatch, CallLimit)
 
 
 class Journal:
-    """What a handler writes its turn through. One task at a time may use it.
+    """What a handler makes the calls of its turn through: ``journal = await ctx.journal()``.
 
-    Attributes:
-        writer: the claim's writer.
-        replayed: calls the journal answered.
-        ran: calls that ran here.
-        observe: called at each call's start and end; it must not block.
-        answers: where a person's answers come from.
-        inside: makes the `ToolContextPort` of a running tool, from its call's key, its name and declaration.
-        stopped: True once the run has ended here, or its process gives it back: nothing is waited for any more.
-        shared: pauses for named steps and tool calls together, where a handler has both.
-        keeper: keeps the code where it stands while the run waits; None where signals are raised through it.
+    Each call of `model` or `tool` takes the next `position`. After a crash the handler runs from its top, and the calls
+    that are recorded return what they returned before. So make them in the same order each time, one after the other.
+    These three names are public. The others are the worker's: end a turn through `TaskContext`.
+
+    Example:
+        >>> journal = await ctx.journal()  # doctest: +SKIP
+        >>> reply = await journal.model(lambda: call_model(history))
+        >>> outcome = await journal.tool(ToolCall("refund", {"order": 42}), "unsafe", run_tool)
     """
 
     def __init__(self, writer: Writer, *, max_calls: int = 256, unknown_errors: Collection[str] = ()) -> None:
         self.writer = writer
         self.replayed = 0
+        """Calls that the journal answered."""
         self.ran = 0
+        """Calls that ran here."""
         self.observe: Callable[[CallProgress], None] = _ignore
+        """Called at each call's start and end; it must not block."""
         self.answers: Answers = no_answers
+        """Where a person's answers come from."""
         self.inside: MakeToolContext | None = None
+        """Makes the `ToolContextPort` of a running tool, from its call's key, its name and declaration."""
         self.shared: PauseCoordinator | None = None
+        """Pauses for named steps and tool calls together, where a handler has both."""
         self.keeper: CodeKeeper | None = None
+        """Keeps the code where it stands while the run waits; None where signals are raised through it."""
         self._max_calls = max_calls
         self._position = 0
         self._busy = False
@@ -117,6 +124,7 @@ class Journal:
         self._drifted: JournalError | None = None
         self._stopped: Signal | None = None
         self.stopped = False
+        """True once the run has ended here, or its process gives it back: nothing is waited for any more."""
 
     @cached_property
     def _runner(self) -> ToolRunner:
@@ -150,13 +158,13 @@ class Journal:
     @library
     async def model(
         self,
-        request: Callable[[], Awaitable[object]],
+        request: Callable[[], Awaitable[Response]],
         *,
         name: str = "model",
         digest: str = "",
         preamble: JsonValue = None,
-        usage: Callable[[object], dict[str, JsonValue] | None] | None = None,
-    ) -> object:
+        usage: Callable[[Response], dict[str, JsonValue] | None] | None = None,
+    ) -> Response:
         """The recorded response for the call at this position, or a new one.
 
         A request that raises takes no position: the next call does. If that is a tool call, the code went another way
@@ -182,7 +190,7 @@ class Journal:
             if isinstance(past, replay_rules.Recorded):
                 assert isinstance(past.record, ModelResponse)
                 self._tell(CallProgress(position, "model", past.record.model, "replayed"))
-                return codec.decode(copied(past.record.response))
+                return cast("Response", codec.decode(copied(past.record.response)))
             if isinstance(past, replay_rules.FailedBefore):
                 self._position = position
                 raise error_from_stored(past.record.raised)
@@ -222,7 +230,7 @@ class Journal:
             assert isinstance(record, ModelResponse)
             failpoint("after_model", record.iteration, name)
             self._tell(CallProgress(position, "model", name, "ran"))
-            return codec.decode(copied(record.response))
+            return cast("Response", codec.decode(copied(record.response)))
 
     def failed_requests(self) -> list[FailedRequest]:
         """Return the failed requests for the call under way, or for the next one, since the run was last parked.

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from agentbook import crashlab
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -32,3 +34,31 @@ def test_the_agent_in_the_readme_answers(agentbook_settings, monkeypatch, capsys
     assert len(example.splitlines()) <= 25
     exec(compile(example, "<readme>", "exec"), {"__name__": "__main__"})
     assert capsys.readouterr().out == "Your order is refunded.\n"
+
+
+def in_the_guide(words: str) -> str:
+    (found,) = (each for each in python("GUIDE.md") if words in each)
+    return found
+
+
+@pytest.mark.live
+def test_the_guides_agent_loop_goes_on_after_a_kill_and_reads_what_people_say(book, tmp_path):
+    def note(what):
+        with (tmp_path / "done").open("a") as done:
+            print(what, file=done)
+
+    async def call_model(history):
+        note("model")
+        if tool := {1: "search", 3: "refund"}.get(len(history)):
+            return {"tool": tool, "input": {}}
+        return {"answer": " ".join(each.get("user") or each["result"] for each in history[4:] if "answer" not in each)}
+
+    names = {"__name__": "__main__", "call_model": call_model, "run_tool": lambda call: note(call.name)}
+    exec(in_the_guide("ToolOutcome").replace("delay=3600", "delay=0.1"), names)
+    assistant = names["assistant"]
+    with crashlab.holder(assistant, start="r", input="Hi.", fault="inside_tool:refund") as process:
+        assert process.wait() == -9
+    book.get("r").follow_up("Thanks.")
+    book.register(assistant)
+    assert book.attach("r").wait(20) == "It may or may not have happened. Thanks."
+    assert (tmp_path / "done").read_text().split() == ["model", "search", "model", "refund", "model", "model"]

@@ -54,3 +54,8 @@ def test_no_link_leads_nowhere(pages):
             if target not in pages or (anchor and anchor not in pages[target].ids):
                 broken.append(f"{page.name}: {link}")
     assert broken == []
+
+
+def test_of_a_journal_only_what_handlers_use_is_shown(pages):
+    shown = {each for found in pages.values() for each in found.ids if each.startswith("Journal.") and "-" not in each}
+    assert shown == {"Journal.model", "Journal.position", "Journal.tool"}

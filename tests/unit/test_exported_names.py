@@ -21,6 +21,7 @@ EXPORTED = {
         "StepSpec", "Task", "TaskContext", "Tool", "ToolCall", "Workflow", "WorkflowContext", "did_not_happen",
         "TasksFailed", "handler", "happened", "mcp_tools", "record", "sub_agent", "tool", "unknown", "workflow",
     ],
+    "handlers": ["Journal", "ToolOutcome"],
     "errors": [
         "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "BoundReached", "BudgetExceeded",
         "ConfigError", "Failure", "FormatVersion", "HaltInFlight", "HaltTooYoung", "HeldElsewhere", "InputsFull",
