@@ -55,7 +55,7 @@ Attribute = str | int | float | bool
 Redact = Callable[[str], str]
 """Takes the secrets out of a text."""
 
-_NO_SPAN = nullcontext(INVALID_SPAN)
+NO_SPAN = nullcontext(INVALID_SPAN)
 
 _propagator = TraceContextTextMapPropagator()
 
@@ -112,7 +112,7 @@ def span(
         redact: takes the secrets out of what an error says.
         under: where it was asked for, as `context` gives it; None for the current span.
     """
-    return _span(name, attributes, redact, kind, under) if _on() else _NO_SPAN
+    return _span(name, attributes, redact, kind, under) if _on() else NO_SPAN
 
 
 @contextmanager
@@ -169,6 +169,18 @@ def of_model(name: str) -> dict[str, Attribute]:
     """
     provider, _, model = name.partition(":")
     return {"gen_ai.provider.name": _PROVIDERS.get(provider, provider), "gen_ai.request.model": model or name}
+
+
+def model_span(name: str, more: Mapping[str, Attribute], redact: Redact) -> AbstractContextManager[Span]:
+    """The span of a request to a model, with `more` attributes. As `span`."""
+    asked = {"gen_ai.operation.name": "chat", **of_model(name), **more}
+    return span(f"chat {asked['gen_ai.request.model']}", asked, redact, kind=SpanKind.CLIENT)
+
+
+def tool_span(name: str, call_id: str, more: Mapping[str, Attribute], redact: Redact) -> AbstractContextManager[Span]:
+    """The span of a tool that runs, with `more` attributes. As `span`."""
+    called = {"gen_ai.operation.name": "execute_tool", "gen_ai.tool.name": name, "gen_ai.tool.call.id": call_id}
+    return span(f"execute_tool {name}", {**called, **more}, redact)
 
 
 def used(on: Span, usage: Mapping[str, object] | None) -> None:

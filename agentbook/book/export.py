@@ -376,8 +376,10 @@ def _rows(timeline: Timeline, records: Sequence[Record]) -> Iterator[dict[str, o
         for claim in records
         if isinstance(claim, Claim)
     }
-    names = {record.seq: record.name for record in records if isinstance(record, ToolIntent)}
-    for record in records:
+    shown = {record.seq: record for record in views.step_calls.as_calls(records)}
+    names = {seq: record.name for seq, record in shown.items() if isinstance(record, ToolIntent)}
+    for stored in records:
+        record = shown.get(stored.seq, stored)
         holder, worker = holders.get(record.claim, (None, None))
         yield {
             "seq": record.seq,
@@ -387,7 +389,7 @@ def _rows(timeline: Timeline, records: Sequence[Record]) -> Iterator[dict[str, o
             "iteration": record.iteration,
             "attempt": record.attempt,
             "position": getattr(record, "position", None),
-            "kind": record.kind,
+            "kind": stored.kind,
             "name": getattr(record, "name", None) or getattr(record, "model", None) or names.get(_intent(record)),
             "declared": getattr(record, "replay", None),
             "ms": getattr(record, "ms", None),

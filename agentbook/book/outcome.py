@@ -32,7 +32,7 @@ from agentbook.jetstream.connection import Connection
 from agentbook.journal.check import CheckReport
 from agentbook.journal.error_places import place_in_user_code
 from agentbook.journal.reader import FoldCache, audit, read_fold, read_journal
-from agentbook.journal.records import FailedRequest, ModelResponse, Record
+from agentbook.journal.records import Record, usage_in
 from agentbook.journal.rollback import RollbackSummary, summarize
 from agentbook.runs import storage
 from agentbook.runs.children import children_in
@@ -247,9 +247,8 @@ def result_of(output: object, records: Sequence[Record], timeline: Timeline, tur
 def _usage(records: Sequence[Record]) -> dict[str, float]:
     total: dict[str, float] = {}
     for record in records:
-        if isinstance(record, ModelResponse | FailedRequest):
-            for name, amount in amounts(record.usage).items():
-                total[name] = total.get(name, 0) + amount
+        for name, amount in amounts(usage_in(record)).items():
+            total[name] = total.get(name, 0) + amount
     return total
 
 

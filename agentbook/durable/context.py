@@ -577,6 +577,10 @@ class WorkflowContext:
                 ends = await run()
                 if len(ends) == 1 and ends[0].record is not None:
                     break
+                used_up = [end.error for end in ends if isinstance(end.error, Parked) and end.error.over is not None]
+                if used_up and self._waits.mode == "pauses":
+                    await self.pausing.wait(used_up[0])
+                    continue
                 parallel.failures(ends)
                 if not parallel.halts(ends):
                     break

@@ -26,6 +26,7 @@ from pydantic_core import to_json
 from agentbook import codec
 from agentbook.codec.annotations import fault_of_result
 from agentbook.durable.held_values import has_stored_form, held_by
+from agentbook.durable.step_roles import WithRole
 from agentbook.errors import ConfigError, ValueNotJournalable
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.named_records import Asked
@@ -99,6 +100,7 @@ class StepCall(NamedTuple):
         is_event: True if its run is there for this one call, whatever a redelivery calls it with.
         typed: the stored form that `digest` is of, if that is more than JSON: its classes may change.
         agent: the agent that runs in place of a function; `args` are its name and its input.
+        described: what it says that it is, if it does.
         since: where the new try began that it is part of, if the journal does not tell: a cell's.
     """
 
@@ -122,6 +124,12 @@ class StepCall(NamedTuple):
     since: int = 0
     is_event: bool = False
     agent: AgentLike | None = None
+    described: WithRole[..., object] | None = None
+
+    @property
+    def role(self) -> str | None:
+        """The kind of its role, if it has one."""
+        return None if self.described is None else self.described.role.kind
 
     @property
     def what(self) -> tuple[str, str]:
@@ -160,6 +168,12 @@ def step_call(
         ConfigError: the name, the function or an option cannot be used. Nothing was written.
     """
     check_name("step", name)
+    described = None
+    if isinstance(function, WithRole):
+        described = cast("WithRole[..., object]", function)
+        function = described.function
+        if replay == "unsafe" and described.role.kind == "model":
+            raise ConfigError(f"step {name!r} asks a model, which may be asked again after a crash: add replay='safe'")
     if not callable(function):
         raise ConfigError(
             f"step {name!r}: {function!r} is no function. Write run.step({name!r}, function, argument, …): the step "
@@ -175,6 +189,7 @@ def step_call(
     return StepCall(
         prefix + name, prefix + name, function, args, kwargs, replay, digest, plain, returns(function), timeout,
         reconcile, unknown_on, failed_on, saga, loose=(*loose, *unstored), typed=typed, is_event=is_event,
+        described=described,
     )  # fmt: skip
 
 

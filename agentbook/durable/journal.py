@@ -33,6 +33,7 @@ from agentbook.durable.call_types import (
     pause_of,
 )
 from agentbook.durable.passes import library
+from agentbook.durable.step_roles import TallyPort
 from agentbook.durable.tool_calls import MakeToolContext, ToolRunner, ms_since
 from agentbook.errors import (
     CallLimit,
@@ -103,6 +104,8 @@ class Journal:
         """Calls that the journal answered."""
         self.ran = 0
         """Calls that ran here."""
+        self.tally: TallyPort | None = None
+        """What steps that ask a model are held against; None where there can be no budget."""
         self.observe: Callable[[CallProgress], None] = _ignore
         """Called at each call's start and end; it must not block."""
         self.answers: Answers = no_answers
@@ -197,12 +200,7 @@ class Journal:
             await self.writer.confirm_held()
             self._tell(CallProgress(position, "model", name, "started"))
             begun = time.perf_counter()
-            asked: dict[str, tracing.Attribute] = {
-                "gen_ai.operation.name": "chat", **tracing.of_model(name), "agentbook.position": position,
-            }  # fmt: skip
-            with tracing.span(
-                f"chat {asked['gen_ai.request.model']}", asked, self.writer.redactor.text, kind=tracing.SpanKind.CLIENT
-            ) as opened:
+            with tracing.model_span(name, {"agentbook.position": position}, self.writer.redactor.text) as opened:
                 try:
                     answer = await request()
                 except BaseException as error:

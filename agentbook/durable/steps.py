@@ -10,19 +10,19 @@ asked then, or the run halts until a person says how the step ended. A safe step
 from __future__ import annotations
 
 import asyncio
-import builtins
 import contextlib
 import logging
 import warnings
 from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from time import perf_counter
 from typing import Literal, NamedTuple, Protocol
 
 from agentbook import codec, tracing
 from agentbook.clock import Clock, SystemClock
 from agentbook.codec.changed_classes import Classes, as_of, classes_in
-from agentbook.codec.exceptions import error_from_stored, error_to_stored
+from agentbook.codec.exceptions import error_to_stored
 from agentbook.durable.call_types import Answers, no_answers, verdict_of
 from agentbook.durable.functions import (
     AgentLike,
@@ -39,9 +39,12 @@ from agentbook.durable.functions import (
 from agentbook.durable.journal import Journal
 from agentbook.durable.passes import Branch, Pass, Times, told_of
 from agentbook.durable.reconciling import record_verdict
+from agentbook.durable.step_roles import step_span
+from agentbook.durable.tool_calls import ms_since
 from agentbook.errors import (
     ConfigError,
     JournalError,
+    Parked,
     PayloadTooLarge,
     RollingBack,
     RunFailed,
@@ -55,9 +58,9 @@ from agentbook.ids import named_child_id, outside_key, step_key
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted
-from agentbook.journal.named_records import Asked, NamedRecords
-from agentbook.journal.records import ErrorInfo, Record, Resolution, StepError, StepValue
-from agentbook.journal.tool_results import errors_in, loop_advice
+from agentbook.journal.named_records import Asked, NamedRecords, as_recorded, recorded_error
+from agentbook.journal.records import ErrorInfo, Record, Resolution, StepValue, usage_in
+from agentbook.journal.tool_results import loop_advice
 from agentbook.notices import AgentbookWarning
 from agentbook.settings import Settings
 
@@ -298,7 +301,8 @@ class Steps:
         if self._context.undoing is not None or (call.saga is not None and call.saga in self.facts.failed):
             raise RollingBack(f"step {call.name!r} is not recorded, and nothing new begins in a rollback")
         running = self.in_flight[call.name] = InFlightStep(self._journal, call.name)
-        running.start((self._run if call.agent is None else self._run_agent)(call, running), self._ended)
+        run = self._run_agent if call.agent is not None else self._run_request if call.role == "model" else self._run
+        running.start(run(call, running), self._ended)
         return await running.join(detach=detach, unsafe=lambda: self.is_whole(call))
 
     def is_whole(self, call: StepCall) -> bool:
@@ -353,12 +357,16 @@ class Steps:
                 return known
             if step.final_record is not None:
                 return recorded_outcome(step.final_record)
-        stopped = self._why_stopped(running)
+        stopped, described = self._why_stopped(running), call.described
         if stopped is None and call.replay == "unsafe":
-            await self._named.mark_started(call.name, call.told, call.saga)
+            told = call.told if described is None else {**call.told, **described.start}
+            await self._named.mark_started(call.name, told, call.saga)
             stopped = self._why_stopped(running)
             if stopped is not None:
                 await self._named.store_error(call.name, stopped, "not_started")
+        elif stopped is None and described is not None and call.role == "tool":
+            await running.unless_cut(self._named.announce(call.name, described.start))
+            stopped = self._why_stopped(running)
         elif stopped is None:
             # A safe step writes no marker, so nothing else would tell that a newer claim has taken the run over.
             await running.unless_cut(self._named.writer.confirm_held())
@@ -368,8 +376,13 @@ class Steps:
         self._report(call.name, "started")
         before = call.plain or arguments_digest(call)
         redact = self._named.writer.redactor.text
-        with tracing.span(f"step {call.name}", {"agentbook.replay": call.replay}, redact) as opened:
+        with step_span(call.name, described, call.replay, redact) as opened:
+            begun = perf_counter()
             result = await running.call(call.function, call.args, call.kwargs, call.timeout)
+            if described is not None and call.role != "tool":
+                role = described.ended(result.value, result.error, ms_since(begun))
+                call = call._replace(told={**call.told, "role": role})
+                tracing.used(opened, role.usage)
             if result.error is not None:
                 tracing.failed(opened, result.error, redact)
         running.ends_alone = call.replay == "safe" and not running.is_cut
@@ -386,6 +399,18 @@ class Steps:
                 AgentbookWarning,
                 stacklevel=1,
             )
+        return outcome
+
+    async def _run_request(self, call: StepCall, running: InFlightStep) -> StepOutcome:
+        """Run a step that asks a model, if the budgets cover it. Where nothing can wait, it is only counted."""
+        tally, can_wait = self._journal.tally, not (self._context.unsafe_tool or running_steps(self._journal))
+        try:
+            with tally.request() if tally is not None and can_wait else contextlib.nullcontext():
+                outcome = await self._run(call, running)
+        except Parked as used_up:
+            return StepOutcome(error=used_up)
+        if tally is not None and outcome.record is not None:
+            tally.add(usage_in(outcome.record))
         return outcome
 
     async def _run_agent(self, call: StepCall, running: InFlightStep) -> StepOutcome:
@@ -534,34 +559,6 @@ def recorded_outcome(record: StepValue | Resolution) -> StepOutcome:
         stated = ("Failed", f"said by {record.by}") if error is None else (error.type, error.message)
         return StepOutcome(error=ToolError(*stated), seq=record.seq, at=record.at)
     return StepOutcome(record, seq=record.seq, at=record.at)
-
-
-def recorded_error(record: StepError) -> BaseException:
-    """Return the exception of a record, as the code was given it.
-
-    Version 1 stored only the name of its class: a built-in one is found, anything else is given as a `ToolError`.
-
-    Raises:
-        JournalError: its class is not known here.
-    """
-    if record.raised is not None:
-        return error_from_stored(record.raised)
-    builtin = getattr(builtins, record.error.type, None)
-    if isinstance(builtin, type) and issubclass(builtin, Exception):
-        with contextlib.suppress(TypeError):
-            return builtin(record.error.message)
-    return ToolError(record.error.type, record.error.message)
-
-
-def as_recorded(error: BaseException, record: StepError) -> BaseException:
-    """Return an exception as a replay will give it, so that code sees no more live; with the traceback that it has."""
-    try:
-        again = recorded_error(record)
-    except JournalError:
-        return error  # a replay will say what is wrong with its class
-    for copy, original in zip(errors_in(again), errors_in(error), strict=False):
-        copy.__traceback__ = original.__traceback__
-    return again.with_traceback(error.__traceback__)
 
 
 class FunctionResult(NamedTuple):

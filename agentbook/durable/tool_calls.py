@@ -245,7 +245,7 @@ class ToolRunner:
         try:
             traced = self._traced(position, execution, key, how)
             with (
-                tracing.span(f"execute_tool {name}", traced, self._writer.redactor.text),
+                tracing.tool_span(name, execution.call.id or key, traced, self._writer.redactor.text),
                 tool_running(self._writer, name, declared),
             ):
                 returned = await self._called(execution, binding, slots)
@@ -294,8 +294,7 @@ class ToolRunner:
 
     def _traced(self, position: int, execution: PreparedCall, key: str, how: How) -> dict[str, tracing.Attribute]:
         return {
-            "gen_ai.operation.name": "execute_tool", "gen_ai.tool.name": execution.call.name,
-            "gen_ai.tool.call.id": execution.call.id or key, "agentbook.position": position, "agentbook.key": key,
+            "agentbook.position": position, "agentbook.key": key,
             "agentbook.replay": execution.replay or "unsafe", "agentbook.how": how,
         }  # fmt: skip
 

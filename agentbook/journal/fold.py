@@ -38,6 +38,7 @@ from agentbook.journal.records import (
     StepAttempt,
     StepError,
     StepRuling,
+    StepStarted,
     StepValue,
     Timer,
     TimerFired,
@@ -159,6 +160,8 @@ class Fold:
         match record:
             case _ if record.kind in ("step.attempt", "step.value"):
                 self.facts.add(record)  # most records, and each class that does not match takes its time
+                if type(record) is StepValue and record.role is not None and record.role.kind == "model":
+                    self.spent += spent_by(record.role.usage)
             case Claim():
                 if self.holder is not None and record.attempt > self.holder.attempt:
                     self.facts.tried, resumed = record.seq, True
@@ -204,8 +207,8 @@ class Fold:
 
     def _claims_in_row(self, record: Record) -> int:
         """Return the length of the row of claims that this record ends. Any progress of a holder breaks the row."""
-        if type(record) is FailedRequest:
-            return self.claims_in_row  # a request in vain is no progress
+        if type(record) is FailedRequest or type(record) is StepStarted:
+            return self.claims_in_row  # a request in vain is no progress, nor a call that may kill its holder again
         if type(record) is not Claim:
             return 0
         # A person's takeover begins a new row. Only with its first claim: if its own holders die, that counts.

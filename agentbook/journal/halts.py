@@ -108,7 +108,7 @@ def _signal(run: str, halted: Halted, seq: int, book: str) -> ResumeHalt:
         halted.subject,
         start.name,
         halted.why,
-        input=start.input if isinstance(start, ToolIntent) else halted.input,
+        input=start.input if isinstance(start, ToolIntent) or start.role is not None else halted.input,
         attempted_at=start.at,
         partial=tuple(call.partial) if tool else (),
         seq=seq,

@@ -7,11 +7,14 @@ once: whoever asks for it again gets the record that is there. Steps themselves 
 from __future__ import annotations
 
 import asyncio
+import builtins
 from collections.abc import AsyncGenerator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from pydantic import JsonValue
 
+from agentbook.codec.exceptions import error_from_stored
+from agentbook.errors import JournalError, ToolError
 from agentbook.failpoints import failpoint
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import (
@@ -25,11 +28,12 @@ from agentbook.journal.records import (
     SagaFailed,
     StepAttempt,
     StepError,
+    StepStarted,
     StepValue,
     Timer,
     TimerFired,
 )
-from agentbook.journal.tool_results import error_info
+from agentbook.journal.tool_results import error_info, errors_in
 from agentbook.journal.writer import Writer
 
 Asked = Mapping[str, object]
@@ -75,6 +79,10 @@ class NamedRecords:
         assert isinstance(record, StepAttempt)
         failpoint("after_step_attempt", record.iteration, name)
         return record
+
+    async def announce(self, name: str, start: Mapping[str, object]) -> None:
+        """Write that a safe step starts which is a tool call, with its role and its input."""
+        await self.writer.append(StepStarted.model_validate({"name": name, **start}), what=f"the input of step {name}")
 
     async def store_value(
         self, name: str, value: JsonValue, saga: str | None = None, asked: Asked | None = None
@@ -231,3 +239,31 @@ class NamedRecords:
 def _of(saga: str | None) -> dict[str, str]:
     """Return the field that names a saga; none outside of a saga, as in the journals of older versions."""
     return {} if saga is None else {"saga": saga}
+
+
+def recorded_error(record: StepError) -> BaseException:
+    """Return the exception of a record, as the code was given it.
+
+    Version 1 stored only the name of its class: a built-in one is found, anything else is given as a `ToolError`.
+
+    Raises:
+        JournalError: its class is not known here.
+    """
+    if record.raised is not None:
+        return error_from_stored(record.raised)
+    builtin = getattr(builtins, record.error.type, None)
+    if isinstance(builtin, type) and issubclass(builtin, Exception):
+        with suppress(TypeError):
+            return builtin(record.error.message)
+    return ToolError(record.error.type, record.error.message)
+
+
+def as_recorded(error: BaseException, record: StepError) -> BaseException:
+    """Return an exception as a replay will give it, so that code sees no more live; with the traceback that it has."""
+    try:
+        again = recorded_error(record)
+    except JournalError:
+        return error  # a replay will say what is wrong with its class
+    for copy, original in zip(errors_in(again), errors_in(error), strict=False):
+        copy.__traceback__ = original.__traceback__
+    return again.with_traceback(error.__traceback__)

@@ -76,6 +76,29 @@ class Wait(Part, frozen=True):
     questions: list[str] | None = None
 
 
+class Role(Part, frozen=True):
+    """What a named step is, for people and for budgets. Replay does not read it.
+
+    Attributes:
+        kind: a request to a ``model``, a call of a ``tool``, the ``prompt`` that an agent is given, or what is
+            ``internal`` to a library, and shown only if it fails.
+        name: of the model or the tool.
+        agent: whose request it is, where a run may have several agents.
+        call_id: the model's own id for a tool call.
+        form: the library in whose form the step's value is, if that is more than the reply or the output.
+        usage: what a reply cost.
+        ms: how long a request took.
+    """
+
+    kind: Literal["model", "tool", "prompt", "internal"]
+    name: str = ""
+    agent: str | None = None
+    call_id: str | None = None
+    form: str | None = None
+    usage: dict[str, JsonValue] | None = None
+    ms: float = 0.0
+
+
 class Envelope(Part, frozen=True):
     """The fields every record has. `seq` is where the stream keeps it, not part of the record.
 
@@ -270,7 +293,7 @@ class _Named(Envelope, frozen=True):
         classes: of a step's arguments, each with its fields: the step is known again when they have gained one.
     """
 
-    of_2: ClassVar[frozenset[str]] = frozenset({"asked", "branch", "after", "raised", "classes"})
+    of_2: ClassVar[frozenset[str]] = frozenset({"asked", "branch", "after", "raised", "classes", "role"})
 
     asked: str | None = None
     branch: list[int] = Field(default_factory=_no_numbers)
@@ -285,6 +308,7 @@ class StepAttempt(_Named, frozen=True):
         after: the records of the errors that its branch could know of: it stands on them.
         function: what it calls, in a cell, where steps come in any order: a renamed one is known by that.
         child: the run of the agent that this step is. Its journal says what has happened, so it is `safe` to go on.
+        input: what it is called with, if its `role` is that of a tool.
     """
 
     kind: Literal["step.attempt"] = "step.attempt"
@@ -295,6 +319,19 @@ class StepAttempt(_Named, frozen=True):
     function: str | None = None
     child: str | None = None
     saga: str | None = None
+    role: Role | None = None
+    input: JsonValue = None
+
+
+class StepStarted(Envelope, frozen=True):
+    """A safe step starts now that is a tool call. For people only: it is no marker, and replay does not read it."""
+
+    of_2: ClassVar[frozenset[str]] = frozenset({"role"})
+
+    kind: Literal["step.started"] = "step.started"
+    name: str
+    role: Role
+    input: JsonValue
 
 
 class StepValue(_Named, frozen=True):
@@ -311,6 +348,7 @@ class StepValue(_Named, frozen=True):
     value: JsonValue
     args: str | None = None
     saga: str | None = None
+    role: Role | None = None
 
 
 class StepError(_Named, frozen=True):
@@ -329,6 +367,7 @@ class StepError(_Named, frozen=True):
     outcome: ErrorOutcome
     args: str | None = None
     raised: JsonValue = None
+    role: Role | None = None
 
 
 class Timer(_Named, frozen=True):
@@ -508,8 +547,8 @@ class Purged(Envelope, frozen=True):
 
 Record = (
     Claim | ModelResponse | FailedRequest | ToolIntent | ToolPartial | ToolResult | InputPlaced | StepAttempt
-    | StepValue | StepError | Timer | TimerFired | Question | Answer | QuestionClosed | SagaFailed | SagaCompensated
-    | Pause | Resolution | StepRuling | Commit | Purged
+    | StepStarted | StepValue | StepError | Timer | TimerFired | Question | Answer | QuestionClosed | SagaFailed
+    | SagaCompensated | Pause | Resolution | StepRuling | Commit | Purged
 )  # fmt: skip
 """Any record; `kind` tells which."""
 
@@ -523,6 +562,13 @@ RECORD_KINDS: tuple[str, ...] = tuple(map(str, _MODELS))
 
 FENCING = ("claim", "resolution", "step.ruling", "purged")
 """Kinds that fence: each carries a fresh claim id."""
+
+
+def usage_in(record: Record) -> dict[str, JsonValue] | None:
+    """Return what a model reported with the reply that a record holds; None of any other record."""
+    if isinstance(record, StepValue):
+        return None if record.role is None else record.role.usage
+    return record.usage if isinstance(record, ModelResponse | FailedRequest) else None
 
 
 def decode(data: bytes, seq: int) -> Record:

@@ -27,6 +27,7 @@ from pydantic import (
     model_serializer,
     model_validator,
 )
+from pydantic_core import from_json
 
 from agentbook import codec
 from agentbook.errors import ConfigError, FormatVersion, ModelError
@@ -73,6 +74,16 @@ class ToolRequest(_Message):
     id: str
     name: str
     input: JsonValue = {}
+
+
+def arguments_of(written: str | dict[str, Any] | None) -> JsonValue:
+    """Return the arguments of a call; as the model wrote them if they are not JSON, which the tool refuses then."""
+    if not isinstance(written, str):
+        return written or {}
+    try:
+        return from_json(written, allow_inf_nan=False) if written.strip() else {}
+    except ValueError:
+        return written
 
 
 class Image(_Message):

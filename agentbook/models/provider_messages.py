@@ -26,7 +26,7 @@ from pydantic_ai.messages import (
 from pydantic_ai.messages import ModelRequest as ProviderRequest
 from pydantic_ai.models import ModelRequestParameters
 from pydantic_ai.tools import ToolDefinition
-from pydantic_core import from_json, to_json
+from pydantic_core import to_json
 
 from agentbook.errors import ModelError
 from agentbook.models.messages import (
@@ -38,6 +38,7 @@ from agentbook.models.messages import (
     ToolMessage,
     ToolRequest,
     UserMessage,
+    arguments_of,
     uncut,
     well_formed,
 )
@@ -177,7 +178,10 @@ def reply_of(response: ModelResponse, model: str) -> ModelReply:
     if cut is None:
         _refuse_a_stump(response, model)
     said = response.text or (response.provider_details or {}).get("refusal") if cut else response.text
-    calls = [ToolRequest(id=part.tool_call_id, name=part.tool_name, input=_input(part)) for part in response.tool_calls]
+    calls = [
+        ToolRequest(id=part.tool_call_id, name=part.tool_name, input=arguments_of(part.args))
+        for part in response.tool_calls
+    ]
     reply = ModelReply(
         text=said, tool_calls=calls, usage=usage_of(response),
         provider=None if cut else _provider_data(response), finish=cut,
@@ -204,16 +208,6 @@ def _unfinished(response: ModelResponse) -> bool:
     pydantic-ai takes that for an end, since some servers never say it: but so ends every stream that was cut.
     """
     return response.provider_details is not None and "finish_reason" not in response.provider_details
-
-
-def _input(part: ToolCallPart) -> JsonValue:
-    """The arguments; as the model wrote them if they are not JSON, which then is what the tool refuses."""
-    if not isinstance(part.args, str):
-        return part.args or {}
-    try:
-        return from_json(part.args, allow_inf_nan=False) if part.args.strip() else {}
-    except ValueError:
-        return part.args
 
 
 def _provider_data(response: ModelResponse) -> ProviderData | None:

@@ -29,7 +29,7 @@ from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import Stored
 from agentbook.jetstream.streams import JOURNAL, RUNS
 from agentbook.journal.payloads import filled_to_show, references
-from agentbook.journal.records import FailedRequest, ModelResponse, Record, decode, timestamp
+from agentbook.journal.records import Record, decode, timestamp
 from agentbook.runs import storage
 from agentbook.runs.previews import Preview
 from agentbook.runs.snapshots import RunSnapshot
@@ -769,7 +769,7 @@ class LiveRuns:
             last = each.seq
             with storage.unless_unreadable(run):
                 record = decode(each.data, each.seq)
-                if isinstance(record, ModelResponse | FailedRequest) and (more := tokens(record)) is not None:
+                if (more := tokens(record)) is not None:
                     total = (total or 0) + more
         self._counted[run] = (stored, last, total)
 

@@ -9,9 +9,9 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from agentbook.views import chat, costs, dashboard, events, gantt, graph, run_facts, tables, timeline
+    from agentbook.views import chat, costs, dashboard, events, gantt, graph, run_facts, step_calls, tables, timeline
 
-__all__ = ["chat", "costs", "dashboard", "events", "gantt", "graph", "run_facts", "tables", "timeline"]
+__all__ = ["chat", "costs", "dashboard", "events", "gantt", "graph", "run_facts", "step_calls", "tables", "timeline"]
 
 
 def __getattr__(name: str) -> object:

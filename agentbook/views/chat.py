@@ -49,6 +49,7 @@ from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
 from agentbook.views.card import Frame, frame_of
 from agentbook.views.run_facts import RunFacts
+from agentbook.views.step_calls import StepCalls, as_calls
 from agentbook.views.timeline import Head, Timeline
 from agentbook.views.timeline import build as timeline_of
 from agentbook.views.timeline_types import Block, Chip, kept, to_json
@@ -289,13 +290,18 @@ def written(value: JsonValue) -> str:
 
 def call_in(record: Record, records: Mapping[int, Record]) -> list[tuple[str, str]]:
     """What the call of a record was given and what it gave, each with its label; nothing of any other record."""
+    shown = {each.seq: each for each in as_calls(records.values())}
+    return _call_in(shown.get(record.seq, record), shown)
+
+
+def _call_in(record: Record, records: Mapping[int, Record]) -> list[tuple[str, str]]:
     match record:
         case ToolIntent():
             return [("called with", details(record.input))]
         case ToolResult():
             intent, first = records.get(record.intent), records.get(record.reused or 0)
             gave = _gave(first if isinstance(first, ToolResult) else record)
-            return [*(call_in(intent, records) if intent else ()), ("came back", gave)]
+            return [*(_call_in(intent, records) if intent else ()), ("came back", gave)]
         case ModelResponse():
             return [("came back", details(record.response))]
         case StepValue():
@@ -336,6 +342,8 @@ class Transcript:
 
     def __init__(self) -> None:
         self._records: dict[int, Record] = {}
+        self._calls = StepCalls()
+        self._speakers: dict[int, str] = {}
         self._told: dict[int, tuple[Entry, ...]] = {}
         self._again: set[int] = set()
         self._told_of: object = None
@@ -360,7 +368,11 @@ class Transcript:
 
     def add(self, record: Record) -> None:
         """One more record, which comes after all others; or an earlier one again, now with its large values."""
-        self._records[record.seq] = record
+        if isinstance(record, StepValue) and record.role is not None and record.role.agent:
+            self._speakers[record.seq] = visible(record.role.agent)
+        if (shown := self._calls.shown(record)) is None:
+            return
+        self._records[record.seq] = record = shown
         turn = (record.step, record.iteration, record.attempt)
         self._turns.setdefault(turn, []).append(record.seq)
         self._again.add(record.seq)
@@ -517,7 +529,7 @@ class Transcript:
         if not (spoken := _spoken(record.response)):
             return None
         self._says(record, spoken)
-        return self._entry(record, "agent", self._agent, spoken)
+        return self._entry(record, "agent", self._speakers.get(record.seq, self._agent), spoken)
 
     def _call(self, record: ToolIntent | ToolResult, intent: ToolIntent | None, ended: ToolResult | None) -> Entry:
         chip = self._chip(record)

@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
-from agentbook.journal.records import FailedRequest, ModelResponse, Record
+from agentbook.journal.records import FailedRequest, ModelResponse, Record, usage_in
 from agentbook.usage import read_usage
 from agentbook.views import tables
 from agentbook.views.graph import children_of
+from agentbook.views.step_calls import as_calls
 from agentbook.views.timeline import Timeline
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import plural
@@ -66,7 +67,7 @@ class Costs:
     Attributes:
         total: all of it.
         by_model: for each model.
-        by_turn: for each turn; those of a sub-agent under its name.
+        by_turn: for each turn, or each of its requests if they are steps; those of a sub-agent under its name.
         by_run: in place of that, for each run of `book.costs()`.
 
     Example:
@@ -134,13 +135,16 @@ def _entries(
     """Each request's model, turn and cost."""
     asked = {
         record.seq: record
-        for record in records
+        for record in as_calls(records)
         if isinstance(record, ModelResponse) or (isinstance(record, FailedRequest) and record.response is not None)
     }
+    steps = {record.seq for record in records if record.kind == "step.value"} & asked.keys()
     called = dict(children_of(timeline))
     for block in timeline.blocks:
         title = f"{under}{block.title}"
         begun: dict[str, str] = {}
+        answers = sorted({chip.seq or 0 for row in block.rows for chip in row.chips if chip.seq in steps})
+        numbers = {seq: f" · request {n}" for n, seq in enumerate(answers, 1) if len(answers) > 1}
         for row in block.rows:
             for chip in row.chips:
                 if chip.child is not None and chip.seq in called:
@@ -148,7 +152,7 @@ def _entries(
                 answer = asked.get(chip.seq or 0)
                 if answer is not None and chip.state in ("ran", "replayed", "error"):
                     spent = RequestCosts("", replayed=1) if chip.state == "replayed" else _reported(answer)
-                    yield visible(answer.model), title, spent
+                    yield visible(answer.model), title + numbers.get(answer.seq, ""), spent
         for run, below in begun.items():
             known = child(run)
             if known is not None:
@@ -168,9 +172,9 @@ def _reported(answer: ModelResponse | FailedRequest) -> RequestCosts:
     )
 
 
-def tokens(answer: ModelResponse | FailedRequest) -> int | None:
-    """All tokens of one request; None if the model did not tell."""
-    total = read_usage(answer.usage).tokens
+def tokens(record: Record) -> int | None:
+    """All tokens of the request that a record tells of; None if it tells of none, or the model did not count."""
+    total = read_usage(usage_in(record)).tokens
     return None if total is None else int(total)
 
 

@@ -35,6 +35,7 @@ from agentbook.journal.records import (
     ToolResult,
 )
 from agentbook.notices import one_message, printable
+from agentbook.views.step_calls import StepCalls
 
 Kind = Literal[
     "turn_started", "token", "model_failed", "model_ended", "tool_started", "tool_emitted", "tool_ended",
@@ -112,6 +113,7 @@ class Teller:
     """
 
     recorded: int = 0
+    _calls: StepCalls = field(default_factory=StepCalls)
     _holders: dict[str, str] = field(default_factory=dict[str, str])
     _positions: dict[int, int] = field(default_factory=dict[int, int])
     _results: dict[int, ToolResult] = field(default_factory=dict[int, ToolResult])
@@ -119,14 +121,14 @@ class Teller:
 
     def events(self, record: Record) -> Iterator[StreamEvent]:
         """The events of one more record; some have none."""
-        for fields in self._told(record):
+        for fields in self._told(self._calls.shown(record)):
             event: dict[str, Any] = {**fields}
             yield StreamEvent(
                 run=record.run, step=record.step, iteration=record.iteration, attempt=record.attempt, seq=record.seq,
                 replayed=record.seq <= self.recorded, **event,
             )  # fmt: skip
 
-    def _told(self, record: Record) -> Iterator[dict[str, object]]:
+    def _told(self, record: Record | None) -> Iterator[dict[str, object]]:
         match record:
             case Claim():
                 if before := self._holders.get(record.step):

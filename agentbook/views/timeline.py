@@ -39,6 +39,7 @@ from agentbook.models.messages import FINAL_ANSWER
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
 from agentbook.views.run_facts import Index, RunFacts, StepFacts
+from agentbook.views.step_calls import StepCalls
 from agentbook.views.timeline_turns import TurnBlock
 from agentbook.views.timeline_types import Block, Chip, Outcome, outer_rows, to_json
 from agentbook.views.untrusted_text import sentence, visible
@@ -138,10 +139,14 @@ class Growing:
         self._steps: dict[str, _Step] = {}
         self._purged = False
         self._work = _Work()
+        self._calls = StepCalls()
 
     def add(self, record: Record) -> None:
         """One more record, which comes after all others."""
-        self._records.append(record)
+        shown = self._calls.shown(record)
+        self._records.append(record := shown or record)
+        if shown is None:
+            return
         self._work.add(record)
         self._purged = self._purged or record.kind == "purged"
         if (step := self._steps.get(record.step)) is None:
@@ -150,6 +155,8 @@ class Growing:
 
     def build(self, facts: RunFacts) -> Timeline:
         """The timeline of the records so far. Arguments as for `build`."""
+        if (live := facts.live) is not None:
+            facts = replace(facts, live=replace(live, position=self._calls.cursor(live.claim, live.position)))
         steps = {name: self._steps.get(name, _Step(name)) for name in facts.steps} | self._steps
         # Of several steps each has positions, claims and fences of its own: they are told one after the other.
         several = len(steps) > 1

@@ -345,11 +345,12 @@ class TaskContext(Turn):
             budget: what its agent may spend; a budget that the run was started with comes first.
         """
         if self._tally is None:
-            fold = (await self.journal()).writer.fold
+            journal = await self.journal()
+            fold = journal.writer.fold
             own = self._task.snapshot.budget
             bounds = budget if own is None else own.over(budget)
             below = await spent_below(self._connection, fold)
-            self._tally = Tally(self.run, bounds, fold, below, self._tally_above())
+            self._tally = journal.tally = Tally(self.run, bounds, fold, below, self._tally_above())
         return self._tally
 
     def _tally_above(self) -> Tally | None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, sub_agent, tool
+from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, model_step, sub_agent, tool
 from agentbook.errors import BudgetExceeded
 from agentbook.models import ToolRequest
 
@@ -90,6 +90,31 @@ def test_a_sub_agent_halts_the_tree_by_a_budget_of_its_own_which_is_raised_at_th
     run.resume(budget=Budget(max_cost=1))
     assert run.wait(20) == "all done"
     assert asked.requests == 3
+
+
+def test_a_step_that_asks_a_model_spends_the_budget_of_the_runs_above_it(book):
+    asked = []
+
+    def ask(number):
+        asked.append(number)
+        return reply(text="short")
+
+    @tool(replay="safe")
+    async def shorten(call: ToolCall) -> None:
+        """Shorten."""
+        for number in range(3):
+            await call.step("ask", model_step(ask, "small"), number, replay="safe")
+
+    below = Agent("below", model=ScriptedModel([reply(ToolCall("shorten")), reply(text="done")]), tools=[shorten])
+    model = ScriptedModel([reply(ToolCall("ask", {"input": "x"})), reply(text="all done")])
+    parent = Agent("parent", model=model, tools=[sub_agent("ask", "Asks.", below)], budget=Budget(max_tokens=400))
+    run = book.start(parent, "hi")
+    assert (halted(run).reached, asked) == (400, [0, 1])
+    run.resume(max_tokens=500)
+    assert (halted(run).reached, asked) == (500, [0, 1, 2])
+    run.resume(max_tokens=1000)
+    assert run.wait(20) == "all done"
+    assert run.costs().total.requests == 7
 
 
 def test_a_saga_that_has_spent_its_budget_halts_and_nothing_is_undone(book):

@@ -20,8 +20,11 @@ from agentbook import (
     ScriptedModel,
     ToolCall,
     handler,
+    model_step,
     tool,
+    tool_step,
     tracing,
+    workflow,
 )
 from agentbook.durable.context import WorkflowContext
 from agentbook.jetstream.streams import HISTORY
@@ -66,6 +69,18 @@ async def look():
 def read():
     with trace.get_tracer("mine").start_as_current_span("in a thread"):
         return "read"
+
+
+def test_steps_with_a_role_have_the_spans_of_an_agents_calls(book, spans):
+    @workflow()
+    async def own(run, _):
+        await run.step("ask", model_step(lambda: {"usage": {"prompt_tokens": 7}}, "openai:gpt-5"), replay="safe")
+        await run.step("c1", tool_step(lambda: "paid", "pay"))
+
+    book.start(own, None).wait(20)
+    found = {span.name: span.attributes for span in spans()}
+    assert {"chat gpt-5", "execute_tool pay"} <= found.keys()
+    assert found["chat gpt-5"]["gen_ai.usage.input_tokens"] == 7
 
 
 def test_a_runs_spans_are_one_tree_from_its_start_to_what_a_tool_does(book, spans):

@@ -20,6 +20,7 @@ EXPORTED = {
         "RecordedModel", "RetryPolicy", "Saga", "ScriptedModel",
         "StepSpec", "Task", "TaskContext", "Tool", "ToolCall", "Workflow", "WorkflowContext", "did_not_happen",
         "TasksFailed", "handler", "happened", "mcp_tools", "record", "sub_agent", "tool", "unknown", "workflow",
+        "model_step", "tool_step",
     ],
     "handlers": ["Journal", "ToolOutcome"],
     "errors": [

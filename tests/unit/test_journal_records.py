@@ -25,11 +25,13 @@ from agentbook.journal.records import (
     Question,
     QuestionClosed,
     Resolution,
+    Role,
     SagaCompensated,
     SagaFailed,
     StepAttempt,
     StepError,
     StepRuling,
+    StepStarted,
     StepValue,
     Timer,
     TimerFired,
@@ -92,6 +94,7 @@ KINDS = {
     "question": st.builds(
         lambda schema, **more: Question.model_validate({"schema": schema, **more}), values, id=text, prompt=text
     ),
+    "step.started": st.builds(StepStarted, name=text, role=st.just(Role(kind="tool", name="look")), input=values),
     "timer.fired": st.builds(TimerFired, name=st.none() | text, code=st.none() | text),
     "question.closed": st.builds(QuestionClosed, id=text),
     "answer": st.builds(Answer, id=text, value=values, by=st.none() | text),

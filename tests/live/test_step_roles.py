@@ -1,0 +1,68 @@
+"""A step that says what it is counts as a request to a model or a call of a tool, wherever a run is shown."""
+
+import threading
+from types import SimpleNamespace
+
+import pytest
+from processes import wait_until
+
+import agentbook
+from agentbook import ConfigError, Task, model_step, tool_step, workflow
+
+pytestmark = [pytest.mark.live, pytest.mark.anyio]
+
+
+def ask(prompt):
+    return {"text": f"About {prompt}.", "usage": {"prompt_tokens": 90, "completion_tokens": 10, "cost": 0.25}}
+
+
+def chips(run):
+    return [(chip.kind, chip.call or chip.name, chip.state) for chip in run.timeline.blocks[-1].rows[-1].chips]
+
+
+def test_every_view_and_an_export_show_such_steps_as_calls(book, tmp_path):
+    go = threading.Event()
+
+    @workflow()
+    async def own(run, _):
+        await run.parallel(Task("a", model_step(ask, "small"), "tea", replay="safe"))
+        await run.step("b", tool_step(lambda: go.wait(20), "look", {"at": 1}), replay="safe")
+        await run.step("c", tool_step(lambda: "x" * 300_000, "pay", {"order": 42}))
+        await run.step("d", model_step(ask, "large"), "milk", replay="safe")
+
+    run = book.start(own, None)
+    wait_until(lambda: run.timeline.head.headline == "running look")
+    go.set()
+    run.wait(20)
+    assert run.result().usage == {"prompt_tokens": 180, "completion_tokens": 20, "cost": 0.5}
+    for each in (run, agentbook.load(run.export(tmp_path / "run.jsonl"))):
+        assert chips(each) == [
+            ("model", "model", "ran"), ("tool", "look(1)", "ran"), ("tool", "pay(42)", "ran"),
+            ("model", "model", "ran"),
+        ]  # fmt: skip
+        assert [entry.text or entry.gave[:4] for entry in each.chat.entries] == [
+            "About tea.", "true", "xxxx", "About milk.",
+        ]  # fmt: skip
+        assert [(row.name, row.cost) for row in each.costs().by_turn] == [
+            ("round 1 · request 1", 0.25), ("round 1 · request 2", 0.25),
+        ]  # fmt: skip
+        assert not each.check().violations
+
+
+async def test_a_recorded_step_is_the_same_one_once_it_is_given_a_role(book):
+    paid = []
+    for pay in (paid.append, tool_step(paid.append, "pay")):
+        async with book.run("r") as run:
+            await run.step("pay", pay, 42)
+    assert paid == [42]
+
+
+async def test_a_reply_is_kept_although_its_usage_cannot_be_read(book, caplog):
+    async with book.run("r") as run:
+        with pytest.raises(ConfigError, match="add replay='safe'"):
+            await run.step("a", model_step(ask, "small"), "tea")
+        await run.step("a", model_step(ask, "small", usage=lambda reply: reply.tokens), "tea", replay="safe")
+        await run.step("b", model_step(ask, "small", usage=lambda _: SimpleNamespace(cost=2)), "tea", replay="safe")
+    total = book.get("r").costs().total
+    assert (total.requests, total.cost) == (2, 2)
+    assert "mend the `usage`" in caplog.text
