@@ -7,8 +7,8 @@ from live.journal_steps import Step
 
 from agentbook import failpoints
 from agentbook.durable.context import WorkflowContext
+from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.passes import asking, branch_off
-from agentbook.durable.steps import ExecutionContext
 from agentbook.journal.records import StepAttempt, StepError, StepValue
 
 

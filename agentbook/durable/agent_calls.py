@@ -5,9 +5,10 @@ from __future__ import annotations
 import asyncio
 
 from agentbook import codec
+from agentbook.durable.execution_context import WaitMode
 from agentbook.durable.functions import AgentLike, StepCall, step_call
 from agentbook.durable.passes import Pass
-from agentbook.durable.steps import StepOutcome, Steps, WaitMode
+from agentbook.durable.steps import StepOutcome, Steps
 from agentbook.durable.waits import PauseCoordinator
 from agentbook.errors import ConfigError, Parked, Paused, ResumeHalt, RunHalted
 

@@ -16,10 +16,10 @@ from pydantic import JsonValue
 from agentbook.codec.scalars import spelled_out
 from agentbook.codec.schemas import takes_the_same
 from agentbook.durable import waits
+from agentbook.durable.execution_context import ExecutionContext, WaitMode
 from agentbook.durable.functions import check_name
 from agentbook.durable.journal import Journal
 from agentbook.durable.passes import Branch, GivenUp, Pass, Times, told_of
-from agentbook.durable.steps import ExecutionContext, WaitMode
 from agentbook.durable.tool_calls import running_tool
 from agentbook.durable.waits import PauseCoordinator, UsageChecks
 from agentbook.errors import (

@@ -15,10 +15,11 @@ from types import TracebackType
 from typing import Protocol, Self, TypeVar, overload
 
 from agentbook import codec
+from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.functions import Reconcile, StepCall, name_of
 from agentbook.durable.functions import call as call_function
 from agentbook.durable.journal import Journal
-from agentbook.durable.steps import ExecutionContext, Steps
+from agentbook.durable.steps import Steps
 from agentbook.durable.waits import PauseCoordinator, UsageChecks
 from agentbook.errors import (
     ConfigError,

@@ -15,17 +15,15 @@ import logging
 import warnings
 from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass, field
 from time import perf_counter
-from typing import Literal, NamedTuple, Protocol
+from typing import NamedTuple
 
 from agentbook import codec, tracing
-from agentbook.clock import Clock, SystemClock
 from agentbook.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.codec.exceptions import error_to_stored
-from agentbook.durable.call_types import Answers, no_answers, verdict_of
+from agentbook.durable.call_types import verdict_of
+from agentbook.durable.execution_context import ExecutionContext, StepProgress, StepProgressKind
 from agentbook.durable.functions import (
-    AgentLike,
     Function,
     StepCall,
     arguments_digest,
@@ -59,10 +57,9 @@ from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted
 from agentbook.journal.named_records import Asked, NamedRecords, as_recorded, recorded_error
-from agentbook.journal.records import ErrorInfo, Record, Resolution, StepValue, usage_in
+from agentbook.journal.records import Record, Resolution, StepValue, usage_in
 from agentbook.journal.tool_results import loop_advice
 from agentbook.notices import AgentbookWarning
-from agentbook.settings import Settings
 
 log = logging.getLogger(__name__)
 
@@ -733,109 +730,3 @@ class InFlightStep:
             return FunctionResult(error=late, late=True)
         except BaseException as error:  # noqa: BLE001 - as above
             return FunctionResult(error=error, late=limit.expired())
-
-
-StepProgressKind = Literal["started", "ran", "replayed", "joined", "resolved", "failed", "unknown"]
-
-
-class StepProgress(NamedTuple):
-    """What a holder does with a named step, for the views that follow it."""
-
-    name: str
-    how: StepProgressKind
-
-
-def _ignore(_: StepProgress) -> None:
-    pass
-
-
-class SagaPort(Protocol):
-    """Tells the engine whether a run has a saga that must be undone if the run is ended."""
-
-    async def entered(self) -> None:
-        """A saga begins, or goes on.
-
-        Raises:
-            Stale: the run is rolled back, or has ended.
-        """
-        ...
-
-    async def left(self) -> None:
-        """No saga is left that would have to be undone."""
-        ...
-
-
-class AgentsPort(Protocol):
-    """Runs the agents that a run's code begins, each as a child run."""
-
-    def prepare(self, agent: AgentLike) -> None:
-        """Make sure that its models can be asked."""
-        ...
-
-    async def run(self, run: str, agent: AgentLike, given: object) -> object:
-        """Return a child's answer. Raises `RunFailed`, or `Paused` for what it waits for."""
-        ...
-
-    async def try_again(self, run: str) -> None:
-        """Have a child that has failed or was cancelled begin its last turn again."""
-        ...
-
-    async def land(self, run: str) -> None:
-        """Let a child begin no further call, and wait for the unsafe ones that are under way."""
-        ...
-
-    async def cancel(self, run: str, reason: str) -> None:
-        """End a child."""
-        ...
-
-
-class _NoSagaPort:
-    """For a run that only its holder can end."""
-
-    async def entered(self) -> None:
-        pass
-
-    async def left(self) -> None:
-        pass
-
-
-WaitMode = Literal["in_place", "pauses", "raises"]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ExecutionContext:
-    """What the holder of a run gives to its `WorkflowContext`.
-
-    Attributes:
-        waiting: what becomes of a call that cannot go on.
-            ``in_place``, in a cell: sleeps are waited for, halts and questions stop their call only and pause nothing,
-            and a cancelled caller leaves its function running.
-            ``pauses``, in a workflow or handler: the run pauses once all else of it has ended.
-            ``raises``, in a tool: its signal is raised, and the turn pauses once the tool's siblings have ended.
-        clock: tells when a sleep is over.
-        settings: `unknown_errors` is read.
-        answers: where a person's answers come from.
-        last_answer: takes no more answers to a question, by its id; gives the one that came before that.
-        answer_so_far: gives the answer to a question if there is one, without waiting for it.
-        observe: called with the progress of each step; it must not block.
-        sagas: told when a saga is entered, and when none is left.
-        agents: gives what runs its agents; None where nothing new begins.
-        undoing: why the run is rolled back: nothing new begins, and what sagas did is undone. None if it goes on.
-        prefix: comes before the name of each step, sleep and question: in a tool, its call's key and a slash.
-        unsafe_tool: the unsafe tool this is used in: nothing in it may wait, and no unsafe step start.
-        ended: how the run has ended, if it has: recorded steps still return their values, and nothing else begins.
-    """
-
-    waiting: WaitMode = "pauses"
-    clock: Clock = field(default_factory=SystemClock)
-    settings: Settings = field(default_factory=Settings)
-    answers: Answers = no_answers
-    last_answer: Answers = no_answers
-    answer_so_far: Answers = no_answers
-    observe: Callable[[StepProgress], None] = _ignore
-    sagas: SagaPort = field(default_factory=_NoSagaPort)
-    agents: Callable[[], AgentsPort] | None = None
-    undoing: ErrorInfo | None = None
-    prefix: str = ""
-    unsafe_tool: str = ""
-    ended: str = ""

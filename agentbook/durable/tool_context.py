@@ -11,8 +11,8 @@ from functools import cached_property
 from typing import TypeVar, cast
 
 from agentbook.durable.context import WorkflowContext
+from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.journal import Journal
-from agentbook.durable.steps import ExecutionContext
 from agentbook.errors import UsageError
 from agentbook.journal.records import Replay
 

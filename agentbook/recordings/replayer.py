@@ -19,9 +19,9 @@ from agentbook import codec
 from agentbook.authoring import Agent, Runnable, SubAgent, Workflow
 from agentbook.book import LoadedRun
 from agentbook.clock import SystemClock
+from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.journal import Journal
 from agentbook.durable.opening import JournalRequest, Limits
-from agentbook.durable.steps import ExecutionContext
 from agentbook.errors import ConfigError, JournalError, NotRecorded, ReplayMismatch, Signal
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import Names

@@ -13,9 +13,9 @@ from typing import Any, TypeVar
 
 from agentbook import codec
 from agentbook.durable.context import WorkflowContext
+from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.journal import Journal
 from agentbook.durable.opening import JournalRequest, Limits
-from agentbook.durable.steps import ExecutionContext
 from agentbook.errors import CancelSignal, JournalUnavailable, RunEnded, Signal
 from agentbook.ids import new_claim_id
 from agentbook.jetstream.connection import Connection

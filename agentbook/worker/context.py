@@ -14,9 +14,9 @@ from pydantic import JsonValue
 from agentbook import codec, tracing
 from agentbook.durable.call_types import CallProgress
 from agentbook.durable.context import WorkflowContext
+from agentbook.durable.execution_context import AgentsPort, ExecutionContext
 from agentbook.durable.journal import Journal
 from agentbook.durable.passes import library
-from agentbook.durable.steps import AgentsPort, ExecutionContext
 from agentbook.errors import (
     AgentbookError,
     ConfigError,

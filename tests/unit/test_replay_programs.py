@@ -17,9 +17,9 @@ from agentbook import codec
 from agentbook.book.loop_thread import LoopThread
 from agentbook.durable.call_types import GivenAnswer, did_not_happen, happened
 from agentbook.durable.context import WorkflowContext
+from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.opening import JournalRequest, Limits, open_journal, reopen_journal
 from agentbook.durable.passes import UserLoop
-from agentbook.durable.steps import ExecutionContext
 from agentbook.errors import AgentbookError, Paused, Signal
 from agentbook.jetstream.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.streams import JOURNAL, Names

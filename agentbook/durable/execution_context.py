@@ -1,0 +1,118 @@
+"""`ExecutionContext`: what the holder of a run gives to the code's steps and waits, from the floors above."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Literal, NamedTuple, Protocol
+
+from agentbook.clock import Clock, SystemClock
+from agentbook.durable.call_types import Answers, no_answers
+from agentbook.durable.functions import AgentLike
+from agentbook.journal.records import ErrorInfo
+from agentbook.settings import Settings
+
+StepProgressKind = Literal["started", "ran", "replayed", "joined", "resolved", "failed", "unknown"]
+
+
+class StepProgress(NamedTuple):
+    """What a holder does with a named step, for the views that follow it."""
+
+    name: str
+    how: StepProgressKind
+
+
+def _ignore(_: StepProgress) -> None:
+    pass
+
+
+class SagaPort(Protocol):
+    """Tells the engine whether a run has a saga that must be undone if the run is ended."""
+
+    async def entered(self) -> None:
+        """A saga begins, or goes on.
+
+        Raises:
+            Stale: the run is rolled back, or has ended.
+        """
+        ...
+
+    async def left(self) -> None:
+        """No saga is left that would have to be undone."""
+        ...
+
+
+class AgentsPort(Protocol):
+    """Runs the agents that a run's code begins, each as a child run."""
+
+    def prepare(self, agent: AgentLike) -> None:
+        """Make sure that its models can be asked."""
+        ...
+
+    async def run(self, run: str, agent: AgentLike, given: object) -> object:
+        """Return a child's answer. Raises `RunFailed`, or `Paused` for what it waits for."""
+        ...
+
+    async def try_again(self, run: str) -> None:
+        """Have a child that has failed or was cancelled begin its last turn again."""
+        ...
+
+    async def land(self, run: str) -> None:
+        """Let a child begin no further call, and wait for the unsafe ones that are under way."""
+        ...
+
+    async def cancel(self, run: str, reason: str) -> None:
+        """End a child."""
+        ...
+
+
+class _NoSagaPort:
+    """For a run that only its holder can end."""
+
+    async def entered(self) -> None:
+        pass
+
+    async def left(self) -> None:
+        pass
+
+
+WaitMode = Literal["in_place", "pauses", "raises"]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ExecutionContext:
+    """What the holder of a run gives to its `WorkflowContext`.
+
+    Attributes:
+        waiting: what becomes of a call that cannot go on.
+            ``in_place``, in a cell: sleeps are waited for, halts and questions stop their call only and pause nothing,
+            and a cancelled caller leaves its function running.
+            ``pauses``, in a workflow or handler: the run pauses once all else of it has ended.
+            ``raises``, in a tool: its signal is raised, and the turn pauses once the tool's siblings have ended.
+        clock: tells when a sleep is over.
+        settings: `unknown_errors` is read.
+        answers: where a person's answers come from.
+        last_answer: takes no more answers to a question, by its id; gives the one that came before that.
+        answer_so_far: gives the answer to a question if there is one, without waiting for it.
+        observe: called with the progress of each step; it must not block.
+        sagas: told when a saga is entered, and when none is left.
+        agents: gives what runs its agents; None where nothing new begins.
+        undoing: why the run is rolled back: nothing new begins, and what sagas did is undone. None if it goes on.
+        prefix: comes before the name of each step, sleep and question: in a tool, its call's key and a slash.
+        unsafe_tool: the unsafe tool this is used in: nothing in it may wait, and no unsafe step start.
+        ended: how the run has ended, if it has: recorded steps still return their values, and nothing else begins.
+    """
+
+    waiting: WaitMode = "pauses"
+    clock: Clock = field(default_factory=SystemClock)
+    settings: Settings = field(default_factory=Settings)
+    answers: Answers = no_answers
+    last_answer: Answers = no_answers
+    answer_so_far: Answers = no_answers
+    observe: Callable[[StepProgress], None] = _ignore
+    sagas: SagaPort = field(default_factory=_NoSagaPort)
+    agents: Callable[[], AgentsPort] | None = None
+    undoing: ErrorInfo | None = None
+    prefix: str = ""
+    unsafe_tool: str = ""
+    ended: str = ""
