@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from agentbook.mcp import mcp_tools
     from agentbook.models import Image, ModelReply, ModelRequest, ProviderModel, ScriptedModel
     from agentbook.notices import AgentbookWarning
+    from agentbook.pydantic_ai.durable import Durable as Durable
     from agentbook.recordings.recorded_model import RecordedModel
     from agentbook.recordings.recording import record
     from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
@@ -148,7 +149,7 @@ __all__ = [
     "unknown",
     "workflow",
 ]  # fmt: skip
-# `open` is not among them: ``from agentbook import *`` must not hide the builtin.
+# `open` is not among them: ``from agentbook import *`` must not hide the builtin. Nor is what needs Pydantic AI.
 
 _HOME = {
     "Agent": "agentbook.authoring",
@@ -156,6 +157,7 @@ _HOME = {
     "Book": "agentbook.book",
     "Budget": "agentbook.runs.limits_and_retries",
     "Clock": "agentbook.clock",
+    "Durable": "agentbook.pydantic_ai.durable",
     "Handler": "agentbook.authoring",
     "Image": "agentbook.models",
     "Input": "agentbook.book",

@@ -91,7 +91,7 @@ def step_asking(question: str, root: str) -> str | None:
         question: its id, which begins with the key of a call of the tree.
         root: the run at the top of the tree.
     """
-    key = re.match(r"(?:approve:)?([^.~]+)(?:~([^.~]+)[^.]*)?\.([^.]+)\.\d+\.\d+(?:/|$)", question)
+    key = re.match(r"(?:approve:)?([^.~]+)(?:~([^.~]+)[^.]*)?\.([^.]+)\.(?:@|\d+\.\d+(?:/|$))", question)
     return (key[2] or key[3]) if key is not None and key[1] == root else None
 
 

@@ -12,23 +12,26 @@ import hashlib
 import logging
 import re
 import warnings
-from collections import defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
 from datetime import datetime, timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
+from weakref import WeakValueDictionary
 
 from agentbook.book.loop_thread import awaited, detached
 from agentbook.book.origins import here, warn_if_foreign
 from agentbook.book.outcome import outcome_of
 from agentbook.book.run import Run
 from agentbook.book.waiting_reasons import watch
+from agentbook.durable.adapter_calls import AdapterCalls
 from agentbook.durable.agent_calls import GIVEN_UP
 from agentbook.durable.context import WorkflowContext
 from agentbook.durable.functions import StepCall, Task, identity, step_call
 from agentbook.durable.parallel import Completed
-from agentbook.durable.passes import Branch, Pass, code_of
+from agentbook.durable.passes import Branch, Pass, asking, code_of
 from agentbook.durable.saga import Saga
 from agentbook.durable.waits import raise_overdue, seconds_of
 from agentbook.errors import Committed, ConfigError, Fenced, HeldElsewhere, JournalError, RollingBack, RunEnded, Stale
@@ -42,7 +45,7 @@ from agentbook.runs.snapshots import Origin
 from agentbook.runs.timers import now_of
 from agentbook.settings import Settings
 from agentbook.worker.cell_run import EndedCell, HeldCell, claim_cell, ended_cell
-from agentbook.worker.turn import Loops
+from agentbook.worker.turn import Loops, within_run
 
 if TYPE_CHECKING:
     from agentbook.book.book import Book
@@ -58,12 +61,16 @@ P = ParamSpec("P")
 Handled = tuple[object, NamedStep]
 Event = Callable[[WorkflowContext], Awaitable[Handled]]
 
+_block: ContextVar[tuple[CellRun, object] | None] = ContextVar("block", default=None)
+"""The innermost `book.run` block, and what `_place` was where it began: its steps and other runs inherit it."""
+
 
 class Cells:
     """Lives on the user loop.
 
     Attributes:
         held: the runs that this book holds, by id; also some that have ended since.
+        visits: the runs that a `visit` has now, each with its end; any thread may use it.
     """
 
     def __init__(self, loops: Loops, settings: Settings, worker: str) -> None:
@@ -72,7 +79,8 @@ class Cells:
         self._settings = settings
         self._worker = worker
         self._events: dict[str, asyncio.Task[Handled]] = {}
-        self._entering: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+        self._entering: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self.visits: dict[str, Future[None]] = {}
 
     async def enter(
         self, run: str, *, title: str | None = None, takeover: bool = False, origin: Origin | None = None
@@ -84,7 +92,7 @@ class Cells:
             RunConflict: the id is taken by another kind of run.
             RunEnded: the run of this id was purged.
         """
-        async with self._entering[run]:
+        async with self._entering.setdefault(run, asyncio.Lock()):
             held = self.held.get(run)
             if held is not None and not held.lost and not held.turn.ended:
                 return held
@@ -170,14 +178,17 @@ class Cells:
 
     async def release(self, run: str) -> None:
         """Let a run go: another process may enter it without being told that it is held."""
-        async with self._entering[run]:
+        async with self._entering.setdefault(run, asyncio.Lock()):
             held = self.held.pop(run, None)
             if held is not None and (pause := await held.give_back()) is not None:
                 await leave(self._loops.user, run, held.turn.task.request.dispatch, pause)
 
     async def close(self) -> None:
-        """Let every run go. Raises nothing: whoever enters one next takes it from a book that does not answer."""
-        held = list(self.held)
+        """Let every run go."""
+        await self.leave(*self.held)
+
+    async def leave(self, *held: str) -> None:
+        """Let runs go. Raises nothing: whoever enters one next takes it from a book that does not answer."""
         outcomes = await asyncio.gather(*(self.release(run) for run in held), return_exceptions=True)
         for run, outcome in zip(held, outcomes, strict=True):
             if isinstance(outcome, BaseException):
@@ -247,14 +258,19 @@ def _waiting_of_run(
 
     @functools.wraps(method)
     async def call(self: CellRun, *args: P.args, **kwargs: P.kwargs) -> T:
-        book, run = self.handle.book, self.handle
-        watching = book.service.submit(watch(book, run.id, run._reasons_said))  # pyright: ignore[reportPrivateUsage] - of one package
-        try:
+        with _watched(self.handle):
             return await waiting(self, *args, **kwargs)
-        finally:
-            watching.cancel()
 
     return call
+
+
+@contextmanager
+def _watched(run: Run) -> Generator[None]:
+    watching = run.book.service.submit(watch(run.book, run.id, run._reasons_said))  # pyright: ignore[reportPrivateUsage] - of one package
+    try:
+        yield
+    finally:
+        watching.cancel()
 
 
 class CellRun(_Here):
@@ -323,6 +339,10 @@ class CellRun(_Here):
     def key(self, name: str) -> str:
         """The idempotency key of a named step: `WorkflowContext.key`."""
         return self._cell.plain.key(name)
+
+    def stream(self, text: str) -> None:
+        """Show a text to people who watch now: `WorkflowContext.stream`."""
+        self._cell.plain.stream(text)
 
     @property
     def fence(self) -> int:
@@ -398,8 +418,10 @@ class InCells:
             wait=wait,
         )
         book.last_run = run
+        entered, outer = CellRun(book, cell, block), _block.get()
+        _block.set((entered, _place()))
         try:
-            yield CellRun(book, cell, block)
+            yield entered
         except JournalError:
             raise
         except (RollingBack, Exception):
@@ -408,6 +430,8 @@ class InCells:
             raise
         else:
             await _undone(book, cell)
+        finally:
+            _block.set(outer)
 
     @overload
     async def once(
@@ -467,6 +491,62 @@ class InCells:
                 stacklevel=2,
             )
         return value
+
+
+def _place() -> object:
+    branch = asking.get()
+    return within_run(), branch and branch.of
+
+
+def enclosing_run() -> CellRun | WorkflowContext | None:
+    """Return the innermost run whose own code the caller is; None outside of runs, and in the function of a step."""
+    if (block := _block.get()) is not None and block[1] == _place():
+        return block[0]
+    branch = asking.get()
+    return None if branch is None else branch.of.run
+
+
+class Host:
+    """A run of either kind, as an adapter calls it: ``await host.call(host.calls.step, …)``."""
+
+    def __init__(self, run: CellRun | WorkflowContext) -> None:
+        self.run = run
+        self.calls = AdapterCalls(run._cell.plain if isinstance(run, CellRun) else run)  # pyright: ignore[reportPrivateUsage]
+
+    async def call(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Make a call on the loop that the run lives on."""
+        if isinstance(self.run, CellRun):
+            return await self.run._called(method, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
+        return await method(*args, **kwargs)
+
+    def waiting(self) -> AbstractContextManager[None]:
+        """Return a block in which a script says what the run waits for."""
+        return _watched(self.run.handle) if isinstance(self.run, CellRun) else nullcontext()
+
+
+@asynccontextmanager
+async def visit(book: Book, run: str) -> AsyncGenerator[CellRun]:
+    """Do as `Book.run`, for one caller of this process at a time, and let the run go afterwards: any may be next."""
+    visits, mine = book.cells.visits, Future[None]()
+    mine.set_running_or_notify_cancel()  # so that nobody who waits for it can cancel it
+    while (other := visits.setdefault(run, mine)) is not mine:
+        await asyncio.wrap_future(other)
+
+    def end(_: object = None) -> None:
+        visits.pop(run).set_result(None)
+
+    branch, was_held = asking.get(), run in book.cells.held
+    asking.set(None)  # within a workflow, too, it is a run of its own
+    try:
+        async with book.run(run) as entered:
+            yield entered
+    finally:
+        if was_held or book.user.closing:
+            end()
+        else:
+            book.user.submit(book.cells.leave(run)).add_done_callback(end)
+        asking.set(branch)
+        await asyncio.wrap_future(mine)
 
 
 async def _when_free(

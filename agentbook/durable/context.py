@@ -74,6 +74,7 @@ class WorkflowContext:
         self._steps = Steps(journal, self._named, self._context, self._changed)
         self._firing: dict[str, asyncio.Task[None]] = {}
         self._pass = self.new_pass()
+        self._pass.run = self
         self._pass.timers.expired = self._expired
         shares = self._context.waiting == "pauses" and not self._context.prefix
         self._pass.timers.changed = self._changed
@@ -108,6 +109,7 @@ class WorkflowContext:
         prefix = self._context.prefix or None
 
         def is_mine(name: str) -> bool:
+            name = name.removeprefix(f"approve:{within}@").removeprefix(f"{within}@")  # asked under a step's key
             return name.startswith(prefix) if prefix else not name.startswith((within, "approve:"))
 
         mine = {name: step for name, step in facts.steps.items() if is_mine(name)}
@@ -183,6 +185,16 @@ class WorkflowContext:
         asked = self._context.prefix + name
         running = (each for each in reversed(running_steps(self._journal)) if each.rpartition("·")[0] == asked)
         return self._steps.key(next(running, asked))
+
+    def stream(self, text: str) -> None:
+        """Show a text to people who watch now, from the code or from a step's function. It is never recorded.
+
+        Raises:
+            UsageError: it is not a text.
+        """
+        if self._context.turn is not None:
+            inside = running_steps(self._journal)
+            self._context.turn.preview(text, inside[-1] if inside else "")
 
     @property
     def fence(self) -> int:
@@ -649,7 +661,9 @@ class WorkflowContext:
         if call.name in running_steps(self._journal):
             raise ConfigError(f"step {name!r} is asked for within its own function, and would wait for itself")
         step = self._named.facts.steps.get(call.name)
-        recorded = step is not None and (step.final_record or self._named.facts.seen_error(call.name, call.since))
+        recorded = step is not None and (
+            step.final_record or self._named.facts.seen_error(call.name, call.since, call.went_on)
+        )
         if not recorded and (saga is None or saga not in self._named.facts.failed):
             self._checks.not_ended()
         return call

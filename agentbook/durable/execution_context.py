@@ -66,6 +66,18 @@ class AgentsPort(Protocol):
         ...
 
 
+class TurnPort(Protocol):
+    """Connects a run's code with the people who watch it."""
+
+    def preview(self, text: str, name: str) -> None:
+        """Show text as it comes from the named step of this name; an empty name stands for the code itself."""
+        ...
+
+    async def place_before(self, name: str, mode: str) -> None:
+        """Record that a named step reads the inputs of a mode that are queued now."""
+        ...
+
+
 class _NoSagaPort:
     """For a run that only its holder can end."""
 
@@ -97,6 +109,7 @@ class ExecutionContext:
         observe: called with the progress of each step; it must not block.
         sagas: told when a saga is entered, and when none is left.
         agents: gives what runs its agents; None where nothing new begins.
+        turn: takes its previews, and has its inputs; None where nothing new begins.
         undoing: why the run is rolled back: nothing new begins, and what sagas did is undone. None if it goes on.
         prefix: comes before the name of each step, sleep and question: in a tool, its call's key and a slash.
         unsafe_tool: the unsafe tool this is used in: nothing in it may wait, and no unsafe step start.
@@ -112,6 +125,7 @@ class ExecutionContext:
     observe: Callable[[StepProgress], None] = _ignore
     sagas: SagaPort = field(default_factory=_NoSagaPort)
     agents: Callable[[], AgentsPort] | None = None
+    turn: TurnPort | None = None
     undoing: ErrorInfo | None = None
     prefix: str = ""
     unsafe_tool: str = ""

@@ -30,7 +30,7 @@ from agentbook.durable.step_roles import WithRole
 from agentbook.errors import ConfigError, ValueNotJournalable
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.named_records import Asked
-from agentbook.journal.records import Replay
+from agentbook.journal.records import OnUnknown, Replay
 
 LONGEST_NAME = 200
 
@@ -102,6 +102,9 @@ class StepCall(NamedTuple):
         agent: the agent that runs in place of a function; `args` are its name and its input.
         described: what it says that it is, if it does.
         since: where the new try began that it is part of, if the journal does not tell: a cell's.
+        went_on: as for `Facts.seen_error`.
+        on_unknown: ``tell_model``: its caller is given an error in place of a halt.
+        attached: True if its function ends with its caller in a cell, too: it runs on that caller's loop.
     """
 
     name: str
@@ -122,6 +125,9 @@ class StepCall(NamedTuple):
     loose: tuple[object, ...] = ()
     typed: JsonValue = None
     since: int = 0
+    went_on: int = 0
+    on_unknown: OnUnknown = "halt"
+    attached: bool = False
     is_event: bool = False
     agent: AgentLike | None = None
     described: WithRole[..., object] | None = None

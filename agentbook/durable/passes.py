@@ -35,6 +35,9 @@ from agentbook.clock import Clock, SystemClock
 from agentbook.durable.code_timers import CodeTimer, CodeTimers
 from agentbook.durable.held_values import LooseValues
 
+if TYPE_CHECKING:
+    from agentbook.durable.context import WorkflowContext
+
 T = TypeVar("T")
 P = ParamSpec("P")
 
@@ -255,6 +258,7 @@ class Pass:
     """One run of user code from its top.
 
     Attributes:
+        run: what its code calls; None for the block of a cell.
         alive: its branches under way, by path.
         unasked: the unsafe calls that are recorded and not asked for yet, each with the path of its branch.
         since: where it began in the journal of a cell, which begins a new try each time it runs; 0 elsewhere.
@@ -266,9 +270,31 @@ class Pass:
     """
 
     __slots__ = (
-        "_began", "_born", "_cell", "_clock", "_errors", "_fired", "_given", "_giving", "_left", "_loose", "_marks",
-        "_moves", "_tried", "_waiting", "_within", "alive", "given_up", "now", "over", "root", "since", "timers",
-        "unasked", "work",
+        "_began",
+        "_born",
+        "_cell",
+        "_clock",
+        "_errors",
+        "_fired",
+        "_given",
+        "_giving",
+        "_left",
+        "_loose",
+        "_marks",
+        "_moves",
+        "_tried",
+        "_waiting",
+        "_within",
+        "alive",
+        "given_up",
+        "now",
+        "over",
+        "root",
+        "run",
+        "since",
+        "timers",
+        "unasked",
+        "work",
     )  # fmt: skip
 
     def __init__(
@@ -290,6 +316,7 @@ class Pass:
         self.alive: dict[tuple[int, ...], Branch] = {}
         self.unasked = dict(unasked or {})
         self.since = since
+        self.run: WorkflowContext | None = None
         self.over = False
         self.root = self.alive[()] = Branch(self)
         self.now = began or clock.now()

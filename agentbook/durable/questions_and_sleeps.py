@@ -77,11 +77,11 @@ class QuestionsAndSleeps:
         )
         return self._made_timers
 
-    async def ask(self, name: str, prompt: str, schema: object) -> object:
-        """As `WorkflowContext.ask`."""
+    async def ask(self, name: str, prompt: str, schema: object, *, raw: bool = False) -> object:
+        """As `WorkflowContext.ask`. If `raw`, the name is the question's whole id, and the `Answer` is returned."""
         self._checks.not_inside("ask", name)
         wanted, (now, branch) = waits.question_schema(name, schema), self._asker()
-        asked = self._context.prefix + check_name("question", name)
+        asked = name if raw else self._context.prefix + check_name("question", name)
         id_ = self._find(self._questions, asked, self._question_digest(asked, prompt, wanted), now)
         if id_ not in self._named.facts.questions:
             waits.refuse_secret(name, schema)
@@ -117,7 +117,7 @@ class QuestionsAndSleeps:
                 await now.turn(answer.seq, answer.at)
             finally:
                 self._askers.remove(id_)
-            return waits.answer_value(answer, schema)
+            return answer if raw else waits.answer_value(answer, schema)
 
     def _question_digest(self, asked: str, prompt: str, schema: JsonValue) -> str:
         """Return what a question is known by: what its record holds, though its type has gained an optional field."""

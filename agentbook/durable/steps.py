@@ -284,7 +284,7 @@ class Steps:
         errors.
         """
         self._journal.check()
-        detach = self._detach or call.agent is not None  # an agent is ended by `give_up`
+        detach = (self._detach and not call.attached) or call.agent is not None  # an agent is ended by `give_up`
         running = self.in_flight.get(call.name)
         if running is not None:
             self._report(call.name, "joined")
@@ -311,7 +311,7 @@ class Steps:
         step = self.facts.steps.get(call.name)
         if step is not None and step.final_record is not None:
             return recorded_outcome(step.final_record)
-        error = self.facts.seen_error(call.name, call.since)
+        error = self.facts.seen_error(call.name, call.since, call.went_on)
         return None if error is None else StepOutcome(error=recorded_error(error), seq=error.seq, at=error.at)
 
     async def reconcile(self, call: StepCall) -> Record | None:
@@ -349,7 +349,7 @@ class Steps:
             # A record that this holder has sent may be stored by now, though its caller was cancelled.
             await self._named.writer.decide_pending()
             # Not started again: it may have happened.
-            known = await self._ask_reconciler(call, running, step) if step.outcome_unknown else None
+            known = await self._settle(call, running, step) if step.outcome_unknown else None
             if known is not None:
                 return known
             if step.final_record is not None:
@@ -490,10 +490,23 @@ class Steps:
             return StepOutcome(error=as_recorded(error, record), seq=record.seq, at=record.at)
         if outcome != "unknown" or running.is_cut:
             return StepOutcome(error=error)
-        return StepOutcome(error=error, halted=self.halted(call, self.facts.steps[call.name]))
+        known = await self._settle(call, running, self.facts.steps[call.name], live=True)
+        assert known is not None, "what may still be on its way is not started again"
+        return known if known.halted is None else known._replace(error=error)
 
-    async def _ask_reconciler(self, call: StepCall, running: InFlightStep, step: NamedStep) -> StepOutcome | None:
-        """Find out how a step ended whose outcome is unknown.
+    async def _settle(
+        self, call: StepCall, running: InFlightStep, step: NamedStep, *, live: bool = False
+    ) -> StepOutcome | None:
+        """Ask the reconciler of a step that may have happened; then halt, or tell its caller. As `_ask_reconciler`."""
+        known = await self._ask_reconciler(call, running, step, live=live)
+        if known is None or known.halted is None or call.on_unknown == "halt":
+            return known
+        return recorded_outcome(await self._named.store_unknown(step.start_record.seq, known.halted.why))
+
+    async def _ask_reconciler(
+        self, call: StepCall, running: InFlightStep, step: NamedStep, *, live: bool = False
+    ) -> StepOutcome | None:
+        """Find out how a step ended whose outcome is unknown; `live` as for `record_verdict`.
 
         Returns:
             Its outcome: what the reconciler says, or a halt. None if it did not happen, so that it may run now.
@@ -505,7 +518,7 @@ class Steps:
             return StepOutcome(error=asyncio.CancelledError(f"step {call.name} was cancelled"))
         assert step.marker is not None, "an unknown outcome is that of a marker"
         verdict = verdict_of(result.value, result.error)
-        said = await record_verdict(self._named, step.marker.seq, f"step {call.name}", verdict)
+        said = await record_verdict(self._named, step.marker.seq, f"step {call.name}", verdict, live=live)
         if isinstance(said, str):
             return StepOutcome(halted=self.halted(call, step, said))
         self._report(call.name, "resolved")
@@ -551,7 +564,7 @@ class StepOutcome(NamedTuple):
 
 def recorded_outcome(record: StepValue | Resolution) -> StepOutcome:
     """Return the outcome that a final record holds. A failure that a person stated is raised as a `ToolError`."""
-    if isinstance(record, Resolution) and record.outcome == "failed":
+    if isinstance(record, Resolution) and record.outcome in ("failed", "unknown"):
         error = record.error
         stated = ("Failed", f"said by {record.by}") if error is None else (error.type, error.message)
         return StepOutcome(error=ToolError(*stated), seq=record.seq, at=record.at)

@@ -192,6 +192,7 @@ class Fold:
                 past.calls[record.position] = PastCall(record.position, None, record)
             case InputPlaced():
                 past.placed.append(record)
+                self.facts.add(record)
             case Resolution() if (call := self.intents.get(record.of) or self.unknown_calls.get(record.of)) is not None:
                 call.resolution = record
             case Pause():
@@ -428,6 +429,7 @@ class Facts:
         failed: why a saga is rolled back, by its name; None is the name of the whole run of an agent.
         compensated: how each undo ended, by the sequence of the record that started the undone call.
         rulings: what people have said of steps that changed code asks for.
+        placed: the inputs that named steps have read.
         stood_on: the errors that something unsafe or a question was begun after, by a branch that could know of them.
         retried: the errors of which a person has said that their step is asked for again.
         tried: up to here, errors and time-outs on which nothing stands count no more: there was a new try since.
@@ -444,6 +446,7 @@ class Facts:
     failed: dict[str | None, SagaFailed] = field(default_factory=dict[str | None, SagaFailed])
     compensated: dict[int, SagaCompensated] = field(default_factory=dict[int, SagaCompensated])
     rulings: list[StepRuling] = field(default_factory=list[StepRuling])
+    placed: tuple[InputPlaced, ...] = ()
     stood_on: set[int] = field(default_factory=set[int])
     retried: set[int] = field(default_factory=set[int])
     tried: int = 0
@@ -485,6 +488,8 @@ class Facts:
                 self.compensated[record.of] = record
             case StepRuling():
                 self._rule(record)
+            case InputPlaced() if record.before is not None:
+                self.placed += (record,)
             case _:
                 pass
 
@@ -494,7 +499,7 @@ class Facts:
         others = (
             *self.timers.values(), *self.questions.values(), *self.answers.values(), *self.failed.values(),
             *self.compensated.values(), *self.rulings, *self.closed.values(), *self.slept.values(),
-            *self.fired.values(),
+            *self.fired.values(), *self.placed,
         )  # fmt: skip
         return sorted((*steps, *others), key=lambda record: record.seq)
 
@@ -514,7 +519,7 @@ class Facts:
         """Return the step of a key, if it has a marker."""
         return next((step for step in self.steps.values() if step.marker is not None and step.key == key), None)
 
-    def seen_error(self, name: str, tried: int = 0) -> StepError | None:
+    def seen_error(self, name: str, tried: int = 0, went_on: int = 0) -> StepError | None:
         """The error that the code was given for a step, and is given again.
 
         A new try asks for a failed step again: a person resumes the run or runs the cell again, or the retry policy
@@ -524,12 +529,13 @@ class Facts:
         Args:
             name: the step's name in the journal.
             tried: up to where a new try began that the journal does not tell of: a cell's.
+            went_on: the sequence of a record that the caller knows to stand on all its errors before that.
         """
         step = self.steps.get(name)
         error = step.error if step is not None and step.final_record is None else None
         if error is None or error.outcome == "unknown" or error.seq in self.retried:
             return None
-        if error.seq in self.stood_on:
+        if error.seq in self.stood_on or (error.seq < went_on and error.raised is not None):
             return error
         if step is not None and step.saga is not None and (error.raised is not None or error.v == 1):
             return error
@@ -583,7 +589,7 @@ def may_have_happened(records: Iterable[Record]) -> list[str]:
                     found[record.intent] = started[record.intent]
             case StepValue() | StepError(outcome="not_started" | "failed"):
                 _settle(found, (record.step, record.name))
-            case Resolution() if record.of in started:
+            case Resolution() if record.of in started and record.outcome != "unknown":
                 # A resolution of a call holds for its earlier starts too.
                 _settle(found, _call(started[record.of]))
             case _:
@@ -593,7 +599,9 @@ def may_have_happened(records: Iterable[Record]) -> list[str]:
 
 def may_have_happened_in(fold: Fold) -> list[str]:
     """Return the same for a step that is about to end, from the records that its fold has kept."""
-    if not fold.unknown_calls and not any(step.outcome_unknown for step in fold.facts.steps.values()):
+    if not fold.unknown_calls and not any(
+        step.outcome_unknown or step.resolution for step in fold.facts.steps.values()
+    ):
         return []
     records = [*fold.facts.records()]
     for call in fold.unknown_calls.values():

@@ -142,6 +142,13 @@ class NamedRecords:
         assert isinstance(record, Resolution)
         return record
 
+    async def store_unknown(self, of: int, why: str) -> Resolution:
+        """Store that the code goes on from the marker at a sequence, knowing that its step may have happened."""
+        error = ErrorInfo(type="OutcomeUnknown", message=why)
+        record = await self.writer.append(Resolution(of=of, outcome="unknown", error=error, by="agentbook"))
+        assert isinstance(record, Resolution)
+        return record
+
     async def set_timer(self, name: str, wake_at: str, asked: Asked | None = None) -> Timer:
         """Return the recorded timer of a name, or store this one: a resumed run waits for the same instant."""
         async with self._alone():

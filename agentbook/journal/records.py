@@ -276,12 +276,17 @@ class ToolResult(_Outcome, frozen=True):
 
 
 class InputPlaced(Envelope, frozen=True):
+    """An input joins the conversation: at a `position`, or `before` the named step that reads it."""
+
+    of_2: ClassVar[frozenset[str]] = frozenset({"before"})
+
     kind: Literal["input.placed"] = "input.placed"
     request_id: str
     mode: str
     content: JsonValue
     by: str | None = None
     position: int
+    before: str | None = None
 
 
 class _Named(Envelope, frozen=True):
@@ -485,9 +490,11 @@ class Pause(Envelope, frozen=True):
 
 
 class Resolution(Envelope, frozen=True):
+    """How a call ended. ``unknown``: nobody knows, and a step's code went on knowing that; `error` says why."""
+
     kind: Literal["resolution"] = "resolution"
     of: int
-    outcome: Literal["happened", "failed", "did_not_happen"]
+    outcome: Literal["happened", "failed", "did_not_happen", "unknown"]
     value: JsonValue = None
     error: ErrorInfo | None = None
     by: str

@@ -94,8 +94,12 @@ def resolved_result(past: PastCall) -> ToolResult:
 
 def denied_result(position: int, intent: int, answer: Answer) -> ToolResult:
     """Return the result of a call that a person denied."""
-    message = f"{answer.by or 'a person'} denied it" + (f": {answer.reason}" if answer.reason else "")
-    return ToolResult(position=position, intent=intent, error=ErrorInfo(type="Denied", message=shortened(message)))
+    return ToolResult(position=position, intent=intent, error=ErrorInfo(type="Denied", message=denial_text(answer)))
+
+
+def denial_text(answer: Answer) -> str:
+    """Return what a model reads of a call that a person denied."""
+    return shortened(f"{answer.by or 'a person'} denied it" + (f": {answer.reason}" if answer.reason else ""))
 
 
 def cut_outcome(declared: Replay, partial: Sequence[JsonValue], by: str = "") -> dict[str, object]:

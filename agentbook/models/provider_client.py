@@ -86,7 +86,7 @@ class Client:
         self._connections: WeakKeyDictionary[asyncio.AbstractEventLoop, Connections] = WeakKeyDictionary()
         made = self._make()
         self.streams = not (isinstance(made, FunctionModel) and made.stream_function is None)
-        self.keys = {**keys(), **_own_key(made)}
+        self.keys = {**keys(), **own_key(made)}
 
     async def respond(self, request: ModelRequest) -> ModelReply:
         """One answer. Raises `ModelError`."""
@@ -186,7 +186,7 @@ def _provider(name: str) -> Provider[Any]:
     return infer_provider(name)
 
 
-def _own_key(model: Model) -> dict[str, str]:
+def own_key(model: Model) -> dict[str, str]:
     """The key that a model was given itself."""
     client: object = getattr(model.provider, "client", None)
     key = getattr(client, "api_key", None)

@@ -45,7 +45,7 @@ from agentbook.models.messages import (
 from agentbook.models.readable import as_text, readable
 from agentbook.usage import usage_of
 
-_UNKNOWN = (
+UNKNOWN_CALL = (
     "It is not known whether this call happened ({cause}), and it was not run again. Find out before you repeat it, "
     "or say so."
 )
@@ -71,7 +71,7 @@ def messages_of(request: ModelRequest) -> list[ModelMessage]:
     for message in request.messages:
         match message:
             case UserMessage():
-                parts.append(UserPromptPart(_content(message.content)))
+                parts.append(UserPromptPart(content_of(message.content)))
             case ToolMessage():
                 parts.append(_result(message))
             case AssistantMessage():
@@ -91,7 +91,7 @@ def parameters_of(request: ModelRequest) -> ModelRequestParameters:
     return ModelRequestParameters(function_tools=tools)
 
 
-def _content(content: object) -> str | list[str | ImageUrl | BinaryContent]:
+def content_of(content: object) -> str | list[str | ImageUrl | BinaryContent]:
     """A value as text. A list of images and other things is shown part by part; images within a part follow it."""
     value = readable(content)
     items = cast("list[object]", value) if isinstance(value, list) else []
@@ -123,11 +123,11 @@ def _result(message: ToolMessage) -> ToolReturnPart:
         said = f"{message.error.type}: {message.error.message}"
         return ToolReturnPart(message.name, said, message.call_id, outcome="failed")
     if message.interrupted is not None:
-        said = _UNKNOWN.format(cause=message.interrupted.cause)
+        said = UNKNOWN_CALL.format(cause=message.interrupted.cause)
         if message.interrupted.partial:
             said += " Until then it had said: " + as_text(_without_images(message.interrupted.partial, []))
         return ToolReturnPart(message.name, said, message.call_id, outcome="interrupted")
-    return ToolReturnPart(message.name, _content(message.output), message.call_id)
+    return ToolReturnPart(message.name, content_of(message.output), message.call_id)
 
 
 def _image(image: Image) -> ImageUrl | BinaryContent:

@@ -449,6 +449,12 @@ class Placement:
             self.given += [record.request_id for record in found]
         return found
 
+    async def place_before(self, name: str, mode: str, position: int) -> None:
+        """Place the queued inputs of a mode for a named step: `Facts.placed` has them, and no other call."""
+        async with self._one_at_a_time:
+            await self._writer.decide_pending()
+            await self._new(mode, position, name)
+
     def left(self) -> list[InputPlaced]:
         """Return what earlier attempts placed and this turn has not been given: its commit would name it unread."""
         attempt = self._writer.place.attempt
@@ -457,16 +463,16 @@ class Placement:
             for number, past in sorted(self._writer.fold.attempts.items())
             if number < attempt
             for record in past.placed
-            if record.request_id not in self.given
+            if record.request_id not in self.given and record.before is None
         ]
         self.given += [record.request_id for record in before]
         return before
 
-    async def _new(self, mode: str, position: int) -> list[InputPlaced]:
+    async def _new(self, mode: str, position: int, before: str | None = None) -> list[InputPlaced]:
         new: list[InputPlaced] = []
         for current in await self._finish_recorded():
             if current.mode == mode and current.unread:
-                placed = await self._place(current, position)
+                placed = await self._place(current, position, before)
                 new += [placed] if placed is not None else []
         return new
 
@@ -484,7 +490,7 @@ class Placement:
         self._finished = True
         return rest
 
-    async def _place(self, current: StoredInput, position: int) -> InputPlaced | None:
+    async def _place(self, current: StoredInput, position: int, before: str | None) -> InputPlaced | None:
         """Claim one input and record it; None if it was withdrawn first.
 
         A withdrawal may come at the same time. Both it and the claim move the input from `queued` by compare-and-swap,
@@ -506,7 +512,7 @@ class Placement:
                 content=await content_of(self._connection, current),
                 by=current.by,
                 position=position,
-            ),
+            ).model_copy(update={} if before is None else {"before": before}),
             what=f"input {current.request_id}",
         )
         assert isinstance(record, InputPlaced)
@@ -531,7 +537,7 @@ def recorded(fold: Fold, attempt: int, mode: str, position: int) -> list[InputPl
     before = [record for number in sorted(fold.attempts) if number < attempt for record in fold.attempts[number].placed]
     mine = fold.attempts[attempt].placed if attempt in fold.attempts else []
     here = [record for record in mine if record.position == position]
-    return [record for record in (*before, *here) if record.mode == mode]
+    return [record for record in (*before, *here) if record.mode == mode and record.before is None]
 
 
 def at_live_edge(fold: Fold, attempt: int, position: int) -> bool:

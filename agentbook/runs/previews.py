@@ -49,6 +49,7 @@ class Preview(BaseModel):
         holder: orders the holders of a step: the sequence of the claim, then dispatch and delivery. A later holder
             has a greater one.
         after: the record of the failed request that this one repeats; for the first, that of its holder's claim.
+        name: the named step that the text comes from, if it does from one.
         at: how many characters of it came before.
         text: the text.
     """
@@ -63,6 +64,7 @@ class Preview(BaseModel):
     claim: str = ""
     holder: tuple[int, int, int]
     after: int = 0
+    name: str = ""
     at: int
     text: str
 

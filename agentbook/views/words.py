@@ -157,7 +157,12 @@ CODES_OWN = "of the code"
 
 FIRED = "fired: the code went on from here"
 
-_OUTCOMES = {"happened": "it happened", "failed": "it failed", "did_not_happen": "it did not happen"}
+_OUTCOMES = {
+    "happened": "it happened",
+    "failed": "it failed",
+    "did_not_happen": "it did not happen",
+    "unknown": "it may have happened, and the model was told",
+}
 
 
 def call(name: str, given: JsonValue) -> str:

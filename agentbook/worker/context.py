@@ -94,7 +94,7 @@ class TaskContext(Turn):
         await self.code.until_left(self._ends_code)
 
     def _execution_context(self) -> ExecutionContext:
-        return replace(super()._execution_context(), agents=self._agents)
+        return replace(super()._execution_context(), agents=self._agents, turn=self)
 
     def _agents(self) -> AgentsPort:
         from agentbook.worker.registry import sub_agents_of  # their turns have contexts such as this one
@@ -148,6 +148,12 @@ class TaskContext(Turn):
         journal.check()
         records = await self._placement_in(journal).place(mode, journal.position)
         return [_placed(each) for each in records]
+
+    async def place_before(self, name: str, mode: str) -> None:
+        """As `TurnPort.place_before`."""
+        journal = await self.journal()
+        journal.check()
+        await self._placement_in(journal).place_before(name, mode, journal.position)
 
     async def plain_run(self) -> WorkflowContext:
         """This turn's journal with named steps, sleeps and questions; the same on every later call.

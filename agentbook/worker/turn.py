@@ -71,10 +71,10 @@ def enter_run(book: str, run: str, step: str) -> None:
     be_patient()
 
 
-def within_run(book: str) -> Within | None:
-    """Return the step of a book in whose code, steps or tools the caller is; None outside of runs."""
+def within_run(book: str | None = None) -> Within | None:
+    """Return the step of a book, or of any, in whose code, steps or tools the caller is; None outside of runs."""
     within = _within.get()
-    return within if within is not None and within.book == book else None
+    return within if within is not None and book in (None, within.book) else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -460,17 +460,23 @@ class Turn:
         Raises:
             UsageError: it is not a text.
         """
+        self.preview(text, "")
+
+    def preview(self, text: str, name: str) -> None:
+        """As `TurnPort.preview`."""
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance] - a handler may be untyped
             raise UsageError(f"ctx.stream takes text, not {type(text).__name__}")
         request, journal = self._task.request, self._journal
         holder = journal.writer.fold.holder if journal is not None else None
         claimed = holder.seq if holder is not None else 0
         failed = journal.failed_requests() if journal is not None else []
+        if name and journal is not None and (step := journal.writer.fold.facts.steps.get(name)) and step.error:
+            failed = [step.error]
         place = Preview(
             run=self.run, step=self.step, iteration=self.iteration, attempt=self.attempt,
             position=journal.under_way if journal is not None else 0, claim=self.claim or "",
             holder=(claimed, request.dispatch, request.delivery),
-            after=failed[-1].seq if failed else claimed, at=0, text="",
+            after=failed[-1].seq if failed else claimed, name=name, at=0, text="",
         )  # fmt: skip
         if self._preview is not None:
             self._preview.write(place, text)

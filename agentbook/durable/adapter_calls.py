@@ -1,0 +1,67 @@
+"""What an adapter for another library's agent loop needs of a run, beyond what `WorkflowContext` offers to people.
+
+Such a loop names each of its steps itself, so that nothing depends on the tasks that the library begins.
+"""
+
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import cast
+
+from agentbook.durable.context import WorkflowContext
+from agentbook.durable.functions import StepCall
+from agentbook.ids import step_key
+from agentbook.journal.fold import Facts
+from agentbook.journal.records import Answer, InputPlaced
+
+
+class AdapterCalls:
+    """The other calls of a `WorkflowContext`. Names are those of the journal: they begin with `prefix`."""
+
+    def __init__(self, run: WorkflowContext) -> None:
+        self._run = run
+        self.prefix = run._context.prefix
+        self.redactor = run._journal.writer.redactor
+
+    @property
+    def facts(self) -> Facts:
+        """What the journal holds now."""
+        return self._run._named.facts
+
+    @property
+    def ended(self) -> bool:
+        """True once the run has ended."""
+        return self._run._checks.ended
+
+    def subject(self, name: str) -> str:
+        """Return the key by which people name a step."""
+        return step_key(self._run.id, self._run.step_id, name)
+
+    def count(self, what: str) -> int:
+        """Return how often the code has counted this since it began at its top, in any task; 1 the first time."""
+        return self._run._now.agents.count(what) + 1
+
+    async def step(self, make: Callable[[], StepCall]) -> tuple[str, object]:
+        """Do as `WorkflowContext.step`, with a call that is made on the run's loop. Return its name and value."""
+        run, asked = self._run, make()
+        call = await run._found(lambda: run._in_journal(asked))
+        return call.name, await run._perform(call)
+
+    async def ask(self, id_: str, prompt: str, schema: object) -> Answer:
+        """Do as `WorkflowContext.ask`, and return the whole record."""
+        return cast("Answer", await self._run._waits.ask(id_, prompt, schema, raw=True))
+
+    async def close_given_up(self) -> None:
+        """Close the questions that this task of a cell has given up: it goes on without their answers."""
+        await self._run._waits.stand(*self._run._asker())
+
+    async def inputs(self, name: str, *modes: str) -> list[InputPlaced]:
+        """Return the inputs that a step reads: the recorded ones, and the queued ones of some modes."""
+        turn = self._run._context.turn
+        if modes and turn is not None and not self.ended and self._run._context.undoing is None:
+            async with self._run.pausing.under_way():
+                for mode in modes:
+                    await turn.place_before(name, mode)
+        return [each for each in self.facts.placed if each.before == name]

@@ -1,0 +1,449 @@
+"""`Durable`: the capability that connects the hooks of Pydantic AI to the steps of a run (README.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import itertools
+import threading
+import warnings
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, cast, get_args
+
+from pydantic_ai import (
+    CallToolsNode,
+    DeferredToolRequests,
+    DeferredToolResults,
+    ModelRequestNode,
+    RunContext,
+    UserError,
+)
+from pydantic_ai.agent import AbstractAgent, AgentRunResult, WrapperAgent
+from pydantic_ai.capabilities import AbstractCapability
+from pydantic_ai.durable_exec import (
+    JSON_CODEC,
+    BaseDurabilityCapability,
+    CapabilityOperationParams,
+    DurabilityEngineSpec,
+    DurableOperation,
+    DurableOperationBackend,
+    ExternalEventWaiter,
+    JournalOperationNamer,
+    ModelRequestId,
+    ToolsetCallToolId,
+    ToolsetGetToolsId,
+    conversation_id_from_run_id,
+    durable_unit_scope,
+    replay_scope,
+)
+from pydantic_ai.models import Model, ModelRequestContext
+from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
+from pydantic_graph import End
+
+from agentbook import codec
+from agentbook.book import Book, current
+from agentbook.book import open as open_book
+from agentbook.book.book import open_books
+from agentbook.book.cells import CellRun, Host, enclosing_run, visit
+from agentbook.durable.context import WorkflowContext
+from agentbook.durable.held_values import has_stored_form
+from agentbook.errors import ConfigError, UsageError
+from agentbook.ids import check_run_id
+from agentbook.journal.records import OnUnknown, Replay
+from agentbook.models.provider import keys
+from agentbook.models.provider_client import own_key
+from agentbook.notices import AgentbookWarning
+from agentbook.pydantic_ai.steps import AgentSteps, ResultNotStorable, ToolPolicy, as_json, input_digest, tool_key
+from agentbook.pydantic_ai.streaming import Relayed, Tapped
+from agentbook.worker.turn import within_run
+
+_FUNCTIONS = "unnamed-functions"
+"""Begins the id that a `FunctionToolset` gets which has none. To list its tools needs no record."""
+
+
+class _Running(NamedTuple):
+    """An ``agent.run`` under way."""
+
+    capability: Durable
+    id: str | None
+    steps: AgentSteps
+
+
+_running: ContextVar[tuple[_Running, ...]] = ContextVar("running_agents", default=())
+"""Those that the present code is within, the outermost first."""
+
+_requesting: ContextVar[tuple[Durable, AgentSteps] | None] = ContextVar("requesting", default=None)
+"""Set within the step of a model request."""
+
+_opening = threading.Lock()
+
+
+class Durable(BaseDurabilityCapability[Any]):
+    """Makes an agent of Pydantic AI durable: run it again after a crash, and nothing that has finished is repeated.
+
+    Each model request and tool call is a step of a run. A tool may have its own `replay`, `on_unknown` and `reconcile`,
+    as in `agentbook.tool`: ``@agent.tool(metadata={"agentbook": {"replay": "safe"}})``.
+
+    Args:
+        run_id: the run, which the answer completes. A second caller with this id waits, and gets the same answer.
+            None: the agent is part of the ``book.run`` block or workflow that calls it.
+        book: where `run_id` is kept. By default the open book; if there is none, ``agentbook.open()`` is called.
+        replay: ``safe`` if its tools may run twice.
+        on_unknown: who is told of an unsafe call that may or may not have happened: ``tell_model``, or ``halt`` until
+            a person has said (`Run.resolve`).
+        ask: whether approvals and deferred calls wait for a person (`Run.approve`, `Run.answer`). By default they do,
+            unless the agent was made with `DeferredToolRequests` in its `output_type`. Say False if you pass that to
+            ``agent.run``.
+        stream: have the model stream for those who watch the run, also where the agent does not ask for a stream.
+        name: the agent's name in the journal; by default its own.
+
+    Raises:
+        ConfigError: an argument cannot be used.
+        RunConflict: from ``agent.run``: the id was used with another prompt or message history.
+        ResumeHalt: from ``agent.run``, outside of workflows: a person must say how a call ended.
+
+    Example:
+        >>> await agent.run("Refund my order.", capabilities=[Durable("order-42")])  # doctest: +SKIP
+    """
+
+    engine_spec = DurabilityEngineSpec(
+        engine_name="agentbook",
+        durable_unit_noun="step",
+        durable_container_noun="run",
+        codec=JSON_CODEC,
+        serialization_failure=lambda error: ResultNotStorable(f"what it returned cannot be stored: {error}"),
+    )
+
+    def __init__(
+        self,
+        run_id: str | None = None,
+        *,
+        book: Book | None = None,
+        replay: Replay = "unsafe",
+        on_unknown: OnUnknown = "tell_model",
+        ask: bool | None = None,
+        stream: bool = False,
+        name: str | None = None,
+    ) -> None:
+        super().__init__(name=name)
+        self._run_id = None if run_id is None else check_run_id(run_id)
+        self._book, self._ask, self._stream = book, ask, stream
+        self._policy = ToolPolicy(replay, on_unknown)
+        self._backend = _Backend(self._execute, self._policy)
+
+    @staticmethod
+    def key() -> str:
+        """Return the idempotency key of the tool call that runs: the same after a crash, and no other call's.
+
+        Raises:
+            UsageError: the caller is no tool of a durable agent.
+        """
+        if (key := tool_key.get()) is None:
+            raise UsageError("Durable.key() works inside a tool, while its agent runs with capabilities=[Durable(…)]")
+        return key
+
+    def for_agent(self, agent: AbstractAgent[Any, Any]) -> AbstractCapability[Any]:
+        """@private"""
+        # A new one: copies share their registered models, and one object may serve all requests of a service.
+        new = copy.copy(self)
+        super(Durable, new).__init__(name=self.name or agent.name or "agent")
+        new._backend = _Backend(new._execute, new._policy)
+        return super(Durable, new).for_agent(_WithToolsets(agent, []))
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
+        """@private Wrap toolsets as each run has them: the base class passes over those that come later."""
+        numbers = itertools.count(1)
+
+        def durable(leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
+            with suppress(UserError):  # it has no id
+                if (wrapped := self._wrapped(leaf)) is not leaf or type(leaf).__module__.startswith("pydantic_ai."):
+                    return wrapped  # the library's other toolsets run nothing of the user's
+            id_ = f"{_FUNCTIONS if isinstance(leaf, FunctionToolset) else 'toolset'}-{next(numbers)}"
+            return self._wrapped(DynamicToolset(lambda _: leaf, per_run_step=False, id=id_))
+
+        return toolset.visit_and_replace(durable) if self.in_durable_context else None
+
+    def _wrapped(self, leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        assert self.agent is not None, "it is bound"
+        bound: list[AbstractCapability[Any]] = []
+        super().for_agent(_WithToolsets(self.agent, [leaf])).apply(bound.append)
+        own = next(each for each in bound if isinstance(each, Durable))
+        return super(Durable, own).get_wrapper_toolset(leaf) or leaf
+
+    def get_durable_operation_backend(self) -> DurableOperationBackend[Any]:
+        """@private"""
+        return self._backend
+
+    @property
+    def _own_run(self) -> str | None:
+        """The run to enter; None if there is no id, or the caller is within that run already."""
+        run, within = enclosing_run(), within_run()
+        return None if self._run_id in (run and run.id, within and within.run) else self._run_id
+
+    @property
+    def in_durable_context(self) -> bool:
+        """@private False outside of runs, and within a step: an agent that is asked there is part of that step."""
+        return enclosing_run() is not None or self._own_run is not None
+
+    def get_default_run_id(self) -> str | None:
+        """@private None in a block, which cannot tell what ids the history of earlier blocks holds."""
+        run = enclosing_run()
+        if self._own_run is not None or not isinstance(run, WorkflowContext):
+            return self._own_run
+        calls = Host(run).calls
+        return calls.subject(f"{calls.prefix}{run.iteration}.{calls.count('run_id')}")
+
+    def get_default_conversation_id(self, run_id: str) -> str | None:
+        """@private"""
+        return conversation_id_from_run_id(run_id) if self.in_durable_context else None
+
+    def _steps(self, ctx: RunContext[Any] | None = None) -> AgentSteps | None:
+        mine = (each for each in reversed(_running.get()) if each.capability._backend is self._backend)
+        return next((each.steps for each in mine if ctx is None or each.id == ctx.run_id), None)
+
+    @asynccontextmanager
+    async def _entered(self) -> AsyncGenerator[AgentSteps]:
+        if (own := self._own_run) is not None:
+            book = self._book or (current() if open_books else await asyncio.to_thread(_default_book))
+            async with visit(book, own) as run:
+                yield AgentSteps(Host(run), self.name, owns=True)
+        else:
+            run = enclosing_run()
+            assert run is not None, "it is in a durable context"
+            yield AgentSteps(Host(run), self.name, owns=False)
+
+    async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> AgentRunResult[Any]:
+        """@private"""
+        if not self.in_durable_context:
+            if within_run() is None and ctx.agent is not None and self.from_agent(ctx.agent) is None:
+                warnings.warn(
+                    "Durable() has no id, and is not inside `async with book.run(ID)` or a workflow: nothing is "
+                    'recorded. Give it one: Durable("order-42")',
+                    AgentbookWarning,
+                    stacklevel=1,
+                )
+            return await handler()
+        outer = _running.get()
+        async with self._entered() as steps:
+            for name, secret in keys().items():
+                steps.host.calls.redactor.add(secret, name)
+            await steps.begin(ctx)
+            _running.set((*outer, _Running(self, ctx.run_id, steps)))
+            try:
+                self._register(ctx, cast("Model", ctx.model))
+                with replay_scope():
+                    result = await super().wrap_run(ctx, handler=handler)
+            finally:
+                _running.set(outer)
+            if steps.owns:
+                await _finish(steps, ctx, result)
+            return result
+
+    async def _execute(self, operation: DurableOperation[Any, Any, Any], params: Any, config: object) -> object:
+        """Run an operation as a step, and return its result in stored form."""
+        id_ = operation.operation_id
+        ctx: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
+        steps = self._steps(ctx)
+
+        async def body() -> object:
+            _requesting.set((self, steps) if steps is not None and isinstance(id_, ModelRequestId) else None)
+            with durable_unit_scope():
+                return operation.result_codec.dump(await operation.handler(params))
+
+        if isinstance(id_, ToolsetGetToolsId) and id_.toolset_id.startswith(_FUNCTIONS):
+            return await body()
+        if isinstance(id_, ModelRequestId | ToolsetCallToolId):
+            if steps is None:
+                raise UsageError("a durable agent must be driven by the task that began it, or by one that this began")
+            if isinstance(id_, ModelRequestId):
+                return await steps.model(ctx, body)
+            return await steps.tool(ctx, params.name, params.tool_args, cast("ToolPolicy", config), body)
+        what = JournalOperationNamer("").operation_name(id_).strip("_")
+        if isinstance(params, CapabilityOperationParams):
+            # Several may run at once. Other arguments, such as messages, hold times that differ in each replay.
+            plain = {name: value for name, value in params.arguments.items() if isinstance(value, str | int)}
+            what += f"-{codec.digest(as_json(plain))[:8]}"
+        if steps is not None:
+            return await steps.other(what, ctx, body)
+        async with self._entered() as steps:  # before or after `wrap_run`
+            return await steps.other(f"{what}-{input_digest(ctx)[:8]}", None, body)
+
+    def _register(self, ctx: RunContext[Any], model: Model) -> None:
+        """Accept any model: the base class wants them named, since other engines send them to other processes."""
+        if (steps := self._steps(ctx)) is not None:
+            for name, secret in own_key(model).items():
+                steps.host.calls.redactor.add(secret, name)
+            if model is not ctx.model or ctx.model_id is None:
+                self.register_model(f"instance-{id(model)}", model)
+
+    async def wrap_model_request(
+        self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: Any
+    ) -> Any:
+        """@private"""
+        self._register(ctx, request_context.model)
+        return await super().wrap_model_request(ctx, request_context=request_context, handler=handler)
+
+    async def before_model_request(
+        self, ctx: RunContext[Any], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        """@private"""
+        return await self._with_any_model(super().before_model_request, ctx, request_context)
+
+    async def prepare_model_request(
+        self, ctx: RunContext[Any], request_context: ModelRequestContext
+    ) -> ModelRequestContext:
+        """@private"""
+        request = await self._with_any_model(super().prepare_model_request, ctx, request_context)
+        root, model = ctx.root_capability, request.model
+        relays = request.streaming and self._steps(ctx) is not None and not isinstance(model, Relayed)
+        # Another capability's wrapper would be put around ours, and within the step once more.
+        if relays and root is not None and root.get_wrapper_model(model) is None:
+            request.model = Relayed(model)
+        return request
+
+    async def _with_any_model(
+        self, hook: Callable[..., Awaitable[ModelRequestContext]], ctx: RunContext[Any], request: ModelRequestContext
+    ) -> ModelRequestContext:
+        with suppress(UserError):  # another hook has chosen a model that is not registered
+            return await hook(ctx, request)
+        self._register(ctx, request.model)
+        return await hook(ctx, request)
+
+    def get_wrapper_model(self, model: Model) -> Model | None:
+        """@private"""
+        requesting = _requesting.get()
+        if requesting is None or requesting[0]._backend is not self._backend:
+            return None
+        return Tapped(model, requesting[1].host.run.stream, always=self._stream)
+
+    async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
+        """@private"""
+        if isinstance(node, ModelRequestNode) and (steps := self._steps(ctx)) is not None and _is_steered(steps):
+            await steps.steer(ctx, "steer")
+        return await super().before_node_run(ctx, node=cast("Any", node))
+
+    async def after_node_run(self, ctx: RunContext[Any], *, node: Any, result: Any) -> Any:
+        """@private What was said while the final answer came is answered too, since the run would end with that."""
+        answered = isinstance(result, End) and not isinstance(cast("Any", result).data.output, DeferredToolRequests)
+        if answered and isinstance(node, CallToolsNode) and (steps := self._steps(ctx)) is not None and steps.owns:
+            await steps.steer(ctx, "steer", "follow_up")
+        return cast("Any", result)
+
+    async def handle_deferred_tool_calls(
+        self, ctx: RunContext[Any], *, requests: DeferredToolRequests
+    ) -> DeferredToolResults | None:
+        """@private Ask a person for all that no other capability has settled."""
+        steps = self._steps(ctx)
+        if steps is None or not (self._ask if self._ask is not None else not _caller_settles(ctx)):
+            return None
+        approvals = {call.tool_call_id: steps.approval(ctx, call) for call in requests.approvals}
+        results = {call.tool_call_id: steps.result(ctx, call) for call in requests.calls}
+        with steps.host.waiting():
+            said = iter(await asyncio.gather(*approvals.values(), *results.values()))
+        return requests.build_results(
+            approvals={id_: cast("Any", next(said)) for id_ in approvals}, calls={id_: next(said) for id_ in results}
+        )
+
+    def external_event_waiter(self) -> ExternalEventWaiter | None:
+        """@private"""
+        return _Waiter()
+
+    async def durable_sleep(self, seconds: float) -> None:
+        """@private"""
+        await _running.get()[-1].steps.sleep(seconds)
+
+
+class _Waiter(ExternalEventWaiter):
+    """Waits in the agent that runs: it may be asked for before there is one."""
+
+    async def wait(self, name: str, **how: Any) -> Any:
+        return await _running.get()[-1].steps.wait(name, **how)
+
+
+def _default_book() -> Book:
+    with _opening:
+        return current() if open_books else open_book()
+
+
+def _is_steered(steps: AgentSteps) -> bool:
+    """True unless the agent is asked by a tool: what people say is meant for the agent that has the tool."""
+    first = next(each.steps for each in _running.get() if each.steps.host.run is steps.host.run)
+    return first is steps and not steps.host.calls.prefix
+
+
+def _caller_settles(ctx: RunContext[Any]) -> bool:
+    """True if the caller expects `DeferredToolRequests`: the agent says so, or has tools that a front end runs."""
+
+    def names_them(spec: object) -> bool:
+        parts = cast("Sequence[object]", spec) if isinstance(spec, list | tuple) else get_args(spec)
+        return spec is DeferredToolRequests or any(map(names_them, parts))
+
+    return names_them(ctx.agent and ctx.agent.output_type) or any(
+        each.kind == "external" for each in ctx.tools.values()
+    )
+
+
+async def _finish(steps: AgentSteps, ctx: RunContext[Any], result: AgentRunResult[Any]) -> None:
+    """Complete an agent's own run; or leave it open for the ``agent.run`` that brings what was deferred."""
+    run, output = cast("CellRun", steps.host.run), result.output
+    if isinstance(output, DeferredToolRequests):
+        await steps.other("deferred", None, lambda: asyncio.sleep(0))
+        for message in result.new_messages() if ctx.run_id == run.id else ():
+            message.run_id = f"{run.id}:{len(result.all_messages())}"  # no history may hold the id of the next one
+    elif not steps.host.calls.ended:
+        await run.complete(output if has_stored_form(output) else as_json(output))
+
+
+class _WithToolsets(WrapperAgent[Any, Any]):
+    """An agent as the base class is to see it: with some toolsets only, and never without a model."""
+
+    def __init__(self, wrapped: AbstractAgent[Any, Any], toolsets: list[AbstractToolset[Any]]) -> None:
+        super().__init__(wrapped)
+        self._shown = toolsets
+
+    @property
+    def toolsets(self) -> Sequence[AbstractToolset[Any]]:
+        return self._shown
+
+    @property
+    def model(self) -> Any:
+        return self.wrapped.model or "given-to-each-run"
+
+
+Execute = Callable[[DurableOperation[Any, Any, Any], Any, object], Awaitable[object]]
+
+
+@dataclass(frozen=True)
+class _Bound:
+    operation: DurableOperation[Any, Any, Any]
+    execute: Execute
+
+    async def __call__(self, params: Any, *, config: object = None) -> Any:
+        return self.operation.result_codec.load(await self.execute(self.operation, params, config))
+
+
+class _Backend(DurableOperationBackend[ToolPolicy]):
+    """Hands each operation to `Durable` with its parameters, which the library's ready-made backends hide."""
+
+    def __init__(self, execute: Execute, policy: ToolPolicy) -> None:
+        self._execute, self._policy = execute, policy
+
+    def bind(self, operation: DurableOperation[Any, Any, Any]) -> _Bound:
+        return _Bound(operation, self._execute)
+
+    def config_for_tool(self, operation: object, *, tool: Any, tool_name: str) -> ToolPolicy:
+        metadata: dict[str, Any] = (tool and tool.tool_def.metadata) or {}
+        said = metadata.get("agentbook", {})
+        try:
+            return replace(self._policy, **said)
+        except (TypeError, ConfigError) as error:
+            raise ConfigError(
+                f"tool {tool_name} has metadata={{'agentbook': {said!r}}}. That must be a dict with any of replay "
+                "('safe' or 'unsafe'), on_unknown ('tell_model' or 'halt') and, if it is unsafe, reconcile (a function)"
+            ) from error
+
+    def registrations(self) -> Sequence[Callable[..., object]]:
+        return ()

@@ -1,0 +1,297 @@
+"""One ``agent.run`` as steps and questions of a run: what each is called, and how it is done (README.md, Names)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine
+from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, cast, get_args
+
+from pydantic import JsonValue
+from pydantic_ai import RunContext, ToolDenied, UserError
+from pydantic_ai.durable_exec import ExternalEventError, durable_unit_scope, record_durable_unit
+from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, UserPromptPart
+from pydantic_core import to_jsonable_python
+
+from agentbook import codec
+from agentbook.book.cells import CellRun, Host
+from agentbook.durable.call_types import did_not_happen
+from agentbook.durable.functions import Reconcile, StepCall
+from agentbook.durable.functions import call as call_function
+from agentbook.errors import ConfigError, RunConflict, ToolError
+from agentbook.journal.records import OnUnknown, Replay, Resolution
+from agentbook.journal.replay_rules import approval_id, approval_prompt, is_approval
+from agentbook.journal.tool_results import denial_text
+from agentbook.models.provider_messages import UNKNOWN_CALL, content_of
+
+Body = Callable[[], Coroutine[Any, Any, Any]]
+
+_OWN = "agent"
+"""The first step of an agent that has a run to itself. Not its name, which may be that of a variable."""
+
+tool_key: ContextVar[str | None] = ContextVar("tool_key", default=None)
+"""The idempotency key of the tool call whose function runs."""
+
+
+class ResultNotStorable(UserError):
+    """A tool has done its work, and returned something that has no JSON form."""
+
+
+@dataclass(frozen=True, slots=True)
+class ToolPolicy:
+    """What becomes of a tool's call that was cut; as in `agentbook.tool`."""
+
+    replay: Replay = "unsafe"
+    on_unknown: OnUnknown = "tell_model"
+    reconcile: Reconcile | None = None
+
+    def __post_init__(self) -> None:
+        if self.replay not in get_args(Replay):
+            raise ConfigError(f"replay is 'safe' or 'unsafe', not {self.replay!r}")
+        if self.on_unknown not in get_args(OnUnknown):
+            raise ConfigError(f"on_unknown is 'tell_model' or 'halt', not {self.on_unknown!r}")
+        if self.reconcile is not None and (self.replay == "safe" or not callable(self.reconcile)):
+            raise ConfigError("reconcile is a function of (input, key), for an unsafe tool")
+
+
+class AgentSteps:
+    """The steps and questions of one ``agent.run``. Lives on its caller's loop.
+
+    Attributes:
+        host: the run that it is part of.
+        agent: the agent's name.
+        owns: whether that run is there for it alone.
+    """
+
+    def __init__(self, host: Host, agent: str, *, owns: bool) -> None:
+        self.host, self.agent, self.owns = host, agent, owns
+        self._calls = host.calls
+        self._scope = host.calls.prefix
+        self._names: Counter[str] = Counter()
+        self._answered_round = self._answered_seq = self._steered_round = 0
+
+    async def begin(self, ctx: RunContext[Any]) -> None:
+        """Find out which recorded ``agent.run`` this is, by its prompt and history, or record it as a new one.
+
+        Raises:
+            RunConflict: its run was begun for another one.
+            StepMismatch: a workflow's code asked something else here before.
+        """
+        calls, given, value = self._calls, input_digest(ctx), {"prompt": _prompt_of(ctx)}
+
+        async def prompt() -> object:
+            return value
+
+        def make() -> StepCall:
+            if self.owns:
+                self._refuse_other(given, continues=bool(ctx.messages))
+                return _step(calls.prefix + _OWN, given, prompt)
+            # Unsafe, as what follows may be: so changed code cannot have it all done again under another prompt.
+            digest = codec.digest([self.agent, given, calls.count(self.agent + given)])
+            call = _step(calls.prefix + self.agent[:64], digest, prompt)
+            return call._replace(replay="unsafe", reconcile=lambda *_: did_not_happen)
+
+        name, _ = await self._perform(make)
+        if not self.owns or name != _OWN:
+            self._scope = f"{name}/"
+        for name, step in list(calls.facts.steps.items()):
+            round_ = name.removeprefix(f"{self._scope}model-").partition("·")[0]
+            if step.value is not None and name.startswith(self._scope) and round_.isdecimal():
+                self._answered_round = max(self._answered_round, int(round_))
+                self._answered_seq = max(self._answered_seq, step.value.seq)
+
+    def _refuse_other(self, given: str, *, continues: bool) -> None:
+        """Refuse another prompt under the same id, unless it goes on from calls that were left to the caller."""
+        steps = self._calls.facts.steps
+        begun = {step.args: name for name, step in steps.items() if step.asked == _OWN and step.marker is None}
+        left = all(f"{name}/deferred".removeprefix(f"{_OWN}/") in steps for name in begun.values())
+        if begun and given not in begun and not (continues and left):
+            raise RunConflict(
+                f"run {self.host.run.id} was begun with another prompt or message history. To go on with it, pass the "
+                "same ones. For a new message, also in the same conversation, use a new id: Durable(NEW_ID)"
+            )
+
+    async def model(self, ctx: RunContext[Any], body: Body) -> object:
+        """Return the recorded reply of this round, or ask the model."""
+        return await self._run(self._name(f"model-{ctx.run_step}"), body)
+
+    async def other(self, what: str, ctx: RunContext[Any] | None, body: Body) -> object:
+        """Do anything else that may be done twice, such as listing the tools of a server."""
+        name = self._name(what if ctx is None else f"{what}-{_place_of(ctx, ctx.tool_call_id)}")
+        if self._calls.ended and name not in self._calls.facts.steps:
+            return await body()  # a capability's last word, which comes after the answer has completed the run
+        return await self._run(name, body)
+
+    async def tool(self, ctx: RunContext[Any], tool: str, args: object, policy: ToolPolicy, body: Body) -> object:
+        """Return the recorded result of a tool call, or run it; in the stored form of a `CallToolResult`."""
+        name, given = self._name(_call_name(ctx, tool, ctx.tool_call_id)), as_json(args)
+
+        async def call() -> object:
+            tool_key.set(self.host.run.key(name.removeprefix(self._calls.prefix)))
+            return await body()
+
+        async def reconcile(_: object, key: str) -> object:
+            assert policy.reconcile is not None, "only a tool that has one is asked"
+            return await call_function(policy.reconcile, (given, key), {})
+
+        try:
+            value = await self._run(
+                name, call, replay=policy.replay, on_unknown=policy.on_unknown, unknown_on=ResultNotStorable,
+                reconcile=policy.reconcile and _on_this_loop(reconcile),
+            )  # fmt: skip
+        except ToolError as error:
+            if (said := self._resolution(name)) is None:
+                raise
+            unknown = said.outcome == "unknown"
+            told = UNKNOWN_CALL.format(cause=error.message) if unknown else f"{error.type}: {error.message}"
+            return {"kind": "tool_failed", "message": told}
+        return value if self._resolution(name) is None else {"kind": "tool_return", "result": as_json(value)}
+
+    def _resolution(self, name: str) -> Resolution | None:
+        record = self._calls.facts.steps[name].final_record
+        return record if isinstance(record, Resolution) else None
+
+    async def steer(self, ctx: RunContext[Any], *modes: str) -> None:
+        """Hand the agent what people have said, for its next request. A recorded reply has read nothing new."""
+        round_ = ctx.run_step + 1
+        if round_ == self._steered_round:
+            return
+        self._steered_round = round_
+        new = modes if round_ > self._answered_round else ()
+        for placed in await self.host.call(self._calls.inputs, f"{self._scope}model-{round_}", *new):
+            content = content_of(codec.decode(placed.content))
+            ctx.enqueue(*([content] if isinstance(content, str) else content))
+
+    async def approval(self, ctx: RunContext[Any], call: ToolCallPart) -> bool | ToolDenied:
+        """Ask a person whether a call may run."""
+        name = self._name(_call_name(ctx, call.tool_name, call.tool_call_id), take=False)
+        prompt = approval_prompt(call.tool_name, as_json(call.args_as_dict()))
+        answer = await self.host.call(self._calls.ask, approval_id(self._calls.subject(name)), prompt, bool)
+        return is_approval(answer) or ToolDenied(denial_text(answer))
+
+    async def result(self, ctx: RunContext[Any], call: ToolCallPart) -> JsonValue:
+        """Ask a person for the result of a call that its tool has deferred."""
+        name = self._name(f"{_call_name(ctx, call.tool_name, call.tool_call_id)}/result")
+        prompt = f"What is the result of {call.tool_name}({call.args_as_json_str()})?"
+        return await self._answer(self._calls.subject(name), prompt)
+
+    async def wait(
+        self, name: str, *, ask: Callable[[str], Awaitable[JsonValue]], timeout: timedelta | None
+    ) -> JsonValue:
+        """Wait for an external event as for the answer to a question, whose id is the token."""
+        step = self._name(f"event/{name}")
+        token, in_cell = self._calls.subject(step), isinstance(self.host.run, CellRun)
+
+        async def hand_out() -> JsonValue:
+            with durable_unit_scope():
+                return await ask(token)
+
+        if (answered := await self._run(step, hand_out)) is not None:
+            return cast("JsonValue", answered)
+        late = ExternalEventError(f"nobody has answered {name!r} in time")
+        if in_cell and token in self._calls.facts.closed:
+            raise late  # only a workflow's timers are replayed
+        try:
+            with self.host.waiting():
+                async with asyncio.timeout(None if timeout is None else timeout.total_seconds()):
+                    return await self._answer(token, name)
+        except TimeoutError:
+            await self.host.call(self._calls.close_given_up)
+            raise late from None
+
+    async def _answer(self, id_: str, prompt: str) -> JsonValue:
+        return as_json(codec.decode((await self.host.call(self._calls.ask, id_, prompt, None)).value))
+
+    async def sleep(self, seconds: float) -> None:
+        """Wait durably."""
+        await self.host.run.sleep(self._name("sleep").removeprefix(self._calls.prefix), seconds)
+
+    def _name(self, what: str, *, take: bool = True) -> str:
+        time = self._names[what] + 1
+        self._names[what] += take
+        return self._scope + (what if time == 1 else f"{what}·{time}")
+
+    async def _run(self, name: str, body: Body, **options: Any) -> object:
+        """Run one step. Its error stands for good once the model has answered since, whoever tries again."""
+        ran = False
+
+        async def function() -> object:
+            nonlocal ran
+            ran = True
+            return await body()
+
+        call = _step(name, codec.digest(name), _on_this_loop(function))._replace(went_on=self._answered_seq, **options)
+        try:
+            return (await self._perform(lambda: call))[1]
+        finally:
+            record_durable_unit(executed=ran)
+
+    async def _perform(self, make: Callable[[], StepCall]) -> tuple[str, object]:
+        task = asyncio.current_task()
+        assert task is not None, "it is awaited in a task"
+        cancelled = task.cancelling()
+        try:
+            return await self.host.call(self._calls.step, make)
+        finally:
+            if task.cancelling() > cancelled:
+                raise asyncio.CancelledError  # an unsafe step was done to its end meanwhile
+
+
+def _step(name: str, digest: str, function: Callable[[], Awaitable[object]]) -> StepCall:
+    """Return a safe step that is known by a name and a digest alone, whatever its function holds."""
+    return StepCall(name, name, function, (), {}, "safe", digest, digest, None, attached=True)
+
+
+def _on_this_loop(function: Callable[..., Coroutine[Any, Any, object]]) -> Callable[..., Awaitable[object]]:
+    """Bind a function to the caller's loop: the agent's clients and connections belong to that."""
+    home = asyncio.get_running_loop()
+
+    async def call(*args: object) -> object:
+        if asyncio.get_running_loop() is home:
+            return await function(*args)
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(function(*args), home))
+
+    return call
+
+
+def _call_name(ctx: RunContext[Any], tool: str, call_id: str | None) -> str:
+    return f"{tool}-{_place_of(ctx, call_id)}"
+
+
+def _place_of(ctx: RunContext[Any], call_id: str | None) -> str:
+    """Return the round, and which call of its reply is meant: ``2.1``."""
+    if call_id is None:
+        return str(ctx.run_step)
+    reply = next((each for each in reversed(ctx.messages) if isinstance(each, ModelResponse)), None)
+    ids = [] if reply is None else [call.tool_call_id for call in reply.tool_calls]
+    return f"{ctx.run_step}.{ids.index(call_id) + 1 if call_id in ids else call_id[-40:]}"
+
+
+def as_json(value: object) -> JsonValue:
+    """Return any value as JSON; what has no such form, as the name of its class."""
+    return to_jsonable_python(
+        value, bytes_mode="base64", inf_nan_mode="strings", fallback=lambda each: f"<{type(each).__name__}>"
+    )
+
+
+def input_digest(ctx: RunContext[Any]) -> str:
+    """Return a digest of what was said to the agent and by it; not of times, ids and system prompts, which may vary."""
+    said = [
+        part.tool_name if isinstance(part, ToolCallPart) else part.content
+        for message in ctx.messages
+        for part in message.parts
+        if isinstance(part, UserPromptPart | TextPart | ToolCallPart)
+    ]
+    return codec.digest(as_json([said, ctx.prompt]))
+
+
+def _prompt_of(ctx: RunContext[Any]) -> str:
+    """Return the prompt for people to read. A web front end sends it as the end of the history."""
+    last = (part.content for each in ctx.messages[-1:] for part in each.parts if isinstance(part, UserPromptPart))
+    prompt = ctx.prompt or next(last, "")
+    if isinstance(prompt, str):
+        return prompt
+    return "\n".join(each if isinstance(each, str) else f"({each.kind})" for each in prompt)

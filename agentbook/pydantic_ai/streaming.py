@@ -1,0 +1,164 @@
+"""A reply while it comes: as previews for people who watch the run, and as events for the caller of ``run_stream``.
+
+Pydantic AI reads a stream to its end within the step, and hands its caller the whole. So one wrapper listens inside the
+step (`Tapped`), and one outside passes on what that hears (`Relayed`). The caller's stream ends only once the reply is
+recorded. A recorded reply comes in one piece.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from contextvars import ContextVar
+from dataclasses import replace
+from typing import Any, cast
+
+import anyio
+from pydantic_ai.messages import (
+    ModelResponse,
+    ModelResponseStreamEvent,
+    PartDeltaEvent,
+    PartStartEvent,
+    TextPart,
+    TextPartDelta,
+)
+from pydantic_ai.models import Model, StreamedResponse
+from pydantic_ai.models.fallback import FallbackModel
+from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.wrapper import WrapperModel
+
+Events = AsyncIterator[ModelResponseStreamEvent]
+
+_relay: ContextVar[_Relay | None] = ContextVar("relay", default=None)
+
+
+class Tapped(WrapperModel):
+    """The model within a step.
+
+    Args:
+        show: is called with the text as it comes.
+        always: whether to read a stream also where the agent has asked for a whole reply.
+    """
+
+    def __init__(self, wrapped: Model, show: Callable[[str], None], *, always: bool) -> None:
+        super().__init__(wrapped)
+        self._show, self._always = show, always
+
+    async def request(self, *args: Any, **kwargs: Any) -> ModelResponse:
+        if not (self._always and _can_stream(self.wrapped)):
+            return await self.wrapped.request(*args, **kwargs)
+        async with self.wrapped.request_stream(*args, **kwargs) as stream:
+            async for _ in self._events(stream, None):
+                pass
+        return stream.get()
+
+    @asynccontextmanager
+    async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncGenerator[StreamedResponse]:
+        async with self.wrapped.request_stream(*args, **kwargs) as stream:
+            yield _stand_in(stream, self._events(stream, _relay.get()), stream.get)
+
+    async def _events(self, stream: StreamedResponse, relay: _Relay | None) -> Events:
+        async for event in stream:
+            match event:
+                case (
+                    PartStartEvent(part=TextPart(content=text))
+                    | PartDeltaEvent(delta=TextPartDelta(content_delta=text))
+                ):
+                    self._show(text)
+                case _:
+                    pass
+            if relay is not None:
+                await relay.send(stream, event)
+            yield event
+
+
+class Relayed(WrapperModel):
+    """The model around a step."""
+
+    @asynccontextmanager
+    async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncGenerator[StreamedResponse]:
+        relay = _Relay()
+
+        async def request() -> StreamedResponse:
+            _relay.set(relay)
+            try:
+                async with self.wrapped.request_stream(*args, **kwargs) as recorded:
+                    return recorded
+            finally:
+                relay.queue.put_nowait(None)
+
+        step = asyncio.create_task(request())
+        try:
+            first = await relay.queue.get()
+            yield await step if relay.live is None else _stand_in(relay.live, relay.events(first, step), relay.get)
+        finally:
+            if relay.live is not None and relay.live.cancelled:
+                relay.wanted.set()  # the caller has heard enough, and goes on with that: it is the reply
+            else:
+                step.cancel()
+            with anyio.CancelScope(shield=True):
+                await asyncio.gather(step, return_exceptions=True)  # an error has reached whoever still listens
+
+
+class _Relay:
+    """Hands events from the step to the caller one at a time: what a stream says it has must not be ahead of them."""
+
+    def __init__(self) -> None:
+        self.live: StreamedResponse | None = None
+        self.queue: asyncio.Queue[ModelResponseStreamEvent | None] = asyncio.Queue()
+        self.wanted = asyncio.Event()
+        self._reply: ModelResponse | None = None
+
+    async def send(self, stream: StreamedResponse, event: ModelResponseStreamEvent) -> None:
+        if self.live is None:
+            self._reply = replace(stream.get(), parts=[])  # the caller's stream opens with this event still to come
+        self.live = stream
+        if not stream.cancelled:
+            self.wanted.clear()
+            self.queue.put_nowait(event)
+            await self.wanted.wait()
+
+    async def events(self, event: ModelResponseStreamEvent | None, step: asyncio.Task[StreamedResponse]) -> Events:
+        self._reply = None
+        while event is not None:
+            yield event
+            self.wanted.set()
+            event = await self.queue.get()
+        recorded = await step
+        async for _ in recorded:  # it raises at its end if the model's stream broke
+            pass
+        self._reply = recorded.get()
+
+    def get(self) -> ModelResponse:
+        assert self.live is not None, "an event has come"
+        return self._reply or self.live.get()
+
+
+class _StandIn:
+    """A stream in all but its events and its reply."""
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.stream, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self.stream, name, value)
+
+    def __aiter__(self) -> Events:
+        return self.events
+
+
+def _stand_in(stream: StreamedResponse, events: Events, get: Callable[[], ModelResponse]) -> StreamedResponse:
+    made = _StandIn()
+    vars(made).update(stream=stream, events=events, get=get)
+    return cast("StreamedResponse", made)
+
+
+def _can_stream(model: Model) -> bool:
+    if isinstance(model, FunctionModel):
+        return model.stream_function is not None
+    if isinstance(model, FallbackModel):
+        return False  # it falls back from more failures of a whole reply than of a stream
+    # A class that has changed only how a whole reply is asked for must not be passed by.
+    own = next(vars(each) for each in type(model).__mro__ if {"request", "request_stream"} & vars(each).keys())
+    return "request_stream" in own and (not isinstance(model, WrapperModel) or _can_stream(model.wrapped))
