@@ -33,7 +33,7 @@ def error_to_stored(error: BaseException, causes: int = _CAUSES) -> JsonValue:
                 name: value if _is_storable(value) else str(value) for name, value in _attributes(error).items()
             }
             stored |= _parts(error, shown)
-    except Unstorable:
+    except (Unstorable, TypeError):  # or an extension's class, which does not take its own `args`
         return {"class": f"{kind.__module__}:{kind.__qualname__}", "text": encode(text)}
     if causes and error.__cause__ is not None:
         stored["cause"] = error_to_stored(error.__cause__, causes - 1)
@@ -92,7 +92,9 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
         return error
     args = cast("list[object]", decode(stored["args"]))
     builtin = cast(Any, next(each for each in cls.__mro__ if each.__module__ == "builtins"))
-    error = cast("BaseException", builtin.__new__(cls, *args))
+    # The class of an extension module may have fields of its own, which only its `__new__` makes.
+    new = next(each.__new__ for each in cast(Any, cls).__mro__ if inspect.isbuiltin(vars(each).get("__new__")))
+    error = cast("BaseException", new(cls, *args))
     builtin.__init__(error, *args)
     for name, value in cast("dict[str, object]", decode(stored["state"])).items():
         if inspect.ismemberdescriptor(slot := getattr(cls, name, None)):

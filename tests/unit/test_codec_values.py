@@ -26,6 +26,7 @@ import pytest
 from dateutil import tz
 from dateutil.relativedelta import relativedelta
 from pydantic import AwareDatetime, BaseModel, ByteSize, HttpUrl, JsonValue, PostgresDsn, SecretStr, TypeAdapter
+from pydantic_core import to_json
 from unit.codec_types import (
     Basket,
     Box,
@@ -58,6 +59,7 @@ from unit.codec_types import (
 
 from agentbook.codec import decode, encode, equal
 from agentbook.codec.annotations import fault_of_output, fault_of_result
+from agentbook.codec.exceptions import error_from_stored, error_to_stored
 from agentbook.codec.scalars import MAX_DEPTH
 from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
 
@@ -569,3 +571,10 @@ def test_a_field_that_never_was_of_its_type_comes_back_and_so_does_what_was_stor
     del stored["types"]
     assert decode(stored).x == "one"
     assert equal(stored, encode(Point("one")))
+
+
+def test_an_exception_of_an_extension_module_comes_back():
+    with pytest.raises(ValueError, match="Unable to serialize") as raised:
+        to_json(object())
+    again = error_from_stored(error_to_stored(raised.value))
+    assert (type(again), str(again)) == (raised.type, str(raised.value))
