@@ -77,7 +77,7 @@ e2e: setup
 # The card in each state, width and theme, as contact sheets in SHOTS; and the README's pictures, in .github.
 SHOTS ?= build/pictures
 pictures: setup
-	AGENTBOOK_SHOTS=$(SHOTS) $(BIN)/python -m pytest $(ARGS) tests/e2e/card_pictures.py
+	AGENTBOOK_SHOTS=$(SHOTS) $(BIN)/python -m pytest $(ARGS) tests/e2e/card_pictures.py tests/e2e/both_agents_pictures.py
 
 crash: setup
 	$(PYTEST) $(ARGS) tests/crash

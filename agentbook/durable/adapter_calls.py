@@ -35,6 +35,11 @@ class AdapterCalls:
         """True once the run has ended."""
         return self._run._checks.ended
 
+    @property
+    def is_agents_run(self) -> bool:
+        """True in the turn of an agent that was started as one: only that keeps a tally."""
+        return self._run._journal.tally is not None
+
     def subject(self, name: str) -> str:
         """Return the key by which people name a step."""
         return step_key(self._run.id, self._run.step_id, name)

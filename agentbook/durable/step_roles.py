@@ -23,6 +23,7 @@ log = logging.getLogger(__name__)
 
 P = ParamSpec("P")
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 
 
 class TallyPort(Protocol):
@@ -38,7 +39,7 @@ class TallyPort(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class WithRole(Generic[P, T]):
+class WithRole(Generic[P, T_co]):
     """The function of a step, with what the step is.
 
     Attributes:
@@ -46,12 +47,12 @@ class WithRole(Generic[P, T]):
         read: of a model, reads from the function's value the fields of the role that only a reply tells.
     """
 
-    function: Callable[P, T]
+    function: Callable[P, T_co]
     role: Role
     input: JsonValue = None
     read: Callable[[Any], Mapping[str, object]] = lambda _: {}
 
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co:
         return self.function(*args, **kwargs)
 
     @property

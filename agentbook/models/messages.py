@@ -40,6 +40,9 @@ VERSION = 1
 FINAL_ANSWER = "final_answer"
 """The tool by which a model gives a final answer that must have a form."""
 
+PYDANTIC_AI = "pydantic-ai"
+"""Names the form of what is stored as that library has it."""
+
 IMAGE_KINDS = "PNG, JPEG, GIF or WebP"
 """What every provider takes."""
 

@@ -30,6 +30,7 @@ from pydantic_core import to_json
 
 from agentbook.errors import ModelError
 from agentbook.models.messages import (
+    PYDANTIC_AI,
     AssistantMessage,
     Image,
     ModelReply,
@@ -50,7 +51,7 @@ UNKNOWN_CALL = (
     "or say so."
 )
 
-ADAPTER = "pydantic-ai"
+ADAPTER = PYDANTIC_AI
 """Names the form in which responses are kept."""
 
 CALL = "call"

@@ -6,14 +6,14 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, cast, get_args
 
 from pydantic import JsonValue
 from pydantic_ai import RunContext, ToolDenied, UserError
 from pydantic_ai.durable_exec import ExternalEventError, durable_unit_scope, record_durable_unit
-from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart, UserPromptPart
+from pydantic_ai.messages import ModelMessagesTypeAdapter, ModelResponse, TextPart, ToolCallPart, UserPromptPart
 from pydantic_core import to_jsonable_python
 
 from agentbook import codec
@@ -21,16 +21,21 @@ from agentbook.book.cells import CellRun, Host
 from agentbook.durable.call_types import did_not_happen
 from agentbook.durable.functions import Reconcile, StepCall
 from agentbook.durable.functions import call as call_function
+from agentbook.durable.step_roles import WithRole
 from agentbook.errors import ConfigError, RunConflict, ToolError
-from agentbook.journal.records import OnUnknown, Replay, Resolution
+from agentbook.journal.records import OnUnknown, Replay, Resolution, Role
 from agentbook.journal.replay_rules import approval_id, approval_prompt, is_approval
 from agentbook.journal.tool_results import denial_text
+from agentbook.models.messages import PYDANTIC_AI
 from agentbook.models.provider_messages import UNKNOWN_CALL, content_of
+from agentbook.usage import usage_of
 
 Body = Callable[[], Coroutine[Any, Any, Any]]
 
 _OWN = "agent"
 """The first step of an agent that has a run to itself. Not its name, which may be that of a variable."""
+
+_INTERNAL = Role(kind="internal")
 
 tool_key: ContextVar[str | None] = ContextVar("tool_key", default=None)
 """The idempotency key of the tool call whose function runs."""
@@ -80,7 +85,10 @@ class AgentSteps:
             RunConflict: its run was begun for another one.
             StepMismatch: a workflow's code asked something else here before.
         """
-        calls, given, value = self._calls, input_digest(ctx), {"prompt": _prompt_of(ctx)}
+        calls, given, value = self._calls, input_digest(ctx), _prompt_of(ctx)
+        # A tool's prompt is nothing that a person has said, and the run of an agent shows its own inputs.
+        shown = value and not (calls.prefix or calls.is_agents_run)
+        role = Role(kind="prompt" if shown else "internal", agent=self.agent)
 
         async def prompt() -> object:
             return value
@@ -88,10 +96,10 @@ class AgentSteps:
         def make() -> StepCall:
             if self.owns:
                 self._refuse_other(given, continues=bool(ctx.messages))
-                return _step(calls.prefix + _OWN, given, prompt)
+                return _step(calls.prefix + _OWN, given, WithRole(prompt, role))
             # Unsafe, as what follows may be: so changed code cannot have it all done again under another prompt.
             digest = codec.digest([self.agent, given, calls.count(self.agent + given)])
-            call = _step(calls.prefix + self.agent[:64], digest, prompt)
+            call = _step(calls.prefix + self.agent[:64], digest, WithRole(prompt, role))
             return call._replace(replay="unsafe", reconcile=lambda *_: did_not_happen)
 
         name, _ = await self._perform(make)
@@ -116,14 +124,15 @@ class AgentSteps:
 
     async def model(self, ctx: RunContext[Any], body: Body) -> object:
         """Return the recorded reply of this round, or ask the model."""
-        return await self._run(self._name(f"model-{ctx.run_step}"), body)
+        role = Role(kind="model", name=ctx.model.model_id, agent=self.agent, form=PYDANTIC_AI)
+        return await self._run(self._name(f"model-{ctx.run_step}"), WithRole(body, role, read=_cost_of))
 
     async def other(self, what: str, ctx: RunContext[Any] | None, body: Body) -> object:
         """Do anything else that may be done twice, such as listing the tools of a server."""
         name = self._name(what if ctx is None else f"{what}-{_place_of(ctx, ctx.tool_call_id)}")
         if self._calls.ended and name not in self._calls.facts.steps:
             return await body()  # a capability's last word, which comes after the answer has completed the run
-        return await self._run(name, body)
+        return await self._run(name, WithRole(body, _INTERNAL))
 
     async def tool(self, ctx: RunContext[Any], tool: str, args: object, policy: ToolPolicy, body: Body) -> object:
         """Return the recorded result of a tool call, or run it; in the stored form of a `CallToolResult`."""
@@ -137,9 +146,11 @@ class AgentSteps:
             assert policy.reconcile is not None, "only a tool that has one is asked"
             return await call_function(policy.reconcile, (given, key), {})
 
+        role = Role(kind="tool", name=tool, call_id=ctx.tool_call_id, form=PYDANTIC_AI)
+        shown = WithRole(call, role, codec.encode(given, f"the input of {tool}"))
         try:
             value = await self._run(
-                name, call, replay=policy.replay, on_unknown=policy.on_unknown, unknown_on=ResultNotStorable,
+                name, shown, replay=policy.replay, on_unknown=policy.on_unknown, unknown_on=ResultNotStorable,
                 reconcile=policy.reconcile and _on_this_loop(reconcile),
             )  # fmt: skip
         except ToolError as error:
@@ -189,7 +200,7 @@ class AgentSteps:
             with durable_unit_scope():
                 return await ask(token)
 
-        if (answered := await self._run(step, hand_out)) is not None:
+        if (answered := await self._run(step, WithRole(hand_out, _INTERNAL))) is not None:
             return cast("JsonValue", answered)
         late = ExternalEventError(f"nobody has answered {name!r} in time")
         if in_cell and token in self._calls.facts.closed:
@@ -214,7 +225,7 @@ class AgentSteps:
         self._names[what] += take
         return self._scope + (what if time == 1 else f"{what}·{time}")
 
-    async def _run(self, name: str, body: Body, **options: Any) -> object:
+    async def _run(self, name: str, body: WithRole[[], Awaitable[object]], **options: Any) -> object:
         """Run one step. Its error stands for good once the model has answered since, whoever tries again."""
         ran = False
 
@@ -223,7 +234,8 @@ class AgentSteps:
             ran = True
             return await body()
 
-        call = _step(name, codec.digest(name), _on_this_loop(function))._replace(went_on=self._answered_seq, **options)
+        bound = replace(body, function=_on_this_loop(function))
+        call = _step(name, codec.digest(name), bound)._replace(went_on=self._answered_seq, **options)
         try:
             return (await self._perform(lambda: call))[1]
         finally:
@@ -240,9 +252,16 @@ class AgentSteps:
                 raise asyncio.CancelledError  # an unsafe step was done to its end meanwhile
 
 
-def _step(name: str, digest: str, function: Callable[[], Awaitable[object]]) -> StepCall:
+def _step(name: str, digest: str, work: WithRole[[], Awaitable[object]]) -> StepCall:
     """Return a safe step that is known by a name and a digest alone, whatever its function holds."""
-    return StepCall(name, name, function, (), {}, "safe", digest, digest, None, attached=True)
+    return StepCall(name, name, work.function, (), {}, "safe", digest, digest, None, attached=True, described=work)
+
+
+def _cost_of(stored: dict[str, Any]) -> dict[str, object]:
+    """Return which model has answered, of several that may, and what its reply cost."""
+    reply = cast("ModelResponse", ModelMessagesTypeAdapter.validate_python([stored.get("response", stored)])[0])
+    name = ":".join(filter(None, (reply.provider_name, reply.model_name)))
+    return {"usage": usage_of(reply), **({"name": name} if name else {})}
 
 
 def _on_this_loop(function: Callable[..., Coroutine[Any, Any, object]]) -> Callable[..., Awaitable[object]]:

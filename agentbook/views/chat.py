@@ -7,7 +7,7 @@ that is late, lost or sent twice does no harm, and a draft is dropped once its r
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain
@@ -49,7 +49,7 @@ from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
 from agentbook.views.card import Frame, frame_of
 from agentbook.views.run_facts import RunFacts
-from agentbook.views.step_calls import StepCalls, as_calls
+from agentbook.views.step_calls import PROMPT, StepCalls, as_calls
 from agentbook.views.timeline import Head, Timeline
 from agentbook.views.timeline import build as timeline_of
 from agentbook.views.timeline_types import Block, Chip, kept, to_json
@@ -244,6 +244,7 @@ def chat_of(
         timeline: that of the records which the transcript has been told.
     """
     entries = transcript.entries(timeline, facts)
+    facts = replace(facts, listens=True) if transcript.listens else facts
     explained = bool(entries) and (entries[-1].kind, entries[-1].state) == ("note", "error")
     frame = frame_of(timeline, asks=[ask.kind for ask in asks], explained=explained, last=transcript.last)
     return Chat(timeline.head, _asked_once(entries, asks), tuple(inputs), tuple(asks), box(facts, asks), frame)
@@ -343,7 +344,7 @@ class Transcript:
     def __init__(self) -> None:
         self._records: dict[int, Record] = {}
         self._calls = StepCalls()
-        self._speakers: dict[int, str] = {}
+        self._speakers: list[tuple[int, str]] = []
         self._told: dict[int, tuple[Entry, ...]] = {}
         self._again: set[int] = set()
         self._told_of: object = None
@@ -362,6 +363,11 @@ class Transcript:
         self._said: dict[str, list[tuple[int, str]]] = {}
 
     @property
+    def listens(self) -> bool:
+        """True if an agent works in the run's steps, which reads what people say."""
+        return bool(self._speakers)
+
+    @property
     def last(self) -> str:
         """The instant of the newest record; empty before the first."""
         return self._records[next(reversed(self._records))].at if self._records else ""
@@ -369,7 +375,7 @@ class Transcript:
     def add(self, record: Record) -> None:
         """One more record, which comes after all others; or an earlier one again, now with its large values."""
         if isinstance(record, StepValue) and record.role is not None and record.role.agent:
-            self._speakers[record.seq] = visible(record.role.agent)
+            insort(self._speakers, (record.seq, visible(record.role.agent)))
         if (shown := self._calls.shown(record)) is None:
             return
         self._records[record.seq] = record = shown
@@ -418,10 +424,11 @@ class Transcript:
             if (before := self._blocks.get(block.id)) is not block:
                 self._blocks[block.id] = block
                 self._look_at(block, before)
+        first = self._first(facts.input)
         for seq in sorted(self._again & self._records.keys()):
             self._told[seq] = tuple(self._entries(self._records[seq]))
         self._again.clear()
-        return (*self._first(facts.input), *chain.from_iterable(self._told.values()))
+        return (*first, *chain.from_iterable(self._told.values()))
 
     def _first(self, given: JsonValue) -> tuple[Entry, ...]:
         if given is None:
@@ -465,9 +472,13 @@ class Transcript:
 
     def _of(self, record: Record) -> Entry | None:
         match record:
+            case InputPlaced() if record.mode == PROMPT:
+                is_input = self._input is not None and self._input[0] == record.content
+                return None if is_input else self._entry(record, "person", YOU, written(record.content))
             case InputPlaced():
                 who = YOU if record.by is None else visible(record.by, 60)
                 read = words.input_note(record.mode, "placed", record.iteration, record.position)
+                read = read if record.before is None else words.READ
                 how = record.mode.replace("_", "-")
                 return self._entry(record, "person", who, written(record.content), how=how, note=read)
             case ModelResponse():
@@ -487,7 +498,7 @@ class Transcript:
                 return self._step(record)
             case Question():
                 asks = words.ASKS_APPROVAL if key_of_approval(record.id) is not None else words.ASKS
-                return self._entry(record, "question", self._agent, prose(record.prompt), how=asks)
+                return self._entry(record, "question", self._speaker(record), prose(record.prompt), how=asks)
             case Answer():
                 return self._answer(record)
             case _:
@@ -529,7 +540,7 @@ class Transcript:
         if not (spoken := _spoken(record.response)):
             return None
         self._says(record, spoken)
-        return self._entry(record, "agent", self._speakers.get(record.seq, self._agent), spoken)
+        return self._entry(record, "agent", self._speaker(record), spoken)
 
     def _call(self, record: ToolIntent | ToolResult, intent: ToolIntent | None, ended: ToolResult | None) -> Entry:
         chip = self._chip(record)
@@ -578,7 +589,14 @@ class Transcript:
     def _answered(self, record: Record, output: JsonValue) -> Entry | None:
         """What the agent gave, unless it has just said so."""
         said = self._says(record, answer := written(output))
-        return None if said is not None and _same(said, answer) else self._entry(record, "agent", self._agent, answer)
+        if said is not None and _same(said, answer):
+            return None
+        return self._entry(record, "agent", self._speaker(record), answer)
+
+    def _speaker(self, record: Record) -> str:
+        """Who is at work when a record is written: the agent that a step has named last, or else the run's own."""
+        at = bisect_left(self._speakers, record.seq + 1, key=itemgetter(0))
+        return self._speakers[at - 1][1] if at else self._agent
 
     def _says(self, record: Record, text: str) -> str | None:
         """Keep what the agent says with a record. Returns what it had said before."""

@@ -22,6 +22,7 @@ from agentbook.journal.records import (
     Interruption,
     ModelResponse,
     Record,
+    Resolution,
     Role,
     StepAttempt,
     StepError,
@@ -30,7 +31,13 @@ from agentbook.journal.records import (
     ToolIntent,
     ToolResult,
 )
-from agentbook.models.messages import arguments_of
+from agentbook.models.messages import PYDANTIC_AI, arguments_of
+
+PROMPT = "prompt"
+"""The mode of the input with which an agent begins that is made of steps."""
+
+_Start = StepAttempt | StepStarted
+_OfStep = _Start | StepValue | StepError | Resolution
 
 _POSITIONED = (ModelResponse, FailedRequest, ToolIntent, ToolResult, InputPlaced)
 
@@ -63,8 +70,8 @@ class StepCalls:
     def __init__(self) -> None:
         self._turns: dict[tuple[str, int, int], _Positions] = {}
         self._claims: dict[str, _Positions] = {}
-        self._open: dict[tuple[str, str], StepAttempt | StepStarted] = {}
-        self._start_of: dict[int, StepAttempt | StepStarted] = {}
+        self._open: dict[tuple[str, str], _Start] = {}
+        self._start_of: dict[int, _Start] = {}
         self._positions: dict[int, int] = {}
         self._upto = 0
 
@@ -76,13 +83,16 @@ class StepCalls:
         if is_new and record.kind == "claim":
             turn.running.clear()
         call, name = record, None
-        if isinstance(record, StepAttempt | StepStarted | StepValue | StepError):
+        if isinstance(record, _OfStep):
             if is_new:
                 self._pair(record)
-            start = self._start_of.get(record.seq)
-            if (role := (start or record).role) is None:
+            start = self._start_of.get(record.of if isinstance(record, Resolution) else record.seq)
+            first = start or record
+            if isinstance(first, Resolution) or first.role is None:
                 return record
-            turn.named, call, name = True, _call(record, role, start), record.name
+            if isinstance(record, Resolution) and record.outcome == "unknown" and first not in self._open.values():
+                return None  # its error has said so
+            turn.named, call, name = True, _call(record, first.role, start), first.name
         if not isinstance(call, _POSITIONED):
             return call
         if is_new:
@@ -103,11 +113,13 @@ class StepCalls:
         turn = self._claims.get(claim)
         return min(turn.running, default=turn.edge) if turn is not None and turn.named else said
 
-    def _pair(self, record: StepAttempt | StepStarted | StepValue | StepError) -> None:
+    def _pair(self, record: _OfStep) -> None:
+        if isinstance(record, Resolution):
+            return
         start = self._open.pop((record.step, record.name), None)
-        if isinstance(record, StepAttempt | StepStarted):
+        if isinstance(record, _Start):
             if record.role is not None:
-                self._open[record.step, record.name] = record
+                self._open[record.step, record.name] = self._start_of[record.seq] = record
         elif start is not None:
             self._start_of[record.seq] = start
 
@@ -117,9 +129,7 @@ def as_calls(records: Iterable[Record]) -> list[Record]:
     return [shown for shown in map(StepCalls().shown, records) if shown is not None]
 
 
-def _call(
-    record: StepAttempt | StepStarted | StepValue | StepError, role: Role, start: StepAttempt | StepStarted | None
-) -> Record | None:
+def _call(record: _OfStep, role: Role, start: _Start | None) -> Record | None:
     """The record that an `Agent` would have written, without envelope and position."""
     match role.kind, record:
         case "model", StepValue():
@@ -135,9 +145,11 @@ def _call(
         case "tool", StepValue() | StepError() if start is not None:
             ms = max(0.0, (datetime.fromisoformat(record.at) - datetime.fromisoformat(start.at)).total_seconds()) * 1000
             return ToolResult.model_validate({"position": 0, "intent": start.seq, "ms": ms, **_outcome(record, role)})
+        case "tool", Resolution(outcome="unknown", error=ErrorInfo(message=why)):
+            return ToolResult(position=0, intent=record.of, interrupted=Interruption(cause=why))
         case "prompt", StepValue():
-            return InputPlaced(position=0, request_id=record.name, mode="prompt", content=record.value)
-        case "internal", StepValue():
+            return InputPlaced(position=0, request_id=record.name, mode=PROMPT, content=record.value)
+        case "prompt" | "internal", StepAttempt() | StepValue() | Resolution():
             return None
         case _:
             return record
@@ -147,9 +159,9 @@ def _reply(value: JsonValue, role: Role) -> JsonValue:
     if is_blob(value):
         return value
     said = cast("Any", codec.plain(value))
-    if role.form != "pydantic-ai":
+    if role.form != PYDANTIC_AI:
         return said
-    parts = said.get("response", said).get("parts", [])  # a streamed one is stored with its events
+    parts = said.get("response", said).get("parts", [])  # some are stored with their output mode
     return {
         "text": "\n\n".join(part["content"] for part in parts if part["part_kind"] == "text") or None,
         "tool_calls": [
@@ -166,7 +178,7 @@ def _outcome(end: StepValue | StepError, role: Role) -> dict[str, object]:
         if end.outcome == "unknown":
             return {"interrupted": Interruption(cause=f"{end.error.type}: {end.error.message}")}
         return {"error": end.error}
-    match cast("Any", end.value) if role.form == "pydantic-ai" else None:
+    match cast("Any", end.value) if role.form == PYDANTIC_AI else None:
         case {"kind": "tool_return", "result": {"kind": "tool-return", "return_value": output}} | {"result": output}:
             return {"output": output}
         case {"kind": "model_retry" | "tool_failed" as kind, "message": message}:

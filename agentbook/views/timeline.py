@@ -143,10 +143,10 @@ class Growing:
 
     def add(self, record: Record) -> None:
         """One more record, which comes after all others."""
-        shown = self._calls.shown(record)
-        self._records.append(record := shown or record)
-        if shown is None:
+        self._work.records += 1
+        if (shown := self._calls.shown(record)) is None:
             return
+        self._records.append(record := shown)
         self._work.add(record)
         self._purged = self._purged or record.kind == "purged"
         if (step := self._steps.get(record.step)) is None:
@@ -178,12 +178,14 @@ class _Work:
         tools: the keys of its calls of tools; a call that ran again has one.
         failed: the tools that failed on the way to its newest answer.
         ms: how long holders worked on it, without its waits.
+        records: how many it has written, shown or not.
     """
 
     def __init__(self) -> None:
         self.tools: set[str] = set()
         self.failed: list[str] = []
         self.ms = 0.0
+        self.records = 0
         self._names: dict[int, str] = {}
         self._wrote: dict[str, datetime] = {}
 
@@ -264,7 +266,7 @@ def _head(records: Sequence[Record], blocks: Sequence[Block], work: _Work, purge
     details += [plural(len(work.tools), "tool")] if work.tools else []
     details += [words.duration(work.ms)] if work.ms and status != "running" else []
     journaled = records or not any(step.unjournaled for step in facts.steps.values())
-    journal = [plural(len(records), "record") if journaled else "not journaled"]
+    journal = [plural(work.records, "record") if journaled else "not journaled"]
     if facts.violations is not None:
         (details if facts.violations else journal).append(words.violations(facts.violations))
     said = words.status(status, (step.wait for step in facts.steps.values()))

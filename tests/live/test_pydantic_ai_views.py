@@ -1,0 +1,77 @@
+"""The run of a Pydantic AI agent is shown as that of an `Agent` which does the same."""
+
+from decimal import Decimal
+
+import pydantic_ai
+import pytest
+from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
+from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.usage import RequestUsage
+
+from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ScriptedModel, tool
+from agentbook.models import ToolRequest
+
+pytestmark = [pytest.mark.live, pytest.mark.anyio]
+
+USAGE = {"input_tokens": 90, "output_tokens": 10, "cost": 0.25}
+SCRIPT = [("Let me look.", ["find"]), (None, ["check"]), (None, ["refund"]), ("It may be paid.", [])]
+
+
+def find(order: int) -> dict[str, int]:
+    return {"cents": 590}
+
+
+def check(order: int) -> str:
+    raise pydantic_ai.ModelRetry("not now")
+
+
+def refund(order: int) -> str:
+    raise OutcomeUnknown("the bank is silent")
+
+
+def ours():
+    replies = [
+        ModelReply(text=text, tool_calls=[ToolRequest(id=n, name=n, input={"order": 42}) for n in names], usage=USAGE)
+        for text, names in SCRIPT
+    ]
+    tools = [tool(replay="safe")(find), tool(replay="unsafe")(check), tool(replay="unsafe")(refund)]
+    return Agent("clerk", model=ScriptedModel(replies), tools=tools)
+
+
+def theirs():
+    def reply(messages, _):
+        text, names = SCRIPT[len(messages) // 2]
+        parts = [*([TextPart(text)] if text else []), *(ToolCallPart(n, '{"order": 42}', n) for n in names)]
+        return ModelResponse(parts, usage=RequestUsage(**USAGE | {"cost": Decimal("0.25")}))
+
+    tools = [pydantic_ai.Tool(find, metadata={"agentbook": {"replay": "safe"}}), check, refund]
+    return pydantic_ai.Agent(FunctionModel(reply), name="clerk", tools=tools)
+
+
+async def shown(run):
+    chips = [chip for block in run.timeline.blocks for row in block.rows for chip in row.chips if chip.kind != "input"]
+    return {
+        "chat": [
+            (each.kind, each.who, each.text, each.call, each.state, each.error and each.error[:19])
+            for each in run.chat.entries
+        ],
+        "timeline": [(chip.kind, chip.call, chip.result, chip.declared, chip.state) for chip in chips],
+        "to check": run.timeline.head.check,
+        "costs": (run.costs().total, len(run.costs().by_turn), run.result().usage),
+        "graph": [node.lines for node in run.graph().nodes if node.kind not in ("start", "input")],
+        "stream": [
+            (each.kind, each.value) async for each in run.stream() if each.kind.startswith(("model", "tool", "step"))
+        ],
+        "violations": run.check().violations,
+    }
+
+
+async def test_each_view_says_the_same_of_both_kinds_of_agent(book):
+    await book.start(ours(), "Refund it.", run_id="ours")
+    await theirs().run("Refund it.", capabilities=[Durable("alone", book=book)])
+    async with book.run("joined") as run:
+        await run.complete((await theirs().run("Refund it.", capabilities=[Durable()])).output)
+    expected = await shown(book.get("ours"))
+    for run_id in ("alone", "joined"):
+        for view, found in (await shown(book.get(run_id))).items():
+            assert found == expected[view], f"{view} of {run_id}"
