@@ -230,7 +230,7 @@ class _Stream:
             if self._listener.accepts(said):
                 return views.events.StreamEvent(
                     kind="token", run=said.run, step=said.step, iteration=said.iteration, attempt=said.attempt,
-                    position=said.position, text=said.text, value=said.text,
+                    position=None if said.name else said.position, name=said.name, text=said.text, value=said.text,
                 )  # fmt: skip
         return None
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from contextvars import Context
 from dataclasses import dataclass, field
 
 from pydantic import BaseModel, ConfigDict, ValidationError
@@ -21,6 +22,8 @@ from agentbook.journal.records import (
     ModelResponse,
     Pause,
     Record,
+    StepError,
+    StepValue,
 )
 from agentbook.journal.redaction import Redactor
 
@@ -50,6 +53,7 @@ class Preview(BaseModel):
             has a greater one.
         after: the record of the failed request that this one repeats; for the first, that of its holder's claim.
         name: the named step that the text comes from, if it does from one.
+        upto: for such a step, the newest record when its text began.
         at: how many characters of it came before.
         text: the text.
     """
@@ -65,6 +69,7 @@ class Preview(BaseModel):
     holder: tuple[int, int, int]
     after: int = 0
     name: str = ""
+    upto: int = 0
     at: int
     text: str
 
@@ -87,11 +92,18 @@ class Preview(BaseModel):
 
 @dataclass(slots=True)
 class _Progress:
-    """How far one step has got: its newest fence and holder, and the last request that is recorded."""
+    """How far one step has got: its newest fence and holder, the last request that is recorded, the last record.
+
+    Attributes:
+        ended: the sequence of the newest outcome of each named step.
+    """
 
     fence: int = 0
     holder: tuple[int, int, int] = (0, 0, 0)
     past: tuple[int, int, int, int] = (-1, 0, 0, 0)
+    upto: int = 0
+    claim: str = ""
+    ended: dict[str, int] = field(default_factory=dict[str, int])
 
 
 @dataclass(slots=True)
@@ -106,9 +118,13 @@ class Listener:
     def recorded(self, record: Record) -> None:
         """Note a record of the journal: what came before it needs no preview any more."""
         progress = self._steps.setdefault(record.step, _Progress())
-        if record.kind in FENCING:
+        # A holder's own resolution fences nobody.
+        if record.kind in FENCING and (record.kind == "claim" or record.claim != progress.claim):
             progress.fence = max(progress.fence, record.seq)
-        if isinstance(record, ModelResponse):
+        progress.upto, progress.claim = max(progress.upto, record.seq), record.claim
+        if isinstance(record, StepValue | StepError):
+            progress.ended[record.name] = record.seq
+        elif isinstance(record, ModelResponse):
             progress.past = max(progress.past, (record.iteration, record.attempt, record.position, _ANSWERED))
         elif isinstance(record, FailedRequest):
             progress.past = max(progress.past, (record.iteration, record.attempt, record.position, record.seq - 1))
@@ -117,8 +133,9 @@ class Listener:
             progress.fence = max(progress.fence, record.seq)
 
     def outruns(self, preview: Preview) -> bool:
-        """True if a piece came before the record of its claim: the two are sent on different ways."""
-        return preview.holder[0] > self._steps.setdefault(preview.step, _Progress()).fence
+        """True if a piece came before a record that it follows: the two are sent on different ways."""
+        progress = self._steps.setdefault(preview.step, _Progress())
+        return preview.holder[0] > progress.fence or preview.upto > progress.upto
 
     def accepts(self, preview: Preview) -> bool:
         """True if a piece is of the newest holder, and of a call that is not recorded yet."""
@@ -127,8 +144,17 @@ class Listener:
             return False
         if preview.holder < progress.holder or preview.request <= progress.past:
             return False
+        if preview.name and progress.ended.get(preview.name, 0) > preview.upto:
+            return False
         progress.holder = preview.holder
         return True
+
+
+@dataclass(slots=True)
+class _Unsent:
+    of: Preview
+    text: str = ""
+    at: int = 0
 
 
 class PreviewSender:
@@ -144,9 +170,7 @@ class PreviewSender:
         self._connection = connection
         self._subject = subject
         self._redactor = redactor
-        self._of: Preview | None = None
-        self._text = ""
-        self._at = 0
+        self._unsent: dict[str, _Unsent] = {}  # by name: several named steps may speak at once
         self._sending: asyncio.Task[None] | None = None
 
     def write(self, of: Preview, text: str) -> None:
@@ -158,30 +182,31 @@ class PreviewSender:
         self._loop.call_soon_threadsafe(self._add, of, text)
 
     def _add(self, of: Preview, text: str) -> None:
-        if self._of is None or self._of.request != of.request:
-            self._of, self._text, self._at = of, "", 0
+        unsent = self._unsent.get(of.name)
+        if unsent is None or unsent.of.request != of.request:
+            unsent = self._unsent[of.name] = _Unsent(of)
         # Before anything is cut off: half of a secret would not be known for one.
-        self._text = self._redactor.text(self._text + text)
-        if len(self._text) > 2 * _LARGEST:
-            left_out = len(self._text) - _LARGEST
-            self._at, self._text = self._at + left_out, self._text[left_out:]
+        unsent.text = self._redactor.text(unsent.text + text)
+        if len(unsent.text) > 2 * _LARGEST:
+            left_out = len(unsent.text) - _LARGEST
+            unsent.at, unsent.text = unsent.at + left_out, unsent.text[left_out:]
         if self._sending is None or self._sending.done():
-            self._sending = asyncio.create_task(self._send(), name=f"preview {of.run}")
+            # In a context of our own: this task and its timer are no part of the run's code.
+            self._sending = asyncio.create_task(self._send(), name=f"preview {of.run}", context=Context())
 
     async def _send(self) -> None:
-        while (of := self._of) is not None and (text := self._take()):
-            piece = of.model_copy(update={"at": self._at, "text": text})
-            self._at += len(text)
-            try:
-                await self._connection.send(self._subject, piece.encode())
-            except (PublishError, ValueError) as error:
-                # Half of a surrogate pair has no UTF-8; a small server may take no message of this size.
-                log.debug("run %s: a piece of a preview was not sent: %s", of.run, error)
+        while pieces := [piece for each in self._unsent.values() if each.text and (piece := self._take(each)).text]:
+            for piece in pieces:
+                try:
+                    await self._connection.send(self._subject, piece.encode())
+                except (PublishError, ValueError) as error:
+                    # Half of a surrogate pair has no UTF-8; a small server may take no message of this size.
+                    log.debug("run %s: a piece of a preview was not sent: %s", piece.run, error)
             await asyncio.sleep(INTERVAL_SECONDS)
 
-    def _take(self) -> str:
+    def _take(self, unsent: _Unsent) -> Preview:
         """Take what may be sent now: all but an end that may be the beginning of a secret."""
-        kept = self._redactor.begun(self._text)
-        end = len(self._text) - kept
-        taken, self._text = self._text[:end][:_LARGEST], self._text[:end][_LARGEST:] + self._text[end:]
-        return taken
+        end = min(len(unsent.text) - self._redactor.begun(unsent.text), _LARGEST)
+        piece = unsent.of.model_copy(update={"at": unsent.at, "text": unsent.text[:end]})
+        unsent.at, unsent.text = unsent.at + end, unsent.text[end:]
+        return piece

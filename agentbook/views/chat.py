@@ -706,10 +706,8 @@ class Drafts:
     def recorded(self, record: Record) -> bool:
         """A record is in the journal. True if that changes what is shown."""
         self._listener.recorded(record)
-        held = self._kept.get(record.step)
-        gone = held is not None and not self._listener.accepts(held.of)
-        if gone:
-            del self._kept[record.step]
+        kept = {id_: held for id_, held in self._kept.items() if self._listener.accepts(held.of)}
+        gone, self._kept = len(kept) < len(self._kept), kept
         early, self._early = self._early, []
         return sum([self.heard(each) for each in early]) > 0 or gone
 
@@ -720,9 +718,9 @@ class Drafts:
             return False
         if not self._listener.accepts(piece):
             return False
-        held = self._kept.get(piece.step)
+        held = self._kept.get(id_ := f"{piece.step}/{piece.name}" if piece.name else piece.step)
         if held is None or (held.of.holder, held.of.request) != (piece.holder, piece.request):
-            held = self._kept[piece.step] = _Kept(piece, "", 0)
+            held = self._kept[id_] = _Kept(piece, "", 0)
         if piece.at < held.reached:
             return False
         gap = GAP if piece.at > held.reached else ""
@@ -738,4 +736,6 @@ class Drafts:
 
 
 def _where(piece: Preview) -> str:
+    if piece.name:
+        return f"{visible(piece.name)} · live"
     return f"round {piece.iteration + 1}" + (f" · attempt {piece.attempt}" if piece.attempt > 1 else "") + " · live"

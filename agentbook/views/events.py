@@ -52,7 +52,7 @@ class StreamEvent:
     kind                                    name                 text                      value
     ======================================= ==================== ========================= =====================
     turn_started                            the holder
-    token                                                        a piece of what is said   the same, unescaped
+    token                                   the named step       a piece of what is said   the same, unescaped
     model_failed                            the model            when one is asked next    a reply that was cut
     model_ended                             the model            all that it said          its response
     tool_started, tool_emitted, tool_ended  the tool             why nobody knows its end  input, piece, output

@@ -476,7 +476,8 @@ class Turn:
             run=self.run, step=self.step, iteration=self.iteration, attempt=self.attempt,
             position=journal.under_way if journal is not None else 0, claim=self.claim or "",
             holder=(claimed, request.dispatch, request.delivery),
-            after=failed[-1].seq if failed else claimed, name=name, at=0, text="",
+            after=failed[-1].seq if failed else claimed, at=0, text="",
+            name=name, upto=journal.writer.fold.upto if name and journal is not None else 0,
         )  # fmt: skip
         if self._preview is not None:
             self._preview.write(place, text)
