@@ -24,7 +24,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows test portable notebooks notebooks-update docs e2e pictures crash programs bad-days chaos races leaks two-notebooks guards bench bench-quick bench-quick-ratios bench-peers demo lab
+.PHONY: setup lint types arrows test portable notebooks notebooks-update docs e2e conformance-newest pictures crash programs bad-days chaos races leaks two-notebooks guards bench bench-quick bench-quick-ratios bench-peers demo lab
 
 setup: $(INSTALLED)
 
@@ -73,6 +73,13 @@ docs: setup
 # With the kernels of older ipykernels too, which are fetched for it.
 e2e: setup
 	AGENTBOOK_KERNELS=$${AGENTBOOK_KERNELS:-6.31 7.3} $(PYTEST) $(ARGS) tests/e2e tests/notebook/test_handles.py
+
+# The suite has the pinned Pydantic AI. This has the newest one, in an environment of its own.
+conformance-newest: setup
+	$(BIN)/python -m venv build/newest
+	build/newest/$(notdir $(BIN))/python -m pip install --quiet --disable-pip-version-check --upgrade --editable '.[models]' \
+	  pydantic-ai-slim fastmcp pytest pytest-timeout pytest-xdist hypothesis
+	build/newest/$(notdir $(BIN))/python -m pytest $(ARGS) $(patsubst %,tests/live/test_pydantic_ai_%.py,conformance durable)
 
 # The card in each state, width and theme, as contact sheets in SHOTS; and the README's pictures, in .github.
 SHOTS ?= build/pictures

@@ -50,7 +50,7 @@ from agentbook.book.book import open_books
 from agentbook.book.cells import CellRun, Host, enclosing_run, visit
 from agentbook.durable.context import WorkflowContext
 from agentbook.durable.held_values import has_stored_form
-from agentbook.errors import ConfigError, UsageError
+from agentbook.errors import CancelSignal, ConfigError, UsageError
 from agentbook.ids import check_run_id
 from agentbook.journal.records import OnUnknown, Replay
 from agentbook.models.provider import keys
@@ -103,6 +103,7 @@ class Durable(BaseDurabilityCapability[Any]):
     Raises:
         ConfigError: an argument cannot be used.
         RunConflict: from ``agent.run``: the id was used with another prompt or message history.
+        RunCancelledError: from ``agent.run``: the run of this id was cancelled meanwhile.
         ResumeHalt: from ``agent.run``, outside of workflows: a person must say how a call ended.
 
     Example:
@@ -209,7 +210,11 @@ class Durable(BaseDurabilityCapability[Any]):
         if (own := self._own_run) is not None:
             book = self._book or (current() if open_books else await asyncio.to_thread(_default_book))
             async with visit(book, own) as run:
-                yield AgentSteps(Host(run), self.name, owns=True)
+                steps = AgentSteps(Host(run), self.name, owns=True)
+                try:
+                    yield steps
+                finally:
+                    await steps.land()
         else:
             run = enclosing_run()
             assert run is not None, "it is in a durable context"
@@ -241,6 +246,12 @@ class Durable(BaseDurabilityCapability[Any]):
             if steps.owns:
                 await _finish(steps, ctx, result)
             return result
+
+    async def on_run_error(self, ctx: RunContext[Any], *, error: BaseException) -> AgentRunResult[Any]:
+        """@private Whoever waits for a run that was ended from outside gets an ordinary error, as from its handle."""
+        if isinstance(error, CancelSignal) and (steps := self._steps(ctx)) is not None and steps.owns:
+            await cast("CellRun", steps.host.run).handle
+        raise error
 
     async def _execute(self, operation: DurableOperation[Any, Any, Any], params: Any, config: object) -> object:
         """Run an operation as a step, and return its result in stored form."""

@@ -10,6 +10,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Any, cast, get_args
 
+import anyio
 from pydantic import JsonValue
 from pydantic_ai import RunContext, ToolDenied, UserError
 from pydantic_ai.durable_exec import ExternalEventError, durable_unit_scope, record_durable_unit
@@ -75,6 +76,8 @@ class AgentSteps:
         self.host, self.agent, self.owns = host, agent, owns
         self._calls = host.calls
         self._scope = host.calls.prefix
+        self._under_way: dict[asyncio.Task[Any], asyncio.Event] = {}
+        self._over = False
         self._names: Counter[str] = Counter()
         self._answered_round = self._answered_seq = self._steered_round = 0
 
@@ -244,12 +247,24 @@ class AgentSteps:
     async def _perform(self, make: Callable[[], StepCall]) -> tuple[str, object]:
         task = asyncio.current_task()
         assert task is not None, "it is awaited in a task"
-        cancelled = task.cancelling()
+        if self._over:
+            raise asyncio.CancelledError
+        cancelled, self._under_way[task] = task.cancelling(), asyncio.Event()
         try:
             return await self.host.call(self._calls.step, make)
         finally:
+            self._under_way.pop(task).set()
             if task.cancelling() > cancelled:
                 raise asyncio.CancelledError  # an unsafe step was done to its end meanwhile
+
+    async def land(self) -> None:
+        """Cut the safe steps under way, and wait for the unsafe ones: the library ends its tasks only later."""
+        self._over = True
+        for task in self._under_way:
+            task.cancel()
+        with anyio.CancelScope(shield=True):
+            for ended in list(self._under_way.values()):
+                await ended.wait()
 
 
 def _step(name: str, digest: str, work: WithRole[[], Awaitable[object]]) -> StepCall:

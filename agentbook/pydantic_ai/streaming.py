@@ -56,7 +56,7 @@ class Tapped(WrapperModel):
     @asynccontextmanager
     async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncGenerator[StreamedResponse]:
         async with self.wrapped.request_stream(*args, **kwargs) as stream:
-            yield _stand_in(stream, self._events(stream, _relay.get()), stream.get)
+            yield _proxy(stream, self._events(stream, _relay.get()), stream.get)
 
     async def _events(self, stream: StreamedResponse, relay: _Relay | None) -> Events:
         async for event in stream:
@@ -91,7 +91,7 @@ class Relayed(WrapperModel):
         step = asyncio.create_task(request())
         try:
             first = await relay.queue.get()
-            yield await step if relay.live is None else _stand_in(relay.live, relay.events(first, step), relay.get)
+            yield await step if relay.live is None else _proxy(relay.live, relay.events(first, step), relay.get)
         finally:
             if relay.live is not None and relay.live.cancelled:
                 relay.wanted.set()  # the caller has heard enough, and goes on with that: it is the reply
@@ -135,7 +135,7 @@ class _Relay:
         return self._reply or self.live.get()
 
 
-class _StandIn:
+class _StreamProxy:
     """A stream in all but its events and its reply."""
 
     def __getattr__(self, name: str) -> Any:
@@ -148,8 +148,8 @@ class _StandIn:
         return self.events
 
 
-def _stand_in(stream: StreamedResponse, events: Events, get: Callable[[], ModelResponse]) -> StreamedResponse:
-    made = _StandIn()
+def _proxy(stream: StreamedResponse, events: Events, get: Callable[[], ModelResponse]) -> StreamedResponse:
+    made = _StreamProxy()
     vars(made).update(stream=stream, events=events, get=get)
     return cast("StreamedResponse", made)
 

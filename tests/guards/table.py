@@ -474,7 +474,7 @@ _COMPOSITION = (
     Guard(
         "an open step halts, or its reconciler is asked",
         "durable/steps.py",
-        "            known = await self._ask_reconciler(call, running, step) if step.outcome_unknown else None\n",
+        "            known = await self._settle(call, running, step) if step.outcome_unknown else None\n",
         "            known = None\n",
         "live/test_compose_steps.py::test_an_older_live_marker_halts_a_step_that_is_called_safe_now",
     ),
@@ -488,7 +488,7 @@ _COMPOSITION = (
     Guard(
         "an error that the code was given is given again",
         "durable/steps.py",
-        "        error = self.facts.seen_error(call.name, call.since)\n",
+        "        error = self.facts.seen_error(call.name, call.since, call.went_on)\n",
         "        error = None\n",
         "live/test_plain_python.py::test_a_new_try_asks_no_failed_step_again_on_whose_error_something_stands",
     ),

@@ -1,0 +1,448 @@
+"""`Durable`: an agent of Pydantic AI in scripts, blocks, workflows and services."""
+
+import asyncio
+import json
+import threading
+from datetime import timedelta
+
+import pytest
+from pydantic import BaseModel
+from pydantic_ai import (
+    Agent,
+    ApprovalRequired,
+    CallDeferred,
+    DeferredToolRequests,
+    FunctionToolset,
+    ModelHTTPError,
+    RunContext,
+    UsageLimitExceeded,
+    UsageLimits,
+)
+from pydantic_ai.capabilities import ModelFallback
+from pydantic_ai.external_events import ExternalEventError, wait_for_external_event
+from pydantic_ai.messages import ModelResponse, PartStartEvent, TextPart, ToolCallPart
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from pydantic_ai.toolsets import AbstractToolset
+
+from agentbook import (
+    AgentbookWarning,
+    ConfigError,
+    Durable,
+    OutcomeUnknown,
+    ResumeHalt,
+    RunCancelledError,
+    RunConflict,
+    RunHalted,
+    happened,
+    workflow,
+)
+from agentbook.journal.fold import may_have_happened
+
+pytestmark = [pytest.mark.live, pytest.mark.anyio]
+
+
+class Shop:
+    """An agent whose model calls the tools of each round, and then answers with all that it was told."""
+
+    def __init__(self, *rounds, tool=None, **options):
+        self.rounds, self.asked, self.paid = rounds, [], []
+        self.model = FunctionModel(self.reply, stream_function=self.stream)
+        self.agent = Agent(**{"model": self.model, "name": "shop", **options})
+        self.agent.tool_plain(**tool or {})(self.pay)
+
+    async def pay(self, cents: int = 0):
+        self.paid.append(cents)
+        return await self.paying()
+
+    async def paying(self):
+        return "paid"
+
+    async def reply(self, messages, info):
+        self.asked.append(round_ := sum(each.kind == "response" for each in messages))
+        if round_ < len(self.rounds):
+            return ModelResponse([ToolCallPart(name, {"cents": 5}) for name in self.rounds[round_].split()])
+        told = [str(part.content) for each in messages if each.kind == "request" for part in each.parts]
+        return ModelResponse([TextPart(", ".join(told))])
+
+    async def stream(self, messages, info):
+        for at, part in enumerate((await self.reply(messages, info)).parts):
+            if isinstance(part, ToolCallPart):
+                yield {at: DeltaToolCall(part.tool_name, json.dumps(part.args))}
+                continue
+            yield part.content[:2]
+            await self.talking()
+            yield part.content[2:]
+
+    async def talking(self):
+        pass
+
+    async def run(self, prompt="go", durable=None, **options):
+        return (await self.agent.run(prompt, capabilities=[durable or Durable("order")], **options)).output
+
+
+class Gate:
+    """Holds its caller until it is opened."""
+
+    def __init__(self):
+        self.reached, self.opened = asyncio.Event(), asyncio.Event()
+
+    async def __call__(self):
+        self.reached.set()
+        await self.opened.wait()
+        return "paid"
+
+
+async def no_answer():
+    raise OutcomeUnknown("the bank is silent")
+
+
+async def pending(book, count=1):
+    async with asyncio.timeout(20):
+        while len(found := await asyncio.to_thread(book.pending)) < count:  # noqa: ASYNC110 - another thread asks
+            await asyncio.sleep(0.02)
+    return found
+
+
+class Receipt(BaseModel):
+    cents: int
+
+
+async def test_a_typed_answer_completes_the_run_and_comes_again_without_any_work(book):
+    shop = Shop("pay pay", "final_result", output_type=Receipt, name=None)
+
+    def script():
+        with asyncio.Runner():
+            return [shop.agent.run_sync("go", capabilities=[Durable("order")]).output for _ in range(2)]
+
+    assert await asyncio.to_thread(script) == [Receipt(cents=5)] * 2
+    assert (shop.asked, shop.paid, await book.get("order")) == ([0, 1], [5, 5], Receipt(cents=5))
+
+
+async def test_a_tool_runs_on_its_callers_loop_and_knows_its_key(book):
+    shop, seen = Shop("pay pay"), []
+
+    async def paying():
+        seen.append((asyncio.get_running_loop(), Durable.key().partition(".")[2]))
+
+    shop.paying = paying
+    await shop.run()
+    assert set(seen) == {(asyncio.get_running_loop(), f"order.main.@pay-1.{n}") for n in (1, 2)}
+
+
+async def test_another_prompt_or_history_under_one_id_is_refused_and_other_settings_are_not(book):
+    shop = Shop("pay")
+    history = (await shop.agent.run("hello")).all_messages()
+    assert await shop.run() == await shop.run(model_settings={"temperature": 1}, instructions="Be brief.")
+    for other in ({"prompt": "stop"}, {"message_history": history}):
+        with pytest.raises(RunConflict, match="use a new id"):
+            await shop.run(**other)
+
+
+async def test_requests_at_once_do_the_work_of_each_id_once_and_hold_nothing_afterwards(book):
+    shop, shared = Shop("pay"), [Durable(f"order-{n}") for n in range(4)]
+    answers = await asyncio.gather(*(shop.run(durable=each) for each in shared * 3))
+    assert (set(answers), len(shop.asked), len(shop.paid)) == ({"go, paid"}, 8, 4)
+    assert not book.cells.held
+
+
+async def test_after_an_error_another_process_goes_on_and_limits_count_what_is_replayed(new_book):
+    shop, one, other = Shop("pay", "pay"), new_book(), new_book()
+    for each in (one, other):
+        with pytest.raises(UsageLimitExceeded):
+            await shop.run(durable=Durable("order", book=each), usage_limits=UsageLimits(request_limit=2))
+    assert await shop.run(durable=Durable("order", book=one)) == "go, paid, paid"
+    assert (shop.asked, shop.paid) == ([0, 1, 2], [5, 5])
+
+
+async def test_a_new_try_runs_the_failed_tool_but_not_the_model_that_another_has_answered_for(book):
+    shop, down = Shop("pay"), []
+
+    def broken(messages, info):
+        down.append(len(messages))
+        raise ModelHTTPError(503, "broken")
+
+    async def paying():
+        return {2: "paid"}[len(shop.paid)]
+
+    shop.paying = paying
+    shop.agent = Agent(FunctionModel(broken), tools=[shop.pay], capabilities=[ModelFallback(shop.model)])
+    with pytest.raises(KeyError):
+        await shop.run(durable=Durable("order", replay="safe"))
+    assert await shop.run() == "go, paid"
+    assert (down.count(1), shop.asked) == (1, [0, 1])
+
+
+async def test_every_toolset_and_model_is_recorded_however_the_agent_came_by_it(book):
+    shop = Shop("unnamed late made own")
+
+    def toolset(name):
+        made = FunctionToolset()
+        made.add_function(shop.pay, name=name)
+        return made
+
+    class Own(AbstractToolset):
+        id, inner = None, toolset("own")
+
+        async def get_tools(self, ctx):
+            return await self.inner.get_tools(ctx)
+
+        async def call_tool(self, *call):
+            return await self.inner.call_tool(*call)
+
+    shop.agent = Agent(toolsets=[toolset("unnamed"), Own()])
+    shop.agent.toolset(lambda ctx: toolset("made"))
+    for _ in range(2):
+        await shop.run(model=shop.model, toolsets=[toolset("late")])
+    assert (shop.asked, shop.paid) == ([0, 1], [5] * 4)
+
+
+async def test_a_mistake_that_would_cost_durability_is_said(book):
+    with pytest.warns(AgentbookWarning, match="nothing is recorded"):
+        await Shop().run(durable=Durable())
+    with pytest.raises(ConfigError, match="tool pay has metadata"):
+        await Shop("pay", tool={"metadata": {"agentbook": {"on_unkown": "halt"}}}).run()
+
+
+async def unstorable():
+    return threading.Lock()
+
+
+@pytest.mark.parametrize("paying", [no_answer, unstorable])
+async def test_a_call_that_may_have_happened_is_told_to_the_model_and_stays_in_doubt(book, paying):
+    shop = Shop("pay")
+    shop.paying = paying
+    assert "It is not known whether this call happened" in (answer := await shop.run())
+    assert (await shop.run(), shop.paid) == (answer, [5])
+    assert may_have_happened(book.get("order").journal()) == ["pay-1.1"]
+
+
+@pytest.mark.parametrize(
+    ("said", "told"),
+    [
+        ({"value": {"kind": "card"}}, "{'kind': 'card'}"),
+        ({"error": "no"}, "Failed: no"),
+        ({"did_not_happen": True}, "paid"),
+    ],
+)
+async def test_a_person_resolves_a_halted_call(book, said, told):
+    shop = Shop("pay", tool={"metadata": {"agentbook": {"on_unknown": "halt"}}})
+    shop.paying = no_answer
+    with pytest.raises(ResumeHalt) as halt:
+        await shop.run()
+    del shop.paying
+    book.get("order").resolve(halt.value.subject, **said)
+    assert await shop.run() == f"go, {told}"
+
+
+async def test_a_reconciler_is_asked_before_the_model_is_told(book):
+    shop = Shop("pay", tool={"metadata": {"agentbook": {"reconcile": lambda given, key: happened(given["cents"])}}})
+    shop.paying = no_answer
+    assert await shop.run() == "go, 5"
+
+
+@pytest.mark.parametrize(("replay", "paid"), [("unsafe", [5]), ("safe", [5, 5])])
+async def test_a_caller_that_leaves_cuts_only_a_safe_tool(book, replay, paid):
+    shop = Shop("pay")
+    shop.paying = gate = Gate()
+    request = asyncio.create_task(shop.run(durable=Durable("order", replay=replay)))
+    await gate.reached.wait()
+    request.cancel()
+    await asyncio.wait([request], timeout=0.1 if replay == "unsafe" else 20)
+    gate.opened.set()
+    await asyncio.wait([request])
+    assert (request.cancelled(), shop.asked) == (True, [0])
+    assert (await shop.run(), shop.paid) == ("go, paid", paid)
+
+
+async def test_a_cancelled_run_is_an_ordinary_error_for_its_caller(book):
+    shop = Shop("pay pay")
+    shop.paying = gate = Gate()
+    request = asyncio.create_task(shop.run())
+    await gate.reached.wait()
+    book.get("order").cancel("too dear")
+    with pytest.raises(RunCancelledError, match="too dear"):
+        await request
+
+
+async def test_agents_of_a_block_are_known_by_their_prompts_in_any_order(book):
+    shop = Shop("pay", capabilities=[Durable()])
+    for prompts in ("aab", "baa"):
+        async with book.run("order"):
+            results = await asyncio.gather(*map(shop.agent.run, prompts))
+        assert [each.output for each in results] == [f"{each}, paid" for each in prompts]
+    async with book.run("order"):
+        assert (await shop.agent.run("c", message_history=results[0].all_messages())).output == "b, paid, c"
+    assert shop.paid == [5] * 3
+
+
+@pytest.mark.parametrize("durable", [True, False])
+async def test_an_agent_in_a_tool_is_part_of_that_step_unless_the_tool_is_none(book, durable):
+    inner, outer = Shop("pay"), Shop("pay", tool={"durable": durable})
+    outer.paying = lambda: inner.run("in", Durable())
+    assert (await outer.run(), await outer.run(), inner.paid) == ("go, in, paid", "go, in, paid", [5])
+    assert any(getattr(each, "name", "") == "shop/pay-1.1" for each in book.get("order").journal()) != durable
+
+
+@pytest.mark.parametrize("replay_waits", [False, True])
+async def test_in_a_workflow_approvals_wait_without_a_worker(new_book, replay_waits):
+    book, shop = new_book(replay_waits=replay_waits), Shop("pay pay", tool={"requires_approval": True})
+
+    @workflow()
+    async def refund(run, prompt):
+        return await shop.run(prompt, Durable())
+
+    run = book.start(refund, "go")
+    first, second = sorted(await pending(book, 2), key=lambda each: each.subject)
+    assert (run.status, first.kind, first.prompt) == ("waiting", "approval", "May pay(cents=5) run?")
+    run.approve(first.subject)
+    run.deny(second.subject, by="Ann", reason="once will do")
+    assert await run == "go, paid, Ann denied it: once will do"
+    assert (shop.asked, shop.paid) == ([0, 1], [5])
+
+
+async def test_a_workflow_whose_prompt_differs_in_a_replay_halts_and_does_not_pay_again(new_book):
+    book, shop, prompts = new_book(replay_waits=True), Shop("pay"), iter("abcd")
+
+    @workflow()
+    async def refund(run, _):
+        answer = await shop.run(next(prompts), Durable())
+        await run.ask("fine", "Fine?")
+        return answer
+
+    run = book.start(refund, None)
+    await pending(book)
+    run.answer("fine", True)
+    with pytest.raises(RunHalted, match="shop"):
+        await run
+    run.renamed("shop", "shop")
+    assert (await run, shop.paid) == ("a, paid", [5])
+
+
+async def test_a_script_that_asked_for_an_approval_and_a_result_may_be_gone_when_they_come(book):
+    shop = Shop("dear size")
+
+    @shop.agent.tool
+    def dear(ctx: RunContext, cents: int):
+        if not ctx.tool_call_approved:
+            raise ApprovalRequired
+        return "bought"
+
+    @shop.agent.tool_plain
+    def size(cents: int):
+        raise CallDeferred
+
+    script = asyncio.create_task(shop.run())
+    approval, question = sorted(await pending(book, 2), key=lambda each: each.kind)
+    script.cancel()
+    await asyncio.wait([script])
+    book.get("order").approve(approval.subject)
+    book.get("order").answer(question.subject, "large")
+    assert await shop.run() == "go, bought, large"
+
+
+async def test_calls_that_are_left_to_the_caller_go_on_under_the_same_id(book):
+    shop = Shop("pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
+    for _ in range(2):
+        first = await shop.agent.run("go", capabilities=[Durable("order")])
+        yes = first.output.build_results(approve_all=True)
+        assert await shop.run(None, message_history=first.all_messages(), deferred_tool_results=yes) == "go, paid"
+    assert (shop.paid, await book.get("order")) == ([5], "go, paid")
+
+
+async def test_an_external_event_is_a_question_and_its_time_out_stands(book):
+    shop, tokens = Shop("pay", tool={"durable": False}), []
+
+    async def paying():
+        with pytest.raises(ExternalEventError):
+            await wait_for_external_event("boss", ask=tokens.append, timeout=timedelta(seconds=0.05))
+        return await wait_for_external_event("deputy", ask=lambda token: (tokens.append(token), asked.set())[0])
+
+    shop.paying, asked = paying, threading.Event()
+    script = asyncio.create_task(shop.run())
+    await asyncio.to_thread(asked.wait, 20)
+    assert [each.subject for each in await pending(book)] == tokens[1:]
+    book.get("order").answer(tokens[1], "yes")
+    assert (await script, await shop.run(), len(tokens)) == ("go, yes", "go, yes", 2)
+
+
+async def test_a_steer_reaches_the_next_request_and_a_follow_up_the_one_after_the_answer(book):
+    shop = Shop("pay")
+
+    async def paying():
+        book.get("order").follow_up("thanks")
+        book.get("order").steer("by card")
+        return "paid"
+
+    shop.paying = paying
+    for _ in range(2):
+        result = await shop.agent.run("go", capabilities=[Durable("order")])
+        said = [part.content for each in result.all_messages() for part in each.parts if hasattr(part, "content")]
+        assert said == ["go", "paid", "by card", "go, paid, by card", "thanks", "go, paid, by card, thanks"]
+    assert shop.asked == [0, 1, 2]
+
+
+async def by_run_stream(agent):
+    async with agent.run_stream("go", capabilities=[Durable("order")]) as result:
+        async for text in result.stream_text(delta=True, debounce_by=None):
+            yield text
+
+
+async def by_events(agent):
+    async with agent.run_stream_events("go", capabilities=[Durable("order")]) as events:
+        async for event in events:
+            if isinstance(event, PartStartEvent) and isinstance(event.part, TextPart):
+                yield event.part.content
+            elif event.event_kind == "part_delta":
+                yield event.delta.content_delta
+
+
+async def by_iter(agent):
+    async with agent.iter("go", capabilities=[Durable("order")]) as run:
+        async for node in run:
+            if Agent.is_model_request_node(node):
+                async with node.stream(run.ctx) as stream:
+                    async for text in stream.stream_text(delta=True, debounce_by=None):
+                        yield text
+
+
+@pytest.mark.parametrize("read", [by_run_stream, by_events, by_iter])
+async def test_the_caller_reads_text_while_it_comes_and_a_recorded_one_whole(book, read):
+    shop, pieces = Shop("pay"), []
+    shop.talking = gate = Gate()
+    async with asyncio.timeout(20):
+        async for text in read(shop.agent):
+            pieces.append(text)
+            gate.opened.set()
+    assert (pieces, [text async for text in read(shop.agent)]) == (["go", ", paid"], ["go, paid"])
+    assert (shop.asked, await book.get("order")) == ([0, 1], "go, paid")
+
+
+async def test_a_stream_that_is_left_or_breaks_is_asked_for_again(book):
+    shop = Shop("pay")
+    shop.talking = Gate()
+    reading = by_run_stream(shop.agent)
+    assert await anext(reading) == "go"
+    await reading.aclose()
+    shop.talking = no_answer
+    with pytest.raises(OutcomeUnknown):
+        [text async for text in by_run_stream(shop.agent)]
+    assert (await shop.run(), shop.paid) == ("go, paid", [5])
+
+
+async def test_who_watches_the_run_reads_text_while_it_comes_also_after_a_cut_call(book):
+    shop, paying, pieces = Shop("pay"), Gate(), []
+
+    async def cut():
+        await paying()
+        await no_answer()
+
+    shop.paying, shop.talking = cut, Gate()
+    script = asyncio.create_task(shop.run(durable=Durable("order", stream=True)))
+    await paying.reached.wait()
+    async with asyncio.timeout(20):
+        async for event in book.get("order").stream():
+            paying.opened.set()
+            if event.kind == "token":
+                pieces.append(event.text)
+                shop.talking.opened.set()
+    assert pieces[0] == (await script)[:2] == "go"
