@@ -77,7 +77,7 @@ def messages_of(request: ModelRequest) -> list[ModelMessage]:
                 parts.append(_result(message))
             case AssistantMessage():
                 told.append(ProviderRequest(parts=parts))
-                told.append(_reply(message))
+                told.append(response_of(message))
                 parts = []
     told.append(ProviderRequest(parts=parts, instructions=request.system or None))
     return told
@@ -135,7 +135,7 @@ def _image(image: Image) -> ImageUrl | BinaryContent:
     return BinaryContent.from_data_uri(image.url) if image.url.startswith("data:") else ImageUrl(image.url)
 
 
-def _reply(message: AssistantMessage) -> ModelResponse:
+def response_of(message: AssistantMessage) -> ModelResponse:
     """A reply of the model, with all that its provider said if this adapter has recorded it."""
     if message.provider is not None and message.provider.adapter == ADAPTER:
         kept = message.provider.response
@@ -179,15 +179,21 @@ def reply_of(response: ModelResponse, model: str) -> ModelReply:
     if cut is None:
         _refuse_a_stump(response, model)
     said = response.text or (response.provider_details or {}).get("refusal") if cut else response.text
+    message = message_of(response)
+    reply = ModelReply(
+        text=said, tool_calls=message.tool_calls, usage=usage_of(response),
+        provider=None if cut else message.provider, finish=cut,
+    )  # fmt: skip
+    return uncut(reply, model)
+
+
+def message_of(response: ModelResponse) -> AssistantMessage:
+    """A response as it stands in a conversation, whole or not."""
     calls = [
         ToolRequest(id=part.tool_call_id, name=part.tool_name, input=arguments_of(part.args))
         for part in response.tool_calls
     ]
-    reply = ModelReply(
-        text=said, tool_calls=calls, usage=usage_of(response),
-        provider=None if cut else _provider_data(response), finish=cut,
-    )  # fmt: skip
-    return uncut(reply, model)
+    return AssistantMessage(text=response.text, tool_calls=calls, provider=_provider_data(response))
 
 
 def _said_in(part: ModelResponsePart) -> dict[str, Any]:

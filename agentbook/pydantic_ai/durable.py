@@ -56,6 +56,7 @@ from agentbook.journal.records import OnUnknown, Replay
 from agentbook.models.provider import keys
 from agentbook.models.provider_client import own_key
 from agentbook.notices import AgentbookWarning
+from agentbook.pydantic_ai.recording import RecordableRequest, recorded_tool
 from agentbook.pydantic_ai.steps import AgentSteps, ResultNotStorable, ToolPolicy, as_json, input_digest, tool_key
 from agentbook.pydantic_ai.streaming import Relayed, Tapped
 from agentbook.worker.turn import within_run
@@ -270,8 +271,14 @@ class Durable(BaseDurabilityCapability[Any]):
             if steps is None:
                 raise UsageError("a durable agent must be driven by the task that began it, or by one that this began")
             if isinstance(id_, ModelRequestId):
-                return await steps.model(ctx, body)
-            return await steps.tool(ctx, params.name, params.tool_args, cast("ToolPolicy", config), body)
+                request = steps.request = RecordableRequest(steps, params.messages, params.model_request_parameters)
+                reply = await steps.model(ctx, body)
+                request.answered(cast("Model", ctx.model), reply)
+                return reply
+            policy = cast("ToolPolicy", config)
+            if (recorded := recorded_tool(steps, params.name, ctx.tool_call_id)) is not None:
+                policy = replace(policy, reconcile=None)
+            return await steps.tool(ctx, params.name, params.tool_args, policy, recorded or body)
         what = JournalOperationNamer("").operation_name(id_).strip("_")
         if isinstance(params, CapabilityOperationParams):
             # Several may run at once. Other arguments, such as messages, hold times that differ in each replay.
@@ -328,7 +335,8 @@ class Durable(BaseDurabilityCapability[Any]):
         requesting = _requesting.get()
         if requesting is None or requesting[0]._backend is not self._backend:
             return None
-        return Tapped(model, requesting[1].host.run.stream, always=self._stream)
+        assert requesting[1].request is not None, "this is its step"
+        return Tapped(requesting[1].request.model(model), requesting[1].host.run.stream, always=self._stream)
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         """@private"""

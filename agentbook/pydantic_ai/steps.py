@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Any, cast, get_args
+from typing import TYPE_CHECKING, Any, cast, get_args
 
 import anyio
 from pydantic import JsonValue
@@ -28,8 +28,12 @@ from agentbook.journal.records import OnUnknown, Replay, Resolution, Role
 from agentbook.journal.replay_rules import approval_id, approval_prompt, is_approval
 from agentbook.journal.tool_results import denial_text
 from agentbook.models.messages import PYDANTIC_AI
+from agentbook.models.model import RECORDED
 from agentbook.models.provider_messages import UNKNOWN_CALL, content_of
 from agentbook.usage import usage_of
+
+if TYPE_CHECKING:
+    from agentbook.pydantic_ai.recording import RecordableRequest
 
 Body = Callable[[], Coroutine[Any, Any, Any]]
 
@@ -70,16 +74,23 @@ class AgentSteps:
         host: the run that it is part of.
         agent: the agent's name.
         owns: whether that run is there for it alone.
+        request: its newest request to a model.
     """
 
     def __init__(self, host: Host, agent: str, *, owns: bool) -> None:
         self.host, self.agent, self.owns = host, agent, owns
+        self.request: RecordableRequest | None = None
         self._calls = host.calls
         self._scope = host.calls.prefix
         self._under_way: dict[asyncio.Task[Any], asyncio.Event] = {}
         self._over = False
         self._names: Counter[str] = Counter()
         self._answered_round = self._answered_seq = self._steered_round = 0
+
+    @property
+    def id(self) -> str:
+        """The run's id, and after a ``~`` which ``agent.run`` of it this is."""
+        return f"{self.host.run.id}~{self._scope}".rstrip("~/")
 
     async def begin(self, ctx: RunContext[Any]) -> None:
         """Find out which recorded ``agent.run`` this is, by its prompt and history, or record it as a new one.
@@ -272,10 +283,16 @@ def _step(name: str, digest: str, work: WithRole[[], Awaitable[object]]) -> Step
     return StepCall(name, name, work.function, (), {}, "safe", digest, digest, None, attached=True, described=work)
 
 
+def response_in(stored: Any) -> ModelResponse:
+    """Return the response in the value of a model's step; that of a stream may have more beside it."""
+    return cast("ModelResponse", ModelMessagesTypeAdapter.validate_python([stored.get("response", stored)])[0])
+
+
 def _cost_of(stored: dict[str, Any]) -> dict[str, object]:
     """Return which model has answered, of several that may, and what its reply cost."""
-    reply = cast("ModelResponse", ModelMessagesTypeAdapter.validate_python([stored.get("response", stored)])[0])
+    reply = response_in(stored)
     name = ":".join(filter(None, (reply.provider_name, reply.model_name)))
+    name += RECORDED if (reply.metadata or {}).get("agentbook") == "recorded" else ""
     return {"usage": usage_of(reply), **({"name": name} if name else {})}
 
 

@@ -7,13 +7,14 @@ from dataclasses import replace
 from datetime import date
 
 import nbformat
+import pydantic_ai
 import pytest
 from providers.script import Answer, Call
 from providers.server import ModelServer
 
 import agentbook
 from agentbook import Agent, ModelReply, RecordedModel, ScriptedModel, ToolCall, crashlab, tool
-from agentbook.errors import ConfigError, JournalError, RunHalted, SagaAborted
+from agentbook.errors import ConfigError, JournalError, NotRecorded, RunHalted, SagaAborted
 from agentbook.testing import assert_replays
 
 pytestmark = pytest.mark.live
@@ -202,3 +203,53 @@ def test_a_folder_of_notebooks_runs_without_keys_and_one_whose_prompt_has_change
     assert "FAILED changed.ipynb" in said
     assert '+  "content": "who paid?"' in said
     assert not (tmp_path / ".agentbook").exists()
+
+
+def their_agent(ran, model="openai:gpt-6.1-terra", **more):
+    def refund(order: int) -> dict:
+        ran.append(order)
+        if order < 0:
+            raise pydantic_ai.ModelRetry("no such order")
+        return {"on": date(2030, 5, order)}
+
+    return pydantic_ai.Agent(model, name="theirs", tools=[refund], output_type=list[int], **more)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("model", "streams"), [("openai:gpt-6.1-terra", False), ("openai-chat:gpt-5.2", True)])
+async def test_a_recording_answers_for_the_model_and_named_tools_of_pydantic_ai(
+    book, provider, tmp_path, model, streams
+):
+    async def answers(run_id, **more):
+        found = []
+        async with their_agent(ran, model, **more) as agent, book.run(run_id):
+            for prompt in ("Refund.", "Another conversation in the same run."):
+                if streams:
+                    async with agent.run_stream(prompt, capabilities=[agentbook.Durable()]) as result:
+                        found.append((await result.get_output(), result.usage.total_tokens))
+                else:
+                    result = await agent.run(prompt, capabilities=[agentbook.Durable()])
+                    found.append((result.output, result.usage.total_tokens))
+        return found
+
+    ran, file = [], tmp_path / "answers.jsonl"
+    refunds = Call("refund", {"order": -1}), Call("refund", {"order": 1})
+    provider.say(Answer("Well.", refunds, thinking="Hm."), Answer("", (Call("final_result", {"response": [1]}),)))
+    agentbook.record(file)
+    live = await answers("live")
+    agentbook.record(file, recorded=True, tools=["refund"])
+    assert await answers("again") == live
+    assert (len(provider.asked), len(ran)) == (4, 4)
+    assert "(recorded)" in str(book.get("again").costs())
+    with pytest.raises(NotRecorded, match=r"\+ Be kind"):
+        await answers("changed", instructions="Be kind.")
+
+
+@pytest.mark.anyio
+async def test_where_only_recordings_may_answer_an_agent_of_pydantic_ai_asks_no_provider(book, provider, monkeypatch):
+    provider.say(Answer("", (Call("final_result", {"response": [1]}),)))
+    monkeypatch.setenv("AGENTBOOK_MODELS", "recorded")
+    with pytest.raises(ConfigError, match="no recording is named"):
+        await their_agent([]).run("Refund.", capabilities=[agentbook.Durable("live")])
+    assert provider.asked == []
+    assert (await pydantic_ai.Agent("test").run("Hi.", capabilities=[agentbook.Durable("scripted")])).output
