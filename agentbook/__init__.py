@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from agentbook.mcp import mcp_tools
     from agentbook.models import Image, ModelReply, ModelRequest, ProviderModel, ScriptedModel
     from agentbook.notices import AgentbookWarning
+    from agentbook.pydantic_ai.agent import PydanticAgent as PydanticAgent
     from agentbook.pydantic_ai.durable import Durable as Durable
     from agentbook.recordings.recorded_model import RecordedModel
     from agentbook.recordings.recording import record
@@ -167,6 +168,7 @@ _HOME = {
     "ModelReply": "agentbook.models",
     "ModelRequest": "agentbook.models",
     "ProviderModel": "agentbook.models",
+    "PydanticAgent": "agentbook.pydantic_ai.agent",
     "RecordedModel": "agentbook.recordings.recorded_model",
     "RetryPolicy": "agentbook.runs.limits_and_retries",
     "Run": "agentbook.book",

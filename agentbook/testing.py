@@ -22,6 +22,7 @@ import pytest
 from agentbook.authoring import Runnable, Workflow
 from agentbook.book import Book, LoadedRun, Run, RunInfo, load
 from agentbook.book import open as open_book
+from agentbook.durable.agent_calls import TheirAgent, as_declared
 from agentbook.jetstream import embedded
 from agentbook.jetstream.messages import Target
 from agentbook.models.model import FORCED
@@ -68,7 +69,7 @@ def book(agentbook_settings: Settings) -> Generator[Book]:
 
 
 def assert_replays(
-    run: str | PathLike[str] | Run | LoadedRun, what: Runnable | Workflow, *, strict: bool = True
+    run: str | PathLike[str] | Run | LoadedRun, what: Runnable | Workflow | TheirAgent, *, strict: bool = True
 ) -> None:
     """Fail unless today's code goes the way of a recorded run: a golden run, for a test suite.
 
@@ -90,6 +91,7 @@ def assert_replays(
         >>> def test_order_42():  # doctest: +SKIP
         ...     assert_replays("order-42.jsonl", billing)
     """
+    what = as_declared(what)
     recorded = run if isinstance(run, LoadedRun) else run.loaded() if isinstance(run, Run) else load(Path(run))
     # In a thread of its own: a notebook and an async test have a loop running in this one.
     with ThreadPoolExecutor(1) as aside:

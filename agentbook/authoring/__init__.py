@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from agentbook.authoring.agents import Agent, SubAgent, sub_agent
+from agentbook.authoring.agents import Agent, BaseAgent, SubAgent, sub_agent
 from agentbook.authoring.steps import Runnable, StepSpec, Workflow
 from agentbook.authoring.tools import Tool, tool
 from agentbook.authoring.workflows import Handler, WorkflowFunction, handler, workflow
 
 __all__ = [
-    "Agent", "Handler", "Runnable", "StepSpec", "SubAgent", "Tool", "Workflow", "WorkflowFunction", "handler",
-    "sub_agent", "tool", "workflow",
+    "Agent", "BaseAgent", "Handler", "Runnable", "StepSpec", "SubAgent", "Tool", "Workflow", "WorkflowFunction",
+    "handler", "sub_agent", "tool", "workflow",
 ]  # fmt: skip

@@ -17,12 +17,15 @@ from agentbook.authoring.fingerprints import Declared
 from agentbook.authoring.tools import Tool, decoded, faults
 from agentbook.authoring.workflows import check_timeout
 from agentbook.codec.annotations import fault_of_output
+from agentbook.durable.agent_calls import TheirAgent, as_declared
 from agentbook.durable.call_types import Reconcile
 from agentbook.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.ids import check_name
+from agentbook.journal.records import Replay
+from agentbook.journal.redaction import Redactor
 from agentbook.models import Model, ScriptedModel, ToolSpec, as_model
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.models.model import FunctionModel, ModelLike, answers_are, function_name
+from agentbook.models.model import FunctionModel, ModelLike, RemoteModel, answering, answers_are, function_name
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
 
 _DESCRIPTION = "Give the final answer. Call it alone, once you know all that the answer needs."
@@ -33,8 +36,79 @@ _ANSWER = "answer"
 _FENCED = re.compile(r"\s*```(?:json)?\s*\n(.*?)\n?```\s*", re.DOTALL)
 
 
+class BaseAgent(Declared):
+    """What books and workers know of an agent, whichever loop it has. Its attributes are described at `Agent`."""
+
+    name: str
+    tools: tuple[Tool[..., object], ...]
+    loop: LoopBounds
+    budget: Budget | None
+    retry: RetryPolicy | None
+    timeout: float | None
+
+    @property
+    def returns(self) -> object:
+        """The type of its final answer; None for text, and if it has several."""
+        raise NotImplementedError
+
+    @property
+    def model_name(self) -> str:
+        """What records call its model."""
+        raise NotImplementedError
+
+    def prepare(self, redactor: Redactor) -> None:
+        """Make sure that it can be run here, and that its keys are written nowhere. Raises `ConfigError`."""
+        raise NotImplementedError
+
+    @property
+    def replays(self) -> dict[str, Replay]:
+        """Whether each of its tools is safe or unsafe, by name."""
+        return {entry.name: entry.replay for entry in self.tools}
+
+    @cached_property
+    def toolbox(self) -> dict[str, Tool[..., object]]:
+        """The tools by name."""
+        return {entry.name: entry for entry in self.tools}
+
+    @property
+    def halting(self) -> frozenset[str]:
+        """The tools of which a person is to say how a call ended when nobody knows."""
+        return frozenset(entry.name for entry in self.tools if entry.on_unknown == "halt")
+
+    @property
+    def transactional(self) -> frozenset[str]:
+        """The same of a run that is a saga: what has an effect, or an undo."""
+        return frozenset(entry.name for entry in self.tools if entry.transactional)
+
+    @property
+    def reconcilers(self) -> dict[str, Reconcile]:
+        """What finds out how a call ended, for the tools that have such a thing."""
+        live = [entry for entry in self.tools if entry.name not in answers_are().tools]
+        return {entry.name: entry.reconciled for entry in live if entry.reconcile is not None}
+
+
+class WrappedAgent(BaseAgent):
+    """An agent of another library, which has its own loop and calls its own tools.
+
+    Attributes:
+        agent: that library's object.
+    """
+
+    agent: Any
+    tools = ()
+
+    @property
+    def lacks(self) -> str | None:
+        """What it needs to be started and does not have, with what to write; None if nothing."""
+        raise NotImplementedError
+
+    async def turn(self, ctx: Any) -> None:
+        """Run one turn, as a handler does with its `TaskContext`."""
+        raise NotImplementedError
+
+
 @dataclass(frozen=True, eq=False, init=False)
-class Agent(Declared):
+class Agent(BaseAgent):
     """An agent: the loop of model and tools that a run of it goes through.
 
     Attributes:
@@ -135,26 +209,16 @@ class Agent(Declared):
         """The type of its final answer; None for text."""
         return None if self.output is None else self.output.wanted
 
-    @cached_property
-    def toolbox(self) -> dict[str, Tool[..., object]]:
-        """The tools by name."""
-        return {entry.name: entry for entry in self.tools}
-
     @property
-    def halting(self) -> frozenset[str]:
-        """The tools of which a person is to say how a call ended when nobody knows."""
-        return frozenset(entry.name for entry in self.tools if entry.on_unknown == "halt")
+    def model_name(self) -> str:
+        return self.model.name
 
-    @property
-    def transactional(self) -> frozenset[str]:
-        """The same of a run that is a saga: what has an effect, or an undo."""
-        return frozenset(entry.name for entry in self.tools if entry.transactional)
-
-    @property
-    def reconcilers(self) -> dict[str, Reconcile]:
-        """What finds out how a call ended, for the tools that have such a thing."""
-        live = [entry for entry in self.tools if entry.name not in answers_are().tools]
-        return {entry.name: entry.reconciled for entry in live if entry.reconcile is not None}
+    def prepare(self, redactor: Redactor) -> None:
+        if isinstance(asked := answering(self.model), RemoteModel):
+            asked.check()
+        if isinstance(self.model, RemoteModel):
+            for name, secret in self.model.secrets().items():
+                redactor.add(secret, name)
 
     def specs(self) -> list[ToolSpec]:
         """The tools as a model sees them; the last is the one for its answer, if that must have a form."""
@@ -190,7 +254,7 @@ class SubAgent(Tool[..., object]):
         agent: the agent that takes it on.
     """
 
-    def __init__(self, name: str, description: str, agent: Agent) -> None:
+    def __init__(self, name: str, description: str, agent: BaseAgent) -> None:
         async def delegate(input: str) -> object:  # noqa: A002 - the run's word for it
             raise UsageError(f"{name} is a sub-agent: it runs when the model of an agent calls it, for {input!r:.80}")
 
@@ -215,7 +279,7 @@ class SubAgent(Tool[..., object]):
         return [self.name, self.description, self.agent]
 
 
-def sub_agent(name: str, description: str, agent: Agent) -> SubAgent:
+def sub_agent(name: str, description: str, agent: BaseAgent | TheirAgent) -> SubAgent:
     """An agent as a tool: a call of it is a run of its own, with a journal of its own, driven by its parent's holder.
 
     The model hands it a text, and reads what it completes with, or how it failed. After a crash a sub-agent under way
@@ -226,7 +290,7 @@ def sub_agent(name: str, description: str, agent: Agent) -> SubAgent:
     Args:
         name: what the model calls it.
         description: what it is for; the model chooses by it.
-        agent: the agent; its `max_iterations`, `retry` and `timeout` bound each of its runs.
+        agent: ours or Pydantic AI's; its `max_iterations`, `retry` and `timeout` bound each of its runs.
 
     Raises:
         ConfigError: the name cannot be used, there is no description, or `agent` is no agent.
@@ -236,7 +300,8 @@ def sub_agent(name: str, description: str, agent: Agent) -> SubAgent:
         >>> clerk = Agent("clerk", model=ScriptedModel(["Filed."]))
         >>> boss = Agent("boss", model=ScriptedModel(["Done."]), tools=[sub_agent("file", "File a letter.", clerk)])
     """
-    if not isinstance(agent, Agent):  # pyright: ignore[reportUnnecessaryIsInstance] - user code
+    agent = as_declared(agent)
+    if not isinstance(agent, BaseAgent):  # pyright: ignore[reportUnnecessaryIsInstance] - user code
         raise ConfigError(f"sub_agent({name!r}, …): the last argument is an Agent, not {agent!r:.100}")
     return SubAgent(name, description, agent)
 

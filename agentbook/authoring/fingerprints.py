@@ -16,6 +16,7 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.codec.encoding import COLLECTIONS
+from agentbook.durable.agent_calls import if_declared
 from agentbook.errors import ValueNotJournalable
 
 
@@ -114,12 +115,13 @@ class _Reading:
         held = {each: self._held(f"{name} {each}", value) for each, value in _brought_along(function)}
         called = [
             value
-            for value in map(function.__globals__.get, used)
+            for value in (if_declared(function.__globals__.get(each)) for each in used)
             if isinstance(value, Declared) or (isinstance(value, FunctionType) and value.__module__ == module)
         ]
         return [text, held, self.part(called)]
 
     def _held(self, name: str, value: object) -> JsonValue:
+        value = if_declared(value)
         if isinstance(value, (Declared, FunctionType, functools.partial)) or inspect.ismethod(value):
             return self.part(cast("object", value))
         if inspect.isclass(value) or inspect.ismodule(value):

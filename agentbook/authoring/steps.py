@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from graphlib import CycleError, TopologicalSorter
-from typing import Any
+from typing import Any, cast
 
-from agentbook.authoring.agents import Agent, SubAgent
+from agentbook.authoring.agents import BaseAgent, SubAgent, WrappedAgent
 from agentbook.authoring.fingerprints import Declared
 from agentbook.authoring.workflows import Handler, WorkflowFunction, check_timeout
+from agentbook.durable.agent_calls import TheirAgent, as_declared, if_declared
 from agentbook.errors import ConfigError
 from agentbook.ids import check_name
 from agentbook.journal.redaction import Redactor
-from agentbook.models.model import RemoteModel, answering
 from agentbook.runs.limits_and_retries import LoopBounds, RetryPolicy
 
-Runnable = Agent | Handler[Any] | WorkflowFunction
+Runnable = BaseAgent | Handler[Any] | WorkflowFunction
 """What a step can run."""
 
 
@@ -49,7 +49,7 @@ class StepSpec:
     def __init__(
         self,
         name: str,
-        task: Runnable,
+        task: Runnable | TheirAgent,
         *,
         after: Sequence[str] = (),
         retry: RetryPolicy | None = None,
@@ -58,7 +58,8 @@ class StepSpec:
     ) -> None:
         check_name("step", name)
         check_timeout(f"step {name}", timeout)
-        if not isinstance(task, Agent | Handler | WorkflowFunction):  # pyright: ignore[reportUnnecessaryIsInstance] - people pass functions
+        task = as_declared(task)
+        if not isinstance(task, BaseAgent | Handler | WorkflowFunction):  # pyright: ignore[reportUnnecessaryIsInstance] - people pass functions
             raise ConfigError(
                 f"step {name}: {task!r} is neither an Agent nor a handler: decorate it with @handler or @workflow"
             )
@@ -141,6 +142,22 @@ def _check_types(name: str, steps: Sequence[StepSpec]) -> None:
             )
 
 
+def declared_in(namespace: Mapping[str, object]) -> dict[str, Runnable | Workflow]:
+    """Return the agents, handlers and workflows of a module or a notebook, by their variables.
+
+    An agent of Pydantic AI stands for the `PydanticAgent` that was made of it there, if there is just one.
+    """
+    values = dict(namespace)
+    wrappers = {each for name, each in values.items() if isinstance(each, WrappedAgent) and not name.startswith("_")}
+    found: dict[str, Runnable | Workflow] = {}
+    for variable, value in values.items():
+        made = [each for each in wrappers if each.agent is value]
+        what = made[0] if len(made) == 1 else if_declared(value)
+        if isinstance(what, BaseAgent | Handler | Workflow | WorkflowFunction):
+            found[variable] = cast("Runnable | Workflow", what)
+    return found
+
+
 def prepare(what: Runnable | Workflow, redactor: Redactor) -> None:
     """Make sure that its models can be asked, and that their keys are written nowhere.
 
@@ -148,19 +165,15 @@ def prepare(what: Runnable | Workflow, redactor: Redactor) -> None:
         MissingExtra, ConfigError: what one of them raises that cannot be; the text says what to install or set.
     """
     for agent in _agents(what):
-        if isinstance(asked := answering(agent.model), RemoteModel):
-            asked.check()
-        if isinstance(agent.model, RemoteModel):
-            for name, secret in agent.model.secrets().items():
-                redactor.add(secret, name)
+        agent.prepare(redactor)
 
 
-def _agents(what: Runnable | Workflow) -> Iterator[Agent]:
+def _agents(what: Runnable | Workflow) -> Iterator[BaseAgent]:
     """The agents that take part, those below others too."""
     if isinstance(what, Workflow):
         for task in {spec.task.name: spec.task for spec in what.steps}.values():
             yield from _agents(task)
-    elif isinstance(what, Agent):
+    elif isinstance(what, BaseAgent):
         yield what
         for tool in what.tools:
             if isinstance(tool, SubAgent):

@@ -290,7 +290,7 @@ async def newest_answer(connection: Connection, run: RunSnapshot, read: Read = c
         return typed
     fold = await read_fold(connection, run.run, name, step.head, FoldCache())
     state = cast("dict[str, list[dict[str, JsonValue]]]", codec.decode(fold.state))
-    return state["messages"][-1]["text"]
+    return state["messages"][-1]["text"] if "messages" in state else None
 
 
 async def until(connection: Connection, run: str, reached: Callable[[RunSnapshot], bool]) -> RunSnapshot:

@@ -13,12 +13,13 @@ from weakref import WeakKeyDictionary
 from pydantic import JsonValue
 
 from agentbook import codec, tracing
-from agentbook.authoring import Agent, Handler, Runnable, StepSpec, Workflow, WorkflowFunction
-from agentbook.authoring.steps import prepare
+from agentbook.authoring import Agent, BaseAgent, Handler, Runnable, StepSpec, Workflow, WorkflowFunction
+from agentbook.authoring.steps import declared_in, prepare
 from agentbook.book.loop_thread import refuse_on_our_loops
 from agentbook.book.origins import here, name_now, warn_if_foreign, whose
 from agentbook.book.run import Run
 from agentbook.clock import SystemClock
+from agentbook.durable.agent_calls import TheirAgent, as_declared
 from agentbook.errors import ConfigError, MissingExtra, ValueNotJournalable
 from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.jetstream.connection import Connection
@@ -50,7 +51,7 @@ class Serving:
     last_run: str | None = None
     """The id of the run that a notebook's cell has started or entered last in this book."""
 
-    def register(self, *what: Startable) -> None:
+    def register(self, *what: Startable | TheirAgent) -> None:
         """Work on the runs that any process has started with the same code, when that process is gone or busy.
 
         Register what is made once for all runs, not an agent that is made for one customer.
@@ -61,8 +62,7 @@ class Serving:
         """
         book = self._open_book()
         self._origin()
-        for each in what:
-            check_startable(each)
+        for each in map(check_startable, what):
             prepare(each, book.redactor)
             for task in tasks_of(each).values():
                 _ = task.pin  # read now: its files may change
@@ -173,15 +173,14 @@ class Serving:
             self._open_book().worker.known.notebook = origin.notebook
         return origin
 
-    def unregister(self, *what: Startable) -> None:
+    def unregister(self, *what: Startable | TheirAgent) -> None:
         """Leave their runs to other processes from now on. What is in hand goes on; `register` takes them up again.
 
         Raises:
             ConfigError: something else.
         """
         book = self._open_book()
-        for each in what:
-            check_startable(each)
+        for each in map(check_startable, what):
             for name in tasks_of(each):
                 book.service.call(book.worker.unregister, name)
 
@@ -194,11 +193,9 @@ class Serving:
 def _variables(name: str) -> dict[str, Startable]:
     """Return the variables of the notebook or script that hold an agent, a handler or a workflow of a name."""
     return {
-        variable: cast("Startable", value)
-        for variable, value in list(vars(sys.modules["__main__"]).items())
-        if isinstance(value, Agent | Handler | Workflow | WorkflowFunction)
-        and value.name == name
-        and not variable.startswith("_")
+        variable: value
+        for variable, value in declared_in(vars(sys.modules["__main__"])).items()
+        if value.name == name and not variable.startswith("_")
     }
 
 
@@ -230,7 +227,7 @@ class Starting(Serving):
 
     def start(
         self,
-        what: Startable,
+        what: Startable | TheirAgent,
         input: object = None,  # noqa: A002 - the field's word for it
         *,
         run_id: str | None = None,
@@ -249,6 +246,7 @@ class Starting(Serving):
 
         Args:
             what: the agent, handler or workflow. This very object works on the run, whatever else has its name.
+                An agent of Pydantic AI is taken as it is; `PydanticAgent` gives it deps and options.
             input: what it is given, an agent as its first message; any value that can be journaled.
             run_id: 1 to 64 letters, digits, '-' and '_'; None for a new one.
             conversation: an agent goes on after a final answer: it waits, without a worker, until somebody says
@@ -269,13 +267,14 @@ class Starting(Serving):
             ConfigError: the id cannot be used.
         """
         book = self._open_book()
+        what = check_startable(what, conversation=conversation, saga=saga, budget=budget)
         with self._first(what, input, run_id, conversation, saga, budget, labels, title) as first:
             book.service.call(self._start, first, self._as_started(what), detached)
         return Run(book, first.run)
 
     async def astart(
         self,
-        what: Startable,
+        what: Startable | TheirAgent,
         input: object = None,  # noqa: A002 - as in `start`
         *,
         run_id: str | None = None,
@@ -297,7 +296,7 @@ class Starting(Serving):
             ...     return await asyncio.gather(*(answer(book, agent, each) for each in questions))
         """
         book = self._open_book()
-        check_startable(what, conversation=conversation, saga=saga, budget=budget)
+        what = check_startable(what, conversation=conversation, saga=saga, budget=budget)
         if what not in self._started:
             with suppress(ConfigError, MissingExtra):  # `_first` tells them, unless the run has ended
                 await asyncio.to_thread(prepare, what, book.redactor)
@@ -323,7 +322,6 @@ class Starting(Serving):
         """What a run begins with, within the span of its start."""
         book = self._open_book()
         run = check_run_id(run_id) if run_id is not None else new_run_id()
-        check_startable(what, conversation=conversation, saga=saga, budget=budget)
         # First of all, since it tells which keys must not be written, also in what follows.
         try:
             prepare(what, book.redactor)
@@ -397,28 +395,35 @@ class Starting(Serving):
 
 def check_startable(
     what: object, *, conversation: bool = False, saga: bool = False, budget: Budget | None = None
-) -> None:
-    """Refuse what cannot be started, or not in this way, with what to write.
+) -> Startable:
+    """Return what is to be started. Refuse what cannot be, or not in this way, with what to write.
 
     Raises:
         ConfigError: it is neither an agent, a handler nor a workflow; or is asked for what only agents are.
     """
-    if not isinstance(what, Agent | Handler | Workflow | WorkflowFunction):
+    what = as_declared(what)
+    if not isinstance(what, BaseAgent | Handler | Workflow | WorkflowFunction):
         raise ConfigError(
             f"{what!r} is neither an Agent, a handler nor a Workflow: write Agent('name', model=…, tools=[…]), "
             "or decorate an async function with @handler('name') or @workflow()"
         )
-    if conversation and not isinstance(what, Agent):
+    if conversation and not isinstance(what, BaseAgent):
         raise ConfigError("conversation=True is for an Agent: a handler waits by ctx.continue_(until_input=True)")
-    if budget is not None and not isinstance(what, Agent):
+    if budget is not None and not isinstance(what, BaseAgent):
         raise ConfigError(
             "budget= is for an Agent: give the agents of a workflow budgets of their own, Agent(…, budget=…)"
         )
-    if saga and not isinstance(what, Agent):
+    if saga and not isinstance(what, BaseAgent):
         raise ConfigError(
             "saga=True is for an Agent: a workflow has sagas of its own, `async with run.saga() as saga:` around the "
             "steps that are undone together"
         )
+    if saga and not isinstance(what, Agent):
+        raise ConfigError(
+            "saga=True undoes tools by their compensate=, which the tools of Pydantic AI do not have. Ask the agent in "
+            "a workflow, and put what is to be undone into `async with run.saga() as saga:`"
+        )
+    return cast("Startable", what)
 
 
 def first_snapshot(
@@ -444,7 +449,7 @@ def first_snapshot(
         created: this instant, by the clock by which it waits; the machine's, if left out.
     """
     match what:
-        case Agent():
+        case BaseAgent():
             kind, steps = "agent", {AGENT_STEP: _step(what)}
         case Handler():
             kind, steps = "handler", {"main": _step(what)}

@@ -61,7 +61,8 @@ def worker(
     unknown = [each for each in wanted if each not in found]
     if not found:
         raise ConfigError(
-            f"{source} defines nothing to work on: no Agent, no @handler and no Workflow at its top level"
+            f"{source} defines nothing to work on: no Agent, no @handler and no Workflow at its top level. "
+            "An agent of Pydantic AI that needs deps or a model counts once it has them: PydanticAgent(agent, deps=…)"
         )
     if unknown or not wanted:
         raise ConfigError(

@@ -61,8 +61,7 @@ def _found(given: dict[str, str]) -> Startable:
     else:
         # From our parent's own pipe, nobody else can write to it.
         found = pickle.loads(base64.b64decode(given["value"]))  # noqa: S301
-    check_startable(found)
-    return found
+    return check_startable(found)
 
 
 if __name__ == "__main__":

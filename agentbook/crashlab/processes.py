@@ -17,6 +17,7 @@ import sys
 import tempfile
 import time
 import weakref
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -33,6 +34,7 @@ from agentbook.book.starting import Startable, check_startable
 from agentbook.clock import Clock
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import Forked, fork, tell
+from agentbook.durable.agent_calls import TheirAgent
 from agentbook.errors import ConfigError, MissingExtra, UsageError
 from agentbook.ids import check_run_id, new_run_id
 from agentbook.jetstream import embedded
@@ -174,7 +176,7 @@ class HolderProcess:
 
 
 def holder(
-    *serves: Startable | str,
+    *serves: Startable | TheirAgent | str,
     engine: bool = True,
     settings: Settings | None = None,
     url: str | None = None,
@@ -270,7 +272,7 @@ def _written(target: Target) -> str:
     return ",".join(each.replace("://", f"://{login}@", 1) if login else each for each in target.servers)
 
 
-def portable(what: Startable | str) -> dict[str, str]:
+def portable(what: Startable | TheirAgent | str) -> dict[str, str]:
     """How a child finds what it works on: by its place, or by value with what its cells defined."""
     if isinstance(what, str):
         if ":" not in what:
@@ -280,9 +282,13 @@ def portable(what: Startable | str) -> dict[str, str]:
         import cloudpickle
     except ImportError:
         raise MissingExtra("an agent of a notebook in a child process", "notebook") from None
+    what = check_startable(what)
     _ = what.code  # read here, where the cells' sources are known, so that the child claims with the same digest
+    dumps: Callable[[object], bytes] = cloudpickle.dumps  # pyright: ignore[reportUnknownMemberType, reportUnknownVariableType] - untyped
+    if "agentbook.pydantic_ai.agent" in sys.modules:  # reading its code has loaded that, if it holds such an agent
+        from agentbook.crashlab.pickling import dumps
     try:
-        return {"value": base64.b64encode(cloudpickle.dumps(what)).decode()}  # pyright: ignore[reportUnknownMemberType] - untyped
+        return {"value": base64.b64encode(dumps(what)).decode()}
     except (TypeError, pickle.PicklingError) as error:
         raise ConfigError(
             f"{what.name} cannot travel to another process: {error}. It holds something of this process, such as "
@@ -366,7 +372,7 @@ class TwoHolders:
 
 
 def two_holders(
-    what: Startable,
+    what: Startable | TheirAgent,
     input: object = None,  # noqa: A002 - the field's word for it
     *,
     at: Fault | str = "inside_tool",
@@ -407,9 +413,9 @@ def two_holders(
     return pair
 
 
-def begin(what: Startable, given: object, fault: Fault, run_id: str, book: Book) -> TwoHolders:
+def begin(what: Startable | TheirAgent, given: object, fault: Fault, run_id: str, book: Book) -> TwoHolders:
     """Begin a run in a child process to which something happens, and do not wait for it."""
-    check_startable(what)
+    what = check_startable(what)
     check_run_id(run_id)
     book.unregister(what)
     settings, url = joining(book)

@@ -15,6 +15,7 @@ from typing import Any, TypeVar, overload
 
 from agentbook import codec
 from agentbook.durable import agent_calls, parallel, waits
+from agentbook.durable.agent_calls import TheirAgent
 from agentbook.durable.code_timers import CodeTimer
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.functions import AgentLike, Reconcile, StepCall, Task, check_name, check_unique, step_call
@@ -258,7 +259,7 @@ class WorkflowContext:
         )  # fmt: skip
         return await self._perform(call)
 
-    async def agent(self, name: str, agent: AgentLike, input: object = None) -> Any:  # noqa: A002 - as in `Book.start`
+    async def agent(self, name: str, agent: AgentLike | TheirAgent, input: object = None) -> Any:  # noqa: A002 - as in `Book.start`
         """Have an agent answer, as a child of this run: it is cancelled with it, and part of its costs and views.
 
         After a crash it goes on where it was; once it has answered, it is not asked again. Its questions, approvals and
@@ -266,7 +267,7 @@ class WorkflowContext:
 
         Args:
             name: 1 to 200 characters. It may come again: each call is a run of its own.
-            agent: an `Agent`; its own bounds and budget hold.
+            agent: an `Agent`, or one of Pydantic AI; its own bounds and budget hold.
             input: its first message; any value that can be journaled.
 
         Returns:

@@ -57,7 +57,7 @@ from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted
 from agentbook.journal.named_records import Asked, NamedRecords, as_recorded, recorded_error
-from agentbook.journal.records import Record, Resolution, StepValue, usage_in
+from agentbook.journal.records import Record, Resolution, Role, StepValue, usage_in
 from agentbook.journal.tool_results import loop_advice
 from agentbook.notices import AgentbookWarning
 
@@ -371,6 +371,8 @@ class Steps:
         if stopped is not None:
             return StepOutcome(error=stopped)
         self._report(call.name, "started")
+        if described is not None:
+            self._reach(described.role, tool="after_intent")
         before = call.plain or arguments_digest(call)
         redact = self._named.writer.redactor.text
         with step_span(call.name, described, call.replay, redact) as opened:
@@ -384,10 +386,14 @@ class Steps:
                 tracing.failed(opened, result.error, redact)
         running.ends_alone = call.replay == "safe" and not running.is_cut
         failpoint("inside_step", self._named.writer.place.iteration, call.name)
+        if described is not None:
+            self._reach(described.role, tool="inside_tool", model="inside_model")
         if result.error is not None:
             return await self._store_error(call, running, result, result.error)
         filled = has_filled(call, before, result.value)
         outcome = await self._store_value(call, result.value)
+        if described is not None:
+            self._reach(described.role, tool="after_result", model="after_model")
         if filled:
             warnings.warn(
                 f"step {call.asked.removeprefix(self._context.prefix)!r}: {name_of(call.function)} has changed one of "
@@ -397,6 +403,11 @@ class Steps:
                 stacklevel=1,
             )
         return outcome
+
+    def _reach(self, role: Role, **by_kind: str) -> None:
+        """Reach the failpoint that the same call has in an `Agent`."""
+        if role.kind in by_kind:
+            failpoint(by_kind[role.kind], self._named.writer.place.iteration, role.name)
 
     async def _run_request(self, call: StepCall, running: InFlightStep) -> StepOutcome:
         """Run a step that asks a model, if the budgets cover it. Where nothing can wait, it is only counted."""

@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from IPython.core import completer as ipython
 
 import agentbook
-from agentbook.authoring import Agent
+from agentbook.authoring import BaseAgent
+from agentbook.authoring.steps import declared_in
 from agentbook.book import Book, Run
 from agentbook.book.book import STATUSES, listed
 from agentbook.crashlab import failpoints
@@ -112,7 +113,7 @@ def completions(line: str, names: dict[str, Any], magics: dict[str, dict[str, Ca
 
 def _words(magic: str, given: list[str], names: dict[str, Any]) -> list[str]:
     if magic == "turn":
-        agents = {each.name for each in names.values() if isinstance(each, Agent)}
+        agents = {each.name for each in declared_in(names).values() if isinstance(each, BaseAgent)}
         return sorted(agents) if not given else []
     if magic == "agentbook":
         return ["up", "down", "status", "connect", "record"] if not given else []

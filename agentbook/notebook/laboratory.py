@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 import agentbook
-from agentbook.authoring import Agent
+from agentbook.authoring import BaseAgent
 from agentbook.book import Book, Run
 from agentbook.crashlab import Fault, HolderProcess, TwoHolders, failpoints, holder
 from agentbook.crashlab.processes import begin
@@ -55,7 +55,9 @@ class Laboratory:
         self._victims: dict[str, HolderProcess] = {}
         self._told: set[str] = set()
 
-    def begin(self, book: Book, agent: Agent, given: object, run_id: str, fault: Fault, *, conversation: bool) -> Run:
+    def begin(
+        self, book: Book, agent: BaseAgent, given: object, run_id: str, fault: Fault, *, conversation: bool
+    ) -> Run:
         """Have a child process start a run, or go on with it, and meet a fault.
 
         Raises:
@@ -197,7 +199,7 @@ def _woken(run_id: str, child: HolderProcess) -> tuple[bool, str]:
 class LaboratoryWidget(LiveWidget):
     """An experiment at a time; the next one ends the processes of the one before."""
 
-    def __init__(self, book: Book, agents: Callable[[], Mapping[str, Agent]]) -> None:
+    def __init__(self, book: Book, agents: Callable[[], Mapping[str, BaseAgent]]) -> None:
         super().__init__(book, "crashlab", RULES)
         self._book = book
         self._agents = agents
@@ -335,10 +337,10 @@ class LaboratoryWidget(LiveWidget):
         return {"type": "state", "experiment": self._shown.to_json(), "timeline": self._timeline}
 
 
-def _offered(name: str, agent: Agent) -> dict[str, object]:
+def _offered(name: str, agent: BaseAgent) -> dict[str, object]:
     """An agent as the form offers it. The last of its tools is chosen there: an unsafe one, if it has any."""
-    tools = sorted(agent.tools, key=lambda tool: getattr(tool, "replay", "safe") != "safe")
-    return {"name": name, "tools": [tool.name for tool in tools], "own": agent is not clerk}
+    tools = sorted(agent.replays, key=lambda tool: agent.replays[tool] != "safe")
+    return {"name": name, "tools": tools, "own": agent is not clerk}
 
 
 def _headline(first: Process, second: Process | None, can: list[str]) -> str:
@@ -351,6 +353,6 @@ def _headline(first: Process, second: Process | None, can: list[str]) -> str:
     return "see below what was not repeated, and why" if second.state == "done" else "the run goes on"
 
 
-def show_laboratory(book: Book, agents: Callable[[], Mapping[str, Agent]]) -> None:
+def show_laboratory(book: Book, agents: Callable[[], Mapping[str, BaseAgent]]) -> None:
     """Display the crash laboratory here."""
     LaboratoryWidget(book, agents).show()

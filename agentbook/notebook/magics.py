@@ -21,7 +21,8 @@ from IPython.core.error import UsageError
 from IPython.core.magic import Magics, cell_magic, line_magic, magics_class, no_var_expand
 
 import agentbook
-from agentbook.authoring import Agent
+from agentbook.authoring import BaseAgent
+from agentbook.authoring.steps import declared_in
 from agentbook.book import Book, Input, Run
 from agentbook.book.answers import answer_in_words, json_or_text, what_next
 from agentbook.book.loop_thread import detached, interrupted
@@ -120,14 +121,16 @@ class AgentbookMagics(Magics):
             self.user_namespace[name] = value
         return value
 
-    def agents(self) -> dict[str, Agent]:
+    def agents(self) -> dict[str, BaseAgent]:
         """The agents that the notebook defines, by their own names."""
-        return {value.name: value for value in self.user_namespace.values() if isinstance(value, Agent)}
+        return {
+            value.name: value for value in declared_in(self.user_namespace).values() if isinstance(value, BaseAgent)
+        }
 
-    def agent_of(self, text: str) -> Agent:
+    def agent_of(self, text: str) -> BaseAgent:
         """An agent by its own name, or by its name in the notebook; the newest definition wins."""
-        named = self.user_namespace.get(text)
-        if isinstance(named, Agent):
+        named = declared_in(self.user_namespace).get(text)
+        if isinstance(named, BaseAgent):
             return named
         agents = self.agents()
         if text in agents:

@@ -6,7 +6,7 @@ import hashlib
 import re
 from dataclasses import dataclass
 
-from agentbook.authoring import Agent
+from agentbook.authoring import BaseAgent
 from agentbook.book import Book, Run
 from agentbook.book.origins import acting_for, here, name_now, whose
 from agentbook.crashlab import Fault
@@ -57,7 +57,7 @@ class TurnCell:
     """
 
     book: Book
-    agent: Agent
+    agent: BaseAgent
     text: str
     origin: Origin
     fault: Fault | None = None
@@ -77,7 +77,7 @@ class TurnCell:
             return self.anew(), "new"
         return self._go_on(run)
 
-    def anew(self, agent: Agent | None = None) -> Run:
+    def anew(self, agent: BaseAgent | None = None) -> Run:
         """Begin another run, which is the cell's from now on; with `agent`, if that was defined again since."""
         self.agent = agent or self.agent
         number = max(self._ids(), default=0) + 1

@@ -413,7 +413,12 @@ async def _finish(steps: AgentSteps, ctx: RunContext[Any], result: AgentRunResul
         for message in result.new_messages() if ctx.run_id == run.id else ():
             message.run_id = f"{run.id}:{len(result.all_messages())}"  # no history may hold the id of the next one
     elif not steps.host.calls.ended:
-        await run.complete(output if has_stored_form(output) else as_json(output))
+        await run.complete(storable(output))
+
+
+def storable(output: object) -> object:
+    """Return an agent's output as its run keeps it: with its type where that can be stored, else as JSON."""
+    return output if has_stored_form(output) else as_json(output)
 
 
 class _WithToolsets(WrapperAgent[Any, Any]):

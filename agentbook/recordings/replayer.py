@@ -16,7 +16,7 @@ from typing import Any, cast
 from pydantic import JsonValue
 
 from agentbook import codec
-from agentbook.authoring import Agent, Runnable, SubAgent, Workflow
+from agentbook.authoring import Agent, BaseAgent, Runnable, SubAgent, Workflow
 from agentbook.book import LoadedRun
 from agentbook.clock import SystemClock
 from agentbook.durable.execution_context import ExecutionContext
@@ -88,6 +88,10 @@ class Replayer(TaskContext):
 
     def stream(self, text: str) -> None:
         """Show nothing: nobody watches a recorded turn."""
+
+    async def has_inputs(self) -> bool:
+        """Return True if another turn has followed this one."""
+        return self.iteration < self.task.snapshot.steps[self.step].iteration
 
     async def tally(self, budget: Budget | None) -> Tally:
         """Nothing is spent."""
@@ -182,7 +186,7 @@ def _turns(records: list[Record]) -> Iterator[tuple[Place, Fold, Commit | None]]
         yield Place(records[-1].run, records[-1].step, fold.iteration, newest), fold, None
 
 
-def _below(run: LoadedRun, agent: Agent) -> Iterator[tuple[LoadedRun, Agent]]:
+def _below(run: LoadedRun, agent: Agent) -> Iterator[tuple[LoadedRun, BaseAgent]]:
     for record in run.journal():
         if not isinstance(record, ToolIntent) or record.child is None:
             continue

@@ -34,7 +34,7 @@ from agentbook.journal.redaction import Redactor
 from agentbook.journal.tool_results import error_info
 from agentbook.runs import storage
 from agentbook.runs.control import go_on_early
-from agentbook.runs.inputs import Placement, queued
+from agentbook.runs.inputs import MODES, Placement, queued, recorded
 from agentbook.runs.limits_and_retries import Budget, RetryPolicy
 from agentbook.runs.timers import clock_of, now_of
 from agentbook.runs.waking import instant, modes_of
@@ -148,6 +148,18 @@ class TaskContext(Turn):
         journal.check()
         records = await self._placement_in(journal).place(mode, journal.position)
         return [_placed(each) for each in records]
+
+    async def opening_inputs(self) -> list[Placed]:
+        """Return the inputs with which a turn of named steps begins. Once it has begun a step, no new one joins."""
+        fold = (await self.journal()).writer.fold
+        if not any(step.marker and step.marker.iteration == self.iteration for step in fold.facts.steps.values()):
+            for mode in ("steer", "follow_up"):
+                await self.place_inputs(mode)
+        return [_placed(each) for mode in MODES for each in recorded(fold, self.attempt, mode, 0)]
+
+    async def has_inputs(self) -> bool:
+        """Return True if a steer or a follow-up is queued."""
+        return bool(await queued(self._connection, self.run, self.step, MODES))
 
     async def place_before(self, name: str, mode: str) -> None:
         """As `TurnPort.place_before`."""

@@ -18,7 +18,7 @@ from dataclasses import replace
 from enum import Enum, auto
 
 from agentbook import tracing
-from agentbook.authoring import Agent, Runnable
+from agentbook.authoring import BaseAgent, Runnable
 from agentbook.durable.call_types import CallProgress
 from agentbook.durable.opening import JournalRequest, Limits
 from agentbook.errors import (
@@ -565,15 +565,15 @@ def traced(
 ) -> Generator[None]:
     """Trace the turn within this block, in the trace in which its run was started."""
     # A handler need not have to do with a model: its turn is the processing of a message.
-    operation = "invoke_agent" if isinstance(registration.task, Agent) else "process"
+    operation = "invoke_agent" if isinstance(registration.task, BaseAgent) else "process"
     attributes: dict[str, tracing.Attribute] = {
         "messaging.system": "nats", "messaging.operation.type": "process", "agentbook.run": dispatch.run,
         "agentbook.step": dispatch.step, "agentbook.iteration": dispatch.iteration,
         "agentbook.attempt": dispatch.attempt, "agentbook.dispatch": dispatch.dispatch,
         "agentbook.delivery": delivery, "agentbook.worker": worker,
     }  # fmt: skip
-    if isinstance(registration.task, Agent):
-        attributes |= tracing.of_model(registration.task.model.name) | {
+    if isinstance(registration.task, BaseAgent):
+        attributes |= tracing.of_model(registration.task.model_name) | {
             "gen_ai.operation.name": operation, "gen_ai.agent.name": registration.type,
             "gen_ai.conversation.id": dispatch.run,
         }  # fmt: skip

@@ -12,6 +12,8 @@ from typing import Literal, cast
 from weakref import WeakValueDictionary
 
 from agentbook.authoring import Runnable, Workflow
+from agentbook.authoring.agents import WrappedAgent
+from agentbook.durable.agent_calls import as_declared
 from agentbook.jetstream.connection import Connection
 from agentbook.runs import storage
 from agentbook.runs.liveness import SILENCE
@@ -107,8 +109,9 @@ class KnownCode:
         task = self._newest.get(name)
         if task is None or name in self._several:
             return None
+        held = task.agent if isinstance(task, WrappedAgent) and as_declared(task.agent) is task else task
         namespaces = (getattr(module, "__dict__", {}) for module in reversed(list(sys.modules.values())))
-        return task if any(value is task for each in namespaces for value in list(each.values())) else None
+        return task if any(value is held for each in namespaces for value in list(each.values())) else None
 
     async def sweep(self, connection: Connection) -> None:
         """Let go of the runs whose end this book has not seen, each time that their number may have doubled."""

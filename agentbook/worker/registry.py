@@ -7,7 +7,9 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import cast
 
-from agentbook.authoring import Agent, Handler, Runnable, Workflow, WorkflowFunction
+from agentbook.authoring import Agent, BaseAgent, Handler, Runnable, Workflow, WorkflowFunction
+from agentbook.authoring.agents import WrappedAgent
+from agentbook.authoring.steps import declared_in
 from agentbook.durable.call_types import Reconcile
 from agentbook.errors import ConfigError, SagaAborted
 from agentbook.journal.tool_results import error_info
@@ -46,9 +48,9 @@ class Registration:
 
 
 def registrations_of(what: Runnable | Workflow) -> list[Registration]:
-    """Return how a worker runs something: an agent with the standard loop, a workflow step by step."""
+    """Return how a worker runs something: an agent with its loop, a workflow step by step."""
     match what:
-        case Agent():
+        case BaseAgent():
             return [_of_agent(what)]
         case Handler():
             undo = partial(handler_undone, handler=what)
@@ -67,32 +69,38 @@ def startables_in(namespace: Mapping[str, object]) -> dict[str, Runnable | Workf
         ConfigError: two different ones have one name.
     """
     found: dict[str, Runnable | Workflow] = {}
-    for value in namespace.values():
-        if not isinstance(value, Agent | Handler | Workflow | WorkflowFunction):
-            continue
-        startable = cast("Runnable | Workflow", value)
-        if found.setdefault(startable.name, startable) is not startable:
+    theirs: dict[str, Runnable] = {}
+    for variable, startable in declared_in(namespace).items():
+        if isinstance(startable, WrappedAgent) and startable is not namespace[variable]:
+            # Nobody has declared it to us: it may only be there for a tool or a workflow to ask.
+            if startable.lacks is None:
+                theirs[startable.name] = startable
+        elif found.setdefault(startable.name, startable) is not startable:
             raise ConfigError(f"two things to work on are named {startable.name}: give one of them another name")
-    return found
+    return theirs | found
 
 
-_TURNS = AgentTurns(agent_turn, agent_undone)
+def _forward(ctx: TaskContext, agent: BaseAgent, sub_agents: SubAgents) -> Awaitable[None]:
+    return agent.turn(ctx) if isinstance(agent, WrappedAgent) else agent_turn(ctx, cast("Agent", agent), sub_agents)
 
 
-def sub_agents_of(ctx: TaskContext, agent: Agent | None) -> SubAgents:
+_TURNS = AgentTurns(_forward, agent_undone)
+
+
+def sub_agents_of(ctx: TaskContext, agent: BaseAgent | None) -> SubAgents:
     """Give a turn what runs its sub-agents; `agent` is None for that of a workflow, a handler or a cell."""
     ctx.sub_agents = SubAgents(ctx, agent, _TURNS)
     return ctx.sub_agents
 
 
-def _handler_of(agent: Agent, turn: AgentTurn) -> HandlerFunction:
+def _handler_of(agent: BaseAgent, turn: AgentTurn) -> HandlerFunction:
     async def handler(ctx: TaskContext) -> None:
         await turn(ctx, agent, sub_agents_of(ctx, agent))
 
     return handler
 
 
-def _of_agent(agent: Agent) -> Registration:
+def _of_agent(agent: BaseAgent) -> Registration:
     return Registration(
         agent.name, _handler_of(agent, _TURNS.forward), agent.code, agent.halting, agent.reconcilers, agent,
         agent.transactional, _handler_of(agent, _TURNS.back),

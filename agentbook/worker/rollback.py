@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from pydantic import JsonValue
 
-from agentbook.authoring import Agent, Handler
+from agentbook.authoring import BaseAgent, Handler
 from agentbook.durable.call_types import Binding, ToolCall
 from agentbook.durable.reconciling import reconciled
 from agentbook.durable.saga import parked, shielded, undo_all
@@ -57,7 +57,7 @@ async def handler_undone(ctx: TaskContext, handler: Handler[TaskContext]) -> Non
         await ctx.abort()
 
 
-async def agent_undone(ctx: TaskContext, agent: Agent, sub_agents: SubAgents) -> None:
+async def agent_undone(ctx: TaskContext, agent: BaseAgent, sub_agents: SubAgents) -> None:
     """Roll back an agent's run: every call that it made, the latest first.
 
     Raises:
@@ -105,7 +105,7 @@ async def agent_undone(ctx: TaskContext, agent: Agent, sub_agents: SubAgents) ->
     await ctx.abort()
 
 
-def _undoable(agent: Agent, name: str) -> bool:
+def _undoable(agent: BaseAgent, name: str) -> bool:
     wanted = agent.toolbox.get(name)
     return wanted is not None and wanted.compensation is not None
 

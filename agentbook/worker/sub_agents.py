@@ -15,7 +15,7 @@ from datetime import datetime
 from typing import cast
 
 from agentbook import codec, tracing
-from agentbook.authoring import Agent, SubAgent
+from agentbook.authoring import BaseAgent, SubAgent
 from agentbook.authoring.steps import prepare
 from agentbook.durable.call_types import ToolCall, ToolFunction
 from agentbook.durable.functions import AgentLike
@@ -58,7 +58,7 @@ from agentbook.worker.turn import TurnTask
 _LANDING = 0.02
 """Seconds between two looks at the unsafe calls of a child that is to end."""
 
-AgentTurn = Callable[[TaskContext, Agent, "SubAgents"], Awaitable[None]]
+AgentTurn = Callable[[TaskContext, BaseAgent, "SubAgents"], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +123,7 @@ class SubAgentContext(TaskContext):
 class SubAgents:
     """The sub-agents that one turn of an agent calls. Made for each turn, and known to it as `Turn.sub_agents`."""
 
-    def __init__(self, parent: TaskContext, agent: Agent | None, turns: AgentTurns) -> None:
+    def __init__(self, parent: TaskContext, agent: BaseAgent | None, turns: AgentTurns) -> None:
         """The sub-agents of a turn.
 
         Args:
@@ -172,11 +172,11 @@ class SubAgents:
 
     def prepare(self, agent: AgentLike) -> None:
         """As `AgentsPort.prepare`."""
-        prepare(cast("Agent", agent), self._parent.redactor)
+        prepare(cast("BaseAgent", agent), self._parent.redactor)
 
     async def run(self, run: str, agent: AgentLike, given: object) -> object:
         """As `AgentsPort.run`."""
-        return await self._drive(run, cast("Agent", agent), given)
+        return await self._drive(run, cast("BaseAgent", agent), given)
 
     async def try_again(self, run: str) -> None:
         """As `AgentsPort.try_again`."""
@@ -268,7 +268,7 @@ class SubAgents:
         self._check_bounds(run, journal)
         return await self._drive(run, wanted.agent, wanted.validate(call.input)["input"], call)
 
-    async def _drive(self, run: str, agent: Agent, given: object, call: ToolCall | None = None) -> object:
+    async def _drive(self, run: str, agent: BaseAgent, given: object, call: ToolCall | None = None) -> object:
         if (signal := self._waits.get(run)) is not None and await self._runs.still_waits(run):
             raise _passed_on(signal)
         self._waits.pop(run, None)
@@ -287,7 +287,7 @@ class SubAgents:
             raise _failure(child)
         return await output_of_run(self._parent.connection, child)
 
-    async def _execute_turn(self, journal: Journal, child: RunSnapshot, agent: Agent) -> RunSnapshot:
+    async def _execute_turn(self, journal: Journal, child: RunSnapshot, agent: BaseAgent) -> RunSnapshot:
         """Execute one turn of a child. Returns the child after it."""
         step = child.steps[AGENT_STEP]
         if step.waits_for == "retry" and step.wait is not None and step.wait.until is not None:
@@ -319,14 +319,14 @@ class SubAgents:
             raise parked
         return context.moved or await self._runs.begin(child)
 
-    async def _attempt(self, context: SubAgentContext, agent: Agent, turn: AgentTurn) -> None:
+    async def _attempt(self, context: SubAgentContext, agent: BaseAgent, turn: AgentTurn) -> None:
         async def handler(_: TaskContext) -> None:
             assert context.sub_agents is not None, "they are made with the context"
             await turn(context, agent, context.sub_agents)
 
         await attempt(context, handler)
 
-    async def _context(self, journal: Journal, child: RunSnapshot, agent: Agent | None) -> SubAgentContext:
+    async def _context(self, journal: Journal, child: RunSnapshot, agent: BaseAgent | None) -> SubAgentContext:
         step, above = child.steps[AGENT_STEP], self._parent.task
         halting = frozenset[str]()
         if agent is not None and not child.rolling_back:
@@ -346,7 +346,7 @@ class SubAgents:
         context.sub_agents = SubAgents(context, agent, self._turns)
         return context
 
-    def _first(self, run: str, agent: Agent, given: object) -> RunSnapshot:
+    def _first(self, run: str, agent: BaseAgent, given: object) -> RunSnapshot:
         step = StepSnapshot(retry=agent.retry, timeout=agent.timeout, loop=agent.loop, self_timed=True)
         return RunSnapshot(
             run=run, parent=self._parent.run, driver="parent", what="agent", type=agent.name, code=agent.code,

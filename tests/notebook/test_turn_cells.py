@@ -179,3 +179,25 @@ def test_a_child_that_cannot_begin_says_why(kernel):
 @pytest.mark.timeout(180)
 def test_no_run_meets_the_code_of_another_notebook_however_kernels_are_killed(tmp_path):
     storm(tmp_path, runs=6, kills=1, seed=1)
+
+
+THEIRS = """
+import pydantic_ai
+from pydantic_ai.models.function import FunctionModel
+
+def reply(messages, info):
+    said = [part.content for each in messages for part in each.parts if part.part_kind == "user-prompt"]
+    return pydantic_ai.ModelResponse([pydantic_ai.TextPart(" | ".join(said))])
+
+talker = pydantic_ai.Agent(FunctionModel(reply))
+"""
+
+
+def test_an_agent_of_pydantic_ai_is_crashed_resumed_and_talked_to_as_it_is(kernel):
+    ran(kernel, THEIRS + "%crash after_model")
+    ran(kernel, "%%turn talker --wait --run talk\none", cellId="a")
+    assert kernel.value("book.get('talk').status") == "'running'"
+    assert ran(kernel, "%resume talk --wait").result["text/plain"] == "'one'"
+    for _ in range(2):
+        turn(kernel, "two", "--run talk", cellId="b")
+        assert kernel.value("run.wait()") == "'one | two'"
