@@ -220,18 +220,20 @@ class CellTasks:
         all_known: False while a task may be there that has asked for nothing yet.
     """
 
-    def __init__(self, first: asyncio.Task[Any] | None) -> None:
+    def __init__(self, first: asyncio.Task[Any] | None, *, replays: bool) -> None:
         self.loop = asyncio.get_running_loop()
         self.all_known = True
         self._first = first
-        self._others = WeakSet(asyncio.all_tasks())
+        # Only a replay needs `all_known`, and a web service has thousands of tasks.
+        self._others = WeakSet(asyncio.all_tasks()) if replays else None
         self._branches: WeakKeyDictionary[asyncio.Task[Any], Branch] = WeakKeyDictionary()
 
     def branch_of(self, task: asyncio.Task[Any] | None, root: Branch) -> Branch:
         """Return the branch of a task; a new one of `root` for one that asks for the first time."""
-        self.all_known = self._others.issuperset(asyncio.all_tasks())
         if task is None or task is self._first:
+            self.all_known = self._others is None or self._others.issuperset(asyncio.all_tasks())
             return root
+        self.all_known = False
         branch = self._branches.get(task)
         if branch is None:
             branch = self._branches[task] = root.begin()
@@ -358,7 +360,7 @@ class Pass:
     def branch_of(self, task: asyncio.Task[Any] | None) -> Branch:
         """The branch of a task of another loop, a cell's, which tells nobody who began whom. To be called there."""
         if self._cell is None:
-            self._cell = CellTasks(task)
+            self._cell = CellTasks(task, replays=bool(self._left))
         return self._cell.branch_of(task, self.root)
 
     @property
