@@ -22,7 +22,7 @@ from pydantic_ai import (
     UserError,
 )
 from pydantic_ai.agent import AbstractAgent, AgentRunResult, WrapperAgent
-from pydantic_ai.capabilities import AbstractCapability
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, CombinedCapability
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BaseDurabilityCapability,
@@ -153,7 +153,9 @@ class Durable(BaseDurabilityCapability[Any]):
         new = copy.copy(self)
         super(Durable, new).__init__(name=self.name or agent.name or "agent")
         new._backend = _Backend(new._execute, new._policy)
-        return super(Durable, new).for_agent(_WithToolsets(agent, []))
+        return CombinedCapability(
+            [_Outermost(new._around_run), super(Durable, new).for_agent(_WithToolsets(agent, []))]
+        )
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
         """@private Wrap toolsets as each run has them: the base class passes over those that come later."""
@@ -221,8 +223,7 @@ class Durable(BaseDurabilityCapability[Any]):
             assert run is not None, "it is in a durable context"
             yield AgentSteps(Host(run), self.name, owns=False)
 
-    async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> AgentRunResult[Any]:
-        """@private"""
+    async def _around_run(self, ctx: RunContext[Any], handler: Any) -> AgentRunResult[Any]:
         if not self.in_durable_context:
             if within_run() is None and ctx.agent is not None and self.from_agent(ctx.agent) is None:
                 warnings.warn(
@@ -241,7 +242,7 @@ class Durable(BaseDurabilityCapability[Any]):
             try:
                 self._register(ctx, cast("Model", ctx.model))
                 with replay_scope():
-                    result = await super().wrap_run(ctx, handler=handler)
+                    result = await handler()
             finally:
                 _running.set(outer)
             if steps.owns:
@@ -286,7 +287,7 @@ class Durable(BaseDurabilityCapability[Any]):
             what += f"-{codec.digest(as_json(plain))[:8]}"
         if steps is not None:
             return await steps.other(what, ctx, body)
-        async with self._entered() as steps:  # before or after `wrap_run`
+        async with self._entered() as steps:  # a capability sets itself up, in `for_run`
             return await steps.other(f"{what}-{input_digest(ctx)[:8]}", None, body)
 
     def _register(self, ctx: RunContext[Any], model: Model) -> None:
@@ -373,6 +374,19 @@ class Durable(BaseDurabilityCapability[Any]):
     async def durable_sleep(self, seconds: float) -> None:
         """@private"""
         await _running.get()[-1].steps.sleep(seconds)
+
+
+@dataclass
+class _Outermost(AbstractCapability[Any]):
+    """Holds the run around what all other capabilities do. `Durable` itself must be the innermost."""
+
+    around: Callable[[RunContext[Any], Any], Awaitable[AgentRunResult[Any]]]
+
+    def get_ordering(self) -> CapabilityOrdering:
+        return CapabilityOrdering(position="outermost")
+
+    async def wrap_run(self, ctx: RunContext[Any], *, handler: Any) -> AgentRunResult[Any]:
+        return await self.around(ctx, handler)
 
 
 class _Waiter(ExternalEventWaiter):

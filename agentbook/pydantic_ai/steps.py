@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
@@ -41,6 +42,9 @@ _OWN = "agent"
 """The first step of an agent that has a run to itself. Not its name, which may be that of a variable."""
 
 _INTERNAL = Role(kind="internal")
+
+_TIMED_OUT = re.compile(r"Timed out after [\d.]+ seconds")
+"""How Pydantic AI asks a model to repeat a call that the tool's `timeout` has cut, though it may have happened."""
 
 tool_key: ContextVar[str | None] = ContextVar("tool_key", default=None)
 """The idempotency key of the tool call whose function runs."""
@@ -145,7 +149,7 @@ class AgentSteps:
         """Do anything else that may be done twice, such as listing the tools of a server."""
         name = self._name(what if ctx is None else f"{what}-{_place_of(ctx, ctx.tool_call_id)}")
         if self._calls.ended and name not in self._calls.facts.steps:
-            return await body()  # a capability's last word, which comes after the answer has completed the run
+            return await body()  # it can change nothing of an ended run, and must not keep its caller from the answer
         return await self._run(name, WithRole(body, _INTERNAL))
 
     async def tool(self, ctx: RunContext[Any], tool: str, args: object, policy: ToolPolicy, body: Body) -> object:
@@ -154,7 +158,10 @@ class AgentSteps:
 
         async def call() -> object:
             tool_key.set(self.host.run.key(name.removeprefix(self._calls.prefix)))
-            return await body()
+            result = await body()
+            if policy.replay == "unsafe" and result["kind"] == "model_retry" and _TIMED_OUT.match(result["message"]):
+                raise TimeoutError(result["message"])
+            return result
 
         async def reconcile(_: object, key: str) -> object:
             assert policy.reconcile is not None, "only a tool that has one is asked"

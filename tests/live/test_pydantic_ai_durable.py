@@ -18,7 +18,7 @@ from pydantic_ai import (
     UsageLimitExceeded,
     UsageLimits,
 )
-from pydantic_ai.capabilities import ModelFallback
+from pydantic_ai.capabilities import AbstractCapability, ModelFallback, durable_operation
 from pydantic_ai.external_events import ExternalEventError, wait_for_external_event
 from pydantic_ai.messages import ModelResponse, PartStartEvent, TextPart, ToolCallPart
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
@@ -196,6 +196,26 @@ async def test_every_toolset_and_model_is_recorded_however_the_agent_came_by_it(
     assert (shop.asked, shop.paid) == ([0, 1], [5] * 4)
 
 
+async def test_what_a_capability_does_before_and_after_the_agent_is_recorded(book):
+    numbers, seen = iter(range(9)), []
+
+    class Ticket(AbstractCapability):
+        id = "ticket"
+
+        @durable_operation("draw")
+        async def draw(self, ctx: RunContext) -> int:
+            return next(numbers)
+
+        async def wrap_run(self, ctx, *, handler):
+            seen.extend([await self.draw(ctx), await self.draw(ctx)])
+            result = await handler()
+            seen.append(await self.draw(ctx))
+            return result
+
+    shop = Shop(capabilities=[Ticket()])
+    assert (await shop.run(), await shop.run(), seen) == ("go", "go", [0, 1, 2] * 2)
+
+
 async def test_a_mistake_that_would_cost_durability_is_said(book):
     with pytest.warns(AgentbookWarning, match="nothing is recorded"):
         await Shop().run(durable=Durable())
@@ -207,9 +227,9 @@ async def unstorable():
     return threading.Lock()
 
 
-@pytest.mark.parametrize("paying", [no_answer, unstorable])
-async def test_a_call_that_may_have_happened_is_told_to_the_model_and_stays_in_doubt(book, paying):
-    shop = Shop("pay")
+@pytest.mark.parametrize(("paying", "timeout"), [(no_answer, None), (unstorable, None), (Gate(), 0.01)])
+async def test_a_call_that_may_have_happened_is_told_to_the_model_and_stays_in_doubt(book, paying, timeout):
+    shop = Shop("pay", tool={"timeout": timeout})
     shop.paying = paying
     assert "It is not known whether this call happened" in (answer := await shop.run())
     assert (await shop.run(), shop.paid) == (answer, [5])
