@@ -18,7 +18,8 @@ from agentbook import crashlab
 ROOT = Path(__file__).parents[1]
 
 PAGES = {
-    "agentbook": [*agentbook.__all__, "open"],  # left out there: `from agentbook import *` must not hide the builtin
+    # Left out there: `from agentbook import *` must neither hide the builtin, nor need Pydantic AI.
+    "agentbook": [*agentbook.__all__, "Durable", "PydanticAgent", "open"],
     "agentbook.durable.call_types": ["Verdict"],
     "agentbook.crashlab": crashlab.__all__,
     "agentbook.notebook.magics": [
@@ -28,8 +29,8 @@ PAGES = {
 }
 """The modules that people import from, and what they find there."""
 
-OF_A_JOURNAL = {"model", "position", "tool"}
-"""What is public of `Journal`."""
+PUBLIC = {"Durable": {"__init__", "key"}, "Journal": {"model", "position", "tool"}, "PydanticAgent": {"__init__"}}
+"""What is public of the classes whose other members are for a worker, or for Pydantic AI."""
 
 DOCUMENTS = {"guide": "GUIDE.md", "upgrading": "UPGRADING.md", "backup": "BACKUP.md"}
 """Pages that are no module."""
@@ -43,9 +44,10 @@ def build(into: Path) -> None:
         for value in (getattr(module, each) for each in shown):
             if isinstance(value, type):
                 _gather(value)
-    for name, member in pdoc.doc.Module.from_name("agentbook").members["Journal"].members.items():
-        if name not in OF_A_JOURNAL:
-            member.docstring = "@private"
+    for of, public in PUBLIC.items():
+        for name, member in pdoc.doc.Module.from_name("agentbook").members[of].members.items():
+            if name not in public:
+                member.docstring = "@private"
     for name, path in DOCUMENTS.items():
         page = sys.modules[name] = ModuleType(name, _linked((ROOT / path).read_text("utf-8")))
         page.__spec__ = ModuleSpec(name, None)

@@ -148,7 +148,6 @@ class Durable(BaseDurabilityCapability[Any]):
         return key
 
     def for_agent(self, agent: AbstractAgent[Any, Any]) -> AbstractCapability[Any]:
-        """@private"""
         # A new one: copies share their registered models, and one object may serve all requests of a service.
         new = copy.copy(self)
         super(Durable, new).__init__(name=self.name or agent.name or "agent")
@@ -158,7 +157,7 @@ class Durable(BaseDurabilityCapability[Any]):
         )
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
-        """@private Wrap toolsets as each run has them: the base class passes over those that come later."""
+        """Wrap toolsets as each run has them: the base class passes over those that come later."""
         numbers = itertools.count(1)
 
         def durable(leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
@@ -178,7 +177,6 @@ class Durable(BaseDurabilityCapability[Any]):
         return super(Durable, own).get_wrapper_toolset(leaf) or leaf
 
     def get_durable_operation_backend(self) -> DurableOperationBackend[Any]:
-        """@private"""
         return self._backend
 
     @property
@@ -189,11 +187,11 @@ class Durable(BaseDurabilityCapability[Any]):
 
     @property
     def in_durable_context(self) -> bool:
-        """@private False outside of runs, and within a step: an agent that is asked there is part of that step."""
+        """False outside of runs, and within a step: an agent that is asked there is part of that step."""
         return enclosing_run() is not None or self._own_run is not None
 
     def get_default_run_id(self) -> str | None:
-        """@private None in a block, which cannot tell what ids the history of earlier blocks holds."""
+        """None in a block, which cannot tell what ids the history of earlier blocks holds."""
         run = enclosing_run()
         if self._own_run is not None or not isinstance(run, WorkflowContext):
             return self._own_run
@@ -201,7 +199,6 @@ class Durable(BaseDurabilityCapability[Any]):
         return calls.subject(f"{calls.prefix}{run.iteration}.{calls.count('run_id')}")
 
     def get_default_conversation_id(self, run_id: str) -> str | None:
-        """@private"""
         return conversation_id_from_run_id(run_id) if self.in_durable_context else None
 
     def _steps(self, ctx: RunContext[Any] | None = None) -> AgentSteps | None:
@@ -250,7 +247,7 @@ class Durable(BaseDurabilityCapability[Any]):
             return result
 
     async def on_run_error(self, ctx: RunContext[Any], *, error: BaseException) -> AgentRunResult[Any]:
-        """@private Whoever waits for a run that was ended from outside gets an ordinary error, as from its handle."""
+        """Whoever waits for a run that was ended from outside gets an ordinary error, as from its handle."""
         if isinstance(error, CancelSignal) and (steps := self._steps(ctx)) is not None and steps.owns:
             await cast("CellRun", steps.host.run).handle
         raise error
@@ -301,20 +298,17 @@ class Durable(BaseDurabilityCapability[Any]):
     async def wrap_model_request(
         self, ctx: RunContext[Any], *, request_context: ModelRequestContext, handler: Any
     ) -> Any:
-        """@private"""
         self._register(ctx, request_context.model)
         return await super().wrap_model_request(ctx, request_context=request_context, handler=handler)
 
     async def before_model_request(
         self, ctx: RunContext[Any], request_context: ModelRequestContext
     ) -> ModelRequestContext:
-        """@private"""
         return await self._with_any_model(super().before_model_request, ctx, request_context)
 
     async def prepare_model_request(
         self, ctx: RunContext[Any], request_context: ModelRequestContext
     ) -> ModelRequestContext:
-        """@private"""
         request = await self._with_any_model(super().prepare_model_request, ctx, request_context)
         root, model = ctx.root_capability, request.model
         relays = request.streaming and self._steps(ctx) is not None and not isinstance(model, Relayed)
@@ -332,7 +326,6 @@ class Durable(BaseDurabilityCapability[Any]):
         return await hook(ctx, request)
 
     def get_wrapper_model(self, model: Model) -> Model | None:
-        """@private"""
         requesting = _requesting.get()
         if requesting is None or requesting[0]._backend is not self._backend:
             return None
@@ -340,13 +333,12 @@ class Durable(BaseDurabilityCapability[Any]):
         return Tapped(requesting[1].request.model(model), requesting[1].host.run.stream, always=self._stream)
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
-        """@private"""
         if isinstance(node, ModelRequestNode) and (steps := self._steps(ctx)) is not None and _is_steered(steps):
             await steps.steer(ctx, "steer")
         return await super().before_node_run(ctx, node=cast("Any", node))
 
     async def after_node_run(self, ctx: RunContext[Any], *, node: Any, result: Any) -> Any:
-        """@private What was said while the final answer came is answered too, since the run would end with that."""
+        """What was said while the final answer came is answered too, since the run would end with that."""
         answered = isinstance(result, End) and not isinstance(cast("Any", result).data.output, DeferredToolRequests)
         if answered and isinstance(node, CallToolsNode) and (steps := self._steps(ctx)) is not None and steps.owns:
             await steps.steer(ctx, "steer", "follow_up")
@@ -355,7 +347,7 @@ class Durable(BaseDurabilityCapability[Any]):
     async def handle_deferred_tool_calls(
         self, ctx: RunContext[Any], *, requests: DeferredToolRequests
     ) -> DeferredToolResults | None:
-        """@private Ask a person for all that no other capability has settled."""
+        """Ask a person for all that no other capability has settled."""
         steps = self._steps(ctx)
         if steps is None or not (self._ask if self._ask is not None else not _caller_settles(ctx)):
             return None
@@ -368,11 +360,9 @@ class Durable(BaseDurabilityCapability[Any]):
         )
 
     def external_event_waiter(self) -> ExternalEventWaiter | None:
-        """@private"""
         return _Waiter()
 
     async def durable_sleep(self, seconds: float) -> None:
-        """@private"""
         await _running.get()[-1].steps.sleep(seconds)
 
 

@@ -118,7 +118,7 @@ class AgentSteps:
             # Unsafe, as what follows may be: so changed code cannot have it all done again under another prompt.
             digest = codec.digest([self.agent, given, calls.count(self.agent + given)])
             call = _step(calls.prefix + self.agent[:64], digest, WithRole(prompt, role))
-            return call._replace(replay="unsafe", reconcile=lambda *_: did_not_happen)
+            return call._replace(replay="unsafe", reconcile=_has_no_effect)
 
         name, _ = await self._perform(make)
         if not self.owns or name != _OWN:
@@ -301,6 +301,10 @@ def _cost_of(stored: dict[str, Any]) -> dict[str, object]:
     name = ":".join(filter(None, (reply.provider_name, reply.model_name)))
     name += RECORDED if (reply.metadata or {}).get("agentbook") == "recorded" else ""
     return {"usage": usage_of(reply), **({"name": name} if name else {})}
+
+
+async def _has_no_effect(*_: object) -> object:
+    return did_not_happen
 
 
 def _on_this_loop(function: Callable[..., Coroutine[Any, Any, object]]) -> Callable[..., Awaitable[object]]:
