@@ -494,7 +494,7 @@ def errors_stood_on(records: Sequence[Record]) -> Iterator[Violation]:
         match record:
             case StepError():
                 errors[record.seq] = newest[record.name] = record
-            case Resolution(outcome="failed") | TimerFired() | QuestionClosed():
+            case Resolution(outcome="failed" | "unknown") | TimerFired() | QuestionClosed():
                 errors[record.seq] = record
             case StepRuling(ruling="retried") if record.name in newest:
                 retried.add(newest[record.name].seq)

@@ -466,3 +466,13 @@ async def test_who_watches_the_run_reads_text_while_it_comes_also_after_a_cut_ca
                 pieces.append(event.text)
                 shop.talking.opened.set()
     assert pieces[0] == (await script)[:2] == "go"
+
+
+async def test_a_call_after_one_that_was_told_as_unknown_passes_the_audit(book):
+    async def broken():
+        raise OutcomeUnknown("the line broke")
+
+    shop = Shop("pay", "pay")
+    shop.paying = broken
+    await shop.agent.run("Pay.", capabilities=[Durable("r")])
+    assert book.get("r").check()
