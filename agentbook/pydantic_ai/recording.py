@@ -140,11 +140,11 @@ def _translated(message: theirs.ModelMessage) -> Iterator[models.Message]:
             case theirs.ToolReturnPart(outcome="success"):
                 output = codec.encode(as_json(part.content), "result")
                 yield models.ToolMessage(call_id=part.tool_call_id, name=part.tool_name, output=output)
-            case theirs.ToolReturnPart(tool_name=name) | theirs.RetryPromptPart(tool_name=str(name)):
-                kind = _RETRY if isinstance(part, theirs.RetryPromptPart) else "ToolFailed"
+            case theirs.ToolReturnPart():
+                kind = _RETRY if part.outcome == "retried" else "ToolFailed"
                 error = ErrorInfo(type=kind, message=str(as_json(part.content)))
-                yield models.ToolMessage(call_id=part.tool_call_id, name=name, error=error)
-            case theirs.UserPromptPart() | theirs.RetryPromptPart():
+                yield models.ToolMessage(call_id=part.tool_call_id, name=part.tool_name, error=error)
+            case theirs.UserPromptPart() | theirs.RetryFeedbackPart():
                 yield models.UserMessage(content=codec.encode(as_json(part.content), "prompt"))
             case _:
                 pass  # system prompts stand with the instructions
