@@ -24,7 +24,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows test portable notebooks notebooks-update docs e2e conformance-newest pictures crash programs bad-days chaos races leaks two-notebooks guards bench bench-quick bench-quick-ratios bench-peers demo lab
+.PHONY: setup lint types arrows test portable notebooks notebooks-update docs e2e conformance-newest pictures crash programs bad-days chaos races leaks two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab
 
 setup: $(INSTALLED)
 
@@ -120,6 +120,15 @@ leaks: setup
 
 two-notebooks: setup
 	cd tests && ../$(BIN)/python -m crash.two_notebooks $(ARGS)
+
+pydantic-ai-kills: setup
+	cd tests && ../$(BIN)/python -m crash.pydantic_ai_kills $(ARGS)
+
+# In a folder of their own, with the two libraries that these five need; ARGS are words of their names.
+pydantic-ai-examples: setup
+	$(BIN)/python -m pip install --quiet --upgrade --target build/examples logfire ag-ui-protocol
+	$(BIN)/python -m pip install --quiet --upgrade --target build/examples --no-deps pydantic-ai-examples==2.62.0
+	cd tests && PYTHONPATH=../build/examples ../$(BIN)/python -m crash.pydantic_ai_examples $(ARGS)
 
 # Takes each guard out of a copy of the package and runs the test that must miss it; ARGS are words of their names.
 guards: setup

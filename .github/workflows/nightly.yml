@@ -34,6 +34,7 @@ jobs:
           - make races CLUSTER=1
           - make programs
           - make leaks
+          - make pydantic-ai-kills pydantic-ai-examples
           - make guards
           - make e2e
           - make notebooks-update  # each is executed by nbconvert too

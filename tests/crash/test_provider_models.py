@@ -8,6 +8,8 @@ from datetime import datetime
 import pytest
 from agents import provided
 from agents.ledger import Ledger
+from agents.program import SLOW_TO_LOAD
+from crash import pydantic_ai_kills
 from processes import wait_until
 from providers.script import Answer, Call, Held, Refusal
 
@@ -30,7 +32,7 @@ def agentbook_settings(agentbook_settings):
 @pytest.fixture(scope="module", autouse=True)
 def _loaded():
     # Each victim would take seconds to load these.
-    fork_server.preload("agentbook.models.provider_client", "pydantic_ai.models.openai")
+    fork_server.preload("agentbook.models.provider_client", *SLOW_TO_LOAD)
     yield
     fork_server.preload()
 
@@ -140,3 +142,8 @@ def test_a_kill_between_two_parallel_tools_repeats_neither_them_nor_the_request(
     assert answer.startswith("order of ada / It is not known whether this call happened")
     assert server.replies() == [0, 1]
     assert [ledger.count(name) for name in ("search", "refund")] == [1, 1]
+
+
+@pytest.mark.parametrize("way", ["script", "worker"])
+def test_an_agent_of_pydantic_ai_that_is_killed_at_random_pays_nothing_twice(book, provider, tmp_path, way):
+    pydantic_ai_kills.storm(book, provider, tmp_path, kills=1, seed=0, ways=[way])
