@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import ast
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
+from processes import environment
+from providers.script import Answer, Call
 
 from agentbook import crashlab
 
@@ -62,3 +66,15 @@ def test_the_guides_agent_loop_goes_on_after_a_kill_and_reads_what_people_say(bo
     book.register(assistant)
     assert book.attach("r").wait(20) == "It may or may not have happened. Thanks."
     assert (tmp_path / "done").read_text().split() == ["model", "search", "model", "refund", "model", "model"]
+
+
+@pytest.mark.live
+def test_the_guides_agent_of_pydantic_ai_answers_in_a_script_a_web_service_and_a_book(settings, provider, tmp_path):
+    (tmp_path / "agents.py").write_text(in_the_guide("@support.tool_plain"))
+    client = "from starlette.testclient import TestClient\nprint(TestClient(app).post('/refunds/42').json())"
+    code = [in_the_guide("support.run_sync"), in_the_guide("Starlette"), client, in_the_guide("book.start(support")]
+    provider.say(Answer(calls=(Call("refund", {"order": 42}),)), lambda results: Answer(results[0]))
+    command = [sys.executable, "-c", "\n".join(code)]
+    printed = subprocess.check_output(command, cwd=tmp_path, env=environment(settings), text=True)
+    assert printed == "Order 42 is refunded.\n" * 3
+    assert provider.replies() == [0, 1, 0, 1]  # the service has the script's id
