@@ -10,12 +10,11 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 import cloudpickle
-from pydantic_ai import UserError
 from pydantic_ai.agent import AbstractAgent
-from pydantic_ai.models import Model, infer_model
+from pydantic_ai.models import Model
 
 from agentbook.book.starting import check_startable
-from agentbook.models.provider_client import own_key
+from agentbook.models.provider_client import maker_of
 
 
 def dumps(value: object) -> bytes:
@@ -33,8 +32,8 @@ class _Pickler(cloudpickle.Pickler):
                 return _variable, (obj.name,)
         if isinstance(obj, WeakValueDictionary):
             return WeakValueDictionary, (dict(obj),)
-        if isinstance(obj, Model) and _is_named_fully(obj):
-            return infer_model, (obj.model_id,)
+        if isinstance(obj, Model) and (make := maker_of(obj)) is not None:
+            return make, ()
         if isinstance(obj, AbstractAgent) and obj.name is None:
             obj.name = check_startable(obj).name  # as its first run would: the child has no variable to call it by
         return super().reducer_override(obj)
@@ -42,15 +41,3 @@ class _Pickler(cloudpickle.Pickler):
 
 def _variable(name: str, **default: object) -> ContextVar[object]:
     return ContextVar(name, **default)
-
-
-def _is_named_fully(model: Model) -> bool:
-    """Return True for a provider's model that its name makes again, with the same address, key and settings."""
-    if model.provider is None:
-        return False
-    try:
-        named = infer_model(model.model_id)
-    except (UserError, ValueError):
-        return False
-    ours, other = ((type(each), each.base_url, own_key(each), each.settings) for each in (model, named))
-    return ours == other

@@ -237,8 +237,8 @@ def _of_step(step: NamedStep, facts: Facts, undoable: Undoable) -> CallToUndo:
         ending = "returned"
     if any(ruling.ruling == "undone" and ruling.was == start.name for ruling in facts.rulings):
         return CallToUndo(step, "skip")
-    # Only an unsafe step has a marker.
-    safe = isinstance(start, StepValue)
+    # Only an unsafe step has a marker; and the one that records what an agent was asked, which does nothing.
+    safe = isinstance(start, StepValue) or (start.role is not None and start.role.kind in ("prompt", "internal"))
     return CallToUndo(step, _status(start.seq, safe, ending, undoable(start.name), facts.compensated))
 
 

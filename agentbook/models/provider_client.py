@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import re
-from collections.abc import AsyncGenerator, Generator, Mapping
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Callable, Generator, Mapping
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from contextvars import Context
+from functools import partial
 from typing import Any, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, finalize
 
 from pydantic_ai import direct
 from pydantic_ai import exceptions as told
@@ -191,6 +193,53 @@ def own_key(model: Model) -> dict[str, str]:
     client: object = getattr(model.provider, "client", None)
     key = getattr(client, "api_key", None)
     return {"API key": key} if isinstance(key, str) and len(key) >= SHORTEST else {}
+
+
+def maker_of(model: Model) -> Callable[[], Model] | None:
+    """Return what makes a model again, with connections of its own; None if that might be another model.
+
+    So it is where it was given an HTTP client, which may be a proxy or a mock, and where its key cannot be read.
+    """
+    provider = model.provider
+    if provider is None or not all(type(each).__module__.startswith("pydantic_ai.") for each in (model, provider)):
+        return None
+    # A provider keeps an HTTP client beside its library's only if it has made that itself.
+    made_client = any(hasattr(each, "event_hooks") for each in vars(provider).values())
+    given = {"api_key": getattr(provider.client, "api_key", None), "base_url": provider.base_url}
+    if not made_client or not given["api_key"]:
+        return None
+    taken = {name: given[name] for name in given.keys() & inspect.signature(type(provider)).parameters}
+    again = partial(cast(Any, type(model)), model.model_name, settings=model.settings, profile=model.profile)
+    make = partial(_with_provider, again, partial(type(provider), **taken))
+    try:
+        return make if _address(make()) == _address(model) else None
+    except (TypeError, UserError):  # it is made of other things, as a wrapper is
+        return None
+
+
+def _with_provider(model: Callable[..., Model], provider: Callable[[], object]) -> Model:
+    return model(provider=provider())
+
+
+def _address(model: Model) -> list[object]:
+    """Return where a model's requests go, and as whose."""
+    client: object = getattr(model.provider, "client", None)
+    sent: list[dict[str, object]] = [getattr(client, name, {}) for name in ("default_headers", "default_query")]
+    texts = [item for each in sent for item in each.items() if isinstance(item[1], str)]
+    return [model.model_id, model.base_url, getattr(client, "api_key", None), *texts]
+
+
+_twins: dict[tuple[int, asyncio.AbstractEventLoop], Connections | None] = {}
+
+
+def on_this_loop(model: Model) -> AbstractAsyncContextManager[Model]:
+    """Return a user's model with connections of the running loop, if it can have them: its own may be another's."""
+    key = id(model), asyncio.get_running_loop()
+    if key not in _twins:
+        make = maker_of(model)
+        _twins[key] = None if make is None else Connections(make())
+        finalize(model, _twins.pop, key)
+    return _twins[key] or nullcontext(model)
 
 
 class Connections:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import replace
 from typing import Any, cast
@@ -27,6 +27,9 @@ from pydantic_ai.models import Model, StreamedResponse
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
+
+from agentbook.durable.passes import UserLoop
+from agentbook.models.provider_client import on_this_loop
 
 Events = AsyncIterator[ModelResponseStreamEvent]
 
@@ -47,16 +50,22 @@ class Tapped(WrapperModel):
 
     async def request(self, *args: Any, **kwargs: Any) -> ModelResponse:
         if not (self._always and _can_stream(self.wrapped)):
-            return await self.wrapped.request(*args, **kwargs)
-        async with self.wrapped.request_stream(*args, **kwargs) as stream:
+            async with self._connected() as model:
+                return await model.request(*args, **kwargs)
+        async with self._connected() as model, model.request_stream(*args, **kwargs) as stream:
             async for _ in self._events(stream, None):
                 pass
         return stream.get()
 
     @asynccontextmanager
     async def request_stream(self, *args: Any, **kwargs: Any) -> AsyncGenerator[StreamedResponse]:
-        async with self.wrapped.request_stream(*args, **kwargs) as stream:
+        async with self._connected() as model, model.request_stream(*args, **kwargs) as stream:
             yield _proxy(stream, self._events(stream, _relay.get()), stream.get)
+
+    def _connected(self) -> AbstractAsyncContextManager[Model]:
+        """On a book's loop the model needs other connections than those that a notebook has opened with it."""
+        ours = isinstance(asyncio.get_running_loop(), UserLoop)
+        return on_this_loop(self.wrapped) if ours else nullcontext(self.wrapped)
 
     async def _events(self, stream: StreamedResponse, relay: _Relay | None) -> Events:
         async for event in stream:

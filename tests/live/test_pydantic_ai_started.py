@@ -9,9 +9,13 @@ import pytest
 from agents import support
 from agents.ledger import Ledger
 from agents.support import Answer, calling, careful, pay, payer
+from openai import AsyncOpenAI
 from processes import environment, python
+from providers import script
 from pydantic_ai import Agent, BinaryContent, ModelHTTPError, UsageLimits
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.openai import OpenAIChatModel
+from pydantic_ai.providers.openai import OpenAIProvider
 
 import agentbook
 from agentbook import (
@@ -30,6 +34,7 @@ from agentbook import (
 )
 from agentbook.book.starting import check_startable
 from agentbook.crashlab.pickling import dumps
+from agentbook.models.provider_client import maker_of
 from agentbook.testing import assert_replays
 from agentbook.worker.registry import startables_in
 
@@ -164,10 +169,14 @@ def test_an_agent_that_was_made_with_durable_is_recorded_once(new_book):
 
 
 def test_what_it_lacks_is_said_before_a_run_begins(new_book):
+    class Local(Answer):
+        pass
+
     book = new_book()
     for agent, more, told in [
         (support.personal, {}, "deps="),
         (Agent(), {}, "model="),
+        (Agent("test", output_type=Local), {}, "inside a function"),
         (payer, {"saga": True}, "run.saga"),
     ]:
         with pytest.raises(ConfigError, match=told):
@@ -198,9 +207,37 @@ def test_a_worker_serves_the_agents_of_a_module_that_can_run():
     assert (sorted(found), found["personal"]) == (["Careful-payer", "payer", "personal"], support.for_customers)
 
 
-def test_a_providers_model_goes_to_a_child_process_by_its_name(monkeypatch):
+def test_a_providers_model_goes_to_a_child_process(monkeypatch):
     monkeypatch.setenv("OPENAI_API_KEY", "sk-not-a-real-key")
     assert pickle.loads(dumps(Agent("openai:gpt-5", output_type=Answer))).model.model_name == "gpt-5"
+
+
+@pytest.mark.anyio
+async def test_an_agent_that_was_tried_on_the_callers_loop_can_be_started(new_book, provider):
+    provider.say(*[script.Answer("hello")] * 3)
+    async with Agent("openai-chat:some-local-model") as agent:
+        assert (await agent.run("go")).output == "hello"
+        assert await new_book().start(agent, "go") == "hello"
+        assert (await agent.run("go")).output == "hello"
+    assert len(provider.asked) == 3
+
+
+def test_a_model_is_made_again_only_if_nothing_of_it_is_lost():
+    given = {"base_url": "http://localhost:1/v1/", "api_key": "mine"}
+    again = maker_of(OpenAIChatModel("m", provider=OpenAIProvider(**given), settings={"seed": 1}))()
+    assert (again.base_url, again.client.api_key, again.settings) == (*given.values(), {"seed": 1})
+    assert maker_of(OpenAIChatModel("m", provider=OpenAIProvider(openai_client=AsyncOpenAI(**given)))) is None
+
+
+def test_a_saga_above_it_names_the_calls_that_it_cannot_undo(new_book):
+    @agentbook.tool(replay="unsafe")
+    def fail():
+        raise ValueError("no")
+
+    model = agentbook.ScriptedModel([agentbook.ToolCall("ask", {"input": "go"}), agentbook.ToolCall("fail", {})])
+    boss = agentbook.Agent("boss", model=model, tools=[sub_agent("ask", "Ask.", payer), fail])
+    with pytest.raises(agentbook.SagaAborted, match=r"not undone: payer/pay-1\.1$"):
+        new_book().start(boss, "go", saga=True).wait(30)
 
 
 def test_a_worker_takes_over_after_a_kill_and_makes_the_deps_anew(new_book, ledger):
