@@ -62,6 +62,10 @@ class AdapterCalls:
         """Close the questions that this task of a cell has given up: it goes on without their answers."""
         await self._run._waits.stand(*self._run._asker())
 
+    def has_given_up(self, id_: str) -> bool:
+        """True if a cell went on without the answer to a question, maybe before that was recorded."""
+        return self._run._waits._patience(id_) is not None
+
     async def inputs(self, name: str, *modes: str) -> list[InputPlaced]:
         """Return the inputs that a step reads: the recorded ones, and the queued ones of some modes."""
         turn = self._run._context.turn

@@ -224,7 +224,7 @@ class AgentSteps:
         if (answered := await self._run(step, WithRole(hand_out, _INTERNAL))) is not None:
             return cast("JsonValue", answered)
         late = ExternalEventError(f"nobody has answered {name!r} in time")
-        if in_cell and token in self._calls.facts.closed:
+        if in_cell and self._calls.has_given_up(token):
             raise late  # only a workflow's timers are replayed
         try:
             with self.host.waiting():

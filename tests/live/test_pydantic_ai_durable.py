@@ -335,7 +335,7 @@ async def test_a_workflow_whose_prompt_differs_in_a_replay_halts_and_does_not_pa
     with pytest.raises(RunHalted, match="shop"):
         await run
     run.renamed("shop", "shop")
-    assert (await run, shop.paid) == ("a, paid", [5])
+    assert (await run, shop.asked, shop.paid) == ("a, paid", [0, 1], [5])
 
 
 async def test_a_script_that_asked_for_an_approval_and_a_result_may_be_gone_when_they_come(book):
@@ -373,15 +373,15 @@ async def test_an_external_event_is_a_question_and_its_time_out_stands(book):
     shop, tokens = Shop("pay", tool={"durable": False}), []
 
     async def paying():
+        said = await wait_for_external_event("clerk", ask=tokens.append)
         with pytest.raises(ExternalEventError):
-            await wait_for_external_event("boss", ask=tokens.append, timeout=timedelta(seconds=0.05))
-        return await wait_for_external_event("deputy", ask=lambda token: (tokens.append(token), asked.set())[0])
+            await wait_for_external_event("boss", ask=tokens.append, timeout=timedelta(seconds=0.5))
+        return said
 
-    shop.paying, asked = paying, threading.Event()
+    shop.paying = paying
     script = asyncio.create_task(shop.run())
-    await asyncio.to_thread(asked.wait, 20)
-    assert [each.subject for each in await pending(book)] == tokens[1:]
-    book.get("order").answer(tokens[1], "yes")
+    assert [each.subject for each in await pending(book)] == tokens
+    book.get("order").answer(tokens[0], "yes")
     assert (await script, await shop.run(), len(tokens)) == ("go, yes", "go, yes", 2)
 
 
