@@ -553,6 +553,8 @@ class Transcript:
             given=None if intent is None else details(intent.input),
             gave=None if ended is None else _gave(ended),
         )
+        if entry.note == words.REPLAYED_NOT_RUN_AGAIN:
+            entry = replace(entry, state="interrupted", note=words.NOT_RUN_AGAIN)  # a replay does not end the doubt
         call = entry.who if intent is None else words.call(intent.name, intent.input)
         if ended is not None and ended.error is None and ended.interrupted is None:
             call += f" → {words.brief(_without_images(ended.output))}"

@@ -107,6 +107,7 @@ class RunFacts:
         cause: why it failed, was cancelled or is rolled back; empty if it did not, or nobody said.
         input: what it was started with, as it is stored.
         listens: its code can read messages, as an agent's does and a workflow's does not.
+        in_cell: a cell or a script drives it, so it does not pause for its questions.
         conversation: it waits for a follow-up after each answer.
         finished: it is completed; if it is a `conversation` too, a message takes it up again.
         finishes: it counts as finished after each answer.
@@ -127,6 +128,7 @@ class RunFacts:
     cause: str = ""
     input: JsonValue = None
     listens: bool = True
+    in_cell: bool = False
     conversation: bool = False
     finished: bool = False
     finishes: bool = False
@@ -157,6 +159,7 @@ def facts_of(
         cause=_cause(run),
         input=run.input,
         listens=run.what in ("agent", "handler"),
+        in_cell=run.driver == "cell",
         conversation=run.conversation,
         finished=run.finished,
         finishes=run.finishes,
@@ -207,6 +210,7 @@ class Index:
     Attributes:
         claims: the claim record of each claim id.
         intents: tool intents by their sequence.
+        keys: the sequence of the newest intent of each key.
         results: tool results by their sequence.
         markers: markers of unsafe steps by their sequence.
         names: what each tool's call or step is called, by the sequence of the record that started it.
@@ -218,6 +222,7 @@ class Index:
 
     claims: dict[str, Claim] = field(default_factory=dict[str, Claim])
     intents: dict[int, ToolIntent] = field(default_factory=dict[int, ToolIntent])
+    keys: dict[str, int] = field(default_factory=dict[str, int])
     results: dict[int, ToolResult] = field(default_factory=dict[int, ToolResult])
     markers: dict[int, StepAttempt] = field(default_factory=dict[int, StepAttempt])
     names: dict[int, str] = field(default_factory=dict[int, str])
@@ -237,6 +242,7 @@ class Index:
                 self._code = record.code
             case ToolIntent():
                 self.intents[record.seq] = record
+                self.keys[record.key] = record.seq
                 self.names[record.seq] = record.name
             case ToolResult():
                 self.results[record.seq] = record

@@ -76,7 +76,7 @@ class StepCalls:
         self._upto = 0
 
     def shown(self, record: Record) -> Record | None:
-        """Return a record as views show it, under its own sequence; None if it only keeps a library's books."""
+        """Return a record as views show it, under its own sequence; None if an `Agent` would have none."""
         is_new, self._upto = record.seq > self._upto, max(record.seq, self._upto)
         turn = self._turns.get(at := (record.step, record.iteration, record.attempt))
         turn = self._claims[record.claim] = turn or self._turns.setdefault(at, _Positions())
@@ -90,8 +90,6 @@ class StepCalls:
             first = start or record
             if isinstance(first, Resolution) or first.role is None:
                 return record
-            if isinstance(record, Resolution) and record.outcome == "unknown" and first not in self._open.values():
-                return None  # its error has said so
             turn.named, call, name = True, _call(record, first.role, start), first.name
         if not isinstance(call, _POSITIONED):
             return call
@@ -142,6 +140,8 @@ def _call(record: _OfStep, role: Role, start: _Start | None) -> Record | None:
                 position=0, name=role.name, input=record.input, key=step_key(record.run, record.step, record.name),
                 replay="safe" if isinstance(record, StepStarted) else record.replay, call_id=role.call_id,
             )  # fmt: skip
+        case "tool", StepError(outcome="unknown"):
+            return None  # the call stays open until a resolution ends it
         case "tool", StepValue() | StepError() if start is not None:
             ms = max(0.0, (datetime.fromisoformat(record.at) - datetime.fromisoformat(start.at)).total_seconds()) * 1000
             return ToolResult.model_validate({"position": 0, "intent": start.seq, "ms": ms, **_outcome(record, role)})
@@ -175,8 +175,6 @@ def _reply(value: JsonValue, role: Role) -> JsonValue:
 
 def _outcome(end: StepValue | StepError, role: Role) -> dict[str, object]:
     if isinstance(end, StepError):
-        if end.outcome == "unknown":
-            return {"interrupted": Interruption(cause=f"{end.error.type}: {end.error.message}")}
         return {"error": end.error}
     match cast("Any", end.value) if role.form == PYDANTIC_AI else None:
         case {"kind": "tool_return", "result": {"kind": "tool-return", "return_value": output}} | {"result": output}:

@@ -34,13 +34,13 @@ from pydantic import JsonValue
 from pydantic_core import from_json
 
 from agentbook.journal.fold import may_have_happened
-from agentbook.journal.records import Commit, InputPlaced, Record, ToolIntent, ToolResult
+from agentbook.journal.records import Commit, InputPlaced, Record, StepError, StepValue, ToolIntent, ToolResult
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
 from agentbook.views.run_facts import Index, RunFacts, StepFacts
 from agentbook.views.step_calls import StepCalls
-from agentbook.views.timeline_turns import TurnBlock
+from agentbook.views.timeline_turns import TurnBlock, waits_in_place
 from agentbook.views.timeline_types import Block, Chip, Outcome, outer_rows, to_json
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.words import Tone, plural, spans, vocabulary
@@ -143,8 +143,10 @@ class Growing:
 
     def add(self, record: Record) -> None:
         """One more record, which comes after all others."""
-        self._work.records += 1
+        self._work.count(record)
         if (shown := self._calls.shown(record)) is None:
+            if isinstance(record, StepError):
+                self._steps[record.step].add(record)  # its call has no result, but does not run any more
             return
         self._records.append(record := shown)
         self._work.add(record)
@@ -179,15 +181,25 @@ class _Work:
         failed: the tools that failed on the way to its newest answer.
         ms: how long holders worked on it, without its waits.
         records: how many it has written, shown or not.
+        requests: how many of its steps a model has answered: the number of rounds does not tell.
+        agents: whose steps those are, in order.
     """
 
     def __init__(self) -> None:
         self.tools: set[str] = set()
         self.failed: list[str] = []
         self.ms = 0.0
-        self.records = 0
+        self.records = self.requests = 0
+        self.agents: dict[str, None] = {}
         self._names: dict[int, str] = {}
         self._wrote: dict[str, datetime] = {}
+
+    def count(self, stored: Record) -> None:
+        self.records += 1
+        if isinstance(stored, StepValue) and stored.role is not None:
+            self.requests += stored.role.kind == "model"
+            if stored.role.agent:
+                self.agents[stored.role.agent] = None
 
     def add(self, record: Record) -> None:
         if record.at and record.kind != "resolution":
@@ -263,6 +275,7 @@ def _head(records: Sequence[Record], blocks: Sequence[Block], work: _Work, purge
     elif turns:
         details.append(plural(len({block.iteration for block in turns}), "round"))
     details += _attempts(status, facts)
+    details += [plural(work.requests, "model call")] if work.requests else []
     details += [plural(len(work.tools), "tool")] if work.tools else []
     details += [words.duration(work.ms)] if work.ms and status != "running" else []
     journaled = records or not any(step.unjournaled for step in facts.steps.values())
@@ -270,6 +283,9 @@ def _head(records: Sequence[Record], blocks: Sequence[Block], work: _Work, purge
     if facts.violations is not None:
         (details if facts.violations else journal).append(words.violations(facts.violations))
     said = words.status(status, (step.wait for step in facts.steps.values()))
+    if facts.in_cell and turns and turns[-1].outcome == "running" and waits_in_place(turns[-1].rows[-1].chips):
+        said = words.NEEDS_ANSWER
+    agent = ", ".join(work.agents) if facts.in_cell and work.agents else facts.agent
     check = None
     if said in (words.FINISHED, words.YOUR_TURN):
         found = (words.calls_to_check(may_have_happened(records)), words.tools_failed(work.failed))
@@ -278,11 +294,11 @@ def _head(records: Sequence[Record], blocks: Sequence[Block], work: _Work, purge
         check = words.calls_to_check(may_have_happened(records))
     left = _left(status, turns, facts)
     since = None
-    if status == "running" and turns and not left:
+    if status == "running" and turns and not left and said != words.NEEDS_ANSWER:
         since = min((chip.since for chip in _running(turns[-1]) if chip.since), default=records[-1].at) or None
     return Head(
         run=visible(run, 600),
-        agent=None if facts.agent is None else visible(facts.agent),
+        agent=None if agent is None else visible(agent),
         status=status,
         headline=_headline(status, said, turns, facts),
         detail=" · ".join(details),

@@ -14,7 +14,7 @@ from typing import Literal, TypeVar
 from pydantic import JsonValue
 from pydantic_core import to_json
 
-from agentbook.ids import root_of
+from agentbook.ids import root_of, step_key
 from agentbook.journal.error_places import place_in_user_code
 from agentbook.journal.records import (
     Answer,
@@ -69,6 +69,7 @@ class Visit:
         first: its replay cursor stands here, and nothing ran on this row before.
         in_place: its code has waited, and went on where it stood: nothing was replayed, or begun again.
         claimed: when it took over.
+        in_cell: it waits for answers without a pause.
     """
 
     slot: Slot
@@ -86,6 +87,7 @@ class Visit:
     first: bool
     in_place: bool
     claimed: str
+    in_cell: bool
 
     def handed_out(self, replayed: Chip) -> Chip | None:
         """What others recorded, as this holder met it: replayed, or not reached yet."""
@@ -232,6 +234,8 @@ def _slot_id(record: Record, found: Index, of_record: dict[int, Slot]) -> SlotId
             return of_record.get(record.intent)
         case InputPlaced():
             return "input", record.request_id
+        case StepError() if intent_at := found.keys.get(step_key(record.run, record.step, record.name)):
+            return of_record.get(intent_at)
         case StepAttempt() | StepValue() | StepError():
             return "step", record.name
         case Timer():
@@ -351,6 +355,8 @@ def _own_tool(visit: Visit) -> Chip:
         case Resolution():
             state: State = "error" if newest.outcome == "failed" else "recorded"
             return _tool(visit, state, words.resolved(newest, "says"), newest.seq)
+        case StepError():
+            return _tool(visit, "unknown", words.step_failed(newest.error, newest.outcome), newest.seq)
         case ToolResult():
             state, note = _ended(visit, newest)
             timed = state in ("ran", "reran", "error")
@@ -509,6 +515,9 @@ def _step(visit: Visit, state: State, note: str, record: Record) -> Chip:
 
 def fact_chip(visit: Visit) -> Chip | None:
     """The chip of a fact of the run; None where the holder never came to."""
+    if visit.in_cell and visit.live and isinstance(asks := visit.slot.records[-1], Question):
+        name, command = _quoted(asks.prompt), _how_to_answer(asks)
+        return Chip(visit.column, "question", name, None, "waiting", words.NEEDS_ANSWER, asks.seq, command=command)
     if not visit.own:
         described = _fact(visit, visit.before[-1]) if visit.before else None
         if described is None:

@@ -160,6 +160,8 @@ def _attempt(attempt: int, step: StepFacts | None) -> str:
 def _row(
     lane: Lane, above: Lane | None, chips: tuple[Chip, ...], columns: Sequence[Column], found: Index, facts: RunFacts
 ) -> Row:
+    if facts.in_cell and lane.state == "live" and waits_in_place(chips):
+        chips = tuple(chip for chip in chips if chip.seq is not None)
     first = next((at for at, chip in enumerate(chips) if _made_here(chip, lane)), len(chips))
     begins = ""
     if any(chip.state == "replayed" for chip in chips[:first]) and first < len(chips):
@@ -175,6 +177,11 @@ def _row(
         mark=mark(lane, chips, found, facts),
         fence=fence(lane, above, found),
     )
+
+
+def waits_in_place(chips: Sequence[Chip]) -> bool:
+    """True if a holder at work has an open question, and no recorded call under way."""
+    return {chip.state for chip in chips if chip.seq is not None} & {"waiting", "running"} == {"waiting"}
 
 
 def _made_here(chip: Chip, lane: Lane) -> bool:
@@ -229,7 +236,7 @@ def _row_chips(
             visit = Visit(
                 slot=slot, column=column, found=found, own=own, before=before, reached=reached, live=live,
                 halted=halted, asleep=asleep, over=over, cursor=here, call=call, first=first, in_place=in_place,
-                claimed=lane.records[0].at,
+                claimed=lane.records[0].at, in_cell=facts.in_cell,
             )  # fmt: skip
             made = slot.chips[lane.claim] = made_of, _chip(visit)
         if (chip := made[1]) is not None:

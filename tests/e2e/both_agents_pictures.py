@@ -73,7 +73,7 @@ def test_each_view_of_both_kinds_of_agent(open_cells, browser):
             if not cell.startswith(("%chat", "%timeline")):
                 page.run_cell(cell)
                 page.await_all()
-            picture = page.cell(cell).locator(".jp-OutputArea-output").last.screenshot()
+            picture = page.cell(cell).locator(".jp-OutputArea-output:visible").last.screenshot()
             pictures.append(f'<img width="680" src="data:image/png;base64,{b64encode(picture).decode()}">')
         sheet.set_content(f"<style>img{{vertical-align:top;margin:4px}}</style>{''.join(pictures)}")
         sheet.screenshot(path=Path(os.environ["AGENTBOOK_SHOTS"], f"both-{name}.png"), full_page=True)

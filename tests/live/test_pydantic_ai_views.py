@@ -1,14 +1,16 @@
 """The run of a Pydantic AI agent is shown as that of an `Agent` which does the same."""
 
+import asyncio
 from decimal import Decimal
 
 import pydantic_ai
 import pytest
+from processes import wait_until
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.usage import RequestUsage
 
-from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ScriptedModel, tool
+from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ResumeHalt, ScriptedModel, tool
 from agentbook.models import ToolRequest
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -56,7 +58,7 @@ async def shown(run):
             for each in run.chat.entries
         ],
         "timeline": [(chip.kind, chip.call, chip.result, chip.declared, chip.state) for chip in chips],
-        "to check": run.timeline.head.check,
+        "head": (run.timeline.head.agent, run.timeline.head.check),
         "costs": (run.costs().total, len(run.costs().by_turn), run.result().usage),
         "graph": [node.lines for node in run.graph().nodes if node.kind not in ("start", "input")],
         "stream": [
@@ -71,7 +73,30 @@ async def test_each_view_says_the_same_of_both_kinds_of_agent(book):
     await theirs().run("Refund it.", capabilities=[Durable("alone", book=book)])
     async with book.run("joined") as run:
         await run.complete((await theirs().run("Refund it.", capabilities=[Durable()])).output)
+    await book.start(theirs(), "Refund it.", run_id="started")
     expected = await shown(book.get("ours"))
-    for run_id in ("alone", "joined"):
+    for run_id in ("alone", "joined", "started"):
         for view, found in (await shown(book.get(run_id))).items():
             assert found == expected[view], f"{view} of {run_id}"
+
+
+async def test_a_call_that_halts_a_block_is_shown_with_its_input_and_not_as_running(book):
+    async with book.run("r"):
+        with pytest.raises(ResumeHalt) as halt:
+            await theirs().run("Refund it.", capabilities=[Durable(on_unknown="halt")])
+        assert halt.value.input == {"order": 42}
+        last = book.get("r").chat.entries[-1]
+        assert (last.call, last.state) == ("refund(42)", "unknown")
+
+
+async def test_an_agent_in_a_cell_can_be_steered_from_its_chat_and_says_when_it_needs_an_answer(book):
+    async with book.run("r") as run:
+        await theirs().run("Refund it.", capabilities=[Durable()])
+        handle = book.get("r")
+        assert handle.chat.box.mode == "steer"
+        asking = asyncio.create_task(run.ask("sure", "Sure?"))
+        await asyncio.to_thread(wait_until, lambda: handle.journal()[-1].kind == "question")
+        timeline = handle.timeline
+        handle.answer("sure", "yes")
+        await asking
+    assert timeline.head.headline == timeline.blocks[0].rows[0].chips[-1].note == "needs your answer"
