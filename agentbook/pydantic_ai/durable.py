@@ -234,7 +234,7 @@ class Durable(BaseDurabilityCapability[Any]):
         async with self._entered() as steps:
             for name, secret in keys().items():
                 steps.host.calls.redactor.add(secret, name)
-            await steps.begin(ctx)
+            await steps.begin(ctx, delegated=bool(outer) and not steps.owns)
             _running.set((*outer, _Running(self, ctx.run_id, steps)))
             try:
                 self._register(ctx, cast("Model", ctx.model))

@@ -96,8 +96,11 @@ class AgentSteps:
         """The run's id, and after a ``~`` which ``agent.run`` of it this is."""
         return f"{self.host.run.id}~{self._scope}".rstrip("~/")
 
-    async def begin(self, ctx: RunContext[Any]) -> None:
+    async def begin(self, ctx: RunContext[Any], *, delegated: bool) -> None:
         """Find out which recorded ``agent.run`` this is, by its prompt and history, or record it as a new one.
+
+        Args:
+            delegated: whether a tool of another agent in the same run asks.
 
         Raises:
             RunConflict: its run was begun for another one.
@@ -105,7 +108,7 @@ class AgentSteps:
         """
         calls, given, value = self._calls, input_digest(ctx), _prompt_of(ctx)
         # A tool's prompt is nothing that a person has said, and the run of an agent shows its own inputs.
-        shown = value and not (calls.prefix or calls.is_agents_run)
+        shown = value and not (delegated or calls.prefix or calls.is_agents_run)
         role = Role(kind="prompt" if shown else "internal", agent=self.agent)
 
         async def prompt() -> object:

@@ -318,6 +318,8 @@ def _without_images(value: JsonValue) -> JsonValue:
     match value:
         case {"$type": "pydantic", "class": "agentbook.models.messages:Image", "fields": {"url": str() as url}}:
             return "(image)" if url.startswith("data:") else f"(image {url})"
+        case {"kind": "binary", "media_type": str() as media_type, "data": str()}:
+            return f"({media_type})"
         case list():
             return [_without_images(item) for item in value]
         case dict():
@@ -374,7 +376,7 @@ class Transcript:
 
     def add(self, record: Record) -> None:
         """One more record, which comes after all others; or an earlier one again, now with its large values."""
-        if isinstance(record, StepValue) and record.role is not None and record.role.agent:
+        if isinstance(record, StepAttempt | StepValue) and record.role is not None and record.role.agent:
             insort(self._speakers, (record.seq, visible(record.role.agent)))
         if (shown := self._calls.shown(record)) is None:
             return
@@ -476,6 +478,8 @@ class Transcript:
                 is_input = self._input is not None and self._input[0] == record.content
                 return None if is_input else self._entry(record, "person", YOU, written(record.content))
             case InputPlaced():
+                if record.mode == "follow_up":
+                    self._says(record, "")  # its answer is shown even if it is the same as the last one
                 who = YOU if record.by is None else visible(record.by, 60)
                 read = words.input_note(record.mode, "placed", record.iteration, record.position)
                 read = read if record.before is None else words.READ
@@ -584,7 +588,7 @@ class Transcript:
         if record.action == "fail":
             over = record.retriable is False or self._status in ("failed", "cancelled", "aborted")
             return self._note(record, "error", words.turn_failed(record, may_be_retried=not over))
-        if record.action != "complete" or record.output is None:
+        if record.output is None:
             return None
         return self._answered(record, record.output)
 

@@ -351,7 +351,7 @@ def paused(pause: Pause, unknown: Sequence[str]) -> str:
         case "requested":
             return "paused as asked"
         case "left":
-            return "left: its book was closed"
+            return "left by its cell or script"
 
 
 def sleeps_until(instant_or_never: str | None) -> str:

@@ -8,6 +8,7 @@ import pytest
 from processes import wait_until
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
+from pydantic_ai.models.test import TestModel
 from pydantic_ai.usage import RequestUsage
 
 from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ResumeHalt, ScriptedModel, tool
@@ -100,3 +101,11 @@ async def test_an_agent_in_a_cell_can_be_steered_from_its_chat_and_says_when_it_
         handle.answer("sure", "yes")
         await asking
     assert timeline.head.headline == timeline.blocks[0].rows[0].chips[-1].note == "needs your answer"
+
+
+def test_a_conversation_shows_each_message_and_each_typed_answer_once(book):
+    run = book.start(pydantic_ai.Agent(TestModel(), name="counter", output_type=int), "one", conversation=True)
+    run.wait(20)
+    run.follow_up("two")
+    run.wait(20)
+    assert [each.text for each in run.chat.entries] == ["one", "0", "two", "0"]
