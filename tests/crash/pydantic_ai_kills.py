@@ -63,6 +63,9 @@ class Trial:
     def paid(self) -> list[int]:
         return [int(line) for line in self.ledger.read_text().split()]
 
+    def events(self) -> int:
+        return len(self.server.asked) + len(self.paid())
+
     def held(self) -> set[int]:
         journal = " ".join(record.model_dump_json() for record in self.book.get(self.id).journal())
         marks = set(re.findall(r"reply-(\d+)-(\w{8})", journal))
@@ -71,14 +74,17 @@ class Trial:
 
     def kill(self, chance: random.Random) -> bool:
         """Begin a process and kill it: mostly at new work, else while it replays. Return whether work is left."""
-        before, begun = (len(self.server.asked), self.paid()), time.monotonic()
+        before, begun = self.events(), time.monotonic()
         with self.process() as child:
             if self.kills and chance.random() < 0.2:
                 time.sleep(chance.uniform(0.5, 1) * self.start_up)
             else:
-                wait_until(lambda: (len(self.server.asked), self.paid()) != before or child.poll() is not None)
+                wait_until(lambda: self.events() > before or child.poll() is not None)
                 self.start_up = time.monotonic() - begun
-                time.sleep(chance.uniform(0, 0.2))
+                # By events: by time alone, most kills would hit the first request of a process, which is slow.
+                due = before + chance.randint(1, 7)
+                wait_until(lambda: self.events() >= due or ROUNDS in self.server.replies() or child.poll() is not None)
+                time.sleep(chance.uniform(0, 0.03))
         if child.returncode == 0:
             return False
         assert child.returncode == -9
