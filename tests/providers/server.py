@@ -100,7 +100,10 @@ class ModelServer:
         self._http.server_close()
 
     def _answer(self, http: BaseHTTPRequestHandler) -> None:
-        wire, body = read(http.path, json.loads(http.rfile.read(int(http.headers["Content-Length"]))))
+        size = int(http.headers["Content-Length"])
+        if len(sent := http.rfile.read(size)) < size:
+            raise ConnectionResetError("the client was killed while it sent its request")
+        wire, body = read(http.path, json.loads(sent))
         given = map(http.headers.get, ("Authorization", "x-api-key", "x-goog-api-key"))
         key = next(filter(None, given), "").removeprefix("Bearer ")
         try:
