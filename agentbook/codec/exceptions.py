@@ -93,7 +93,7 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
     args = cast("list[object]", decode(stored["args"]))
     builtin = cast(Any, next(each for each in cls.__mro__ if each.__module__ == "builtins"))
     # The class of an extension module may have fields of its own, which only its `__new__` makes.
-    new = next(each.__new__ for each in cast(Any, cls).__mro__ if inspect.isbuiltin(each.__dict__.get("__new__")))
+    new = next(filter(inspect.isbuiltin, (vars(each).get("__new__") for each in cls.__mro__)))
     error = cast("BaseException", new(cls, *args))
     builtin.__init__(error, *args)
     for name, value in cast("dict[str, object]", decode(stored["state"])).items():
