@@ -124,7 +124,9 @@ class PydanticAgent(WrappedAgent):
     @property
     def replays(self) -> dict[str, Replay]:
         said = {tool.name: (tool.metadata or {}).get("agentbook", {}) for tool in _tools(self.agent.toolsets)}
-        return {name: each.get("replay", self._policy["replay"]) for name, each in said.items()}
+        own = Durable.from_agent(self.agent)
+        default = self._policy["replay"] if own is None else own._policy.replay  # pyright: ignore[reportPrivateUsage]
+        return {name: each.get("replay", default) for name, each in said.items()}
 
     @property
     def made_of(self) -> list[object]:

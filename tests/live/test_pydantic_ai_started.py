@@ -166,6 +166,7 @@ def test_an_agent_that_was_made_with_durable_is_recorded_once(new_book):
     assert [run.wait(30) for run in runs] == ["go | paid"] * 2
     assert len(runs[0].journal()) == len(runs[1].journal())
     assert [sum(record.kind == "step.started" for record in run.journal()) for run in runs] == [0, 1]
+    assert [PydanticAgent(each).replays for each in made] == [{"pay": "unsafe"}, {"pay": "safe"}]
 
 
 def test_what_it_lacks_is_said_before_a_run_begins(new_book):
