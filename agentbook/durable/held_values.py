@@ -50,7 +50,7 @@ def held_by(function: Callable[..., object], *, in_cell: bool) -> tuple[dict[str
         function = cast("Callable[..., object]", function.func)
     for name, value in _variables(function, in_cell).items():
         if name == "self" or "<" in function.__qualname__:
-            firm.update(_firm(name, value, _assigned_by(function)))
+            firm.update(firm_parts(name, value, _assigned_by(function)))
         if name not in firm:
             loose.append(value)
     return firm, loose
@@ -112,7 +112,9 @@ def _variables(function: Callable[..., object], in_cell: bool) -> dict[str, obje
     return {name: value for name, value in found.items() if name not in rebound}
 
 
-def _firm(name: str, value: object, assigned: frozenset[str], depth: int = _DEPTH) -> Iterator[tuple[str, object]]:
+def firm_parts(
+    name: str, value: object, assigned: frozenset[str] = frozenset(), depth: int = _DEPTH
+) -> Iterator[tuple[str, object]]:
     """Give a value if it is firm; of a dataclass or a pydantic model, its firm fields.
 
     Not those that a factory may have made, such as a new id, nor those that have their default: so a field that may be
@@ -133,7 +135,7 @@ def _firm(name: str, value: object, assigned: frozenset[str], depth: int = _DEPT
         held = getattr(value, field, default)
         is_default = type(held) is type(default) and (held == default) is True
         if depth and field not in assigned and not is_default:
-            yield from _firm(f"{name}.{field}", held, assigned, depth - 1)
+            yield from firm_parts(f"{name}.{field}", held, assigned, depth - 1)
 
 
 def _assigned_by(function: object) -> frozenset[str]:

@@ -13,6 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple, cast, get_args
 
+from pydantic import TypeAdapter
 from pydantic_ai import (
     CallToolsNode,
     DeferredToolRequests,
@@ -26,6 +27,7 @@ from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, Com
 from pydantic_ai.durable_exec import (
     JSON_CODEC,
     BaseDurabilityCapability,
+    CallToolResult,
     CapabilityOperationParams,
     DurabilityEngineSpec,
     DurableOperation,
@@ -40,6 +42,7 @@ from pydantic_ai.durable_exec import (
     replay_scope,
 )
 from pydantic_ai.models import Model, ModelRequestContext
+from pydantic_ai.output import OutputContext
 from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
 from pydantic_graph import End
 
@@ -82,6 +85,20 @@ _requesting: ContextVar[tuple[Durable, AgentSteps] | None] = ContextVar("request
 _opening = threading.Lock()
 
 
+class _Codec:
+    """The library's JSON, but a tool's result has its aliases: so the model reads it where nothing is recorded."""
+
+    _results: TypeAdapter[Any] = TypeAdapter(CallToolResult)
+
+    def dump(self, tp: Any, value: Any) -> Any:
+        if tp is CallToolResult:
+            return self._results.dump_python(value, mode="json", by_alias=True)
+        return JSON_CODEC.dump(tp, value)
+
+    def load(self, tp: Any, payload: Any) -> Any:
+        return JSON_CODEC.load(tp, payload)
+
+
 class Durable(BaseDurabilityCapability[Any]):
     """Makes an agent of Pydantic AI durable: run it again after a crash, and nothing that has finished is repeated.
 
@@ -100,10 +117,12 @@ class Durable(BaseDurabilityCapability[Any]):
             ``agent.run``.
         stream: have the model stream for those who watch the run, also where the agent does not ask for a stream.
         name: the agent's name in the journal; by default its own.
+        check_deps: whether, as part of a larger run, it refuses what was recorded for the same prompt with other deps.
 
     Raises:
         ConfigError: an argument cannot be used.
-        RunConflict: from ``agent.run``: the id was used with another prompt or message history.
+        RunConflict: from ``agent.run``: the id was used with another prompt or message history, the prompt with
+            other deps, or a tool that was called is gone.
         RunCancelledError: from ``agent.run``: the run of this id was cancelled meanwhile.
         ResumeHalt: from ``agent.run``, outside of workflows: a person must say how a call ended.
 
@@ -115,7 +134,7 @@ class Durable(BaseDurabilityCapability[Any]):
         engine_name="agentbook",
         durable_unit_noun="step",
         durable_container_noun="run",
-        codec=JSON_CODEC,
+        codec=_Codec(),
         serialization_failure=lambda error: ResultNotStorable(f"what it returned cannot be stored: {error}"),
     )
 
@@ -129,10 +148,11 @@ class Durable(BaseDurabilityCapability[Any]):
         ask: bool | None = None,
         stream: bool = False,
         name: str | None = None,
+        check_deps: bool = True,
     ) -> None:
         super().__init__(name=name)
         self._run_id = None if run_id is None else check_run_id(run_id)
-        self._book, self._ask, self._stream = book, ask, stream
+        self._book, self._ask, self._stream, self._check_deps = book, ask, stream, check_deps
         self._policy = ToolPolicy(replay, on_unknown)
         self._backend = _Backend(self._execute, self._policy)
 
@@ -152,9 +172,8 @@ class Durable(BaseDurabilityCapability[Any]):
         new = copy.copy(self)
         super(Durable, new).__init__(name=self.name or agent.name or "agent")
         new._backend = _Backend(new._execute, new._policy)
-        return CombinedCapability(
-            [_Outermost(new._around_run), super(Durable, new).for_agent(_WithToolsets(agent, []))]
-        )
+        bound = super(Durable, new).for_agent(_WithToolsets(agent, []))
+        return CombinedCapability([_Outermost(new._around_run, _durable_in(bound)._with_added), bound])
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
         """Wrap toolsets as each run has them: the base class passes over those that come later."""
@@ -169,11 +188,22 @@ class Durable(BaseDurabilityCapability[Any]):
 
         return toolset.visit_and_replace(durable) if self.in_durable_context else None
 
+    def _with_added(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
+        """Wrap the functions that other capabilities have put around the toolsets; not the library's own."""
+        numbers = itertools.count(1)
+
+        def durable(leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
+            tools = leaf.tools.values() if isinstance(leaf, FunctionToolset) else ()
+            if all(str(each.function.__module__).startswith("pydantic_ai.") for each in tools):
+                return leaf
+            id_ = f"{_FUNCTIONS}-added-{next(numbers)}"
+            return self._wrapped(DynamicToolset(lambda _: leaf, per_run_step=False, id=id_))
+
+        return toolset.visit_and_replace(durable) if self.in_durable_context else None
+
     def _wrapped(self, leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
         assert self.agent is not None, "it is bound"
-        bound: list[AbstractCapability[Any]] = []
-        super().for_agent(_WithToolsets(self.agent, [leaf])).apply(bound.append)
-        own = next(each for each in bound if isinstance(each, Durable))
+        own = _durable_in(super().for_agent(_WithToolsets(self.agent, [leaf])))
         return super(Durable, own).get_wrapper_toolset(leaf) or leaf
 
     def get_durable_operation_backend(self) -> DurableOperationBackend[Any]:
@@ -235,6 +265,8 @@ class Durable(BaseDurabilityCapability[Any]):
             for name, secret in keys().items():
                 steps.host.calls.redactor.add(secret, name)
             await steps.begin(ctx, delegated=bool(outer) and not steps.owns)
+            if self._check_deps and not (steps.owns or steps.host.calls.is_agents_run):
+                await steps.check_deps(ctx.deps)
             _running.set((*outer, _Running(self, ctx.run_id, steps)))
             try:
                 self._register(ctx, cast("Model", ctx.model))
@@ -332,6 +364,15 @@ class Durable(BaseDurabilityCapability[Any]):
         assert requesting[1].request is not None, "this is its step"
         return Tapped(requesting[1].request.model(model), requesting[1].host.run.stream, always=self._stream)
 
+    async def wrap_output_process(
+        self, ctx: RunContext[Any], *, output_context: OutputContext, output: Any, handler: Any
+    ) -> Any:
+        """An output function may have effects, as a tool may."""
+        if not output_context.has_function or ctx.partial_output or (steps := self._steps(ctx)) is None:
+            return await handler(output)
+        function = output_context.function_name or "output"
+        return await steps.output(ctx, function, output, self._policy, lambda: handler(output))
+
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         if isinstance(node, ModelRequestNode) and (steps := self._steps(ctx)) is not None and _is_steered(steps):
             await steps.steer(ctx, "steer")
@@ -371,6 +412,10 @@ class _Outermost(AbstractCapability[Any]):
     """Holds the run around what all other capabilities do. `Durable` itself must be the innermost."""
 
     around: Callable[[RunContext[Any], Any], Awaitable[AgentRunResult[Any]]]
+    with_added: Callable[[AbstractToolset[Any]], AbstractToolset[Any] | None]
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
+        return self.with_added(toolset)
 
     def get_ordering(self) -> CapabilityOrdering:
         return CapabilityOrdering(position="outermost")
@@ -384,6 +429,12 @@ class _Waiter(ExternalEventWaiter):
 
     async def wait(self, name: str, **how: Any) -> Any:
         return await _running.get()[-1].steps.wait(name, **how)
+
+
+def _durable_in(capability: AbstractCapability[Any]) -> Durable:
+    parts: list[AbstractCapability[Any]] = []
+    capability.apply(parts.append)
+    return next(each for each in parts if isinstance(each, Durable))
 
 
 def _default_book() -> Book:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import warnings
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextvars import ContextVar
@@ -12,10 +13,18 @@ from datetime import timedelta
 from typing import TYPE_CHECKING, Any, cast, get_args
 
 import anyio
-from pydantic import JsonValue
-from pydantic_ai import RunContext, ToolDenied, UserError
+from pydantic import JsonValue, ValidationError
+from pydantic_ai import ModelRetry, RunContext, ToolDenied, UserError
 from pydantic_ai.durable_exec import ExternalEventError, durable_unit_scope, record_durable_unit
-from pydantic_ai.messages import ModelMessagesTypeAdapter, ModelResponse, TextPart, ToolCallPart, UserPromptPart
+from pydantic_ai.exceptions import ToolRetryError
+from pydantic_ai.messages import (
+    ModelMessagesTypeAdapter,
+    ModelResponse,
+    TextPart,
+    ToolCallPart,
+    ToolReturnPart,
+    UserPromptPart,
+)
 from pydantic_core import to_jsonable_python
 
 from agentbook import codec
@@ -23,6 +32,7 @@ from agentbook.book.cells import CellRun, Host
 from agentbook.durable.call_types import did_not_happen
 from agentbook.durable.functions import Reconcile, StepCall
 from agentbook.durable.functions import call as call_function
+from agentbook.durable.held_values import has_stored_form
 from agentbook.durable.step_roles import WithRole
 from agentbook.errors import ConfigError, RunConflict, ToolError
 from agentbook.journal.records import OnUnknown, Replay, Resolution, Role
@@ -31,6 +41,8 @@ from agentbook.journal.tool_results import denial_text
 from agentbook.models.messages import PYDANTIC_AI
 from agentbook.models.model import RECORDED
 from agentbook.models.provider_messages import UNKNOWN_CALL, content_of
+from agentbook.notices import AgentbookWarning
+from agentbook.pydantic_ai.deps import deps_digest, deps_outline
 from agentbook.usage import usage_of
 
 if TYPE_CHECKING:
@@ -45,6 +57,9 @@ _INTERNAL = Role(kind="internal")
 
 _TIMED_OUT = re.compile(r"Timed out after [\d.]+ seconds")
 """How Pydantic AI asks a model to repeat a call that the tool's `timeout` has cut, though it may have happened."""
+
+_CALL = re.compile(r"[^/]+-(?P<round>\d+)\.\d+")
+"""The name of a tool call's step."""
 
 tool_key: ContextVar[str | None] = ContextVar("tool_key", default=None)
 """The idempotency key of the tool call whose function runs."""
@@ -88,6 +103,7 @@ class AgentSteps:
         self._scope = host.calls.prefix
         self._under_way: dict[asyncio.Task[Any], asyncio.Event] = {}
         self._over = False
+        self._outputs: dict[str, Any] = {}
         self._names: Counter[str] = Counter()
         self._answered_round = self._answered_seq = self._steered_round = 0
 
@@ -143,8 +159,30 @@ class AgentSteps:
                 "same ones. For a new message, also in the same conversation, use a new id: Durable(NEW_ID)"
             )
 
+    async def check_deps(self, deps: object) -> None:
+        """Refuse what was recorded for other deps. To ask anew would repeat its effects, if only a token differs."""
+        if (given := deps_digest(deps)) and given != await self.other("deps", None, lambda: asyncio.sleep(0, given)):
+            raise RunConflict(
+                f"in run {self.host.run.id}, agent {self.agent} was given this prompt with other deps. If it is other "
+                f'work, give each a name of its own: Durable(name=f"{self.agent}-{{customer}}"). If it is the same '
+                "work, and only something like a token or a time differs, say Durable(check_deps=False)"
+            )
+
+    def _refuse_passed_over(self, round_: int) -> None:
+        """Refuse to go on from a replay that has left out an unsafe call: the model would ask for it again."""
+        for name, step in list(self._calls.facts.steps.items()):
+            call = _CALL.fullmatch(name, len(self._scope)) if name.startswith(self._scope) else None
+            if call and step.marker and not step.error and int(call["round"]) < round_ and not self._names[call[0]]:
+                raise RunConflict(
+                    f"run {self.host.run.id} has made the call {name}, but now the agent lacks that tool or refuses "
+                    "its arguments, so the model might have it done again. Offer the tool as before. If that depends "
+                    "on what another tool has changed in deps, pass deps with that change"
+                )
+
     async def model(self, ctx: RunContext[Any], body: Body) -> object:
         """Return the recorded reply of this round, or ask the model."""
+        if 0 < self._answered_round == ctx.run_step - 1:
+            self._refuse_passed_over(ctx.run_step)
         role = Role(kind="model", name=ctx.model.model_id, agent=self.agent, form=PYDANTIC_AI)
         return await self._run(self._name(f"model-{ctx.run_step}"), WithRole(body, role, read=_cost_of))
 
@@ -157,14 +195,50 @@ class AgentSteps:
 
     async def tool(self, ctx: RunContext[Any], tool: str, args: object, policy: ToolPolicy, body: Body) -> object:
         """Return the recorded result of a tool call, or run it; in the stored form of a `CallToolResult`."""
-        name, given = self._name(_call_name(ctx, tool, ctx.tool_call_id)), as_json(args)
+        return await self._call(self._name(_call_name(ctx, tool, ctx.tool_call_id)), ctx, tool, args, policy, body)
+
+    async def output(self, ctx: RunContext[Any], function: str, args: object, policy: ToolPolicy, body: Body) -> object:
+        """Return the recorded value of an output function, or run it as a tool is run."""
+        # Not by its position: a stream's reply is not yet among the messages.
+        name = f"{self._scope}output-{ctx.run_step}-{codec.digest(ctx.tool_call_id)[:8]}"
 
         async def call() -> object:
+            try:
+                value = self._outputs[name] = await body()
+            except (ModelRetry, ToolRetryError, ValidationError) as error:
+                return {"kind": "model_retry", "message": str(error)}
+            if not has_stored_form(value):
+                return {"kind": "tool_return", "result": f"<{type(value).__name__}>", "lost": True}
+            return {"kind": "tool_return", "result": as_json(value), "typed": value}
+
+        if name not in self._outputs:  # the reader of a stream may ask more than once
+            stored = await self._call(name, ctx, function, args, policy, call)
+            if stored["kind"] != "tool_return":
+                raise ModelRetry(stored["message"])
+            if "lost" not in stored:
+                self._outputs[name] = stored.get("typed", stored["result"])
+            elif name not in self._outputs and policy.replay == "safe":
+                self._outputs[name] = await body()
+            elif name not in self._outputs:
+                raise ResultNotStorable(
+                    f"output function {function} has run, and the {stored['result']} that it returned cannot be "
+                    'stored. If it and the tools may run twice, say Durable(…, replay="safe"); else have it return data'
+                )
+        return self._outputs[name]
+
+    async def _call(
+        self, name: str, ctx: RunContext[Any], tool: str, args: object, policy: ToolPolicy, body: Body
+    ) -> Any:
+        given, ran = as_json(args), False
+
+        async def call() -> object:
+            nonlocal ran
+            ran, before = True, deps_outline(ctx.deps)
             tool_key.set(self.host.run.key(name.removeprefix(self._calls.prefix)))
             result = await body()
             if policy.replay == "unsafe" and result["kind"] == "model_retry" and _TIMED_OUT.match(result["message"]):
                 raise TimeoutError(result["message"])
-            return result
+            return result if deps_outline(ctx.deps) == before else {**result, "changed_deps": True}
 
         async def reconcile(_: object, key: str) -> object:
             assert policy.reconcile is not None, "only a tool that has one is asked"
@@ -183,7 +257,16 @@ class AgentSteps:
             unknown = said.outcome == "unknown"
             told = UNKNOWN_CALL.format(cause=error.message) if unknown else f"{error.type}: {error.message}"
             return {"kind": "tool_failed", "message": told}
-        return value if self._resolution(name) is None else {"kind": "tool_return", "result": as_json(value)}
+        if self._resolution(name) is not None:
+            return {"kind": "tool_return", "result": as_json(value)}
+        if not ran and "changed_deps" in cast("dict[str, object]", value):
+            warnings.warn(
+                f"while {tool} ran, the agent's deps changed. It is not run again, so new deps lack that change. Have "
+                "the tool return such state, or keep it in a database",
+                AgentbookWarning,
+                stacklevel=1,
+            )
+        return value
 
     def _resolution(self, name: str) -> Resolution | None:
         record = self._calls.facts.steps[name].final_record
@@ -345,10 +428,11 @@ def as_json(value: object) -> JsonValue:
 def input_digest(ctx: RunContext[Any]) -> str:
     """Return a digest of what was said to the agent and by it; not of times, ids and system prompts, which may vary."""
     said = [
-        part.tool_name if isinstance(part, ToolCallPart) else part.content
+        [part.tool_name, part.args] if isinstance(part, ToolCallPart) else part.content
         for message in ctx.messages
         for part in message.parts
         if isinstance(part, UserPromptPart | TextPart | ToolCallPart)
+        or (isinstance(part, ToolReturnPart) and part.outcome == "success")
     ]
     return codec.digest(as_json([said, ctx.prompt]))
 

@@ -6,17 +6,21 @@ import threading
 from datetime import timedelta
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, Field
 from pydantic_ai import (
     Agent,
     ApprovalRequired,
     CallDeferred,
+    CombinedToolset,
     DeferredToolRequests,
     FunctionToolset,
     ModelHTTPError,
+    ModelMessagesTypeAdapter,
+    ModelRetry,
     RunContext,
     UsageLimitExceeded,
     UsageLimits,
+    UserError,
 )
 from pydantic_ai.capabilities import AbstractCapability, ModelFallback, durable_operation
 from pydantic_ai.external_events import ExternalEventError, wait_for_external_event
@@ -476,3 +480,94 @@ async def test_a_call_after_one_that_was_told_as_unknown_passes_the_audit(book):
     shop.paying = broken
     await shop.agent.run("Pay.", capabilities=[Durable("r")])
     assert book.get("r").check()
+
+
+@pytest.mark.parametrize("streamed", [False, True])
+async def test_an_output_function_runs_once_and_its_value_keeps_its_type(book, streamed):
+    sent = []
+
+    def send(ctx: RunContext, cents: int):
+        if not ctx.partial_output:
+            sent.append(cents)
+        if not (streamed or ctx.retry):
+            raise ModelRetry("once more")
+        return Receipt(cents=len(sent))
+
+    shop, times = Shop("final_result", "final_result", output_type=send), 1 if streamed else 2
+    if streamed:
+        async with shop.agent.run_stream("go", capabilities=[Durable("order")]) as stream:
+            assert [each async for each in stream.stream_output()][-1] == await stream.get_output()
+    assert [await shop.run(), await shop.run()] == [Receipt(cents=times)] * 2
+    assert len(sent) == times
+
+
+async def test_an_output_function_whose_value_cannot_be_stored_is_repeated_only_if_it_is_safe(book):
+    lock = threading.Lock()
+    shop = Shop("final_result", output_type=lambda cents: lock)
+    assert await shop.run() is lock
+    with pytest.raises(UserError, match="cannot be stored"):
+        await shop.run()
+    assert await shop.run(durable=Durable("order", replay="safe")) is lock
+
+
+async def test_a_tool_that_a_capability_wraps_around_the_others_runs_once(book):
+    class Adds(AbstractCapability):
+        def get_wrapper_toolset(self, toolset):
+            return CombinedToolset([toolset, FunctionToolset([shop.pay]).prefixed("added")])
+
+    shop = Shop("added_pay pay")
+    shop.agent = Agent(shop.model, tools=[shop.pay], capabilities=[Adds()])
+    assert await shop.run() == await shop.run() == "go, paid, paid"
+    assert shop.paid == [5, 5]
+
+
+@pytest.mark.parametrize("deps", [int, lambda n: Receipt(cents=n), lambda n: {"customer": n, "db": object()}])
+async def test_an_answer_in_a_block_is_not_given_to_other_deps(book, deps):
+    shop = Shop("pay")
+
+    async def ask(customer, **options):
+        async with book.run("day"):
+            return await shop.run(durable=Durable(**options), deps=deps(customer))
+
+    assert await ask(1) == await ask(1)
+    with pytest.raises(RunConflict, match="other deps"):
+        await ask(2)
+    await ask(2, check_deps=False)
+    assert shop.paid == [5]
+    await ask(2, name="shop-2")
+    assert shop.paid == [5, 5]
+
+
+async def test_histories_differ_by_what_their_tools_returned(book):
+    shop = Shop("pay")
+    history = (await shop.agent.run("hello")).all_messages()
+    await shop.run(message_history=history)
+    await shop.run(message_history=ModelMessagesTypeAdapter.validate_json(ModelMessagesTypeAdapter.dump_json(history)))
+    history[2].parts[0].content = "declined"
+    with pytest.raises(RunConflict):
+        await shop.run(message_history=history)
+
+
+async def test_a_model_is_not_told_that_a_call_failed_which_a_replay_has_passed_over(book):
+    shop = Shop("login", "pay", tool={"prepare": lambda ctx, tool: tool if ctx.deps else None})
+
+    @shop.agent.tool
+    def login(ctx: RunContext, cents: int):
+        ctx.deps["user"] = "ada"
+
+    with pytest.raises(UsageLimitExceeded):
+        await shop.run(deps={}, usage_limits=UsageLimits(request_limit=2))
+    with pytest.warns(AgentbookWarning, match="login.*deps"), pytest.raises(RunConflict, match=r"pay-2\.1"):
+        await shop.run(deps={})
+    with pytest.warns(AgentbookWarning):
+        assert await shop.run(deps={"user": "ada"}) == "go, None, paid"
+    assert shop.paid == [5]
+
+
+async def test_the_model_reads_a_tools_result_by_its_aliases(book):
+    class Paid(BaseModel):
+        c: int = Field(alias="cents")
+
+    shop = Shop("pay")
+    shop.paying = lambda: asyncio.sleep(0, Paid(cents=5))
+    assert await shop.run() == "go, {'cents': 5}"
