@@ -131,11 +131,15 @@ class AgentSteps:
             return value
 
         def make() -> StepCall:
+            digest = codec.digest([self.agent, given, calls.count(self.agent + given)])
+            if isinstance(self.host.run, CellRun) and not (delegated or calls.prefix):
+                # It goes on as it began, though a block was put around it, to take the run over, or was taken away.
+                begun = {step.args for step in calls.facts.steps.values()}
+                self.owns = given in begun or (self.owns and digest not in begun)
             if self.owns:
                 self._refuse_other(given, continues=bool(ctx.messages))
                 return _step(calls.prefix + _OWN, given, WithRole(prompt, role))
             # Unsafe, as what follows may be: so changed code cannot have it all done again under another prompt.
-            digest = codec.digest([self.agent, given, calls.count(self.agent + given)])
             call = _step(calls.prefix + self.agent[:64], digest, WithRole(prompt, role))
             return call._replace(replay="unsafe", reconcile=_has_no_effect)
 

@@ -571,3 +571,17 @@ async def test_the_model_reads_a_tools_result_by_its_aliases(book):
     shop = Shop("pay")
     shop.paying = lambda: asyncio.sleep(0, Paid(cents=5))
     assert await shop.run() == "go, {'cents': 5}"
+
+
+@pytest.mark.parametrize("block_first", [False, True])
+async def test_an_agent_goes_on_as_it_began_with_or_without_a_block_around_it(book, block_first):
+    shop = Shop("pay")
+
+    async def in_block(**options):
+        async with book.run("order", takeover=True):
+            return await shop.run(**options)
+
+    first, second = (in_block, shop.run) if block_first else (shop.run, in_block)
+    with pytest.raises(UsageLimitExceeded):
+        await first(usage_limits=UsageLimits(request_limit=1))
+    assert (await second(), shop.asked, shop.paid) == ("go, paid", [0, 1], [5])
