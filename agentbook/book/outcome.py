@@ -124,7 +124,8 @@ def info_of(snapshot: RunSnapshot) -> RunInfo:
     final = snapshot.final
     error = final.error if final else None
     halt = next((step.halt for step in steps if step.halt), None)
-    waits = {name: waiting(step) for name, step in snapshot.steps.items() if step.status == "waiting"}
+    in_cell = snapshot.driver == "cell"
+    waits = {name: waiting(step, in_cell=in_cell) for name, step in snapshot.steps.items() if step.status == "waiting"}
     told = [until if len(snapshot.steps) == 1 else f"{name} {until}" for name, until in waits.items()]
     return RunInfo(
         id=snapshot.run,

@@ -84,7 +84,7 @@ def open_halts(fold: Fold) -> list[ResumeHalt]:
 
 def halt_signal(pause: Pause, call: Call, book: str) -> ResumeHalt:
     """Return the signal of a halted call whose pause is stored; `book` is its fold's."""
-    beginning = _sentence(start_of(call).name, key_of(call))
+    beginning = _sentence(_name(call), key_of(call))
     lines = (pause.cause or "").splitlines()
     why = next((line.removeprefix(beginning) for line in lines if line.startswith(beginning)), "")
     return _signal(pause.run, Halted(call, why), pause.seq, book)
@@ -106,7 +106,7 @@ def _signal(run: str, halted: Halted, seq: int, book: str) -> ResumeHalt:
     return ResumeHalt(
         run,
         halted.subject,
-        start.name,
+        _name(call),
         halted.why,
         input=start.input if isinstance(start, ToolIntent) or start.role is not None else halted.input,
         attempted_at=start.at,
@@ -114,6 +114,13 @@ def _signal(run: str, halted: Halted, seq: int, book: str) -> ResumeHalt:
         seq=seq,
         key=outside_key(book, halted.subject),
     )
+
+
+def _name(call: Call) -> str:
+    """Return what people call it: a step that is a tool has the tool's name."""
+    start = start_of(call)
+    role = None if isinstance(start, ToolIntent) else start.role
+    return role.name if role is not None and role.kind == "tool" else start.name
 
 
 def _open(fold: Fold, pause: Pause) -> Iterator[Call]:

@@ -13,7 +13,7 @@ from agentbook.errors import UsageError
 from agentbook.journal.replay_rules import approval_id
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.runs import control, inputs, storage
-from agentbook.runs.answers import answer, resolve
+from agentbook.runs.answers import answer
 from agentbook.runs.limits_and_retries import bounds_in
 from agentbook.runs.pending import waiting_in
 
@@ -41,7 +41,7 @@ async def act(run: Run, asked: Mapping[str, object]) -> bool:
             asks, may = approval_id(subject), how == "approve"
             await answer(connection, run.id, None, asks, may, by=None, reason=reason, redactor=redactor)
         case "resolve":
-            await resolve(connection, run.id, subject, _outcome(asked), redactor=redactor)
+            await run._resolve(subject, _outcome(asked), None)  # pyright: ignore[reportPrivateUsage] - of one package
         case "raise":
             await control.resume(connection, run.id, bounds=bounds_in({subject: _said(asked)}))
         case "resume":

@@ -396,9 +396,11 @@ class Durable(BaseDurabilityCapability[Any]):
         results = {call.tool_call_id: steps.result(ctx, call) for call in requests.calls}
         with steps.host.waiting():
             said = iter(await asyncio.gather(*approvals.values(), *results.values()))
-        return requests.build_results(
-            approvals={id_: cast("Any", next(said)) for id_ in approvals}, calls={id_: next(said) for id_ in results}
-        )
+        decided = {id_: cast("Any", next(said)) for id_ in approvals}
+        for call in requests.approvals:
+            if decided[call.tool_call_id] is not True:
+                await steps.denied(ctx, call, decided[call.tool_call_id])
+        return requests.build_results(approvals=decided, calls={id_: next(said) for id_ in results})
 
     def external_event_waiter(self) -> ExternalEventWaiter | None:
         return _Waiter()

@@ -294,6 +294,18 @@ class AgentSteps:
         answer = await self.host.call(self._calls.ask, approval_id(self._calls.subject(name)), prompt, bool)
         return is_approval(answer) or ToolDenied(denial_text(answer))
 
+    async def denied(self, ctx: RunContext[Any], call: ToolCallPart, denial: ToolDenied) -> None:
+        """Record a call that a person has denied, for views and traces: the library never begins it."""
+        name = self._name(f"{_call_name(ctx, call.tool_name, call.tool_call_id)}/denied")
+        role = Role(kind="tool", name=call.tool_name, call_id=call.tool_call_id, form=PYDANTIC_AI)
+        given = codec.encode(as_json(call.args_as_dict()), f"the input of {call.tool_name}")
+
+        async def outcome() -> object:
+            return {"kind": "denied", "message": denial.message}
+
+        if not self._calls.ended:
+            await self._run(name, WithRole(outcome, role, given))
+
     async def result(self, ctx: RunContext[Any], call: ToolCallPart) -> JsonValue:
         """Ask a person for the result of a call that its tool has deferred."""
         name = self._name(f"{_call_name(ctx, call.tool_name, call.tool_call_id)}/result")

@@ -49,7 +49,7 @@ from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
 from agentbook.views.card import Frame, frame_of
 from agentbook.views.run_facts import RunFacts
-from agentbook.views.step_calls import PROMPT, StepCalls, as_calls
+from agentbook.views.step_calls import PROMPT, StepCalls, as_calls, stated_result
 from agentbook.views.timeline import Head, Timeline
 from agentbook.views.timeline import build as timeline_of
 from agentbook.views.timeline_types import Block, Chip, kept, to_json
@@ -398,6 +398,9 @@ class Transcript:
                 same.append(record)
                 self._names[record.seq] = record.name
                 self._again.update(each.seq for each in same)
+            case Resolution(outcome="happened" | "failed") if record.of in self._intents:
+                self._ended[record.of] = stated_result(record)
+                self._again.add(record.of)
             case Commit(action="fail"):
                 self._failed[turn] = record.seq
                 self._again.update(self._turns[turn])
@@ -562,7 +565,8 @@ class Transcript:
         call = entry.who if intent is None else words.call(intent.name, intent.input)
         if ended is not None and ended.error is None and ended.interrupted is None:
             call += f" → {words.brief(_without_images(ended.output))}"
-        return _with_line(entry, call, chip, None if ended is None else ended.error)
+        entry = _with_line(entry, call, chip, None if ended is None else ended.error)
+        return replace(entry, ms=ended.ms or None) if ended is not None and entry.state == "replayed" else entry
 
     def _step(self, record: StepAttempt | StepValue | StepError) -> Entry:
         chip, same = self._chip(record), self._steps[record.step, record.name]

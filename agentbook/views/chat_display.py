@@ -170,7 +170,7 @@ def _how(entry: Entry) -> str:
     if entry.state == "ran":
         how = "ran" if entry.ms is None else words.duration(entry.ms)
     elif entry.state == "replayed":
-        how = words.NOT_REPEATED
+        how = words.NOT_REPEATED + ("" if entry.ms is None or entry.error else f" · {words.duration(entry.ms)}")
     elif entry.state == "error" and entry.error and entry.note.startswith("failed"):
         how = f"{_sign(entry)}failed"
     else:

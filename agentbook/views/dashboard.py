@@ -189,7 +189,8 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
     said = words.status(run.status, (step.wait for step in steps.values()))
     # Whom it waits for, its status says already.
     timed = {name: step for name, step in steps.items() if said == run.status or (step.wait and step.wait.until)}
-    waits = {name: waiting(step) for name, step in timed.items() if step.status == "waiting"}
+    in_cell = run.driver == "cell"
+    waits = {name: waiting(step, in_cell=in_cell) for name, step in timed.items() if step.status == "waiting"}
     halts = [step.halt.partition("\n")[0] for step in steps.values() if step.status == "halted" and step.halt]
     final = run.final
     why = f"{final.error.type}: {final.error.message}" if final and final.error else (final and final.reason) or ""

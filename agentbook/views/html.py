@@ -242,7 +242,7 @@ def _grid(block: Block) -> str:
 
 def _list(block: Block) -> str:
     """Each call once, as it stands, however often the round was paused."""
-    newest = {chip.column: chip for row in block.rows for chip in row.chips if own(chip, row)}
+    newest = {chip.column: chip for row in block.rows for chip in row.chips if own(chip, row) or row.state == "said"}
     chips = [newest[column] for column in sorted(newest)]
     more = f'<li class="ab-more">… {len(chips) - _MAX_COLUMNS} more …</li>'
     items = [more if at is None else _chip(chips[at]) for at in _shown_columns(len(chips))]

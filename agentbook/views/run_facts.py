@@ -24,7 +24,7 @@ from agentbook.journal.records import (
     ToolResult,
     Wait,
 )
-from agentbook.runs.snapshots import RunSnapshot, Status, StepSnapshot, StepStatus
+from agentbook.runs.snapshots import RunSnapshot, Status, StepStatus
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import waiting
 
@@ -154,7 +154,7 @@ def facts_of(
         nobody=nobody,
         silent=silent,
         refused=refused,
-        steps={name: _step(step, _ended_by(run, name)) for name, step in run.steps.items()},
+        steps={name: _step(run, name) for name in run.steps},
         saga=run.undoes,
         cause=_cause(run),
         input=run.input,
@@ -185,7 +185,8 @@ def _told(error: ErrorInfo | None) -> str:
     return "" if error is None else f"{error.type}: {error.message}"
 
 
-def _step(step: StepSnapshot, ended_by: ErrorInfo | None) -> StepFacts:
+def _step(run: RunSnapshot, name: str) -> StepFacts:
+    step, ended_by = run.steps[name], _ended_by(run, name)
     unjournaled = step.accepted_dispatch is not None and step.head is None
     return StepFacts(
         status=step.status,
@@ -195,7 +196,7 @@ def _step(step: StepSnapshot, ended_by: ErrorInfo | None) -> StepFacts:
         turns=step.turns,
         attempts=step.retry.max_attempts if step.retry is not None else None,
         timeout=step.timeout,
-        waits=waiting(step),
+        waits=waiting(step, in_cell=run.driver == "cell"),
         wait=step.wait if step.status == "waiting" else None,
         failure=_told(ended_by or step.failure) or None,
         unjournaled=unjournaled,

@@ -127,6 +127,12 @@ def as_calls(records: Iterable[Record]) -> list[Record]:
     return [shown for shown in map(StepCalls().shown, records) if shown is not None]
 
 
+def stated_result(said: Resolution) -> ToolResult:
+    """Return the result of a call that is said to have happened or failed. Of a step no such record follows."""
+    outcome = {"output": said.value} if said.error is None else {"error": said.error}
+    return ToolResult.model_validate({"position": 0, "intent": said.of, **outcome})
+
+
 def _call(record: _OfStep, role: Role, start: _Start | None) -> Record | None:
     """The record that an `Agent` would have written, without envelope and position."""
     match role.kind, record:
@@ -179,7 +185,7 @@ def _outcome(end: StepValue | StepError, role: Role) -> dict[str, object]:
     match cast("Any", end.value) if role.form == PYDANTIC_AI else None:
         case {"kind": "tool_return", "result": {"kind": "tool-return", "return_value": output}} | {"result": output}:
             return {"output": output}
-        case {"kind": "model_retry" | "tool_failed" as kind, "message": message}:
+        case {"kind": "model_retry" | "tool_failed" | "denied" as kind, "message": message}:
             return {"error": ErrorInfo(type=kind.title().replace("_", ""), message=message)}
         case {"kind": "validation_error", "errors": errors}:
             return {"error": ErrorInfo(type="ValidationError", message="; ".join(each["msg"] for each in errors))}

@@ -204,7 +204,8 @@ class _Work:
     def add(self, record: Record) -> None:
         if record.at and record.kind != "resolution":
             at = datetime.fromisoformat(record.at)
-            self.ms += max(0.0, (at - self._wrote.get(record.claim, at)).total_seconds()) * 1000
+            if record.kind != "answer":  # a cell keeps its claim while it waits for one
+                self.ms += max(0.0, (at - self._wrote.get(record.claim, at)).total_seconds()) * 1000
             self._wrote[record.claim] = at
         match record:
             case ToolIntent() if record.name != FINAL_ANSWER:
@@ -277,20 +278,20 @@ def _head(records: Sequence[Record], blocks: Sequence[Block], work: _Work, purge
     details += _attempts(status, facts)
     details += [plural(work.requests, "model call")] if work.requests else []
     details += [plural(len(work.tools), "tool")] if work.tools else []
-    details += [words.duration(work.ms)] if work.ms and status != "running" else []
+    said = words.status(status, (step.wait for step in facts.steps.values()))
+    if facts.in_cell and turns and turns[-1].outcome == "running" and waits_in_place(turns[-1].rows[-1].chips):
+        said = words.NEEDS_ANSWER
+    details += [words.duration(work.ms)] if work.ms and (status != "running" or said == words.NEEDS_ANSWER) else []
     journaled = records or not any(step.unjournaled for step in facts.steps.values())
     journal = [plural(work.records, "record") if journaled else "not journaled"]
     if facts.violations is not None:
         (details if facts.violations else journal).append(words.violations(facts.violations))
-    said = words.status(status, (step.wait for step in facts.steps.values()))
-    if facts.in_cell and turns and turns[-1].outcome == "running" and waits_in_place(turns[-1].rows[-1].chips):
-        said = words.NEEDS_ANSWER
     agent = ", ".join(work.agents) if facts.in_cell and work.agents else facts.agent
     check = None
     if said in (words.FINISHED, words.YOUR_TURN):
         found = (words.calls_to_check(may_have_happened(records)), words.tools_failed(work.failed))
         check = " · ".join(filter(None, found)) or None
-    elif status == "cancelled":
+    elif status == "cancelled" or (facts.in_cell and status == "waiting"):
         check = words.calls_to_check(may_have_happened(records))
     left = _left(status, turns, facts)
     since = None

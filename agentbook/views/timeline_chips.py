@@ -40,6 +40,7 @@ from agentbook.journal.replay_rules import key_of_approval
 from agentbook.models.model import RECORDED
 from agentbook.views import words
 from agentbook.views.run_facts import Index
+from agentbook.views.step_calls import stated_result
 from agentbook.views.timeline_types import Chip, ChipKind, Column
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.words import State, instant
@@ -326,6 +327,8 @@ def _tool(visit: Visit, state: State, note: str, seq: int, ms: float | None = No
     declared = None if _no_such_tool(result) else intent.replay
     if result is not None and result.reused is not None:
         result = visit.found.results.get(result.reused)
+    if isinstance(said := everything[-1], Resolution) and said.outcome == "happened":
+        result = stated_result(said)
     child = None if intent.child is None else visible(intent.child, 700)
     return Chip(
         visit.column, "tool" if child is None else "agent", visible(intent.name), declared if child is None else None,

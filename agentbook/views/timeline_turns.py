@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 from operator import attrgetter
 
-from agentbook.journal.records import Claim, Commit, Pause, Record, Resolution, SagaFailed
+from agentbook.journal.records import Claim, Commit, Pause, Record, Resolution, SagaFailed, StepRuling
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
 from agentbook.views.run_facts import Index, RunFacts, StepFacts, short
@@ -110,8 +110,8 @@ class TurnBlock:
             shown = self._shown.get(each.claim)
             self._shown[each.claim] = _row_chips(each, shown, places, same, wrote, only, found, facts)
         rows = tuple(
-            _row(each, held[at - 1] if at else None, self._shown[each.claim].chips, self._columns, found, facts)
-            for at, each in enumerate(held)
+            _row(each, above, self._shown[each.claim].chips, self._columns, found, facts)
+            for each, above in zip(held, _fences(held, found), strict=True)
         )
         iteration, attempt = records[0].iteration, records[0].attempt
         reached = outcome(held[-1], superseded=attempt < attempts)
@@ -158,7 +158,7 @@ def _attempt(attempt: int, step: StepFacts | None) -> str:
 
 
 def _row(
-    lane: Lane, above: Lane | None, chips: tuple[Chip, ...], columns: Sequence[Column], found: Index, facts: RunFacts
+    lane: Lane, above: Fence | None, chips: tuple[Chip, ...], columns: Sequence[Column], found: Index, facts: RunFacts
 ) -> Row:
     if facts.in_cell and lane.state == "live" and waits_in_place(chips):
         chips = tuple(chip for chip in chips if chip.seq is not None)
@@ -175,7 +175,7 @@ def _row(
         seq=lane.seq,
         chips=chips,
         mark=mark(lane, chips, found, facts),
-        fence=fence(lane, above, found),
+        fence=above,
     )
 
 
@@ -424,6 +424,26 @@ def _timeout(lane: Lane, facts: RunFacts) -> float | None:
     return None if facts.saga or step is None else step.timeout
 
 
+def _fences(held: Sequence[Lane], found: Index) -> Iterator[Fence | None]:
+    """What stands above each row. Who goes on with a run that another process has left takes it over."""
+    left_by: str | None = None
+    for at, each in enumerate(held):
+        above = fence(each, held[at - 1] if at else None, found)
+        if not _only_says(each):
+            if above is not None and left_by not in (None, each.holder):
+                above = replace(above, closed=False)
+            left_by = each.holder if isinstance(each.ending, Pause) and each.ending.reason == "left" else None
+        yield above
+
+
+def _only_says(lane: Lane) -> bool:
+    """True if all that it has recorded is what was decided of calls."""
+    said = Resolution | StepRuling
+    return all(isinstance(each, said | Claim | Pause) for each in lane.records) and any(
+        isinstance(each, said) for each in lane.records
+    )
+
+
 def fence(lane: Lane, above: Lane | None, found: Index) -> Fence | None:
     """What stands above a row: what its claim did to the one before it."""
     taken = found.claims.get(lane.claim)
@@ -468,6 +488,8 @@ def headline(rows: Sequence[Row], last: Lane, reached: Outcome, facts: RunFacts)
     if isinstance(last.ending, Pause) and reached in ("waiting", "halted"):
         error = last.ending.error  # all of it stands at the end of the row
         parts.append(f"halted: {visible(error.type)}" if error else words.paused(last.ending, _unknown(rows[-1].chips)))
+    elif facts.in_cell and reached == "running" and waits_in_place(rows[-1].chips):
+        parts.append(words.WAITS_FOR_ANSWER)
     else:
         parts.append(words.TURN_OUTCOMES.get(reached) or facts.status or "over")
     return " · ".join(parts)

@@ -114,6 +114,7 @@ class Fence:
 
     Attributes:
         closed: True if the older holder had stopped by itself, so that nothing was taken from it: a wake, for example.
+            False, too, where a cell has left its run unfinished and another process goes on with it.
         seq: the claim or resolution that did it.
     """
 

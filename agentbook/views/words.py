@@ -343,7 +343,7 @@ def paused(pause: Pause, unknown: Sequence[str]) -> str:
             return sleeps_until(pause.wait.until if pause.wait is not None else None)
         case "question":
             until = pause.wait is not None and pause.wait.until is not None
-            return f"waits {waits_for(pause.wait)}" if until else "waits for an answer"
+            return f"waits {waits_for(pause.wait)}" if until else WAITS_FOR_ANSWER
         case "halt":
             return f"halted: {', '.join(unknown) or 'a call'} may or may not have happened"
         case "parked":
@@ -424,6 +424,7 @@ def claim_goes_on(claim: str, seq: int, holder: str) -> str:
 
 # A turn.
 
+WAITS_FOR_ANSWER = "waits for an answer"
 NO_HOLDER = "nobody works on it"
 FAILED_AND_UNDONE = "failed, then undone"
 FAILED_AND_RETRIED = "failed, tried again"
@@ -699,7 +700,7 @@ def waits_for_what(wait: Wait | None) -> str:
     return ", or ".join([*(["until an instant"] if wait.until else []), *_from_outside(wait)])
 
 
-def waiting(step: StepSnapshot) -> str:
+def waiting(step: StepSnapshot, *, in_cell: bool = False) -> str:
     """What a waiting step waits for, as the engine knows it; empty if it does not wait."""
     if step.status != "waiting":
         return ""
@@ -711,7 +712,7 @@ def waiting(step: StepSnapshot) -> str:
         case "delay":
             return f"{until}, then the next round"
         case _:
-            return until or "for somebody to resume it"
+            return until or ("for its cell or script to run again" if in_cell else "for somebody to resume it")
 
 
 def after_wait(ended: Commit | Pause | None, claim: Claim) -> str:

@@ -13,6 +13,7 @@ from pydantic_ai.usage import RequestUsage
 
 from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ResumeHalt, ScriptedModel, tool
 from agentbook.models import ToolRequest
+from agentbook.notebook.chat_actions import act
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -90,6 +91,18 @@ async def test_a_call_that_halts_a_block_is_shown_with_its_input_and_not_as_runn
         assert (last.call, last.state) == ("refund(42)", "unknown")
 
 
+async def test_the_card_of_a_halt_names_the_tool_resolves_it_and_says_how_to_go_on(book):
+    with pytest.raises(ResumeHalt):
+        await theirs().run("Refund it.", capabilities=[Durable("r", book=book, on_unknown="halt")])
+    run = book.get("r")
+    (ask,) = run.chat.asks
+    assert ask.title == "refund may or may not have happened."
+    assert run.timeline.head.check == "look whether refund happened"
+    book.service.call(act, run, {"type": "resolve", "subject": ask.subject, "outcome": "happened", "text": "paid"})
+    assert run.chat.entries[-2].call == 'refund(42) → "paid"'
+    assert run.chat.frame.state == "waiting · for its cell or script to run again"
+
+
 async def test_an_agent_in_a_cell_can_be_steered_from_its_chat_and_says_when_it_needs_an_answer(book):
     async with book.run("r") as run:
         await theirs().run("Refund it.", capabilities=[Durable()])
@@ -101,6 +114,15 @@ async def test_an_agent_in_a_cell_can_be_steered_from_its_chat_and_says_when_it_
         handle.answer("sure", "yes")
         await asking
     assert timeline.head.headline == timeline.blocks[0].rows[0].chips[-1].note == "needs your answer"
+    assert timeline.blocks[0].headline == "waits for an answer"
+
+
+def test_a_denied_call_is_shown_as_a_call(book):
+    run = book.start(pydantic_ai.Agent(TestModel(), tools=[pydantic_ai.Tool(find, requires_approval=True)]), "go")
+    wait_until(run.pending)
+    run.deny(run.pending()[0].subject, by="Ann")
+    run.wait(20)
+    assert [(each.call, each.error) for each in run.chat.entries if each.call] == [("find(0)", "Denied: Ann denied it")]
 
 
 def test_a_conversation_shows_each_message_and_each_typed_answer_once(book):

@@ -22,7 +22,7 @@ from views_stories import (
 )
 
 from agentbook import Image, codec
-from agentbook.journal.records import Answer, Question, Wait
+from agentbook.journal.records import Answer, Question, Resolution, Wait
 from agentbook.views import chat_display, markdown
 from agentbook.views.card import as_found
 from agentbook.views.chat import SIGNS, Ask, Chat, Said, build, written
@@ -368,3 +368,21 @@ def test_markdown_loads_and_runs_nothing_wherever_it_is_cut() -> None:
     tags = {"p", "ul", "li", "em", "strong", "pre", "code", 'a href="https://x.example/i"'}
     assert set(re.findall("<([^/][^>]*)>", html)) == tags
     assert "\u202e" not in html
+
+
+def test_a_replayed_call_says_how_long_it_ran() -> None:
+    assert "not repeated · 38 ms" in chat_display.render_html(build(killed_in_the_unsafe_tool().records, FACTS))
+
+
+@pytest.mark.parametrize(("holder", "lead"), [("kernel 2", "Went on in kernel 2."), ("kernel 4121", "")])
+@pytest.mark.parametrize("resolved", [False, True])
+def test_a_run_that_its_cell_has_left_is_taken_over_when_another_process_runs_its_code(holder, lead, resolved) -> None:
+    story = before_the_kill()
+    refund = story.records[-1]
+    story.pause("left")
+    if resolved:
+        story.claim("terminal 7", "cccc")
+        story.add(Resolution(of=refund.seq, outcome="did_not_happen", by="ann"))
+        story.pause("left")
+    story.claim(holder, "dddd")
+    assert build(story.records, FACTS).frame.lead == lead
