@@ -19,8 +19,9 @@ from agentbook.journal.tool_results import error_info
 from agentbook.notices import one_message
 from agentbook.runs import inputs
 from agentbook.runs.inputs import StoredInput
+from agentbook.runs.liveness import needs_caller
 from agentbook.views.untrusted_text import gist
-from agentbook.views.words import input_note
+from agentbook.views.words import LEFT_TO_CALLER, input_note
 
 if TYPE_CHECKING:
     from agentbook.book.book import Book
@@ -95,6 +96,12 @@ def what_next(run: Run, commands: str) -> list[str]:
     return lines
 
 
+def left_to_caller(run: Run) -> str | None:
+    """What to tell a person who wants a run to go on that only its caller can take up; None for any other."""
+    snapshot = run._snapshot()  # pyright: ignore[reportPrivateUsage] - of one package
+    return LEFT_TO_CALLER if run.book.service.call(needs_caller, run.book.connection, snapshot) else None
+
+
 def json_or_text(value: str) -> object:
     """What a person typed as a value, wherever one is typed: JSON if it is that, else the text as it is."""
     try:
@@ -159,7 +166,7 @@ class Approving:
         """Let a call run that waits for an approval. The first answer stands.
 
         Args:
-            call: its key, or the id of its question, as `Book.pending` says it.
+            call: its key, or the id of its question, as `Book.pending` says it; or its step's name, ``pay-1.1``.
             by: who says so, if not you.
 
         Raises:

@@ -33,7 +33,7 @@ from agentbook.book.cells import Cells, InCells
 from agentbook.book.code_loading import refuse_while_loading
 from agentbook.book.live_facts import FencedHolders
 from agentbook.book.loop_thread import LoopThread, closed, process_kind, refuse_on_our_loops
-from agentbook.book.outcome import RunInfo, info_of
+from agentbook.book.outcome import RunInfo, info_now
 from agentbook.book.run import Run
 from agentbook.book.starting import Starting
 from agentbook.clock import Clock, SteadyClock
@@ -581,7 +581,7 @@ async def listed(connection: Connection, status: str | None, label: str | None, 
         if wanted and _labelled(snapshot, label):
             found.append(snapshot)
     found.sort(key=lambda snapshot: snapshot.created, reverse=True)
-    return [info_of(snapshot) for snapshot in found[:limit]]
+    return await asyncio.gather(*(info_now(connection, snapshot) for snapshot in found[:limit]))
 
 
 def _labelled(snapshot: RunSnapshot, label: str | None) -> bool:
@@ -619,7 +619,7 @@ class WaitingList(list[Waiting]):
 def _line(info: RunInfo) -> RunLine:
     told = info.cause or info.waits or info.check
     return views.dashboard.RunLine(
-        run=info.id, agent=visible(info.type), status=info.status, created=info.created, turns=info.turns,
+        run=info.id, agent=visible(info.agent or info.type), status=info.status, created=info.created, turns=info.turns,
         ended=info.ended, title=visible(info.title) if info.title != info.id else None,
         told=gist(told, 160) if told else "", said=info.standing,
     )  # fmt: skip

@@ -83,8 +83,9 @@ class Cells:
         self.visits: dict[str, Future[None]] = {}
 
     async def enter(
-        self, run: str, *, title: str | None = None, takeover: bool = False, origin: Origin | None = None
-    ) -> HeldCell | EndedCell:
+        self, run: str, *, title: str | None = None, takeover: bool = False, origin: Origin | None = None,
+        agent: str | None = None,
+    ) -> HeldCell | EndedCell:  # fmt: skip
         """The run under this book's claim: the one it has, or a new one.
 
         Raises:
@@ -97,21 +98,23 @@ class Cells:
             if held is not None and not held.lost and not held.turn.ended:
                 return held
             self.held.pop(run, None)
-            return await self._entered(run, title, takeover, origin)
+            return await self._entered(run, title, takeover, origin, agent)
 
     async def begin_block(
-        self, run: str, origin: Origin | None, *, takeover: bool
+        self, run: str, origin: Origin | None, *, takeover: bool, agent: str | None
     ) -> tuple[HeldCell | EndedCell, Pass]:
         """Enter a run for a block that runs from its top: a new try, in which failed steps are asked for again."""
-        cell = await self.enter(run, takeover=takeover, origin=origin)
+        cell = await self.enter(run, takeover=takeover, origin=origin, agent=agent)
         return cell, cell.plain.new_try()
 
     async def _entered(
-        self, run: str, title: str | None, takeover: bool, origin: Origin | None
+        self, run: str, title: str | None, takeover: bool, origin: Origin | None, agent: str | None
     ) -> HeldCell | EndedCell:
         loops = self._loops
         while True:
-            first = first_of_cell(run, book=loops.book, created=now_of(loops.user), title=title, origin=origin)
+            first = first_of_cell(
+                run, book=loops.book, created=now_of(loops.user), title=title, origin=origin, agent=agent
+            )
             snapshot = (await take_up(loops.user, first, takeover=takeover)).snapshot
             warn_if_foreign(snapshot, origin)
             if snapshot.ended:
@@ -407,31 +410,8 @@ class InCells:
             ...     await run.step("send", send, invoice)
             ...     await run.complete(invoice)
         """
-        book = cast("Book", self)
-        book._check_open()  # pyright: ignore[reportPrivateUsage] - the book's own part
-        run = check_run_id(run_id)
-        cell, block = await _when_free(
-            book,
-            run,
-            lambda: book.cells.begin_block(run, here(), takeover=takeover),
-            f"book.run({run!r}, takeover=True)",
-            wait=wait,
-        )
-        book.last_run = run
-        entered, outer = CellRun(book, cell, block), _block.get()
-        _block.set((entered, _place()))
-        try:
+        async with _in_block(cast("Book", self), run_id, takeover=takeover, wait=wait) as entered:
             yield entered
-        except JournalError:
-            raise
-        except (RollingBack, Exception):
-            # However its code ends, its sagas were undone on the way out, or are accounted for now.
-            await _undone(book, cell)
-            raise
-        else:
-            await _undone(book, cell)
-        finally:
-            _block.set(outer)
 
     @overload
     async def once(
@@ -493,6 +473,37 @@ class InCells:
         return value
 
 
+@asynccontextmanager
+async def _in_block(
+    book: Book, run_id: str, *, takeover: bool = False, wait: bool = True, agent: str | None = None
+) -> AsyncGenerator[CellRun]:
+    """Do as `Book.run`; `agent` names the one that has the run to itself."""
+    book._check_open()  # pyright: ignore[reportPrivateUsage] - the book's own part
+    run = check_run_id(run_id)
+    cell, block = await _when_free(
+        book,
+        run,
+        lambda: book.cells.begin_block(run, here(), takeover=takeover, agent=agent),
+        f"book.run({run!r}, takeover=True)",
+        wait=wait,
+    )
+    book.last_run = run
+    entered, outer = CellRun(book, cell, block), _block.get()
+    _block.set((entered, _place()))
+    try:
+        yield entered
+    except JournalError:
+        raise
+    except (RollingBack, Exception):
+        # However its code ends, its sagas were undone on the way out, or are accounted for now.
+        await _undone(book, cell)
+        raise
+    else:
+        await _undone(book, cell)
+    finally:
+        _block.set(outer)
+
+
 def _place() -> object:
     branch = asking.get()
     return within_run(), branch and branch.of
@@ -525,7 +536,7 @@ class Host:
 
 
 @asynccontextmanager
-async def visit(book: Book, run: str) -> AsyncGenerator[CellRun]:
+async def visit(book: Book, run: str, agent: str) -> AsyncGenerator[CellRun]:
     """Do as `Book.run`, for one caller of this process at a time, and let the run go afterwards: any may be next."""
     visits, mine = book.cells.visits, Future[None]()
     mine.set_running_or_notify_cancel()  # so that nobody who waits for it can cancel it
@@ -538,7 +549,7 @@ async def visit(book: Book, run: str) -> AsyncGenerator[CellRun]:
     branch, was_held = asking.get(), run in book.cells.held
     asking.set(None)  # within a workflow, too, it is a run of its own
     try:
-        async with book.run(run) as entered:
+        async with _in_block(book, run, agent=agent) as entered:
             yield entered
     finally:
         if was_held or book.user.closing:

@@ -10,7 +10,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import TYPE_CHECKING, NoReturn, cast
 
@@ -39,12 +39,13 @@ from agentbook.runs.children import children_in
 from agentbook.runs.control import refuse_suspended
 from agentbook.runs.effects import halts_of, raise_at_bound
 from agentbook.runs.inputs import queued
+from agentbook.runs.liveness import needs_caller
 from agentbook.runs.pending import Waiting, asked_by, questions_of, waiting_in
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.storage import Read, output_of, output_of_run
 from agentbook.usage import amounts
 from agentbook.views.untrusted_text import gist
-from agentbook.views.words import left_to_check, status, waiting
+from agentbook.views.words import FOR_CALLER, left_to_check, status, waiting
 
 if TYPE_CHECKING:
     from agentbook.views.timeline import Timeline
@@ -73,6 +74,7 @@ class RunInfo:
         check: what a person should look at though it is completed, or None: ``look whether refund happened``.
         where: the innermost place in the user's code that raised what failed it, or None.
         standing: its status as views say it: ``finished``, ``needs your answer``, ``your turn``.
+        agent: its type; of a run of ``Durable(ID)``, whose type is ``cell``, its agent's name.
     """
 
     id: str
@@ -88,6 +90,7 @@ class RunInfo:
     check: str | None = None
     where: str | None = None
     standing: str = ""
+    agent: str = ""
 
     @property
     def finished(self) -> bool:
@@ -130,6 +133,7 @@ def info_of(snapshot: RunSnapshot) -> RunInfo:
     return RunInfo(
         id=snapshot.run,
         type=snapshot.type,
+        agent=snapshot.shown_type,
         status=snapshot.status,
         created=snapshot.created,
         turns=sum(step.turns for step in steps),
@@ -143,6 +147,14 @@ def info_of(snapshot: RunSnapshot) -> RunInfo:
         check=left_to_check(snapshot),
         where=place_in_user_code(error) if error else None,
     )
+
+
+async def info_now(connection: Connection, snapshot: RunSnapshot) -> RunInfo:
+    """As `info_of`, with what no snapshot tells: that the caller is gone who alone can go on with it."""
+    info = info_of(snapshot)
+    if not await needs_caller(connection, snapshot):
+        return info
+    return replace(info, waits=FOR_CALLER, standing="interrupted" if info.status == "running" else info.standing)
 
 
 async def outcome_of(connection: Connection, run: str, *, until_pause: bool = False, plain: bool = False) -> object:

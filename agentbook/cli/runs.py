@@ -18,7 +18,7 @@ from rich.progress import track
 
 from agentbook import codec
 from agentbook.book import Input, Run, RunInfo
-from agentbook.book.answers import answer_in_words, json_or_text, what_next
+from agentbook.book.answers import answer_in_words, json_or_text, left_to_caller, what_next
 from agentbook.cli.output import (
     BAD_NEWS,
     AsJson,
@@ -142,7 +142,10 @@ def attach(run: RunId, folder: Folder = None, url: Url = None, force: Force = Fa
     with opened(folder, url) as book:
         handle = book.attach(run, force=force)
         info = handle.info
-        say(f"run {run} is {info.status}" + ("; Ctrl-C leaves it, it goes on" if info.ended is None else ""))
+        if left := left_to_caller(handle):
+            say(f"run {run}: {left}. Watching for that; Ctrl-C leaves it")
+        else:
+            say(f"run {run} is {info.status}" + ("; Ctrl-C leaves it, it goes on" if info.ended is None else ""))
         try:
             say_lines(handle.wait())
         except JournalError:
@@ -194,7 +197,9 @@ def resume(
         damaged = None
         for run in runs:
             try:
-                say(f"run {run}: {told[book.get(run).resume(force=force, budget=None, **bounds)]}")
+                handle = book.get(run)
+                resumed = handle.resume(force=force, budget=None, **bounds)
+                say(f"run {run}: {(resumed == 'viewing' and left_to_caller(handle)) or told[resumed]}")
             except JournalTruncated as damage:  # the others go on all the same
                 damaged = bad_news(damage)
     if damaged is not None:
@@ -329,7 +334,13 @@ def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
 
 def _who(info: RunInfo, now: datetime, *, raw: bool) -> tuple[str, ...]:
     age = short_duration(now - datetime.fromisoformat(info.created))
-    return info.id, info.type, info.status if raw else info.standing or info.status, str(info.turns), age
+    return (
+        info.id,
+        visible(info.agent or info.type),
+        info.status if raw else info.standing or info.status,
+        str(info.turns),
+        age,
+    )
 
 
 def _line(text: str | None) -> str:

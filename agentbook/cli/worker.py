@@ -17,6 +17,8 @@ from typing import Annotated
 import typer
 
 from agentbook import system
+from agentbook.authoring.agents import WrappedAgent
+from agentbook.authoring.steps import declared_in
 from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.book.book import lingering
@@ -56,18 +58,21 @@ def worker(
     SIGTERM or Ctrl-C (on Windows also Ctrl-Break) stops it: it takes no more tasks, lets the turns in hand finish, and
     gives the others back. A second one gives all back at once. Exit 1 if its tasks cannot be pulled for a while.
     """
-    found = startables_in(load_source(source))
+    namespace = load_source(source)
+    found = startables_in(namespace)
+    lacking = [
+        f"agent {variable} {each.lacks}. A worker needs that at the top level of {source}."
+        for variable, each in declared_in(namespace).items()
+        if isinstance(each, WrappedAgent) and each.lacks and each.name not in found
+    ]
     wanted = [each.strip() for each in types.split(",") if each.strip()] if types is not None else sorted(found)
     unknown = [each for each in wanted if each not in found]
     if not found:
-        raise ConfigError(
-            f"{source} defines nothing to work on: no Agent, no @handler and no Workflow at its top level. "
-            "An agent of Pydantic AI that needs deps or a model counts once it has them: PydanticAgent(agent, deps=…)"
-        )
+        why = "\n".join(lacking) or "no Agent, no @handler and no Workflow at its top level."
+        raise ConfigError(f"{source} defines nothing to work on: {why}")
     if unknown or not wanted:
-        raise ConfigError(
-            f"{source} has no type {', '.join(unknown) or 'of no name'}; it has: {', '.join(sorted(found))}"
-        )
+        missing = f"{source} has no type {', '.join(unknown) or 'of no name'}; it has: {', '.join(sorted(found))}"
+        raise ConfigError("\n".join([missing, *lacking]))
     settings = settings_for(folder)
     if concurrency is not None:
         settings = replace(settings, concurrency=concurrency)
@@ -82,6 +87,8 @@ def worker(
             f"worker {os.getpid()} serves {', '.join(book.worker.types)} on {book.target.url} · "
             f"engine {'on' if engine else 'off'} · concurrency {settings.concurrency} · stop it with Ctrl-C"
         )
+        for each in lacking if types is None else ():
+            tell(f"not served: {each}")
         given_up = _watch(book, asked, broken, tell)
         if given_up is not None:
             fail(given_up)

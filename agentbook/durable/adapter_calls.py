@@ -14,7 +14,7 @@ from agentbook.durable.context import WorkflowContext
 from agentbook.durable.functions import StepCall
 from agentbook.ids import step_key
 from agentbook.journal.fold import Facts
-from agentbook.journal.records import Answer, InputPlaced
+from agentbook.journal.records import Answer, InputPlaced, StepError
 
 
 class AdapterCalls:
@@ -53,6 +53,17 @@ class AdapterCalls:
         run, asked = self._run, make()
         call = await run._found(lambda: run._in_journal(asked))
         return call.name, await run._perform(call)
+
+    def failure(self, name: str) -> StepError | None:
+        """Return the error of an unsafe step that began and failed, unless a person wants it started again."""
+        step = self.facts.steps.get(name)
+        if step is None or step.marker is None or step.final_record is not None or step.error is None:
+            return None
+        return step.error if step.error.outcome == "failed" and step.error.seq not in self.facts.retried else None
+
+    async def is_new_try(self, name: str, went_on: int) -> bool:
+        """True if a failed step would be started again now; `went_on` as for `Facts.seen_error`."""
+        return not self.ended and self.facts.seen_error(name, self._run._now.since, went_on) is None
 
     async def ask(self, id_: str, prompt: str, schema: object) -> Answer:
         """Do as `WorkflowContext.ask`, and return the whole record."""

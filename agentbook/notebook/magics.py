@@ -24,7 +24,7 @@ import agentbook
 from agentbook.authoring import BaseAgent
 from agentbook.authoring.steps import declared_in
 from agentbook.book import Book, Input, Run
-from agentbook.book.answers import answer_in_words, json_or_text, what_next
+from agentbook.book.answers import answer_in_words, json_or_text, left_to_caller, what_next
 from agentbook.book.loop_thread import detached, interrupted
 from agentbook.book.origins import here, whose
 from agentbook.crashlab import failpoints, parse_fault
@@ -338,7 +338,7 @@ class RunMagics(AgentbookMagics):
         laboratory.settle(run)
         run.book.renew(run.id, resumed=True, begin=True)
         resumed = run.resume(force=given.force, budget=None, **bounds)
-        say(f"run {run.id}: {_RESUMED[resumed]}")
+        say(f"run {run.id}: {(resumed == 'viewing' and left_to_caller(run)) or _RESUMED[resumed]}")
         _say_who_is_missing(run)
         self.kept(run, given.name)
         return shown_until_it_ends(run) if given.wait else run

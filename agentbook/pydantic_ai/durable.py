@@ -111,7 +111,7 @@ class Durable(BaseDurabilityCapability[Any]):
         book: where `run_id` is kept. By default the open book; if there is none, ``agentbook.open()`` is called.
         replay: ``safe`` if its tools may run twice.
         on_unknown: who is told of an unsafe call that may or may not have happened: ``tell_model``, or ``halt`` until
-            a person has said (`Run.resolve`).
+            a person has said (`Run.resolve`), also of one that raised.
         ask: whether approvals and deferred calls wait for a person (`Run.approve`, `Run.answer`). By default they do,
             unless the agent was made with `DeferredToolRequests` in its `output_type`. Say False if you pass that to
             ``agent.run``.
@@ -239,7 +239,7 @@ class Durable(BaseDurabilityCapability[Any]):
     async def _entered(self) -> AsyncGenerator[AgentSteps]:
         if (own := self._own_run) is not None:
             book = self._book or (current() if open_books else await asyncio.to_thread(_default_book))
-            async with visit(book, own) as run:
+            async with visit(book, own, self.name) as run:
                 steps = AgentSteps(Host(run), self.name, owns=True)
                 try:
                     yield steps

@@ -34,8 +34,9 @@ from agentbook.durable.functions import Reconcile, StepCall
 from agentbook.durable.functions import call as call_function
 from agentbook.durable.held_values import has_stored_form
 from agentbook.durable.step_roles import WithRole
-from agentbook.errors import ConfigError, RunConflict, ToolError
-from agentbook.journal.records import OnUnknown, Replay, Resolution, Role
+from agentbook.errors import ConfigError, JournalError, OutcomeUnknown, RunConflict, ToolError
+from agentbook.journal.error_outcomes import classify
+from agentbook.journal.records import OnUnknown, Replay, Resolution, Role, StepError
 from agentbook.journal.replay_rules import approval_id, approval_prompt, is_approval
 from agentbook.journal.tool_results import denial_text
 from agentbook.models.messages import PYDANTIC_AI
@@ -60,6 +61,11 @@ _TIMED_OUT = re.compile(r"Timed out after [\d.]+ seconds")
 
 _CALL = re.compile(r"[^/]+-(?P<round>\d+)\.\d+")
 """The name of a tool call's step."""
+
+_RAISED = (
+    "This call raised {error.type}: {error.message}. It was not run again, and may have had its effect before that. "
+    "Find out before you repeat it, or say so."
+)
 
 tool_key: ContextVar[str | None] = ContextVar("tool_key", default=None)
 """The idempotency key of the tool call whose function runs."""
@@ -239,7 +245,13 @@ class AgentSteps:
             nonlocal ran
             ran, before = True, deps_outline(ctx.deps)
             tool_key.set(self.host.run.key(name.removeprefix(self._calls.prefix)))
-            result = await body()
+            try:
+                result = await body()
+            except Exception as error:
+                # A tool reports back by `ToolFailed` or `ModelRetry`, which are results here.
+                if (policy.replay, policy.on_unknown) == ("unsafe", "halt") and classify(error) == "failed":
+                    raise OutcomeUnknown(f"{tool} raised {type(error).__name__}: {error}") from error
+                raise
             if policy.replay == "unsafe" and result["kind"] == "model_retry" and _TIMED_OUT.match(result["message"]):
                 raise TimeoutError(result["message"])
             return result if deps_outline(ctx.deps) == before else {**result, "changed_deps": True}
@@ -250,6 +262,11 @@ class AgentSteps:
 
         role = Role(kind="tool", name=tool, call_id=ctx.tool_call_id, form=PYDANTIC_AI)
         shown = WithRole(call, role, codec.encode(given, f"the input of {tool}"))
+        if (failure := self._calls.failure(name)) is not None and (
+            f"{name}/told" in self._calls.facts.steps
+            or (policy.replay == "unsafe" and await self.host.call(self._calls.is_new_try, name, self._answered_seq))
+        ):
+            return await self._tell(failure, shown)
         try:
             value = await self._run(
                 name, shown, replay=policy.replay, on_unknown=policy.on_unknown, unknown_on=ResultNotStorable,
@@ -271,6 +288,16 @@ class AgentSteps:
                 stacklevel=1,
             )
         return value
+
+    async def _tell(self, failure: StepError, call: WithRole[[], Awaitable[object]]) -> object:
+        """Make the error of an earlier try the call's result. That is recorded, or a replay would raise it."""
+        try:  # the step is asked for all the same: one that is passed over counts as changed code
+            return await self._run(failure.name, call, replay="unsafe", went_on=failure.seq + 1)
+        except JournalError:
+            raise
+        except Exception:  # noqa: BLE001 - the recorded one
+            await self._run(f"{failure.name}/told", WithRole(lambda: asyncio.sleep(0), _INTERNAL))
+            return {"kind": "tool_failed", "message": _RAISED.format(error=failure.error)}
 
     def _resolution(self, name: str) -> Resolution | None:
         record = self._calls.facts.steps[name].final_record
@@ -358,7 +385,7 @@ class AgentSteps:
             return await body()
 
         bound = replace(body, function=_on_this_loop(function))
-        call = _step(name, codec.digest(name), bound)._replace(went_on=self._answered_seq, **options)
+        call = _step(name, codec.digest(name), bound)._replace(went_on=self._answered_seq)._replace(**options)
         try:
             return (await self._perform(lambda: call))[1]
         finally:

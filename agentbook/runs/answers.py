@@ -102,8 +102,13 @@ async def _meant(connection: Connection, run: RunSnapshot, asked: str) -> str:
         UsageError: the one of this id is answered, and another one of its name is asked now. It may be about something
             else, so it wants an answer of its own.
     """
-    if run.ended or key_of_approval(asked) is not None:
+    if run.ended:
         return asked
+    if (call := key_of_approval(asked)) is not None:
+        # A step's name will do for its key. If several have it, it is refused like a wrong one, with their keys.
+        approvals = filter(key_of_approval, await questions_of(connection, run))
+        named = [each for each in approvals if each.endswith((f".@{call}", f"/{call}"))]
+        return named[0] if len(named) == 1 else asked
     for name in run.steps:
         facts = await facts_asking(connection, run, name, asked)
         same = [each for each in facts.questions.values() if each.asked == asked and each.id not in facts.answers]

@@ -131,10 +131,12 @@ def attachable(run: RunSnapshot, wanted: RunSnapshot) -> None:
     if _identity(run) != _identity(wanted):
         pairs = zip(_IDENTITY, _identity(run), _identity(wanted), strict=True)
         other = " and ".join(name for name, there, here in pairs if there != here)
+        if "cell" in (run.driver, wanted.driver):
+            other = "way of being started"
         raise RunConflict(
             f"run id {run.run} is taken by a run with another {other}:\n"
             f"  it is {_described(run)}\n  this is {_described(wanted)}\n"
-            "Use another run id, or start it with the same agent and input to attach to it."
+            "Use another run id, or start it in the same way with the same agent and input to attach to it."
         )
 
 
@@ -158,6 +160,9 @@ def _identity(run: RunSnapshot) -> tuple[str, str, str, str | None, str, bool, b
 
 def _described(run: RunSnapshot) -> str:
     child = f", a child of {run.parent}" if run.parent else f", from {run.origin.name}" if run.origin else ""
+    if run.driver == "cell":
+        called = f"agent {run.shown_type}, called with Durable" if run.shown_type != TYPE else "a block of book.run"
+        return f"{called}({run.run!r}){child}"
     return f"{run.what} {run.type} driven by a {run.driver}{child}, input {_shortly(run.input)}"
 
 
@@ -539,12 +544,13 @@ TYPE = "cell"
 
 
 def first_of_cell(
-    run: str, *, book: str, created: str, title: str | None = None, origin: Origin | None = None
-) -> RunSnapshot:
-    """Return the first snapshot of a run that a cell of a book holds."""
+    run: str, *, book: str, created: str, title: str | None = None, origin: Origin | None = None,
+    agent: str | None = None,
+) -> RunSnapshot:  # fmt: skip
+    """Return the first snapshot of a run that a cell of a book holds, maybe for one agent alone."""
     return RunSnapshot(
         run=run, title=title, what="workflow", type=TYPE, driver="cell", book=book, created=created,
-        steps={STEP: StepSnapshot()}, origin=origin,
+        steps={STEP: StepSnapshot()}, origin=origin, labels={"agent": agent} if agent else {},
     )  # fmt: skip
 
 

@@ -122,6 +122,13 @@ async def living_holder(connection: Connection, run: RunSnapshot, *, wait: bool 
         await asyncio.sleep(ASK_AGAIN)
 
 
+async def needs_caller(connection: Connection, run: RunSnapshot) -> bool:
+    """Return whether a run goes on only when a script, request or cell enters it again."""
+    if run.driver != "cell" or run.ended or run.suspended:
+        return False
+    return await living_holder(connection, run, wait=False) is None
+
+
 Holding = Literal["idle", "left alone", "on its way", "abandoned", "held"]
 """Whether a step has a holder.
 

@@ -288,6 +288,11 @@ class RunSnapshot(_SnapshotPart):
         )
 
     @property
+    def shown_type(self) -> str:
+        """Its type; of a run that a caller holds for one agent alone, that agent's name."""
+        return self.labels.get("agent", self.type) if self.driver == "cell" else self.type
+
+    @property
     def shown_title(self) -> str:
         """Its title; else its id if a person chose that; else the beginning of its first text."""
         unnamed = is_made_up(self.run) or (self.origin is not None and self.origin.turn == "unnamed")

@@ -199,7 +199,7 @@ def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
     asks = any(step.status == "waiting" and step.wait is not None and step.wait.questions for step in steps.values())
     return RunLine(
         run=run.run,
-        agent=visible(run.type, 80),
+        agent=visible(run.shown_type, 80),
         status=run.status,
         created=run.created,
         # With the round under way, as its card counts.

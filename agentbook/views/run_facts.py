@@ -17,7 +17,6 @@ from agentbook.journal.records import (
     Pause,
     Purged,
     Record,
-    Resolution,
     StepAttempt,
     StepValue,
     ToolIntent,
@@ -227,7 +226,7 @@ class Index:
     results: dict[int, ToolResult] = field(default_factory=dict[int, ToolResult])
     markers: dict[int, StepAttempt] = field(default_factory=dict[int, StepAttempt])
     names: dict[int, str] = field(default_factory=dict[int, str])
-    fences: list[Claim | Resolution | Purged] = field(default_factory=list["Claim | Resolution | Purged"])
+    fences: list[Record] = field(default_factory=list[Record])
     endings: dict[str, Commit | Pause] = field(default_factory=dict[str, "Commit | Pause"])
     other_code: set[str] = field(default_factory=set[str])
     purged: Purged | None = None
@@ -259,7 +258,6 @@ class Index:
             case _:
                 pass
         if record.kind in FENCING:
-            assert isinstance(record, Claim | Resolution | Purged)
             self.fences.append(record)
 
     def fence_after(self, seq: int) -> Record | None:

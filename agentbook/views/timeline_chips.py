@@ -403,7 +403,8 @@ def _ended(visit: Visit, result: ToolResult) -> tuple[State, str]:
     if origin is not None and (origin.child is not None or visit.in_place) and origin.claim != result.claim:
         return "ran", words.went_on(result.ms)
     if last(visit.before, ToolIntent) is not None:
-        return "reran", words.ran_again(result.ms)
+        unsafe = origin is not None and origin.replay == "unsafe"
+        return "reran", (words.ran_after_error if unsafe else words.ran_again)(result.ms)
     return "ran", words.ran(result.ms)
 
 

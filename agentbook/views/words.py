@@ -55,7 +55,7 @@ STATES: dict[State, Word] = {
     "reran": Word(
         "↻",
         "ran again",
-        "The call had no outcome, and is safe to run twice or had not happened: it was started once more.",
+        "The call is safe to run twice, had not happened, or had failed: it was started once more.",
     ),
     "interrupted": Word(
         "⚡",
@@ -194,6 +194,11 @@ def ran(ms: float) -> str:
 def ran_again(ms: float) -> str:
     """Of a call that is safe to run twice, and was."""
     return f"ran again (safe) · {duration(ms)}"
+
+
+def ran_after_error(ms: float) -> str:
+    """Of an unsafe call that had raised, and was asked for again."""
+    return f"ran again after an error · {duration(ms)}"
 
 
 def ran_after_all(ms: float) -> str:
@@ -426,6 +431,8 @@ def claim_goes_on(claim: str, seq: int, holder: str) -> str:
 
 WAITS_FOR_ANSWER = "waits for an answer"
 NO_HOLDER = "nobody works on it"
+FOR_CALLER = "for its caller: run the script, request or cell again that began it"
+LEFT_TO_CALLER = f"{NO_HOLDER}, and no worker can. It waits {FOR_CALLER}"
 FAILED_AND_UNDONE = "failed, then undone"
 FAILED_AND_RETRIED = "failed, tried again"
 NOT_JOURNALED = "not journaled: a crash repeats the whole round"

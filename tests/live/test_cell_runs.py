@@ -447,12 +447,12 @@ async def test_what_cannot_be_entered_is_refused_before_anything_is_written(book
     assert list(book.runs()) == []
     agent = Agent("greeter", model=ScriptedModel(["hi"]))
     await book.start(agent, "hello", run_id="agent")
-    with pytest.raises(RunConflict, match="driver"):
+    with pytest.raises(RunConflict, match="way of being started"):
         await enter(book, "agent")
     async with book.run("cell") as run:
         await run.complete()
     await run.handle
-    with pytest.raises(RunConflict, match="driver"):
+    with pytest.raises(RunConflict, match="way of being started"):
         await asyncio.to_thread(book.start, agent, "hello", run_id="cell")
     await asyncio.to_thread(book.purge, "cell")
     with pytest.raises(RunEnded, match="purged"):

@@ -176,6 +176,54 @@ async def test_a_new_try_runs_the_failed_tool_but_not_the_model_that_another_has
     assert (down.count(1), shop.asked) == (1, [0, 1])
 
 
+async def no_receipt():
+    raise KeyError("receipt")
+
+
+async def test_an_unsafe_tool_that_raised_is_told_to_the_model_by_the_next_call_and_not_started_again(book):
+    shop = Shop("pay", "pay")
+    shop.paying = no_receipt
+    with pytest.raises(KeyError):
+        await shop.run()
+    del shop.paying
+    assert "KeyError: 'receipt'" in (answer := await shop.run())
+    assert (await shop.run(), shop.paid) == (answer, [5, 5])
+
+
+@pytest.mark.parametrize("again", ["resume", "retry"])
+async def test_nor_does_a_started_agent_start_it_again(book, again):
+    shop = Shop("pay", "pay")
+    shop.paying = no_receipt
+    run = book.start(shop.agent, "go")
+    for _ in shop.rounds:
+        with pytest.raises(RunHalted, match="receipt"):
+            await run
+        getattr(run, again)()
+    assert ((await run).count("KeyError"), shop.paid) == (2, [5, 5])
+
+
+async def test_a_person_may_have_it_started_again_which_no_view_calls_safe(book):
+    shop = Shop("pay")
+    shop.paying = no_receipt
+    with pytest.raises(KeyError):
+        await shop.run()
+    del shop.paying
+    book.get("order").retry("pay-1.1")
+    assert await shop.run() == "go, paid"
+    assert "ran again after an error" in str(book.get("order").timeline.to_json())
+
+
+async def test_a_run_that_its_caller_left_is_listed_with_its_agent_and_how_it_goes_on(book):
+    shop = Shop("pay")
+    with pytest.raises(UsageLimitExceeded):
+        await shop.run(usage_limits=UsageLimits(request_limit=1))
+    (info,) = book.runs()
+    assert "its caller" in info.waits
+    assert info.agent == "shop"
+    with pytest.raises(RunConflict, match=r"it is agent shop, called with Durable\('order'\)"):
+        book.start(shop.agent, "go", run_id="order")
+
+
 async def test_every_toolset_and_model_is_recorded_however_the_agent_came_by_it(book):
     shop = Shop("unnamed late made own")
 
@@ -248,9 +296,10 @@ async def test_a_call_that_may_have_happened_is_told_to_the_model_and_stays_in_d
         ({"did_not_happen": True}, "paid"),
     ],
 )
-async def test_a_person_resolves_a_halted_call(book, said, told):
+@pytest.mark.parametrize("paying", [no_answer, no_receipt])
+async def test_a_person_resolves_a_halted_call(book, said, told, paying):
     shop = Shop("pay", tool={"metadata": {"agentbook": {"on_unknown": "halt"}}})
-    shop.paying = no_answer
+    shop.paying = paying
     with pytest.raises(ResumeHalt) as halt:
         await shop.run()
     del shop.paying
@@ -318,7 +367,7 @@ async def test_in_a_workflow_approvals_wait_without_a_worker(new_book, replay_wa
     run = book.start(refund, "go")
     first, second = sorted(await pending(book, 2), key=lambda each: each.subject)
     assert (run.status, first.kind, first.prompt) == ("waiting", "approval", "May pay(cents=5) run?")
-    run.approve(first.subject)
+    run.approve("pay-1.1")
     run.deny(second.subject, by="Ann", reason="once will do")
     assert await run == "go, paid, Ann denied it: once will do"
     assert (shop.asked, shop.paid) == ([0, 1], [5])

@@ -176,6 +176,7 @@ def test_of_a_notebook_only_the_tagged_cells_run_and_its_agent_has_the_notebooks
         ([("x = (", ["agentbook"])], r"cell 1, line 1: this is not Python"),
         ([("x = 1", [])], "no cell of bad.ipynb is tagged 'agentbook'"),
         ([("x = 1", ["agentbook"])], "defines nothing to work on"),
+        ([("import pydantic_ai as p\nshop = p.Agent('test', deps_type=int)", ["agentbook"])], "shop needs deps"),
     ],
 )
 def test_what_a_worker_cannot_run_is_refused_with_what_to_do(book, folder, cells, said):
