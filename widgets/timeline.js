@@ -242,7 +242,7 @@ export class View {
   list(block) {
     const newest = new Map();
     block.rows.forEach(({ chips, seq }, row) => {
-      for (const chip of chips) if (!(chip.seq <= seq) || chip.state === "running") newest.set(chip.column, [chip, row]);
+      for (const chip of chips) if (!(chip.seq < seq) || chip.state === "running") newest.set(chip.column, [chip, row]);
     });
     const said = (text, kind) => text && make("li", { class: `ab-mark ab-${kind}` }, text);
     const item = ([column, label]) => (column === null ? said(label, "more") : newest.get(column) && this.cell(block, ...newest.get(column)));
