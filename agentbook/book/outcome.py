@@ -54,8 +54,8 @@ _POLL_SECONDS = 1.0
 _SOON_SECONDS = 0.2  # what was announced just before we listened may be stored a moment after we looked
 _STORED_SECONDS = 0.02
 
-_LOOKS = 500
-"""Looks a second, over all that a process waits for: a thousand waits must not keep it busy."""
+_LOOKS = 50
+"""Looks a second that no notice has asked for, over all that a process waits for: a thousand waits must not keep it busy."""
 
 _waiting: set[asyncio.Event] = set()
 
@@ -319,7 +319,7 @@ async def until(connection: Connection, run: str, reached: Callable[[RunSnapshot
     async with connection.notices(connection.names.run(run)) as heard:
         _waiting.add(heard)
         try:
-            pause, read = _SOON_SECONDS, 0
+            pause, read = _SOON_SECONDS * _crowding(), 0
             while True:
                 # Cleared before the look: what is announced while we look must not be lost.
                 heard.clear()
@@ -337,9 +337,14 @@ async def until(connection: Connection, run: str, reached: Callable[[RunSnapshot
                         await heard.wait()
                     pause = _STORED_SECONDS
                 except TimeoutError:
-                    pause = min(pause * 4, max(_POLL_SECONDS, len(_waiting) / _LOOKS))
+                    pause = min(pause * 4, _POLL_SECONDS * _crowding())
         finally:
             _waiting.discard(heard)
+
+
+def _crowding() -> float:
+    """Return by how much the pauses between looks are stretched."""
+    return max(1.0, len(_waiting) / _LOOKS)
 
 
 async def raise_aborted(connection: Connection, run: RunSnapshot) -> NoReturn:

@@ -319,13 +319,13 @@ class Connection:
             self._transport.on_drop.discard(noticed.set)
             await subscription.close()
 
-    async def last(self, stream: str, subject: str) -> Stored | None:
-        """The newest message of a subject, from the stream's leader.
+    async def last(self, stream: str, subject: str, *, rare: bool = False) -> Stored | None:
+        """The newest message of a subject, from the stream's leader; `rare` as for `reading.one`.
 
         Raises:
             JournalUnavailable: no answer before the append deadline.
         """
-        return await self.one(self.names.stream(stream), {"last_by_subj": subject})
+        return await self.one(self.names.stream(stream), {"last_by_subj": subject}, rare=rare)
 
     async def at(self, stream: str, seq: int) -> Stored | None:
         """The message with a sequence, from the stream's leader. Raises as `last`."""
@@ -335,11 +335,13 @@ class Connection:
         """The first message of a subject from a sequence on, from the stream's leader. Raises as `last`."""
         return await self.one(self.names.stream(stream), {"next_by_subj": subject, "seq": seq})
 
-    async def one(self, stream: str, which: Json) -> Stored | None:
+    async def one(self, stream: str, which: Json, *, rare: bool = False) -> Stored | None:
         """One message of a stream, which is given by its full name; see `reading.one`."""
         server = self._transport.info
         alone = bool(server.get("jetstream")) and "cluster" not in server
-        return await reading.one(self._requests, self.api, stream, which, alone=alone, await_disk=self._await_disk)
+        return await reading.one(
+            self._requests, self.api, stream, which, alone=alone, await_disk=self._await_disk, rare=rare
+        )
 
     async def _await_disk(self) -> None:
         """Store an empty message among the memos, under a name that no run can have, and remove it again."""

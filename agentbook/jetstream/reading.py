@@ -60,8 +60,9 @@ _SHORTEST = 0.01
 
 
 async def one(
-    requests: Requests, api: Api, stream: str, which: Json, *, alone: bool, await_disk: Callable[[], Awaitable[None]]
-) -> Stored | None:
+    requests: Requests, api: Api, stream: str, which: Json, *, alone: bool, await_disk: Callable[[], Awaitable[None]],
+    rare: bool = False,
+) -> Stored | None:  # fmt: skip
     """One message, by the word of the stream's leader.
 
     A server that cannot read its disk says "no message" too, while its index in memory still counts the subject's
@@ -72,8 +73,9 @@ async def one(
         alone: whether a single server has all streams. Any replica answers a direct get, for half the price: there it
             is that one.
         await_disk: returns once the server has stored something.
+        rare: whether there mostly is no such message: a direct get cannot say that for sure, and is left out.
     """
-    if alone:
+    if alone and not rare:
         with suppress(Undecided, PermissionDenied):
             found = await requests.call(f"$JS.API.DIRECT.GET.{stream}", json.dumps(which).encode(), _AT_ONCE)
             # If the stream has a mirror, that may answer too, and may lack what the stream has.

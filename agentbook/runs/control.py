@@ -190,7 +190,7 @@ async def refuse_leftover_journal(connection: Connection, snapshot: RunSnapshot)
 async def _leftover_journal(connection: Connection, snapshot: RunSnapshot) -> RunConflict | None:
     """Return the refusal of an id that has a journal; the caller looks whether it has a run, too."""
     for name in snapshot.steps:
-        tail = await connection.last(JOURNAL, connection.names.journal(snapshot.run, name))
+        tail = await connection.last(JOURNAL, connection.names.journal(snapshot.run, name), rare=True)
         if tail is not None:
             return RunConflict(
                 f"run id {snapshot.run} has a journal (record {tail.seq} in step {name}) but no run: its snapshot "

@@ -559,7 +559,7 @@ async def settle_committed(connection: Connection, run: str, step: str, placed: 
 async def settle_ended(connection: Connection, run: RunSnapshot) -> None:
     """Mark what no turn has placed as unanswered: nothing stays queued on a step that has ended, or whose run has."""
     ended = {name: step for name, step in run.steps.items() if run.ended or step.status in TERMINAL}
-    if not ended or await connection.last(INPUTS, connection.names.subject("input", run.run, ">")) is None:
+    if not ended or await connection.last(INPUTS, connection.names.subject("input", run.run, ">"), rare=True) is None:
         return
     for name, step in ended.items():
         await settle_committed(connection, run.run, name, step.placed)

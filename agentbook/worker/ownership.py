@@ -6,6 +6,7 @@ that started it. When that book is gone, the same code goes on with it; other co
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from dataclasses import dataclass
 from typing import Literal, cast
@@ -59,6 +60,7 @@ class KnownCode:
         self._several: set[str] = set()
         self._by_pin: WeakValueDictionary[str, Runnable] = WeakValueDictionary()
         self._sweep_at = _SWEEP_FROM
+        self._at_last_sweep: list[str] = []
 
     def note(self, task: Runnable) -> None:
         """Remember something that is started: it may go on with an equal one's runs."""
@@ -114,16 +116,23 @@ class KnownCode:
         return task if any(value is held for each in namespaces for value in list(each.values())) else None
 
     async def sweep(self, connection: Connection) -> None:
-        """Let go of the runs whose end this book has not seen, each time that their number may have doubled."""
+        """Let go of the runs whose end this book has not seen, once as many have come as were found to go on.
+
+        A start waits for this. So only those are looked at that were here the last time, and many at once.
+        """
         if len(self.runs) < self._sweep_at:
             return
         self._sweep_at = 2 * len(self.runs)
-        for run in list(self.runs):
-            with storage.unless_unreadable(run):
-                current = await storage.load(connection, run) if run in self.runs else None
-                if current is not None and current.snapshot.ended:
-                    self.runs.pop(run, None)
-        self._sweep_at = max(_SWEEP_FROM, 2 * len(self.runs))
+        old, self._at_last_sweep = [run for run in self._at_last_sweep if run in self.runs], list(self.runs)
+        for first in range(0, len(old), _SWEEP_FROM):
+            await asyncio.gather(*(self._drop_if_ended(connection, run) for run in old[first : first + _SWEEP_FROM]))
+        self._sweep_at = len(self.runs) + max(_SWEEP_FROM, sum(run in self.runs for run in old))
+
+    async def _drop_if_ended(self, connection: Connection, run: str) -> None:
+        with storage.unless_unreadable(run):
+            current = await storage.load(connection, run)
+            if current is not None and current.snapshot.ended:
+                self.runs.pop(run, None)
 
 
 def tasks_of(what: Runnable | Workflow) -> dict[str, Runnable]:

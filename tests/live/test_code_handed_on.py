@@ -155,6 +155,20 @@ def test_the_agents_of_runs_that_have_ended_are_let_go(book):
     wait_until(lambda: gc.collect() >= 0 and len(made) == 1)
 
 
+def test_the_agents_of_runs_whose_end_was_not_seen_are_let_go_too(book, monkeypatch):
+    monkeypatch.setattr("agentbook.worker.ownership._SWEEP_FROM", 2)
+    known = book.worker.known
+    known._sweep_at = 2
+    waits = book.start(counter("one"), run_id="waits")
+    for number in range(30):
+        run = book.start(saying("hello"), number)
+        run.wait(20)
+        wait_until(lambda run=run: run.id not in known.runs)
+        known.runs[run.id] = known.runs[waits.id]  # as if another process had ended it
+    assert waits.id in known.runs
+    assert len(known.runs) < 10
+
+
 def test_what_a_function_brings_along_is_part_of_its_code():
     async def greet(who, ctx): ...
 
