@@ -57,11 +57,13 @@ class Run(Readable, Approving, Selecting):
     Attributes:
         id: the run's id.
         book: the book it was started or attached in.
+        is_new: True if the `start` that gave this handle created the run, False if the run was there before.
     """
 
-    def __init__(self, book: Book, run_id: str) -> None:
+    def __init__(self, book: Book, run_id: str, *, is_new: bool = False) -> None:
         self.id = run_id
         self.book = book
+        self.is_new = is_new
         self._clock = book.connection.clock
         self._reasons_said: set[str] = set()
         self._shown: tuple[str, ...] = ()

@@ -269,8 +269,8 @@ class Starting(Serving):
         book = self._open_book()
         what = check_startable(what, conversation=conversation, saga=saga, budget=budget)
         with self._first(what, input, run_id, conversation, saga, budget, labels, title) as first:
-            book.service.call(self._start, first, self._as_started(what), detached)
-        return Run(book, first.run)
+            created = book.service.call(self._start, first, self._as_started(what), detached)
+        return Run(book, first.run, is_new=created)
 
     async def astart(
         self,
@@ -302,10 +302,10 @@ class Starting(Serving):
                 await asyncio.to_thread(prepare, what, book.redactor)
         with self._first(what, input, run_id, conversation, saga, budget, labels, title) as first:
             # Shielded: cut between its two writes, the run would be there, and nobody would work on it.
-            await asyncio.shield(
+            created = await asyncio.shield(
                 asyncio.wrap_future(book.service.submit(self._start(first, self._as_started(what), detached)))
             )
-        return Run(book, first.run)
+        return Run(book, first.run, is_new=created)
 
     @contextmanager
     def _first(
@@ -348,8 +348,8 @@ class Starting(Serving):
                 budget=budget,
             )
 
-    async def _start(self, first: RunSnapshot, started: Started | None = None, detached: bool = False) -> None:
-        """Create a run or attach to it; without `started`, it is left to whoever has its code."""
+    async def _start(self, first: RunSnapshot, started: Started | None = None, detached: bool = False) -> bool:
+        """Create a run (True) or attach to it; without `started`, it is left to whoever has its code."""
         book = self._open_book()
         known, within = book.worker.known, None if detached else within_run(book.id)
         if within is not None and await note_start(book.connection, within.run):
@@ -373,14 +373,15 @@ class Starting(Serving):
             above = await storage.load(book.connection, first.started_by) if first.started_by else None
             if above is not None and above.snapshot.cancelled:  # meanwhile, and without knowing of this one
                 await control.cancel(book.connection, first.run, f"together with run {first.started_by}")
-            return
+            return True
         if started is not None:
             warn_if_foreign(run.snapshot, first.origin)
             await self._take_up(first.run, started)
             if first.run not in known.runs and not run.snapshot.ended:
-                return  # it stays with another notebook, and so do its bounds
+                return False  # it stays with another notebook, and so do its bounds
         await control.allow_as(book.connection, first)
         await control.resume(book.connection, first.run, code=first.code_of)
+        return False
 
     def _written(self, field: str, text: object) -> str:
         """A text as it is written: without secrets, and only if UTF-8 can carry it."""
