@@ -10,7 +10,7 @@ import warnings
 import typer
 
 import agentbook
-from agentbook.cli import backups, demo, runs, server, worker
+from agentbook.cli import backups, demo, runs, serve, server, worker
 from agentbook.cli.output import NOT_DONE, fail
 from agentbook.errors import AgentbookError
 from agentbook.notices import AgentbookWarning
@@ -34,6 +34,7 @@ runs.add_inputs(app)
 runs.add_people(app)
 runs.add_journal(app)
 worker.add_worker(app)
+serve.add_serve(app)
 backups.add_backups(app)
 runs.add_prune(app)
 runs.add_dead_letters(app)

@@ -34,6 +34,7 @@ TIMERS = "SLEEP_TIMERS"
 INPUTS = "AGENT_INPUTS"
 RUNS = "AGENT_RUNS"
 DEAD = "AGENT_DEAD"
+ACCESS = "AGENT_ACCESS"
 PAYLOADS = "agent-payloads"
 
 BOOK_ID = "agentbook.id"
@@ -92,6 +93,9 @@ class Names:
 
     def dead(self, run: str) -> str:
         return self.subject("dead", run)
+
+    def grant(self, key: str) -> str:
+        return self.subject("access", "grant", key)
 
     def holder(self, run: str, step: str) -> str:
         return self.subject("agent", "holder", run, step)
@@ -187,6 +191,12 @@ def layout(book: Names) -> dict[str, Json]:
     }
 
 
+def _properties(book: Names, base: str) -> Json:
+    """Those of a stream of the `layout`, or of the one that only a book with a gateway has."""
+    access: Json = {"subjects": [book.subject("access", ">")], **_KEPT, **_NEWEST, "allow_direct": True}
+    return access if base == ACCESS else layout(book)[base]
+
+
 def stream_name(book: Names, base: str) -> str:
     """The stream behind a base name: an object store's has a prefix of its own."""
     return f"OBJ_{book.stream(base)}" if base == PAYLOADS else book.stream(base)
@@ -215,7 +225,7 @@ def configuration(connection: Connection, base: str) -> Json:
         "storage": "file",
         "compression": "s2",
         "num_replicas": connection.settings.replicas,
-        **layout(connection.names)[base],
+        **_properties(connection.names, base),
     }
 
 
@@ -244,7 +254,7 @@ async def note(connection: Connection, more: dict[str, str]) -> None:
 
 async def ensure(connection: Connection, base: str) -> None:
     """Create one stream if it is missing, as `provision` does."""
-    stream, wanted = stream_name(connection.names, base), layout(connection.names)[base]
+    stream, wanted = stream_name(connection.names, base), _properties(connection.names, base)
     existing = await _config(connection, stream)
     if existing is None:
         try:

@@ -1,0 +1,79 @@
+"""What a route is given: the book, and the caller, who must have the right that the route names."""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
+from typing import Annotated, Any, TypeVar
+
+from fastapi import Depends, Request
+from fastapi.security import HTTPBearer
+
+from agentbook.book import Book
+from agentbook.gateway.problems import Refused
+from agentbook.runs import tokens
+from agentbook.runs.tokens import Grant, Right
+
+T = TypeVar("T")
+
+_BEARER = HTTPBearer(scheme_name="token", description="Made by `agentbook token`.", auto_error=False)
+
+
+async def on_service(book: Book, work: Coroutine[Any, Any, T]) -> T:
+    """Await work on the book's service loop, where its connection lives. It is cancelled with its caller."""
+    return await asyncio.wrap_future(book.service.submit(work))
+
+
+def one_per_app(make: Callable[[Book], T]) -> Callable[[Request], Coroutine[Any, Any, T]]:
+    """Return a dependency whose value is made at its first use: an app that is mounted in another has no lifespan."""
+
+    async def shared(request: Request) -> T:
+        state = request.app.state
+        if make not in state.shared:
+            state.shared[make] = make(state.book)
+        return state.shared[make]
+
+    return shared
+
+
+def require(caller: Grant, right: Right, run: str | None = None) -> None:
+    """Refuse, with 403, a caller who lacks a right, or whose token is for another run."""
+    if not caller.may(right):
+        hint = f"Ask the book's owner for one made with `agentbook token NAME --for {right}`."
+        raise Refused(403, "forbidden", f"This needs a token for `{right}`, and yours is for `{caller.right}`.", hint)
+    if run is not None and not caller.sees(run):
+        raise Refused(
+            403, "forbidden", f"Your token is only for run {caller.run}.", "Ask the book's owner for another."
+        )
+
+
+@dataclass(frozen=True)
+class Needs:
+    """The dependency that gives the caller, who has a right; for the run in the path too, if there is one."""
+
+    right: Right
+
+    async def __call__(self, request: Request, bearer: Annotated[Any, Depends(_BEARER)]) -> Grant:
+        book = request.app.state.book
+        caller = bearer and await on_service(book, tokens.verify(book.connection, bearer.credentials))
+        if not caller:
+            raise Refused(401, "unauthorized", "This needs a token.")
+        require(caller, self.right, request.path_params.get("run"))
+        return caller
+
+
+async def _book(request: Request) -> Book:
+    return request.app.state.book
+
+
+async def _anybody() -> None:
+    pass
+
+
+TheBook = Annotated[Book, Depends(_book)]
+MayRead = Annotated[Grant, Depends(Needs("read"))]
+MayTalk = Annotated[Grant, Depends(Needs("talk"))]
+MayRun = Annotated[Grant, Depends(Needs("run"))]
+MayWork = Annotated[Grant, Depends(Needs("work"))]
+
+PUBLIC = Depends(_anybody)
+"""Among the `dependencies` of a GET that needs no token."""

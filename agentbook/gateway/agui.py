@@ -1,0 +1,7 @@
+"""AG-UI, for chat front ends."""
+
+from __future__ import annotations
+
+from fastapi import APIRouter
+
+router = APIRouter()

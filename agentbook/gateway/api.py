@@ -1,0 +1,7 @@
+"""The API for programs: runs, inputs, answers and journals."""
+
+from __future__ import annotations
+
+from fastapi import APIRouter
+
+router = APIRouter()

@@ -1,0 +1,89 @@
+"""Errors as ``application/problem+json`` (RFC 9457), in the words of agentbook's exceptions."""
+
+from __future__ import annotations
+
+import re
+from http import HTTPStatus
+
+from fastapi import FastAPI, Request
+from fastapi.exceptions import RequestValidationError
+from fastapi.responses import JSONResponse
+from pydantic import BaseModel, Field
+from starlette.exceptions import HTTPException
+
+from agentbook import errors
+from agentbook.notices import printable, redacted
+
+MEDIA_TYPE = "application/problem+json"
+
+_STATUSES: dict[type, int] = {
+    errors.RunNotFound: 404,
+    errors.AgentbookError: 409,
+    errors.PayloadTooLarge: 413,
+    errors.ConfigError: 422,
+    errors.InvalidInput: 422,
+    errors.ValueNotJournalable: 422,
+    errors.WrongAnswer: 422,
+    errors.InputsFull: 429,
+    errors.JournalUnavailable: 503,
+    errors.ServerError: 503,
+    errors.JournalFull: 507,
+}
+_CODES: dict[type, str] = {errors.RunEnded: "ended"}
+_HEADERS = {401: {"WWW-Authenticate": "Bearer"}, 503: {"Retry-After": "1"}}
+
+
+class Problem(BaseModel):
+    """Why a request was refused."""
+
+    status: int
+    title: str
+    code: str = Field(description="For programs, such as `run_conflict`.")
+    detail: str = Field(description="For people: what is wrong.")
+    hint: str = Field(description="What to do next; empty if `detail` says it.")
+
+
+class Refused(Exception):
+    """Raised in a route to answer with a `Problem`."""
+
+    def __init__(self, status: int, code: str, detail: str, hint: str = "") -> None:
+        super().__init__(f"{detail} {hint}".strip())
+        detail, hint = printable(redacted(detail)), printable(redacted(hint))
+        self.problem = Problem(status=status, title=HTTPStatus(status).phrase, code=code, detail=detail, hint=hint)
+
+
+def problem_of(error: Exception) -> Problem:
+    """Return what a caller is told of an exception."""
+    match error:
+        case Refused():
+            return error.problem
+        case errors.AgentbookError():
+            status = next(_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES)
+            code = _CODES.get(type(error)) or re.sub(r"\B(?=[A-Z])", "_", type(error).__name__).lower()
+            return Refused(status, code, str(error)).problem
+        case RequestValidationError():
+            faults = "; ".join(f"{'.'.join(map(str, each['loc']))}: {each['msg']}" for each in error.errors()[:10])
+            return Refused(422, "invalid_request", faults, "See /docs for what this request takes.").problem
+        case HTTPException():
+            status = error.status_code
+            code = "payload_too_large" if status == 413 else HTTPStatus(status).name.lower()
+            return Refused(status, code, error.detail, "See /docs for what can be asked.").problem
+        case _:
+            return Refused(500, "internal_error", "The gateway has failed.", "Its log says why.").problem
+
+
+def response_to(error: Exception) -> JSONResponse:
+    """Return the answer to a request that ended with an exception."""
+    problem = problem_of(error)
+    headers = error.headers if isinstance(error, HTTPException) else _HEADERS.get(problem.status)
+    return JSONResponse(problem.model_dump(), problem.status, headers, MEDIA_TYPE)
+
+
+def answer_with_problems(app: FastAPI) -> None:
+    """Have an app answer each exception with its `Problem`."""
+
+    async def handle(_: Request, error: Exception) -> JSONResponse:
+        return response_to(error)
+
+    for kind in (Refused, errors.AgentbookError, RequestValidationError, HTTPException, Exception):
+        app.add_exception_handler(kind, handle)

@@ -1,0 +1,71 @@
+"""Real gateways on loopback: in a thread of the test's process, or as `agentbook serve`."""
+
+import os
+import re
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import ExitStack, contextmanager
+
+import httpx2
+import uvicorn
+
+from agentbook import gateway
+from agentbook.runs import tokens
+
+
+class Gateway(ExitStack):
+    """A gateway at `url`. `http` is a client with `token`, which has every right."""
+
+    def __init__(self, book, port):
+        super().__init__()
+        self.book, self.port, self.url = book, port, f"http://127.0.0.1:{port}"
+        self.token = self.issue(f"tester-{os.urandom(4).hex()}", "all")
+        self.http = self.client(self.token)
+
+    def issue(self, name, right, **more):
+        return self.book.service.call(tokens.issue, self.book.connection, tokens.Grant(name=name, right=right, **more))
+
+    def client(self, token=None):
+        headers = {"Authorization": f"Bearer {token}"} if token else {}
+        client = httpx2.Client(base_url=self.url, headers=headers, timeout=55, trust_env=False, verify=False)
+        return self.enter_context(client)
+
+
+@contextmanager
+def serving(book, app=None):
+    """Serve a book, or an app that is made of it, from a thread."""
+    server = uvicorn.Server(uvicorn.Config(app or gateway.app(book), log_config=None, timeout_graceful_shutdown=1))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=server.run, args=([listener],), daemon=True)
+        thread.start()
+        try:
+            with Gateway(book, listener.getsockname()[1]) as served:
+                yield served
+        finally:
+            server.should_exit = True
+            thread.join(20)
+
+
+def environment_of(book):
+    """The environment in which a command opens the same book."""
+    names = ("dir", "namespace", "durability", "ack_wait", "server_grace")
+    return os.environ | {f"AGENTBOOK_{name.upper()}": str(getattr(book.settings, name)) for name in names}
+
+
+@contextmanager
+def serve_command(book, *arguments, port=0, env=None, cwd=None):
+    """Run `agentbook serve` on the same book. The gateway also has the `process`, and the `link` that it printed."""
+    command = [sys.executable, "-m", "agentbook", "serve", "--port", str(port), *map(str, arguments)]
+    env = environment_of(book) | (env or {})
+    with subprocess.Popen(command, env=env, cwd=cwd, stdout=subprocess.PIPE, encoding="utf-8") as process:
+        try:
+            links = (re.search(r"http\S+:(\d+)/#token=\S+", line) for line in process.stdout)
+            link = next(filter(None, links), None)
+            assert link, "`agentbook serve` ended without a link"
+            with Gateway(book, int(link[1])) as served:
+                served.process, served.link = process, link[0]
+                yield served
+        finally:
+            process.kill()
