@@ -210,6 +210,12 @@ class FencedHolders:
         """Call `heard` each time there is one more."""
         self._listeners.setdefault(run, []).append(heard)
 
+    def forget(self, run: str, heard: Heard) -> None:
+        """Call `heard` no more."""
+        self._listeners[run].remove(heard)
+        if not self._listeners[run]:
+            del self._listeners[run]
+
     async def _hear(self, message: Message) -> None:
         try:
             told = FencedNotice.model_validate_json(message.data)

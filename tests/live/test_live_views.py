@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from agentbook import Agent, Image, ScriptedModel, handler
-from agentbook.notebook.live_views import LiveChat, LiveRun, LiveTimeline
+from agentbook.live.followers import LiveChat, LiveRun, LiveTimeline
 
 pytestmark = pytest.mark.live
 

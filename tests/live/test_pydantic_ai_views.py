@@ -12,8 +12,8 @@ from pydantic_ai.models.test import TestModel
 from pydantic_ai.usage import RequestUsage
 
 from agentbook import Agent, Durable, ModelReply, OutcomeUnknown, ResumeHalt, ScriptedModel, tool
+from agentbook.live.chat_actions import act
 from agentbook.models import ToolRequest
-from agentbook.notebook.chat_actions import act
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 

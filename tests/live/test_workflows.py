@@ -10,7 +10,7 @@ from processes import wait_until
 import agentbook
 from agentbook import Agent, LoopBounds, RetryPolicy, ScriptedModel, StepSpec, Workflow, handler
 from agentbook.errors import BoundReached, Failure, RunFailed
-from agentbook.notebook.live_views import LiveRun, LiveTimeline
+from agentbook.live.followers import LiveRun, LiveTimeline
 
 pytestmark = pytest.mark.live
 

@@ -16,14 +16,14 @@ import pytest
 from distributions import ROOT, build
 from nbformat.sign import NotebookNotary
 
-from agentbook.notebook.widget_sources import module
+from agentbook.live.widget_sources import module
 
 LOOK = """
 import json, sys
 from pathlib import Path
 import agentbook
 from agentbook.cli.server import prepared
-from agentbook.notebook.widget_sources import module
+from agentbook.live.widget_sources import module
 print(json.dumps({
     "package": str(Path(agentbook.__file__).parent),
     "version": agentbook.__version__,

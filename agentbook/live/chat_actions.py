@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Mapping
 
 from agentbook.book import Run
@@ -18,8 +17,11 @@ from agentbook.runs.limits_and_retries import bounds_in
 from agentbook.runs.pending import waiting_in
 
 
-async def act(run: Run, asked: Mapping[str, object]) -> bool:
+async def act(run: Run, asked: Mapping[str, object], by: str | None = None) -> bool:
     """Do what a message of a chat asks for. False if it asks for nothing that is known here.
+
+    Args:
+        by: under whose name it is recorded; None for the run's owner.
 
     Raises:
         AgentbookError: it cannot be done; the text says why.
@@ -28,27 +30,27 @@ async def act(run: Run, asked: Mapping[str, object]) -> bool:
     subject = _text(asked, "subject")
     match asked.get("type"):
         case "say":
-            await _say(run, _text(asked, "request"), _text(asked, "mode"), _said(asked))
+            await _say(run, _text(asked, "request"), _text(asked, "mode"), _said(asked), by)
         case "withdraw":
             found = await inputs.withdraw(connection, run.id, _text(asked, "step") or None, _text(asked, "request"))
             if found.state != "withdrawn":
                 raise UsageError("too late: it is already read, or about to be")
         case "answer":
             given = await _answer(run, subject, asked)
-            await answer(connection, run.id, None, subject, given, by=None, reason=None, redactor=redactor)
+            await answer(connection, run.id, None, subject, given, by=by, reason=None, redactor=redactor)
         case "approve" | "deny" as how:
             reason = _text(asked, "text").strip() or None
             asks, may = approval_id(subject), how == "approve"
-            await answer(connection, run.id, None, asks, may, by=None, reason=reason, redactor=redactor)
+            await answer(connection, run.id, None, asks, may, by=by, reason=reason, redactor=redactor)
         case "resolve":
-            await run._resolve(subject, _outcome(asked), None)  # pyright: ignore[reportPrivateUsage] - of one package
+            await run._resolve(subject, _outcome(asked, by or person()), None)  # pyright: ignore[reportPrivateUsage] - of one package
         case "raise":
             await control.resume(connection, run.id, bounds=bounds_in({subject: _said(asked)}))
         case "resume":
             await asyncio.to_thread(run.book.renew, run.id, resumed=True)
             await control.resume_by_person(connection, run.id)
         case "stop":
-            await control.cancel(connection, run.id, "stopped in the notebook")
+            await control.cancel(connection, run.id, f"stopped by {by or person()}")
         case "retry":
             await asyncio.to_thread(run.book.renew, run.id, resumed=True)
             await control.retry(connection, run.id)
@@ -57,18 +59,18 @@ async def act(run: Run, asked: Mapping[str, object]) -> bool:
     return True
 
 
-async def _say(run: Run, request: str, mode: str, text: str) -> None:
+async def _say(run: Run, request: str, mode: str, text: str, by: str | None) -> None:
     connection, redactor = run.book.connection, run.book.redactor
     await asyncio.to_thread(run.book._take_up_finished, run.id)  # pyright: ignore[reportPrivateUsage] - of one package
     stored, created = await inputs.submit(
-        connection, run.id, None, request_id=request, mode=mode, content=text, redactor=redactor
+        connection, run.id, None, request_id=request, mode=mode, content=text, by=by, redactor=redactor
     )
     if not created and (dropped := await inputs.why_dropped(connection, stored, mode, text, redactor)):
         raise UsageError(dropped)
 
 
-def _outcome(asked: Mapping[str, object]) -> StatedOutcome:
-    text, by = _text(asked, "text"), person()
+def _outcome(asked: Mapping[str, object], by: str) -> StatedOutcome:
+    text = _text(asked, "text")
     match asked.get("outcome"):
         case "happened":
             return answer_of(_value(text), None, False, by, None)
@@ -83,7 +85,7 @@ def _outcome(asked: Mapping[str, object]) -> StatedOutcome:
 async def _answer(run: Run, question: str, asked: Mapping[str, object]) -> object:
     """What a person answered: JSON from a button; typed, a text if the question takes one, else as JSON."""
     if "value" in asked:
-        return json.loads(_text(asked, "value"))
+        return json_or_text(_text(asked, "value"))
     text = _said(asked)
     current = await storage.load(run.book.connection, run.id)
     if current is not None:

@@ -1,4 +1,4 @@
-"""Live views: `LiveRun` follows one run, and tells every view of it what has changed; `LiveRuns` follows all runs.
+"""Followers: `LiveRun` follows one run, and tells every view of it what has changed; `LiveRuns` follows all runs.
 
 Everything here lives on the book's service loop, and every message to a widget is sent from there, because two writers
 of one widget lose messages (notebook/README.md, Kernel).
@@ -161,6 +161,12 @@ class LiveRun:
         self._happened = time.monotonic()
         self._changed.set()
 
+    def close(self) -> None:
+        """Follow the run no more."""
+        self.book.refusals.forget(self.run, self._refused)
+        if self._following is not None:
+            self._following.cancel()
+
     def _refused(self) -> None:
         """A holder that was taken over woke up: also after the run has ended."""
         self._stood = None
@@ -170,7 +176,7 @@ class LiveRun:
     def _follow(self) -> None:
         if self._following is None or self._following.done():
             self._following = asyncio.create_task(self._watch(), name=f"view {self.run}")
-            self._following.add_done_callback(_report)
+            self._following.add_done_callback(report)
 
     async def _watch(self) -> None:
         async with AsyncExitStack() as hearing:
@@ -347,7 +353,8 @@ def _trouble(book: Book) -> str:
     return trouble and visible(trouble, 600)
 
 
-def _report(task: asyncio.Task[None]) -> None:
+def report(task: asyncio.Task[None]) -> None:
+    """Log the error that has ended a task of a live view."""
     if not task.cancelled() and (error := task.exception()) is not None:
         log.error("a live view ended: %s", error)
 
@@ -629,10 +636,19 @@ class LiveRuns:
         self._listeners[key] = changed
         self._follow()
 
+    def forget(self, key: int) -> None:
+        """Tell a listener no more."""
+        self._listeners.pop(key, None)
+
+    def close(self) -> None:
+        """Follow the runs no more."""
+        if self._following is not None:
+            self._following.cancel()
+
     def _follow(self) -> None:
         if self._following is None or self._following.done():
             self._following = asyncio.create_task(self._watch(), name="view of the runs")
-            self._following.add_done_callback(_report)
+            self._following.add_done_callback(report)
 
     async def _watch(self) -> None:
         async with asyncio.TaskGroup() as group:

@@ -1,0 +1,1 @@
+"""What live views need behind their front end, in a notebook and on the gateway's page alike."""

@@ -1,0 +1,265 @@
+"""Presenters: each answers one module of the front end (`widgets/`), and sends it what changes.
+
+A presenter does not know how its messages travel: through a widget, or over HTTP. It only reads; what a person does is
+in `chat_actions.py`. Everything here lives on the service loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, Protocol
+
+from agentbook.book import Book
+from agentbook.book.live_facts import Selection
+from agentbook.errors import AgentbookError, JournalUnavailable
+from agentbook.live.followers import LiveChat, LiveRun, LiveRuns, LiveTimeline, LiveView, report
+from agentbook.runs.snapshots import TERMINAL
+from agentbook.views import chat_display, dashboard, graph
+from agentbook.views import timeline as views_timeline
+from agentbook.views.card import Frame
+from agentbook.views.chat import call_in
+from agentbook.views.dashboard import Dashboard, RunQuery
+from agentbook.views.graph import RunGraph, children_of, draw, with_children
+from agentbook.views.timeline import Message
+from agentbook.views.timeline_types import to_json
+
+log = logging.getLogger(__name__)
+
+_CALM_SECONDS = 0.4
+_CHILDREN_SECONDS = 1.0
+
+LINES = 25
+_MORE = 100
+_MOST = 1000
+
+Send = Callable[[Message], None]
+
+
+class RunViews:
+    """The views of one run, each of which costs nothing until it is shown."""
+
+    def __init__(self, book: Book, run: str) -> None:
+        self.live = LiveRun(book, run)
+        self.timeline = LiveTimeline(self.live)
+        self.chat = LiveChat(self.live)
+
+    def close(self) -> None:
+        """Follow the run no more."""
+        self.live.close()
+
+
+async def read_now(*views: LiveView) -> None:
+    """Wait until views of one run show it as it stands now.
+
+    Raises:
+        JournalUnavailable: the server does not answer.
+    """
+    live = views[0].live
+    try:
+        async with asyncio.timeout(live.book.settings.append_deadline):
+            await live.read_now(views)
+    except TimeoutError:
+        raise JournalUnavailable(f"run {live.run} cannot be shown yet: the server does not answer") from None
+
+
+class Presenter(Protocol):
+    """What stands behind one view."""
+
+    async def answer(self, asked: Mapping[str, object]) -> None:
+        """Answer a message of the view. Once it has asked for a snapshot, it is sent every change."""
+
+    def close(self) -> None:
+        """Send nothing more."""
+
+
+class TimelinePresenter(Presenter):
+    """Answers `timeline.js`."""
+
+    def __init__(self, send: Send, live: LiveTimeline, selection: Selection) -> None:
+        self._send = send
+        self._live = live
+        self._selection = selection
+
+    async def answer(self, asked: Mapping[str, object]) -> None:
+        live, request = self._live, str(asked.get("id"))
+        if asked.get("type") == "snapshot":
+            timeline = await live.snapshot()
+            opening = await asyncio.to_thread(views_timeline.snapshot, timeline, request, live.fresh())
+            live.listen(id(self), self._tell)
+            self._selection.listen(id(self), lambda seq: self._send(graph.select(seq)))
+            self._tell([opening, *views_timeline.changes(timeline, live.timeline)])
+        elif asked.get("type") == "record":
+            seq = asked.get("seq")
+            if isinstance(seq, int) and (record := live.live.records.get(seq)):
+                self._send(views_timeline.record(record, request, call_in(record, live.live.records)))
+                self._selection.choose(seq, id(self))
+            else:
+                self._send(views_timeline.error(request, f"no record {seq} here"))
+
+    def close(self) -> None:
+        self._live.forget(id(self))
+        self._selection.forget(id(self))
+
+    def _tell(self, changes: list[Message]) -> None:
+        for change in changes:
+            self._send(change)
+
+
+class CardPresenter(Presenter):
+    """Answers `chat.js`, and the timeline that stands in it.
+
+    Args:
+        frame: returns the chat's frame as this card shows it.
+    """
+
+    def __init__(self, send: Send, views: RunViews, selection: Selection, frame: Callable[[], Frame]) -> None:
+        self._send = send
+        self._chat = views.chat
+        self._frame = frame
+        self._timeline = TimelinePresenter(lambda told: send({**told, "part": "timeline"}), views.timeline, selection)
+
+    async def open(self, request: str | None = None) -> None:
+        """Send a snapshot, for every view if none has asked, and then every change."""
+        opened: dict[str, Any] = await self._chat.snapshot(request)
+        self._chat.listen(id(self), self._tell)
+        opened["chat"]["frame"] = to_json(self._frame())
+        self._send(opened)
+
+    async def answer(self, asked: Mapping[str, object]) -> None:
+        request = str(asked.get("id"))
+        if asked.get("part"):
+            await self._timeline.answer(asked)
+        elif asked.get("type") == "snapshot":
+            await self.open(request)
+        elif asked.get("type") == "earlier":
+            self._send(chat_display.earlier(self._chat.chat, str(asked.get("before")), request))
+
+    def close(self) -> None:
+        self._chat.forget(id(self))
+        self._timeline.close()
+
+    def _tell(self, changes: list[Message]) -> None:
+        for change in changes:
+            self._send({**change, "frame": to_json(self._frame())} if "frame" in change else change)
+
+
+class GraphPresenter(Presenter):
+    """Answers `graph.js`. Drawing is done in a thread: the service loop has better to do."""
+
+    def __init__(self, send: Send, live: LiveTimeline, selection: Selection) -> None:
+        self._send = send
+        self._live = live
+        self._selection = selection
+        self._sent: Message = {}
+        self._dirty = asyncio.Event()
+        self._redrawing: asyncio.Task[None] | None = None
+        self._ended: dict[str, RunGraph] = {}
+
+    async def answer(self, asked: Mapping[str, object]) -> None:
+        request = str(asked.get("id"))
+        seq = asked.get("seq")
+        if asked.get("type") == "snapshot":
+            await self._live.ready()
+            self._live.listen(id(self), lambda _: self._dirty.set())
+            self._selection.listen(id(self), lambda seq: self._send(graph.select(seq)))
+            self._sent = await self._drawn()
+            self._send({**self._sent, "id": request})
+            if self._selection.seq is not None:
+                self._send(graph.select(self._selection.seq))
+            if self._redrawing is None or self._redrawing.done():
+                self._redrawing = asyncio.create_task(self._redraw(), name=f"graph {self._live.live.run}")
+                self._redrawing.add_done_callback(report)
+        elif asked.get("type") == "select" and isinstance(seq, int):
+            self._selection.choose(seq, id(self))
+
+    def close(self) -> None:
+        self._live.forget(id(self))
+        self._selection.forget(id(self))
+        if self._redrawing is not None:
+            self._redrawing.cancel()
+
+    async def _redraw(self) -> None:
+        """Draw again what has changed, until the run has ended; a sub-agent's changes are looked for."""
+        while True:
+            timeline = self._live.timeline
+            grows = any(True for _ in children_of(timeline))
+            try:
+                async with asyncio.timeout(_CHILDREN_SECONDS if grows else None):
+                    await self._dirty.wait()
+            except TimeoutError:
+                pass
+            self._dirty.clear()
+            began = time.monotonic()
+            drawn = await self._drawn()
+            if drawn != self._sent:
+                self._sent = drawn
+                self._send(drawn)
+            if self._live.timeline.head.status in TERMINAL and not self._dirty.is_set():
+                return
+            await asyncio.sleep(max(_CALM_SECONDS, 2 * (time.monotonic() - began)))  # a long run takes long to draw
+
+    async def _drawn(self) -> Message:
+        timeline = self._live.timeline
+        drawn = await asyncio.to_thread(lambda: with_children(draw(timeline), timeline, self._graph_of))
+        return graph.graph(drawn, timeline)
+
+    def _graph_of(self, child: str) -> RunGraph | None:
+        if child in self._ended:
+            return self._ended[child]
+        try:
+            run = self._live.live.book.get(child)
+            ended = run.status in TERMINAL
+            drawn = run.graph()
+        except AgentbookError as error:
+            log.debug("sub-agent %s: not drawn: %s", child, error)
+            return None
+        if ended:
+            self._ended[child] = drawn
+        return drawn
+
+
+class DashboardPresenter(Presenter):
+    """Answers `dashboard.js`.
+
+    Args:
+        query: what a view opens with.
+        more: how often the reader has asked for more runs already.
+    """
+
+    def __init__(self, send: Send, live: LiveRuns, query: RunQuery, more: int = 0) -> None:
+        self._send = send
+        self._live = live
+        self._query = self._first = query
+        self._more = more
+        self._sent = Dashboard()
+
+    @property
+    def _limit(self) -> int:
+        return min(LINES + self._more * _MORE, _MOST)
+
+    async def answer(self, asked: Mapping[str, object]) -> None:
+        if asked.get("type") == "snapshot":
+            self._query = self._first
+            self._sent = await self._live.dashboard(self._limit, self._query)
+            self._live.listen(id(self), self._look)
+            self._send(dashboard.snapshot(self._sent, str(asked.get("id"))))
+        elif asked.get("type") == "more":
+            self._more += 1
+            self._look()
+        elif asked.get("type") == "find":
+            text, by, descending = str(asked.get("text", "")), str(asked.get("by", "")), bool(asked.get("descending"))
+            self._query = replace(self._query, text=text, by=by, descending=descending)
+            self._look()
+
+    def close(self) -> None:
+        self._live.forget(id(self))
+
+    def _look(self) -> None:
+        new = self._live.now(self._limit, self._query)
+        if (change := dashboard.change(self._sent, new)) is not None:
+            self._sent = new
+            self._send(change)
