@@ -7,6 +7,8 @@ or a handler does not swallow them. What stands in `__all__` is public; catch an
 AgentbookError                      something a caller can handle
 ├── ConfigError                     a setting, an id or a declaration is wrong
 ├── UsageError                      the call is right, but not here or not now
+│   ├── NotFound
+│   └── MovedOn
 ├── ServerError                     the nats-server cannot serve us
 │   ├── ServerNotFound
 │   ├── ServerTooOld
@@ -119,6 +121,14 @@ class ConfigError(AgentbookError):
 
 class UsageError(AgentbookError):
     """The call itself is fine, but not in this place or state; the text says what to do instead."""
+
+
+class NotFound(UsageError):
+    """The run has no such step, input or question; the text names those that it has."""
+
+
+class MovedOn(UsageError):
+    """The run no longer has the revision that the caller saw."""
 
 
 class ServerError(AgentbookError):

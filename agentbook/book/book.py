@@ -565,8 +565,17 @@ def show_books_with(show: Callable[[Any], object] | None) -> None:
     _show = show
 
 
-async def listed(connection: Connection, status: str | None, label: str | None, limit: int) -> list[RunInfo]:
+async def listed(
+    connection: Connection,
+    status: str | None,
+    label: str | None,
+    limit: int,
+    among: Callable[[RunSnapshot], bool] = lambda _: True,
+) -> list[RunInfo]:
     """The runs with a status and a label, newest first: no sub-agents', and purged ones only where they are asked for.
+
+    Args:
+        among: a further condition.
 
     Raises:
         UsageError: there is no such status.
@@ -578,9 +587,9 @@ async def listed(connection: Connection, status: str | None, label: str | None, 
         if snapshot.parent is not None:
             continue  # a sub-agent's: it is part of its root
         wanted = snapshot.shown.status == status if status is not None else snapshot.status != "purged"
-        if wanted and _labelled(snapshot, label):
+        if wanted and _labelled(snapshot, label) and among(snapshot):
             found.append(snapshot)
-    found.sort(key=lambda snapshot: snapshot.created, reverse=True)
+    found.sort(key=lambda snapshot: (snapshot.created, snapshot.run), reverse=True)
     return await asyncio.gather(*(info_now(connection, snapshot) for snapshot in found[:limit]))
 
 

@@ -73,7 +73,14 @@ class Whole(NamedTuple):
 
 
 def write(path: Path, tree: Iterable[Whole]) -> None:
-    """Write a run and its sub-agents to a file, whole or not at all.
+    """Write a run and its sub-agents to a file, whole or not at all."""
+    unfinished = path.with_name(f"{path.name}.part")
+    unfinished.write_bytes(exported(tree))
+    system.replace(unfinished, path)
+
+
+def exported(tree: Iterable[Whole]) -> bytes:
+    """Return the lines of JSON that hold a run and its sub-agents.
 
     Of each, the first line is a header with its snapshot, then come one line for each large value and each record.
 
@@ -85,9 +92,7 @@ def write(path: Path, tree: Iterable[Whole]) -> None:
         lines.append({"agentbook": VERSION, "run": snapshot.run, "snapshot": snapshot.model_dump(mode="json")})
         lines += [{"blob": digest, "data": base64.b64encode(data).decode()} for digest, data in blobs.items()]
         lines += [{"seq": record.seq, "record": from_json(record.encode())} for record in records]
-    unfinished = path.with_name(f"{path.name}.part")
-    unfinished.write_bytes(b"".join(to_json(line) + b"\n" for line in lines))
-    system.replace(unfinished, path)
+    return b"".join(to_json(line) + b"\n" for line in lines)
 
 
 class Readable(ABC):

@@ -7,6 +7,7 @@ sub-agents.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -232,6 +233,19 @@ async def next_for_people(connection: Connection, run: str, seconds: float) -> l
         await asyncio.sleep(min(pause, end - loop.time()))
         pause = min(pause * 2, _SOON_SECONDS)
     return []
+
+
+async def until_done_or_asking(connection: Connection, run: str) -> None:
+    """Wait until a run has ended, needs a person, or is a conversation that has answered all that was said."""
+    while not (seen := await until(connection, run, lambda _: True)).ended:
+        if seen.driver == "cell":
+            await next_for_people(connection, run, math.inf)
+            return
+        answered = resting(seen) and await nothing_queued(connection, seen)
+        stands = answered or [each async for each in waiting_in(connection, seen)]
+        # It may have been woken, and have read what was queued, since its snapshot was read.
+        if await until(connection, run, lambda now, seen=seen, stands=stands: bool(stands) or now != seen) == seen:
+            return
 
 
 def goes_on(run: RunSnapshot) -> bool:

@@ -81,6 +81,11 @@ class Run(Readable, Approving, Selecting):
         """``running``, ``waiting``, ``halted``, ``completed``, ``failed``, ``cancelled`` …"""
         return self._standing().status
 
+    @property
+    def revision(self) -> int:
+        """A number that grows whenever the run moves on; `resume` and `retry` take it."""
+        return self.book.service.call(self._versioned).seq
+
     def wait(
         self, timeout: float | None = None, *, until: Literal["pause"] | None = None, plain: bool = False
     ) -> object:
@@ -166,7 +171,7 @@ class Run(Readable, Approving, Selecting):
     def resume(
         self, *, force: bool = False, max_iterations: float | None = None, timeout: float | None = None,
         max_duration: float | None = None, max_tokens: float | None = None, max_cost: float | None = None,
-        max_model_calls: float | None = None, budget: Budget | None = None,
+        max_model_calls: float | None = None, budget: Budget | None = None, revision: int | None = None,
     ) -> str:  # fmt: skip
         """Make sure that a worker takes the run up, unless a live holder has it.
 
@@ -184,6 +189,7 @@ class Run(Readable, Approving, Selecting):
             max_cost: the same.
             max_model_calls: the same.
             budget: these three at once.
+            revision: act only if the run still has this `revision`: a request that is repeated does nothing twice.
 
         Returns:
             ``dispatched``, ``viewing`` (a live holder has it), ``ended``, or ``halted`` (its `max_iterations` or
@@ -192,28 +198,32 @@ class Run(Readable, Approving, Selecting):
 
         Raises:
             ConfigError: a bound is no positive number.
+            MovedOn: it has another revision.
         """
         named = {
             "max_iterations": max_iterations, "timeout": timeout, "max_duration": max_duration,
             "max_tokens": max_tokens, "max_cost": max_cost, "max_model_calls": max_model_calls,
         }  # fmt: skip
         bounds = bounds_in(asdict(budget) if budget else {}) | bounds_in(named)
+        seen = self.book.service.call(control.as_seen, self.book.connection, self.id, revision)
         self.book.renew(self.id, resumed=True, force=force)
         return self.book.service.call(
-            control.resume_by_person, self.book.connection, self.id, force=force, bounds=bounds
+            control.resume_by_person, self.book.connection, self.id, force=force, bounds=bounds, seen=seen
         )
 
-    def retry(self, step: str | None = None) -> None:
+    def retry(self, step: str | None = None, *, revision: int | None = None) -> None:
         """Begin the halted turn again, as a new attempt: safe calls run again, unsafe ones do not. See `resume`.
 
         Args:
             step: ask for this failed step again instead, whatever the code has done because of its error.
+            revision: as for `resume`.
         """
+        seen = self.book.service.call(control.as_seen, self.book.connection, self.id, revision)
         if step is not None:
             self._rule(StepRuling(name=step, ruling="retried", by=person()))
             return
         self.book.renew(self.id, resumed=True)
-        self.book.service.call(control.retry, self.book.connection, self.id)
+        self.book.service.call(control.retry, self.book.connection, self.id, seen)
 
     def renamed(self, recorded: str, now: str) -> None:
         """Say that a step which the changed code asks for is a recorded one: its result is given, and nothing is done.
@@ -465,10 +475,13 @@ class Run(Readable, Approving, Selecting):
         return await facts_now(self.book, await self._load())
 
     async def _load(self) -> RunSnapshot:
+        return (await self._versioned()).snapshot
+
+    async def _versioned(self) -> storage.Versioned:
         versioned = await storage.load(self.book.connection, self.id)
         if versioned is None:
             raise RunNotFound(f"there is no run {self.id!r} in this book")
-        return versioned.snapshot
+        return versioned
 
     async def _resolve(self, subject: str, answer: StatedOutcome, min_age: float | None) -> None:
         if (await self._load()).driver == "cell" and not subject.startswith(f"{self.id}~"):

@@ -165,17 +165,20 @@ async def look_at_fold(
     return fold
 
 
-async def read_journal(connection: Connection, run: str, step: str, *, start: int = 1) -> list[Record]:
+async def read_journal(
+    connection: Connection, run: str, step: str, *, start: int = 1, limit: int | None = None
+) -> list[Record]:
     """Read a step's journal up to its present tail, without a claim.
 
     Args:
         start: the first sequence wanted.
+        limit: at most so many records.
     """
     subject = connection.names.journal(run, step)
     tail = await connection.last(JOURNAL, subject)
     if tail is None or tail.seq < start:
         return []
-    return await _decoded(await _read(connection, subject, tail, start))
+    return await _decoded(await _read(connection, subject, tail, start, limit))
 
 
 async def _decoded(stored: list[Stored]) -> list[Record]:
@@ -266,11 +269,18 @@ async def _add(connection: Connection, fold: Fold, stored: list[Stored], before:
         fold.add(record, len(message.data))
 
 
-async def _read(connection: Connection, subject: str, tail: Stored, start: int) -> list[Stored]:
+async def _read(
+    connection: Connection, subject: str, tail: Stored, start: int, limit: int | None = None
+) -> list[Stored]:
+    found: list[Stored] = []
     try:
-        return [stored async for stored in connection.read(JOURNAL, subject, start=start, upto=tail.seq)]
+        async for stored in connection.read(JOURNAL, subject, start=start, upto=tail.seq):
+            found.append(stored)
+            if len(found) == limit:
+                break
     except ShortRead as error:
         raise JournalTruncated(f"{subject} could not be read up to record {tail.seq}: {error}") from None
+    return found
 
 
 async def audit(

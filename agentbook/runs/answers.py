@@ -17,6 +17,7 @@ from agentbook.durable.call_types import GivenAnswer
 from agentbook.errors import (
     AlreadyAnswered,
     AnswerTooLate,
+    NotFound,
     NotHalted,
     RunEnded,
     RunNotFound,
@@ -156,7 +157,7 @@ async def _asking(
         known = [call for each in known if (call := key_of_approval(each)) is not None]
         what, wanted, none = f"asks for no approval of {key!r}", "it asks for that of", "it waits for none"
     told = f"{wanted} {', '.join(known)}" if known else none
-    raise UsageError(f"run {run.run} {what}: {told}")
+    raise NotFound(f"run {run.run} {what}: {told}")
 
 
 def _check_same(run: str, question: str, first: GivenAnswer, value: object, redactor: Redactor) -> None:

@@ -19,6 +19,7 @@ from agentbook.codec import digest, same
 from agentbook.errors import (
     HeldElsewhere,
     JournalTruncated,
+    MovedOn,
     NotHalted,
     RunConflict,
     RunEnded,
@@ -233,7 +234,7 @@ async def end(connection: Connection, run: str, reason: str | None = None) -> Ve
 
 async def resume(
     connection: Connection, run: str, *, force: bool = False, bounds: Mapping[str, float] | None = None,
-    code: Callable[[str], str | None] | None = None,
+    code: Callable[[str], str | None] | None = None, seen: RunSnapshot | None = None,
 ) -> Resumed:  # fmt: skip
     """Have a worker take the run up, unless a live holder has it.
 
@@ -242,6 +243,7 @@ async def resume(
         bounds: what bounds it from now on; see `allow`.
         code: the digest of the code that each step is to go on with. One that waits with other code goes on at once:
             that code may ask something else.
+        seen: the run as the caller saw it; see `as_seen`.
 
     Returns:
         ``ended``, ``viewing`` (a live holder or a wait has it), ``dispatched`` (it is on its way) or ``halted`` (a
@@ -253,7 +255,7 @@ async def resume(
     if bounds:
         await allow(connection, run, bounds)
     while True:
-        current = await _load(connection, run)
+        current = await _load(connection, run, seen)
         snapshot = current.snapshot
         if (await as_it_stands(connection, snapshot)).ended:
             await ensure(connection, current)
@@ -282,11 +284,12 @@ async def resume(
 
 
 async def resume_by_person(
-    connection: Connection, run: str, *, force: bool = False, bounds: Mapping[str, float] | None = None
-) -> Resumed:
+    connection: Connection, run: str, *, force: bool = False, bounds: Mapping[str, float] | None = None,
+    seen: RunSnapshot | None = None,
+) -> Resumed:  # fmt: skip
     """Resume a run because a person says so. Only that releases a suspended one, and then returns ``released``."""
     if not (await _load(connection, run)).snapshot.suspended:
-        return await resume(connection, run, force=force, bounds=bounds)
+        return await resume(connection, run, force=force, bounds=bounds, seen=seen)
     if bounds:
         await allow(connection, run, bounds)
     await release(connection, run)
@@ -473,8 +476,8 @@ async def fail(connection: Connection, run: str, reason: str | None = None) -> N
             return
 
 
-async def retry(connection: Connection, run: str) -> Versioned:
-    """Begin the halted turn of a run again, as a new attempt.
+async def retry(connection: Connection, run: str, seen: RunSnapshot | None = None) -> Versioned:
+    """Begin the halted turn of a run again, as a new attempt. For `seen`, see `as_seen`.
 
     Raises:
         RunNotFound: there is no such run.
@@ -483,7 +486,7 @@ async def retry(connection: Connection, run: str) -> Versioned:
         BoundReached: a bound allows no new attempt.
     """
     while True:
-        current = await _load(connection, run)
+        current = await _load(connection, run, seen)
         refuse_suspended(current.snapshot)
         snapshot = current.snapshot.shown
         if snapshot.ended:
@@ -499,10 +502,33 @@ async def retry(connection: Connection, run: str) -> Versioned:
             return saved
 
 
-async def _load(connection: Connection, run: str) -> Versioned:
+async def as_seen(connection: Connection, run: str, revision: int | None) -> RunSnapshot | None:
+    """Return the snapshot that a caller means by its sequence; None if the caller names none.
+
+    `resume` and `retry` dispatch only if nobody has since that snapshot, so of two equal requests one acts. They cannot
+    compare the sequence itself: the caller's own new code and bounds are saved before.
+
+    Raises:
+        MovedOn: the run has another snapshot by now.
+    """
+    if revision is None:
+        return None
+    if (current := await _load(connection, run)).seq != revision:
+        raise _moved_on(current)
+    return current.snapshot
+
+
+def _moved_on(now: Versioned) -> MovedOn:
+    run = now.snapshot.shown
+    return MovedOn(f"run {run.run} has moved on, and is {run.status} at revision {now.seq}: look at it again")
+
+
+async def _load(connection: Connection, run: str, seen: RunSnapshot | None = None) -> Versioned:
     current = await storage.load(connection, run)
     if current is None:
         raise RunNotFound(f"there is no run {run!r}")
+    if seen and any(step.dispatch != seen.steps[name].dispatch for name, step in current.snapshot.steps.items()):
+        raise _moved_on(current)
     return current
 
 

@@ -27,6 +27,7 @@ from agentbook.errors import (
     InputsFull,
     JournalError,
     JournalUnavailable,
+    NotFound,
     RunEnded,
     RunNotFound,
     UsageError,
@@ -198,7 +199,7 @@ async def submit(
     """
     _check(request_id, mode, by)
     value = redactor.value(codec.encode(content, "content"))
-    snapshot, step = await _place(connection, run, step)
+    snapshot, step = await place_of(connection, run, step)
     existing = await get(connection, run, step, request_id)
     if existing is not None:
         return existing, False
@@ -218,7 +219,7 @@ async def submit(
         assert original is not None, "another submission of this id came first"
         return original, False
     # The run may have ended meanwhile, and the engine that settled its inputs may not have seen this one.
-    ended = (await _place(connection, run, step))[0]
+    ended = (await place_of(connection, run, step))[0]
     if ended.ended or ended.steps[step].status in TERMINAL:
         return await settle_one(connection, stored), True
     return stored, True
@@ -246,7 +247,7 @@ async def get(connection: Connection, run: str, step: str, request_id: str) -> S
 
 async def find(connection: Connection, run: str, step: str | None, request_id: str) -> StoredInput | None:
     """Read an input as `get`, of the run's only step if none is named. Raises as `submit` if there is no such step."""
-    _, step = await _place(connection, run, step)
+    _, step = await place_of(connection, run, step)
     return await get(connection, run, step, request_id)
 
 
@@ -285,13 +286,13 @@ async def withdraw(connection: Connection, run: str, step: str | None, request_i
         raise ConfigError(
             f"{request_id!r} is the answer to a question of run {run}, and the first one stands: it is not withdrawn"
         )
-    _, step = await _place(connection, run, step)
+    _, step = await place_of(connection, run, step)
     while True:
         current = await get(connection, run, step, request_id)
         if current is None:
             known = [each.request_id for each in await listed(connection, run, step) if each.mode != "answer"]
             told = f"its inputs are {', '.join(known[-_NAMED:])}" if known else "nothing was said to it"
-            raise UsageError(f"run {run} has no input {request_id!r}: {told}")
+            raise NotFound(f"run {run} has no input {request_id!r}: {told}")
         if current.state != "queued":
             return current
         moved = await move(connection, current, state="withdrawn")
@@ -363,7 +364,8 @@ def _check_text(field: str, what: str, given: object, longest: int = LONGEST_ID)
         raise ValueNotJournalable(field, "it holds half of a surrogate pair") from None
 
 
-async def _place(connection: Connection, run: str, step: str | None) -> tuple[RunSnapshot, str]:
+async def place_of(connection: Connection, run: str, step: str | None) -> tuple[RunSnapshot, str]:
+    """Return a run and the name of a step of it, its only one if none is named. Raises as `submit`."""
     try:
         # It becomes a part of subjects: a wildcard would find other runs.
         current = await storage.load(connection, check_any_run_id(run))
@@ -376,7 +378,7 @@ async def _place(connection: Connection, run: str, step: str | None) -> tuple[Ru
         step = steps[0]
     if step not in steps:
         what = "say which step" if step is None else f"run {run} has no step {step!r}"
-        raise UsageError(f"{what}: its steps are {', '.join(steps)}")
+        raise NotFound(f"{what}: its steps are {', '.join(steps)}")
     return current.snapshot, step
 
 
