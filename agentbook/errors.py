@@ -732,10 +732,7 @@ class RestartLimit(Settled):
 
 
 class CancelSignal(Settled):
-    """The run was cancelled while this worker held it: the signal that stops the turn.
-
-    It passes through the code of a handler or workflow. `RunCancelledError` is what the caller of `Run.wait` gets.
-    """
+    """The run was cancelled: this passes through the turn's code to stop it. `Run.wait` raises `RunCancelledError`."""
 
 
 class RollingBack(Signal):

@@ -56,7 +56,7 @@ _SOON_SECONDS = 0.2  # what was announced just before we listened may be stored 
 _STORED_SECONDS = 0.02
 
 _LOOKS = 50
-"""Looks a second that no notice has asked for, over all that a process waits for: a thousand waits must not keep it busy."""
+"""Looks a second that no notice has asked for, over all that a process waits for: many must not keep it busy."""
 
 _waiting: set[asyncio.Event] = set()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from http import HTTPStatus
+from typing import Any
 
 from fastapi import FastAPI, Request
 from fastapi.exceptions import RequestValidationError
@@ -17,6 +18,7 @@ from agentbook.notices import printable, redacted
 MEDIA_TYPE = "application/problem+json"
 
 _STATUSES: dict[type, int] = {
+    errors.NotFound: 404,
     errors.RunNotFound: 404,
     errors.AgentbookError: 409,
     errors.PayloadTooLarge: 413,
@@ -29,7 +31,19 @@ _STATUSES: dict[type, int] = {
     errors.ServerError: 503,
     errors.JournalFull: 507,
 }
-_CODES: dict[type, str] = {errors.RunEnded: "ended"}
+_CODES: dict[type, str] = {
+    errors.RunEnded: "ended",
+    errors.UsageError: "conflict",
+    errors.ConfigError: "invalid_request",
+}
+_HINTS = {
+    "run_not_found": "GET /runs lists the runs.",
+    "run_conflict": "Choose another run_id.",
+    "moved_on": "Read the run again. If you still mean it, send its new revision.",
+    "inputs_full": "Send the same request again later.",
+    "journal_unavailable": "Send the same request again.",
+    "wrong_answer": "Send a `value` that fits the question's schema, which GET /pending has.",
+}
 _HEADERS = {401: {"WWW-Authenticate": "Bearer"}, 503: {"Retry-After": "1"}}
 
 
@@ -60,7 +74,7 @@ def problem_of(error: Exception) -> Problem:
         case errors.AgentbookError():
             status = next(_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES)
             code = _CODES.get(type(error)) or re.sub(r"\B(?=[A-Z])", "_", type(error).__name__).lower()
-            return Refused(status, code, str(error)).problem
+            return Refused(status, code, str(error), _HINTS.get(code, "")).problem
         case RequestValidationError():
             faults = "; ".join(f"{'.'.join(map(str, each['loc']))}: {each['msg']}" for each in error.errors()[:10])
             return Refused(422, "invalid_request", faults, "See /docs for what this request takes.").problem
@@ -80,10 +94,47 @@ def response_to(error: Exception) -> JSONResponse:
 
 
 def answer_with_problems(app: FastAPI) -> None:
-    """Have an app answer each exception with its `Problem`."""
+    """Have an app answer each exception with its `Problem`, and say so in its OpenAPI document."""
 
     async def handle(_: Request, error: Exception) -> JSONResponse:
         return response_to(error)
 
     for kind in (Refused, errors.AgentbookError, RequestValidationError, HTTPException, Exception):
         app.add_exception_handler(kind, handle)
+    describe = app.openapi
+    app.openapi = lambda: _with_problems(describe())
+
+
+def refusals(meanings: dict[int, str]) -> dict[int | str, dict[str, Any]]:
+    """Return the `responses` of a route for what its own refusals mean, by status."""
+    return {status: {"description": meaning} for status, meaning in meanings.items()}
+
+
+def _with_problems(document: dict[str, Any]) -> dict[str, Any]:
+    """Add the refusals that routes have in common, and put `Problem` in place of FastAPI's own errors."""
+    schemas = document["components"]["schemas"]
+    schemas["Problem"] = Problem.model_json_schema()
+    for name in ("HTTPValidationError", "ValidationError"):
+        schemas.pop(name, None)
+    content = {MEDIA_TYPE: {"schema": {"$ref": "#/components/schemas/Problem"}}}
+    for path, methods in document["paths"].items():
+        for method, operation in methods.items():
+            responses, closed, has_body = operation["responses"], "security" in operation, "requestBody" in operation
+            for status, applies, meaning in (
+                ("400", has_body, "The body is not JSON."),
+                ("401", closed, "The token is missing, wrong, expired or revoked."),
+                ("403", closed, "The token does not allow this."),
+                ("404", "{" in path, "What the path names does not exist."),
+                ("409", "{run}" in path, "What is stored of the run is damaged, or of a newer version."),
+                ("413", has_body, "The body is too large."),
+                ("422", responses.pop("422", None), "A value is not allowed; `detail` names the field."),
+                ("503", closed, "The book cannot serve now: send the same request again."),
+                ("507", method != "get", "The book's store is full."),
+            ):
+                if applies:
+                    responses.setdefault(status, {"description": meaning})
+            operation["responses"] = {
+                status: response | {"content": content} if status >= "400" else response
+                for status, response in sorted(responses.items())
+            }
+    return document

@@ -35,6 +35,8 @@ from agentbook.runs.limits_and_retries import BUDGET_BOUNDS
 from agentbook.runs.liveness import living_holder
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
 
+WaitingKind = Literal["halt", "question", "approval", "budget", "bound", "parked", "unreadable", "suspended"]
+
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
@@ -61,7 +63,7 @@ class Waiting:
         command: the same in a shell.
     """
 
-    kind: Literal["halt", "question", "approval", "budget", "bound", "parked", "unreadable", "suspended"]
+    kind: WaitingKind
     run: str
     subject: str
     name: str

@@ -1,0 +1,187 @@
+"""What the API, AG-UI and MCP do with a book, in the terms of `bodies`. The caller has checked the rights.
+
+Values come in as JSON and go out as `codec.plain` has them, so no request names a class.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import asdict
+from typing import Any, cast
+from urllib.parse import quote
+
+from fastapi.concurrency import run_in_threadpool
+
+from agentbook import codec
+from agentbook.book import Book, Run, outcome
+from agentbook.book.book import listed
+from agentbook.errors import NotFound, RunNotFound
+from agentbook.gateway import bodies
+from agentbook.gateway.access import on_service
+from agentbook.gateway.bodies import InputState, JournalPage, Pending, RunPage, RunState
+from agentbook.ids import check_any_run_id, root_of
+from agentbook.jetstream.connection import Connection
+from agentbook.journal.payloads import filled_to_show, unspilled
+from agentbook.journal.reader import read_journal
+from agentbook.journal.replay_rules import APPROVAL_PREFIX, approval_id
+from agentbook.runs import control, inputs, storage
+from agentbook.runs.limits_and_retries import Budget
+from agentbook.runs.pending import Waiting, waiting_for_people, waiting_in
+from agentbook.runs.snapshots import RunSnapshot
+
+_PAGE_BYTES = 8 * 1024 * 1024
+_SETTLED_AT = {"question": "answers/{}", "approval": "approvals/{}", "halt": "resolutions/{}", "unreadable": "cancel"}
+
+
+async def start(book: Book, wanted: bodies.StartRequest) -> bool:
+    """Start a run as `Book.start` does. Return False if it was there already."""
+    if (what := book.worker.known.registered.get(wanted.agent)) is None:
+        raise NotFound(f"there is no agent {wanted.agent!r}: there are {', '.join(book.worker.known.registered)}")
+    limits = wanted.budget and wanted.budget.model_dump(exclude_none=True)
+    run = await book.astart(
+        what, wanted.input, run_id=wanted.run_id, conversation=wanted.conversation, saga=wanted.saga,
+        budget=Budget(**limits) if limits else None, labels=wanted.labels, title=wanted.title,
+    )  # fmt: skip
+    return run.is_new
+
+
+async def handle(book: Book, run: str) -> Run:
+    """Return the handle of a run. Raises `RunNotFound`, also for one that was purged."""
+    await on_service(book, _load(book.connection, run))
+    return Run(book, run)
+
+
+async def _load(connection: Connection, run: str) -> storage.Versioned:
+    current = await storage.load(connection, check_any_run_id(run))
+    if current is None or current.snapshot.status == "purged":
+        raise RunNotFound(f"there is no run {run!r} in this book" + (": it was purged" if current else ""))
+    return current
+
+
+async def state(book: Book, run: str, wait: float = 0.0) -> RunState:
+    """Return a run once it has ended or needs a person, or after `wait` seconds."""
+    return await on_service(book, _state(book.connection, check_any_run_id(run), wait))
+
+
+async def _state(connection: Connection, run: str, wait: float) -> RunState:
+    if wait:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(outcome.until_done_or_asking(connection, run), wait)
+    current = await _load(connection, run)
+    shown, output = await inputs.as_it_stands(connection, current.snapshot), None
+    if outcome.resting(current.snapshot) and await outcome.nothing_queued(connection, current.snapshot):
+        output = await outcome.newest_answer(connection, current.snapshot, codec.plain)
+    elif shown.status == "completed":
+        output = await storage.output_of_run(connection, shown, codec.plain)
+    return RunState(
+        **_summary(await outcome.info_now(connection, shown)),
+        revision=current.seq,
+        conversation=shown.conversation,
+        steps=[bodies.StepState(name=name, **dict(step)) for name, step in shown.steps.items()],
+        input=codec.plain(await unspilled(connection, run, shown.input)),
+        output=output,
+        pending=[] if shown.ended else [_pending(each) async for each in waiting_in(connection, current.snapshot)],
+    )
+
+
+def _summary(info: outcome.RunInfo) -> dict[str, Any]:
+    return asdict(info) | {"run_id": info.id, "labels": dict(info.labels)}
+
+
+async def runs(
+    book: Book, *, status: str | None = None, agent: str | None = None, label: str | None = None, limit: int = 50,
+    after: str | None = None, only: str | None = None,
+) -> RunPage:  # fmt: skip
+    """Return a page of runs; with `only`, no other run than that."""
+
+    def wanted(run: RunSnapshot) -> bool:
+        later = after is None or f"{run.created}_{run.run}" < after
+        return later and agent in (None, run.shown_type) and only in (None, run.run)
+
+    found = await on_service(book, listed(book.connection, status, label, limit + 1, wanted))
+    page = [bodies.RunSummary(**_summary(info)) for info in found[:limit]]
+    return RunPage(runs=page, next=f"{page[-1].created}_{page[-1].run_id}" if found[limit:] else None)
+
+
+async def pending(book: Book, only: str | None = None) -> list[Pending]:
+    """Return what waits for a person; with `only`, in that run."""
+    found = await on_service(book, waiting_for_people(book.connection))
+    return [_pending(each) for each in found if only in (None, each.run)]
+
+
+def _pending(waiting: Waiting) -> Pending:
+    where = _SETTLED_AT.get(waiting.kind, "resume").format(quote(waiting.subject, safe=""))
+    return Pending(
+        kind=waiting.kind, run_id=waiting.run, subject=waiting.subject, path=f"/runs/{root_of(waiting.run)}/{where}",
+        name=waiting.name, since=waiting.since, until=waiting.until or None, prompt=waiting.prompt,
+        schema=waiting.schema, cause=waiting.cause, input=codec.plain(cast("Any", waiting.input)), key=waiting.key,
+    )  # fmt: skip
+
+
+async def cancel(book: Book, run: str, reason: str | None, by: str, revision: int | None = None) -> None:
+    """Cancel a run as `Run.cancel` does, and note who did."""
+    found = await handle(book, run)
+    await on_service(book, control.as_seen(book.connection, run, revision))
+    await run_in_threadpool(found.cancel, f"{reason} (by {by})" if reason else f"stopped by {by}")
+
+
+async def submit(book: Book, run: str, step: str | None, sent: bodies.InputRequest, by: str) -> tuple[InputState, bool]:
+    """Queue an input. Return it and True, or the original of its id and False."""
+    connection, redactor = book.connection, book.redactor
+    await handle(book, run)
+    await run_in_threadpool(book._take_up_finished, run)  # pyright: ignore[reportPrivateUsage] - of one package
+    stored, new = await on_service(book, inputs.submit(connection, run, step, **dict(sent), by=by, redactor=redactor))
+    dropped = not new and await on_service(
+        book, inputs.why_dropped(connection, stored, sent.mode, sent.content, redactor)
+    )
+    return await _input_state(book, stored, differs=bool(dropped)), new
+
+
+async def input_state(book: Book, run: str, step: str | None, request_id: str, wait: float = 0.0) -> InputState:
+    """Return an input once nothing more will become of it, or after `wait` seconds."""
+    found = await on_service(book, inputs.find(book.connection, run, step, request_id))
+    if found is None:
+        raise NotFound(f"run {run} has no input {request_id!r}: it was never sent, or settled over seven days ago")
+    if wait:
+        found = await on_service(book, inputs.outcome(book.connection, found, wait))
+    return await _input_state(book, found)
+
+
+async def _input_state(book: Book, stored: inputs.StoredInput, *, differs: bool = False) -> InputState:
+    content = codec.plain(await on_service(book, inputs.content_of(book.connection, stored)))
+    told = {"run_id": stored.run, "content": content, "state": "queued" if stored.unread else stored.state}
+    return InputState.model_validate({**dict(stored), **told, "differs": differs})
+
+
+async def answer(
+    book: Book, run: str, question: str, value: object, by: str, reason: str | None = None, step: str | None = None
+) -> InputState:
+    """Answer a question as `Run.answer` does."""
+    given = await run_in_threadpool((await handle(book, run)).answer, question, value, step=step, by=by, reason=reason)
+    return await input_state(book, given.run, given.step, given.request_id)
+
+
+async def approve(book: Book, run: str, call: str, approved: bool, by: str, reason: str | None = None) -> InputState:
+    """Approve or deny a call as `Run.approve` and `Run.deny` do."""
+    return await answer(book, run, approval_id(call.removeprefix(APPROVAL_PREFIX)), approved, by, reason)
+
+
+async def journal(book: Book, run: str, step: str, first: int, limit: int) -> JournalPage:
+    """Return records of a step from a sequence on: fewer than `limit` if they are large."""
+    return await on_service(book, _journal(book.connection, run, step, first, limit))
+
+
+async def _journal(connection: Connection, run: str, step: str, first: int, limit: int) -> JournalPage:
+    await _load(connection, run)
+    # Before the records: a run that ends in between has more of them.
+    ended = (await inputs.as_it_stands(connection, (await inputs.place_of(connection, run, step))[0])).ended
+    found = await read_journal(connection, run, step, start=max(first, 1), limit=limit + 1)
+    page: list[bodies.JournalRecord] = []
+    size = 0
+    for stored in found[:limit]:
+        record = await filled_to_show(connection, stored)
+        page.append(bodies.JournalRecord(**bodies.record_json(record)))
+        if (size := size + len(record.encode())) > _PAGE_BYTES:
+            break
+    return JournalPage(records=page, next=page[-1].seq + 1 if page else first, ended=ended and len(page) == len(found))
