@@ -232,6 +232,8 @@ def __getattr__(name: str) -> object:
         from importlib.metadata import version
 
         value: object = version("agentbook")
+    elif name == "gateway":  # not among the public names, which need no extra
+        value = import_module("agentbook.gateway")
     elif name in _HOME:
         value = getattr(import_module(_HOME[name]), name)
     else:

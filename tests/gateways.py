@@ -2,7 +2,6 @@
 
 import os
 import re
-import socket
 import subprocess
 import sys
 import threading
@@ -12,6 +11,7 @@ import httpx2
 import uvicorn
 
 from agentbook import gateway
+from agentbook.gateway.server import listen
 from agentbook.runs import tokens
 
 
@@ -37,7 +37,7 @@ class Gateway(ExitStack):
 def serving(book, app=None):
     """Serve a book, or an app that is made of it, from a thread."""
     server = uvicorn.Server(uvicorn.Config(app or gateway.app(book), log_config=None, timeout_graceful_shutdown=1))
-    with socket.create_server(("127.0.0.1", 0)) as listener:
+    with listen("127.0.0.1", 0) as listener:
         thread = threading.Thread(target=server.run, args=([listener],), daemon=True)
         thread.start()
         try:

@@ -1,39 +1,207 @@
-"""The commands ``serve`` and ``token``: a book over HTTP, and who may use it."""
+"""The commands ``serve`` and ``token``: a book over HTTP, and who may use it (gateway/README.md)."""
 
 from __future__ import annotations
 
-import socket
+import math
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from enum import StrEnum
+from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from agentbook.book.code_loading import load_source
-from agentbook.cli.output import Folder, Url, opened, say
+from agentbook import views
+from agentbook.book import Book
+from agentbook.book.answers import person
+from agentbook.book.starting import Startable
+from agentbook.cli import worker
+from agentbook.cli.output import AsJson, Folder, Url, as_json, opened, say, say_lines
+from agentbook.errors import ConfigError, StoreUnavailable, UsageError
+from agentbook.jetstream.server import Folder as BookFolder
+from agentbook.notices import printable
 from agentbook.runs import tokens
+from agentbook.runs.tokens import Grant
 from agentbook.worker.registry import startables_in
+
+_HOST, _PORT = "127.0.0.1", 8080
+_DAYS = 30
+_MOST_DAYS = 36_500
+
+
+class _For(StrEnum):
+    read = "read"
+    talk = "talk"
+    run = "run"
+    work = "work"
 
 
 def add_serve(app: typer.Typer) -> None:
-    """Add the command ``serve``."""
+    """Add the commands ``serve`` and ``token``."""
     app.command()(serve)
+    app.command()(token)
 
 
 def serve(
-    sources: Annotated[list[str] | None, typer.Argument()] = None,
-    port: int = 8080,
+    sources: Annotated[
+        list[str] | None,
+        typer.Argument(metavar="[MODULE_OR_NOTEBOOK]...", help="With the agents to offer, as for `agentbook worker`."),
+    ] = None,
+    host: Annotated[str, typer.Option(help="Where to listen; beyond loopback only with TLS.")] = _HOST,
+    port: Annotated[int, typer.Option(min=0, max=65_535, help="0 takes any that is free.")] = _PORT,
+    works: Annotated[bool, typer.Option("--worker/--no-worker", help="Work on the agents' runs, too.")] = True,
+    public_url: Annotated[list[str] | None, typer.Option(help="Where others reach it, such as a proxy.")] = None,
+    allow_origin: Annotated[list[str] | None, typer.Option(help="A site whose pages may use the API.")] = None,
+    certfile: Annotated[Path | None, typer.Option(help="A certificate for TLS, as PEM.")] = None,
+    keyfile: Annotated[Path | None, typer.Option(help="The certificate's key.")] = None,
+    max_body: Annotated[int | None, typer.Option(min=1, help="Bytes of a request.", show_default="16 MiB")] = None,
+    drain: Annotated[float, typer.Option(min=0, help="Seconds that a stop waits for the rounds in hand.")] = 1.0,
     folder: Folder = None,
     url: Url = None,
 ) -> None:
-    """Serve the book over HTTP: a page for people, an API for programs, a bridge for workers in any language."""
-    import uvicorn
+    """Serve the book over HTTP: a page for people, an API for programs, a bridge for workers in any language.
 
-    from agentbook import gateway
+    The link that it prints may do everything. Make others with `agentbook token`.
+    """
+    from agentbook.gateway import application, server  # they need the extra
 
-    found = [each for source in sources or () for each in startables_in(load_source(source)).values()]
-    with opened(folder, url, new=True) as book, socket.create_server(("127.0.0.1", port)) as listener:
-        book.register(*found)
-        token = book.service.call(tokens.issue, book.connection, tokens.Grant(name="owner", right="all"))
-        say(f"http://127.0.0.1:{listener.getsockname()[1]}/#token={token}")
-        uvicorn.Server(uvicorn.Config(gateway.app(book), log_level="warning", timeout_graceful_shutdown=1)).run(
-            [listener]
+    server.check_tls(host, public_url or (), certfile, keyfile)
+    agents = _agents_in(sources or [])
+    with server.listen(host, port) as listener, opened(folder, url, new=True) as book, worker.stops() as asked:
+        urls = [*(public_url or ()), server.url_of(host, listener, tls=certfile is not None)]
+        limit = max_body or application.MAX_BODY
+        app = application.app(book, public_urls=urls, allow_origins=allow_origin or (), max_body=limit)
+        if not works:
+            book.service.call(book.worker.drain, 0)
+        book.register(*agents.values())
+        own, path = _own_token(book)
+        book.service.call(tokens.note_address, book.connection, urls[0])
+        offered = f"{', '.join(sorted(agents)) or 'the book'}{'' if works else ' without a worker'}"
+        say_lines(
+            f"serving {offered} on {urls[-1]} · stop it with Ctrl-C\n\n    {_link(urls[0], own)}\n\n"
+            f"This link may do everything; its token is in {path}. For a colleague: agentbook token NAME --for talk"
         )
+        web = server.Server(app, certfile, keyfile)
+        # In a thread, so that signals are ours: the worker and the web server stop side by side.
+        with ThreadPoolExecutor(1, "agentbook-http") as thread:
+            serving = thread.submit(web.run, [listener])
+            serving.add_done_callback(lambda _: web.should_exit or asked())
+            try:
+                worker.watch(book, asked, math.inf, say)
+            finally:
+                web.should_exit = True
+            worker.finish_turns(book, asked, drain, say)
+            serving.result()
+        worker.close(book, asked)
+
+
+def _agents_in(sources: list[str]) -> dict[str, Startable]:
+    everything: dict[str, Startable] = {}
+    for source in sources:
+        found, lacking = worker.defined_in(source)
+        for each in lacking:
+            say(f"not served: {each}")
+        everything |= {f"{source}:{name}": each for name, each in found.items()}
+    return startables_in(everything)
+
+
+def _own_token(book: Book) -> tuple[str, Path]:
+    """Return the token of whoever serves, and its file. It is made anew only if the book does not take the last one."""
+    folder = BookFolder(book.settings.dir)
+    folders_own = book.embedded and book.settings.namespace is None
+    path = folder.path / ("token" if folders_own else f"token-{book.service.call(book.connection.book_id)}")
+    try:
+        own = path.read_text("utf-8", "replace").strip() if path.exists() else ""
+        if book.service.call(tokens.verify, book.connection, own) is None:
+            folder.prepare()
+            own = book.service.call(tokens.issue, book.connection, Grant(name=person(), right="all"))
+            folder.write_private(path, own)
+    except OSError as error:
+        raise StoreUnavailable(f"the token cannot be kept in {path}: {error.strerror}") from None
+    return own, path
+
+
+def token(
+    name: Annotated[str | None, typer.Argument(help="Whose it is. Without a name, the tokens are listed.")] = None,
+    right: Annotated[
+        _For | None,
+        typer.Option(
+            "--for",
+            help="read; talk: also inputs and answers; run: also start, cancel, resolve, delete; work: the bridge.",
+            show_default="read",
+        ),
+    ] = None,
+    days: Annotated[
+        float | None, typer.Option(help="Until it expires; inf for never.", show_default=f"{_DAYS}; for work: inf")
+    ] = None,
+    run: Annotated[str | None, typer.Option(help="Only for this run.")] = None,
+    agents: Annotated[
+        list[str] | None, typer.Option("--agent", "--agents", help="Whose tasks a worker may take, with commas.")
+    ] = None,
+    revoke: Annotated[str | None, typer.Option(metavar="NAME", help="End all tokens of this name.")] = None,
+    json: AsJson = False,
+    folder: Folder = None,
+    url: Url = None,
+) -> None:
+    """Make a link for a colleague or a token for a program, list the tokens, or revoke them."""
+    if revoke is not None and name is not None:
+        raise ConfigError("make a token or revoke one, not both at once")
+    if name is None and any(each is not None for each in (right, days, run, agents or None)):
+        raise ConfigError("a new token needs a name: agentbook token ada --for talk. --revoke takes only a name.")
+    if days is None:
+        days = math.inf if right == "work" else _DAYS
+    if not (0 < days <= _MOST_DAYS or days == math.inf):
+        raise ConfigError(f"--days is more than 0 and at most {_MOST_DAYS:,}, or inf")
+    with opened(folder, url) as book:
+        if name is not None:
+            now = book.service.call(book.connection.read_clock)
+            grant = Grant(
+                name=name, right=(right or _For.read).value, run=run,
+                agents=tuple(each.strip() for each in ",".join(agents).split(",")) if agents else None,
+                expires=None if days == math.inf else now + timedelta(days=days),
+            )  # fmt: skip
+            _issue(book, grant, json)
+        elif revoke is None:
+            _show(book.service.call(tokens.grants, book.connection), "valid", json)
+        elif revoked := book.service.call(tokens.revoke, book.connection, revoke):
+            _show(revoked, "revoked", json)
+        else:
+            raise UsageError(f"{revoke!r} has no token: `agentbook token` lists them")
+
+
+def _issue(book: Book, grant: Grant, json: bool) -> None:
+    """Print a new link, or a worker's token. Only that goes to standard output, so that a shell can keep it."""
+    if (grant.right == "work") != (grant.agents is not None) or (grant.agents and grant.run is not None):
+        raise ConfigError("a worker's token, and no other, names its agents, and no run: --for work --agent billing")
+    earlier = [each for each in book.service.call(tokens.grants, book.connection) if each.name == grant.name]
+    new = book.service.call(tokens.issue, book.connection, grant)
+    address = book.service.call(tokens.address, book.connection) or f"http://{_HOST}:{_PORT}"
+    link = _link(address, new, grant.run)
+    if json:
+        as_json({**grant.model_dump(mode="json"), "token": new, "url": address, "link": link})
+        return
+    say(new if grant.right == "work" else link)
+    notes = ["{} may {}: {} · expires {} · it is shown only now".format(*_row(grant))]
+    if earlier:
+        notes.append("The earlier tokens of this name stay valid; --revoke ends them all.")
+    if address.startswith("http:"):
+        notes.append(f"Only this machine reaches {address}. For others, see --public-url of `agentbook serve`.")
+    typer.echo(printable("\n".join(notes)), err=True)
+
+
+def _show(grants: list[Grant], state: str, json: bool) -> None:
+    if json:
+        as_json([each.model_dump(mode="json") for each in grants])
+    elif grants:
+        say_lines(f"{state}:\n{views.tables.text(('NAME', 'FOR', 'ON', 'EXPIRES'), [_row(each) for each in grants])}")
+    else:
+        say("no tokens; make one: agentbook token ada --for talk")
+
+
+def _row(grant: Grant) -> tuple[str, ...]:
+    on = f"run {grant.run}" if grant.run else ", ".join(grant.agents or ["all runs"])
+    return grant.name, grant.right, on, f"{grant.expires:%Y-%m-%d %H:%M} UTC" if grant.expires else "never"
+
+
+def _link(address: str, token: str, run: str | None = None) -> str:
+    return f"{address.rstrip('/')}/#{f'/runs/{run}?' if run else ''}token={token}"

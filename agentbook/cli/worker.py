@@ -23,6 +23,7 @@ from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.book.book import lingering
 from agentbook.book.code_loading import load_source
+from agentbook.book.starting import Startable
 from agentbook.cli.output import BAD_NEWS, Folder, Url, fail, say, settings_for, url_for
 from agentbook.errors import ConfigError, JournalUnavailable
 from agentbook.worker.registry import startables_in
@@ -58,18 +59,9 @@ def worker(
     SIGTERM or Ctrl-C (on Windows also Ctrl-Break) stops it: it takes no more tasks, lets the turns in hand finish, and
     gives the others back. A second one gives all back at once. Exit 1 if its tasks cannot be pulled for a while.
     """
-    namespace = load_source(source)
-    found = startables_in(namespace)
-    lacking = [
-        f"agent {variable} {each.lacks}. A worker needs that at the top level of {source}."
-        for variable, each in declared_in(namespace).items()
-        if isinstance(each, WrappedAgent) and each.lacks and each.name not in found
-    ]
+    found, lacking = defined_in(source)
     wanted = [each.strip() for each in types.split(",") if each.strip()] if types is not None else sorted(found)
     unknown = [each for each in wanted if each not in found]
-    if not found:
-        why = "\n".join(lacking) or "no Agent, no @handler and no Workflow at its top level."
-        raise ConfigError(f"{source} defines nothing to work on: {why}")
     if unknown or not wanted:
         missing = f"{source} has no type {', '.join(unknown) or 'of no name'}; it has: {', '.join(sorted(found))}"
         raise ConfigError("\n".join([missing, *lacking]))
@@ -81,7 +73,7 @@ def worker(
         if not quiet:
             say(text)
 
-    with _stops() as asked, open_book(url_for(folder, url), settings=settings, engine=engine) as book:
+    with stops() as asked, open_book(url_for(folder, url), settings=settings, engine=engine) as book:
         book.register(*(found[each] for each in wanted))
         tell(
             f"worker {os.getpid()} serves {', '.join(book.worker.types)} on {book.target.url} · "
@@ -89,13 +81,28 @@ def worker(
         )
         for each in lacking if types is None else ():
             tell(f"not served: {each}")
-        given_up = _watch(book, asked, broken, tell)
+        given_up = watch(book, asked, broken, tell)
         if given_up is not None:
             fail(given_up)
             raise typer.Exit(BAD_NEWS)
-        _drain(book, asked, drain, tell)
-        _close(book, asked)
+        finish_turns(book, asked, drain, tell)
+        close(book, asked)
     tell(f"worker {os.getpid()} stopped")
+
+
+def defined_in(source: str) -> tuple[dict[str, Startable], list[str]]:
+    """Return what a source has to work on, and why others of its agents cannot be. Raises ConfigError for nothing."""
+    namespace = load_source(source)
+    found = startables_in(namespace)
+    lacking = [
+        f"agent {variable} {each.lacks}. A worker needs that at the top level of {source}."
+        for variable, each in declared_in(namespace).items()
+        if isinstance(each, WrappedAgent) and each.lacks and each.name not in found
+    ]
+    if not found:
+        why = "\n".join(lacking) or "no Agent, no @handler and no Workflow at its top level."
+        raise ConfigError(f"{source} defines nothing to work on: {why}")
+    return found, lacking
 
 
 class _Asked:
@@ -109,7 +116,8 @@ class _Asked:
 
 
 @contextmanager
-def _stops() -> Generator[_Asked]:
+def stops() -> Generator[_Asked]:
+    """Count the signals that ask this process to stop."""
     asked = _Asked()
     before = {number: signal.signal(number, asked) for number in system.STOP_SIGNALS}
     try:
@@ -119,7 +127,7 @@ def _stops() -> Generator[_Asked]:
             signal.signal(number, handler)
 
 
-def _watch(book: Book, asked: _Asked, broken: float, tell: Callable[[str], None]) -> str | None:
+def watch(book: Book, asked: _Asked, broken: float, tell: Callable[[str], None]) -> str | None:
     """Wait until the process is asked to stop. Return what keeps it from working, if that lasts."""
     said = ""
     while not asked.times:
@@ -134,7 +142,7 @@ def _watch(book: Book, asked: _Asked, broken: float, tell: Callable[[str], None]
     return None
 
 
-def _drain(book: Book, asked: _Asked, seconds: float, tell: Callable[[str], None]) -> None:
+def finish_turns(book: Book, asked: _Asked, seconds: float, tell: Callable[[str], None]) -> None:
     """Let the turns in hand finish, unless the process is asked to stop again."""
     holding = book.worker.holding
     if asked.times > 1 or seconds <= 0:
@@ -150,7 +158,7 @@ def _drain(book: Book, asked: _Asked, seconds: float, tell: Callable[[str], None
         tell(f"given back: {', '.join(left)}")
 
 
-def _close(book: Book, asked: _Asked) -> None:
+def close(book: Book, asked: _Asked) -> None:
     """Close the book, and wait until its results are stored, unless the process is asked to stop again."""
     book.close()
     if book in lingering and asked.times < 2:

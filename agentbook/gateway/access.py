@@ -5,15 +5,19 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Annotated, Any, TypeVar
 
-from fastapi import Depends, Request
+from fastapi import APIRouter, Depends, Request
+from fastapi.dependencies.models import Dependant
+from fastapi.routing import APIRoute
 from fastapi.security import HTTPBearer
 
 from agentbook.book import Book
 from agentbook.gateway.problems import Refused
-from agentbook.runs import tokens
 from agentbook.runs.tokens import Grant, Right
 
 T = TypeVar("T")
+
+CALLER = "agentbook.caller"
+"""Where the guard leaves the caller's `Grant`, in the scope of a request."""
 
 _BEARER = HTTPBearer(scheme_name="token", description="Made by `agentbook token`.", auto_error=False)
 
@@ -35,6 +39,12 @@ def one_per_app(make: Callable[[Book], T]) -> Callable[[Request], Coroutine[Any,
     return shared
 
 
+def no_token() -> Refused:
+    """Return the refusal of a request without a token."""
+    hint = "Open the link that `agentbook serve` prints, or send its token as `Authorization: Bearer TOKEN`."
+    return Refused(401, "unauthorized", "This needs a token.", hint)
+
+
 def require(caller: Grant, right: Right, run: str | None = None) -> None:
     """Refuse, with 403, a caller who lacks a right, or whose token is for another run."""
     if not caller.may(right):
@@ -52,13 +62,22 @@ class Needs:
 
     right: Right
 
-    async def __call__(self, request: Request, bearer: Annotated[Any, Depends(_BEARER)]) -> Grant:
-        book = request.app.state.book
-        caller = bearer and await on_service(book, tokens.verify(book.connection, bearer.credentials))
-        if not caller:
-            raise Refused(401, "unauthorized", "This needs a token.")
+    async def __call__(self, request: Request, _: Annotated[object, Depends(_BEARER)]) -> Grant:
+        if (caller := request.scope.get(CALLER)) is None:
+            raise no_token()
         require(caller, self.right, request.path_params.get("run"))
         return caller
+
+
+def check_closed(router: APIRouter) -> None:
+    """Raise TypeError for a route that neither names a right nor is `PUBLIC`: none is open by an oversight."""
+
+    def says(part: Dependant) -> bool:
+        return isinstance(part.call, Needs) or part.call is _anybody or any(map(says, part.dependencies))
+
+    for route in router.routes:
+        if not (isinstance(route, APIRoute) and says(route.dependant)):
+            raise TypeError(f"{route} does not say which right it needs")
 
 
 async def _book(request: Request) -> Book:

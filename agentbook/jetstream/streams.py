@@ -94,8 +94,8 @@ class Names:
     def dead(self, run: str) -> str:
         return self.subject("dead", run)
 
-    def grant(self, key: str) -> str:
-        return self.subject("access", "grant", key)
+    def revoked(self) -> str:
+        return self.subject("agent", "revoked")
 
     def holder(self, run: str, step: str) -> str:
         return self.subject("agent", "holder", run, step)

@@ -6,9 +6,8 @@ needed, and is in no backup: a restore must not bring back a token that was revo
 
 from __future__ import annotations
 
-import hashlib
-import hmac
-import re
+import asyncio
+import math
 import secrets
 from contextlib import suppress
 from datetime import datetime
@@ -16,10 +15,11 @@ from typing import Literal
 
 from pydantic import BaseModel
 
-from agentbook.ids import root_of, text_token
+from agentbook.errors import ConfigError
+from agentbook.ids import check_name, check_run_id, root_of, text_token
 from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.refusals import WrongLastSequence
-from agentbook.jetstream.streams import ACCESS, ensure
+from agentbook.jetstream.refusals import STREAM_NOT_FOUND, ApiError, WrongLastSequence
+from agentbook.jetstream.streams import ACCESS, ensure, not_served
 
 Right = Literal["read", "talk", "run", "work"]
 
@@ -30,7 +30,8 @@ _INCLUDED: dict[str, set[Right]] = {
     "work": {"work"},
     "all": {"read", "talk", "run", "work"},
 }
-_TOKEN = re.compile(r"ab_([0-9a-f]{12})[0-9a-f]{48}")
+_LOOK_SECONDS = 30.0
+"""How often a token is read again unasked: whoever revoked it may have died before announcing that."""
 
 
 class Grant(BaseModel, frozen=True):
@@ -63,37 +64,94 @@ class Grant(BaseModel, frozen=True):
         return self.may("work") and (self.agents is None or agent in self.agents)
 
 
-class _Entry(BaseModel):
-    digest: str
-    grant: Grant
-
-
 async def issue(connection: Connection, grant: Grant) -> str:
-    """Return a new token."""
+    """Return a new token. Earlier ones of that name stay valid.
+
+    Raises:
+        ConfigError: a name in the grant is not usable.
+    """
+    if not (0 < len(grant.name) <= 64 and grant.name.isprintable() and grant.name == grant.name.strip()):
+        raise ConfigError(f"{grant.name!r} is not usable as a token's name: 1 to 64 visible characters")
+    if grant.run is not None:
+        check_run_id(grant.run)
+    for agent in grant.agents or ():
+        check_name("agent", agent)
     await ensure(connection, ACCESS)
-    key = text_token(grant.name)[:12]
-    token = f"ab_{key}{secrets.token_hex(24)}"
-    entry = _Entry(digest=_digest(token), grant=grant)
-    await connection.publish_decided(connection.names.grant(key), entry.model_dump_json().encode())
+    token = f"ab_{secrets.token_hex(24)}"
+    subject = await _subject(connection, "grant", text_token(token))
+    await connection.publish_decided(subject, grant.model_dump_json().encode())
     return token
 
 
 async def verify(connection: Connection, token: str) -> Grant | None:
-    """Return what a token grants; None if it is none of this book."""
-    found = _TOKEN.fullmatch(token)
-    stored = found and await connection.last(ACCESS, connection.names.grant(found[1]))
-    entry = _Entry.model_validate_json(stored.data) if stored else None
-    return entry.grant if entry and hmac.compare_digest(entry.digest, _digest(token)) else None
+    """Return what a token grants; None if it has expired, was revoked, or is not one of this book."""
+    data = await _read(connection, "grant", text_token(token))
+    grant = Grant.model_validate_json(data) if data else None
+    return grant if grant and _seconds_left(connection, grant) > 0 else None
+
+
+async def until_invalid(connection: Connection, token: str) -> None:
+    """Wait until a token has expired or is revoked."""
+    async with connection.notices(connection.names.revoked()) as revoked:
+        while (grant := await verify(connection, token)) is not None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(min(_seconds_left(connection, grant), _LOOK_SECONDS)):
+                    await revoked.wait()
+            revoked.clear()
+
+
+async def grants(connection: Connection) -> list[Grant]:
+    """Return what the valid tokens grant, the oldest first."""
+    return [grant for grant in (await _stored(connection)).values() if _seconds_left(connection, grant) > 0]
+
+
+async def revoke(connection: Connection, name: str) -> list[Grant]:
+    """End every token of a name, and return what they granted."""
+    found = {subject: grant for subject, grant in (await _stored(connection)).items() if grant.name == name}
+    for subject in found:
+        await connection.publish_decided(subject, b"")  # a write, so that it is as durable as the token was
+    await connection.send(connection.names.revoked(), b"")
+    return list(found.values())
 
 
 async def signing_key(connection: Connection) -> bytes:
     """Return the secret with which all gateways of a book sign what they hand out."""
-    subject = connection.names.subject("access", "key")
-    while (stored := await connection.last(ACCESS, subject)) is None:
+    while not (key := await _read(connection, "key")):
         with suppress(WrongLastSequence):  # another gateway was first
-            await connection.publish_decided(subject, secrets.token_bytes(32), expect=0)
-    return stored.data
+            await connection.publish_decided(await _subject(connection, "key"), secrets.token_bytes(32), expect=0)
+    return key
 
 
-def _digest(token: str) -> str:
-    return hashlib.sha256(token.encode()).hexdigest()
+async def note_address(connection: Connection, url: str) -> None:
+    """Note where the book is served, for the links that are made later."""
+    await connection.publish_decided(await _subject(connection, "address"), url.encode())
+
+
+async def address(connection: Connection) -> str:
+    """Return where the book was served last; empty if nowhere."""
+    return (await _read(connection, "address")).decode()
+
+
+async def _subject(connection: Connection, *path: str) -> str:
+    # With the book's id, since a copy of a folder has another one.
+    return connection.names.subject("access", await connection.book_id(), *path)
+
+
+async def _read(connection: Connection, *path: str) -> bytes:
+    try:
+        stored = await connection.last(ACCESS, await _subject(connection, *path))
+    except ApiError as error:
+        if error.code != STREAM_NOT_FOUND:
+            raise not_served(ACCESS, error) from None
+        return b""
+    return stored.data if stored else b""
+
+
+async def _stored(connection: Connection) -> dict[str, Grant]:
+    await ensure(connection, ACCESS)
+    every = connection.read(ACCESS, await _subject(connection, "grant", "*"))
+    return {each.subject: Grant.model_validate_json(each.data) async for each in every if each.data}
+
+
+def _seconds_left(connection: Connection, grant: Grant) -> float:
+    return math.inf if grant.expires is None else (grant.expires - connection.server_clock.now()).total_seconds()

@@ -60,6 +60,7 @@ class Worker:
         self.known = KnownCode(loops.book)
         self._pulling: dict[str, PullLoop] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._drained = False
         self._registering = asyncio.Lock()
         self._executions: dict[Execution, asyncio.Task[None]] = {}
         self._without_slot: Counter[Execution] = Counter()  # each with the number of runs that it waits for
@@ -135,7 +136,7 @@ class Worker:
             await self._pull(kind)
 
     async def _pull(self, kind: str) -> None:
-        if kind in self._pulling:
+        if kind in self._pulling or self._drained:
             return
         loop = PullLoop(self._loops, self._settings, kind, self._slots, self._fetch_seconds, self._take)
         task = asyncio.create_task(loop.run(), name=f"pull {kind}")
@@ -152,7 +153,7 @@ class Worker:
                 self.known.forget(kind)
 
     async def drain(self, timeout: float) -> bool:
-        """Take no more tasks, and let those in hand finish.
+        """Take no more tasks, whatever is registered or started later, and let those in hand finish.
 
         Args:
             timeout: seconds to wait for them.
@@ -160,6 +161,7 @@ class Worker:
         Returns:
             True if nothing is in hand any more; `stop` gives the rest back.
         """
+        self._drained = True
         await self._stop_pulling()
         tasks = list(self._executions.values())
         if tasks:

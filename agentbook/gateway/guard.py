@@ -1,0 +1,205 @@
+"""What every request passes before a route sees it, and what ends one that stays open (README.md, Who may do what).
+
+A request is judged by its headers alone: nothing of a stranger's body is read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+from pydantic import HttpUrl, ValidationError
+from starlette.datastructures import Headers, MutableHeaders
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from agentbook.book import Book
+from agentbook.errors import AgentbookError, ConfigError
+from agentbook.gateway.access import CALLER, no_token, on_service
+from agentbook.gateway.problems import Refused, response_to
+from agentbook.runs import tokens
+
+_GRACE_SECONDS = 0.5
+"""For so long a request is left alone, whatever happens: most are done by then, and so cost no watch."""
+
+_VERIFY_SECONDS = 10.0
+
+_HEADERS = {
+    "Content-Security-Policy": "default-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data: blob:; "
+    "object-src 'none'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
+    "Cache-Control": "no-store",
+    "Cross-Origin-Opener-Policy": "same-origin",
+    "Cross-Origin-Resource-Policy": "same-origin",
+    "Referrer-Policy": "same-origin",
+    "X-Content-Type-Options": "nosniff",
+}
+
+
+def is_loopback(host: str) -> bool:
+    """True for a name or an address that only this machine reaches."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def origin_of(url: str) -> str:
+    """Return the origin of a URL as a browser writes it.
+
+    Raises:
+        ConfigError: it is not the address of one site.
+    """
+    with suppress(ValidationError):
+        parts = urlsplit(str(HttpUrl(url)))
+        if not set("*@") & set(parts.netloc):
+            return f"{parts.scheme}://{parts.netloc}"
+    raise ConfigError(f"{url!r} is not the address of one site: write it like https://agents.example.com")
+
+
+def host_of(url: str) -> str:
+    """Return the host of a URL; empty if it has none."""
+    try:
+        return urlsplit(url).hostname or ""
+    except ValueError:
+        return ""
+
+
+@dataclass
+class Guard:
+    """ASGI middleware: checks host, origin, token and size; cancels a request when its token or the server ends.
+
+    Attributes:
+        hosts: the gateway's names beside those of loopback.
+        origins: the pages that may send requests beside its own.
+        max_body: in bytes.
+    """
+
+    app: ASGIApp
+    book: Book
+    hosts: Collection[str]
+    origins: Collection[str]
+    max_body: int
+    stopping: asyncio.Event
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            return await self.app(scope, receive, send)
+        headers, answer = Headers(scope=scope), _Answer(send)
+        scheme, _, credentials = headers.get("authorization", "").partition(" ")
+        token = credentials.strip() if scheme.lower() == "bearer" else ""
+        ended = asyncio.create_task(self._until_ended(token))
+        try:
+            async with asyncio.timeout(None) as lifetime:
+
+                def cut(_: object) -> None:
+                    with suppress(RuntimeError):  # the request was done first
+                        lifetime.reschedule(0)
+
+                ended.add_done_callback(cut)
+                self._check_site(scope, headers)
+                if token:
+                    scope[CALLER] = await self._caller(token)
+                elif scope["method"] not in ("GET", "HEAD"):
+                    raise no_token()
+                self._check_size(headers)
+                await self.app(scope, receive, answer.send)
+        except Refused as refusal:
+            await answer.end(refusal, scope, receive)
+        except TimeoutError:
+            if not ended.done():
+                raise
+            await answer.end(_closed() if ended.cancelled() else ended.result(), scope, receive)
+        finally:
+            ended.cancel()
+
+    def _check_site(self, scope: Scope, headers: Headers) -> None:
+        # Any port will do: a tunnel changes it, and DNS rebinding needs a name.
+        host, origin = headers.get("host", ""), headers.get("origin")
+        name, own_address = host_of(f"//{host}"), (scope.get("server") or [None])[0]
+        if set("@/?#") & set(host) or not (is_loopback(name) or name == own_address or name in self.hosts):
+            hint = "If that is its name, start it with --public-url https://NAME (in Python: public_urls=)."
+            raise Refused(400, "unknown_host", f"This gateway is not served as {host!r:.100}.", hint)
+        if origin not in (None, f"{scope['scheme']}://{host}", f"https://{host}", *self.origins):
+            hint = "Name a page of yours with --allow-origin (in Python: allow_origins=), a proxy with --public-url."
+            raise Refused(403, "foreign_origin", f"Pages of {origin!r:.100} may not use this gateway.", hint)
+
+    def _check_size(self, headers: Headers) -> None:
+        """Refuse a body by its announced length. Starlette counts one that announces none."""
+        if int(headers.get("content-length", 0)) > self.max_body:
+            hint = "Send less, or start the gateway with a higher --max-body."
+            raise Refused(413, "payload_too_large", f"A body may have {self.max_body:,} bytes at most.", hint)
+
+    async def _caller(self, token: str) -> tokens.Grant:
+        connection = self.book.connection
+        try:
+            async with asyncio.timeout(_VERIFY_SECONDS):
+                grant = await on_service(self.book, tokens.verify(connection, token))
+        except (TimeoutError, AgentbookError) as error:
+            # Not the error's words, which name folders and servers: nobody knows yet who is asking.
+            hint = "Try again in a moment. `agentbook status` tells its owner why."
+            raise Refused(503, "unavailable", "The book does not answer.", hint) from error
+        if grant is None:
+            raise _invalid_token()
+        return grant
+
+    async def _until_ended(self, token: str) -> Refused:
+        """Wait until a request may not go on, and return why. Cancelled if the book closes."""
+        await asyncio.sleep(_GRACE_SECONDS)
+        waits = [asyncio.create_task(self._until_stopped())]
+        if token:
+            waits.append(asyncio.create_task(self._until_invalid(token)))
+        try:
+            done, _ = await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            return done.pop().result()
+        finally:
+            for wait in waits:
+                wait.cancel()
+
+    async def _until_stopped(self) -> Refused:
+        await self.stopping.wait()
+        return _closed()
+
+    async def _until_invalid(self, token: str) -> Refused:
+        try:
+            await on_service(self.book, tokens.until_invalid(self.book.connection, token))
+        except AgentbookError:
+            return _closed()
+        return _invalid_token()
+
+
+class _Answer:
+    """The answer to one request, as far as it is sent."""
+
+    def __init__(self, send: Send) -> None:
+        self._send = send
+        self._begun = self._streams = False
+
+    async def send(self, message: Message) -> None:
+        if message["type"] == "http.response.start":
+            message.setdefault("headers", [])
+            headers = MutableHeaders(scope=message)
+            for name, value in _HEADERS.items():
+                headers.setdefault(name, value)
+            self._begun, self._streams = True, headers.get("content-type", "").startswith("text/event-stream")
+        elif not message.get("more_body"):
+            self._streams = False
+        await self._send(message)
+
+    async def end(self, why: Refused, scope: Scope, receive: Receive) -> None:
+        """Refuse the request, or end its event stream. Any other answer breaks off: half must not pass for all."""
+        if not self._begun:
+            await response_to(why)(scope, receive, self.send)
+        elif self._streams:
+            await self.send({"type": "http.response.body"})
+
+
+def _invalid_token() -> Refused:
+    hint = "Ask the book's owner for a new link, made with `agentbook token NAME`."
+    return Refused(401, "invalid_token", "This token has expired, was revoked, or is not one of this book.", hint)
+
+
+def _closed() -> Refused:
+    return Refused(503, "unavailable", "The gateway is stopping, or has lost its book.", "Send the request again.")

@@ -1,0 +1,84 @@
+"""The web server of ``agentbook serve``: where it may listen, and how it stops."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+import ssl
+from collections.abc import Sequence
+from pathlib import Path
+
+import uvicorn
+from fastapi import FastAPI
+
+from agentbook.errors import ConfigError
+from agentbook.gateway.guard import host_of, is_loopback, origin_of
+
+_LINGER_SECONDS = 1.0
+_STOP_SECONDS = 2
+
+
+def check_tls(host: str, public_urls: Sequence[str], certfile: Path | None, keyfile: Path | None) -> None:
+    """Raise ConfigError if tokens would cross a network in the clear, or the certificate cannot be used."""
+    origins = [origin_of(url) for url in public_urls]
+    exposed = [each for each in origins if each.startswith("http:") and not is_loopback(host_of(each))]
+    if not (is_loopback(host) or certfile or any(each.startswith("https:") for each in origins)):
+        exposed.append(host)
+    if exposed:
+        raise ConfigError(
+            f"on {exposed[0]} tokens and runs would cross the network unencrypted. Give --certfile and --keyfile; or, "
+            "behind a proxy that does TLS, its address: --public-url https://agents.example.com"
+        )
+    if keyfile and not certfile:
+        raise ConfigError("--keyfile needs its certificate: give --certfile too")
+    try:
+        if certfile:
+            ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER).load_cert_chain(certfile, keyfile)
+    except OSError as error:
+        raise ConfigError(f"--certfile and --keyfile must be a certificate and its key, as PEM: {error}") from None
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Return a socket that listens there. Raises ConfigError if none can."""
+    try:
+        listener = socket.create_server((host, port), family=socket.AF_INET6 if ":" in host else socket.AF_INET)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            raise ConfigError(
+                f"port {port} is in use, perhaps by another `agentbook serve`. Choose another with --port; 0 takes "
+                "any that is free."
+            ) from None
+        raise ConfigError(f"cannot listen on {host}, port {port}: {error.strerror}. See --host and --port.") from None
+    # Its connections inherit this. asyncio does not set it for such a socket, and each answer would take 40 ms.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    return listener
+
+
+def url_of(host: str, listener: socket.socket, *, tls: bool) -> str:
+    """Return the address at which a listener is reached without a proxy."""
+    address, port = listener.getsockname()[:2]
+    name = socket.gethostname() if address in ("0.0.0.0", "::") else host  # noqa: S104 - only compared
+    return f"{'https' if tls else 'http'}://{f'[{name}]' if ':' in name else name}:{port}"
+
+
+class Server(uvicorn.Server):
+    """A uvicorn that ends the gateway's streams and waits when it stops. By itself it would wait for them."""
+
+    def __init__(self, app: FastAPI, certfile: Path | None = None, keyfile: Path | None = None) -> None:
+        config = uvicorn.Config(
+            app, ssl_certfile=certfile, ssl_keyfile=keyfile, ws="none", server_header=False, log_level="warning",
+            timeout_graceful_shutdown=_STOP_SECONDS,
+        )  # fmt: skip
+        super().__init__(config)
+        self._stopping: asyncio.Event = app.state.stopping
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        self._stopping.set()
+        asyncio.get_running_loop().call_later(_LINGER_SECONDS, self._hang_up)
+        await super().shutdown(sockets)
+
+    def _hang_up(self) -> None:
+        """Drop those who do not read what is left for them."""
+        for connection in list(self.server_state.connections):
+            connection.transport.abort()
