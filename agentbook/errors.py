@@ -124,7 +124,7 @@ class UsageError(AgentbookError):
 
 
 class NotFound(UsageError):
-    """The run has no such step, input or question; the text names those that it has."""
+    """There is no such agent, or no such step, input or question of a run; the text names those that there are."""
 
 
 class MovedOn(UsageError):

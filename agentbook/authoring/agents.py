@@ -107,6 +107,24 @@ class WrappedAgent(BaseAgent):
         raise NotImplementedError
 
 
+class RemoteAgent(BaseAgent):
+    """An agent of which only the name is known here: its workers come over the gateway's bridge."""
+
+    tools = ()
+    loop = LoopBounds(max_iterations=50)
+    budget = retry = timeout = None
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    @property
+    def pin(self) -> str:
+        return ""
+
+    def prepare(self, redactor: Redactor) -> None:
+        pass
+
+
 @dataclass(frozen=True, eq=False, init=False)
 class Agent(BaseAgent):
     """An agent: the loop of model and tools that a run of it goes through.

@@ -161,6 +161,7 @@ class Book(InCells, Starting, Showing):
         self._last_writers: list[Writer] = []
         self._closing = threading.Lock()
         self._started = WeakKeyDictionary()
+        self._named = {}
         self.redactor = Redactor(settings.secrets)
         guard_log(self.redactor.text)
         self.refusals = FencedHolders()

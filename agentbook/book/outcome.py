@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, NoReturn, cast
+from typing import TYPE_CHECKING, NoReturn
 
 from pydantic import JsonValue
 
@@ -316,8 +316,11 @@ async def newest_answer(connection: Connection, run: RunSnapshot, read: Read = c
     if typed is not None:
         return typed
     fold = await read_fold(connection, run.run, name, step.head, FoldCache())
-    state = cast("dict[str, list[dict[str, JsonValue]]]", codec.decode(fold.state))
-    return state["messages"][-1]["text"] if "messages" in state else None
+    match fold.state:  # that of a remote worker may be anything
+        case {"messages": [*_, {"text": text}]}:
+            return codec.decode(text)
+        case _:
+            return None
 
 
 async def until(connection: Connection, run: str, reached: Callable[[RunSnapshot], bool]) -> RunSnapshot:

@@ -14,13 +14,14 @@ from pydantic import JsonValue
 
 from agentbook import codec, tracing
 from agentbook.authoring import Agent, BaseAgent, Handler, Runnable, StepSpec, Workflow, WorkflowFunction
+from agentbook.authoring.agents import RemoteAgent
 from agentbook.authoring.steps import declared_in, prepare
 from agentbook.book.loop_thread import refuse_on_our_loops
 from agentbook.book.origins import here, name_now, warn_if_foreign, whose
 from agentbook.book.run import Run
 from agentbook.clock import SystemClock
 from agentbook.durable.agent_calls import TheirAgent, as_declared
-from agentbook.errors import ConfigError, MissingExtra, ValueNotJournalable
+from agentbook.errors import ConfigError, MissingExtra, NotFound, ValueNotJournalable
 from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.records import timestamp
@@ -30,7 +31,7 @@ from agentbook.runs.children import note_start
 from agentbook.runs.control import start
 from agentbook.runs.inputs import as_it_stands
 from agentbook.runs.limits_and_retries import Budget
-from agentbook.runs.snapshots import AGENT_STEP, Origin, RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import AGENT_STEP, Origin, RunSnapshot, StepSnapshot, WhatKind
 from agentbook.runs.timers import now_of
 from agentbook.worker.ownership import Started, ask_owner, tasks_of
 from agentbook.worker.turn import within_run
@@ -47,6 +48,9 @@ class Serving:
 
     _started: WeakKeyDictionary[Startable, str | None]
     """What this book has started runs with, and the variable of the notebook or script that held it."""
+
+    _named: dict[str, Startable]
+    """What is registered, by the name with which it can be started."""
 
     last_run: str | None = None
     """The id of the run that a notebook's cell has started or entered last in this book."""
@@ -67,6 +71,28 @@ class Serving:
             for task in tasks_of(each).values():
                 _ = task.pin  # read now: its files may change
                 book.service.call(book.worker.register, task)
+            self._named[each.name] = each
+
+    def agents(self) -> dict[str, WhatKind]:
+        """The names that `start` takes, each with its kind: what is registered, and the agents of remote workers.
+
+        A kind is ``agent``, ``handler``, ``workflow``, or ``steps`` for a `Workflow`.
+        """
+        found = self._open_book().service.call(self._by_names)
+        return {name: first_snapshot(found[name], "", None, book="").what for name in sorted(found)}
+
+    async def _by_names(self) -> dict[str, Startable]:
+        remote = await storage.remote_agents(self._open_book().connection)
+        return {name: RemoteAgent(name) for name in remote} | self._named
+
+    async def _by_name(self, name: str) -> Startable:
+        found = self._named if name in self._named else await self._by_names()
+        if name not in found:
+            raise NotFound(
+                f"there is no agent {name!r}; there are: {', '.join(sorted(found)) or 'none'}. A name is known once "
+                "its agent is registered (book.register, `agentbook serve FILE`), or its remote worker has polled."
+            )
+        return found[name]
 
     def renew(self, run_id: str, *, resumed: bool = False, begin: bool = False, force: bool = False) -> None:
         """Have a run go on with mended code, if there is some here: a person answers it or resumes it.
@@ -84,7 +110,7 @@ class Serving:
         if (started := book.worker.known.runs.get(run.run)) is not None:
             what = self._mended(started, resumed) or (started.what if resumed else None)
         else:
-            what = self._defined(run, begin) if resumed else None
+            what = self._defined(run, begin) if resumed and not run.by_name else None
         if what is not None:
             self._adopt(run.run, what, force=force)
             if run.run in book.worker.known.runs and (started is None or what is not started.what):
@@ -181,6 +207,7 @@ class Serving:
         """
         book = self._open_book()
         for each in map(check_startable, what):
+            self._named.pop(each.name, None)
             for name in tasks_of(each):
                 book.service.call(book.worker.unregister, name)
 
@@ -227,7 +254,7 @@ class Starting(Serving):
 
     def start(
         self,
-        what: Startable | TheirAgent,
+        what: Startable | TheirAgent | str,
         input: object = None,  # noqa: A002 - the field's word for it
         *,
         run_id: str | None = None,
@@ -247,6 +274,7 @@ class Starting(Serving):
         Args:
             what: the agent, handler or workflow. This very object works on the run, whatever else has its name.
                 An agent of Pydantic AI is taken as it is; `PydanticAgent` gives it deps and options.
+                Or one of the names of `agents`.
             input: what it is given, an agent as its first message; any value that can be journaled.
             run_id: 1 to 64 letters, digits, '-' and '_'; None for a new one.
             conversation: an agent goes on after a final answer: it waits, without a worker, until somebody says
@@ -261,12 +289,15 @@ class Starting(Serving):
             detached: started from a step or a tool, it goes on although the run of that is cancelled.
 
         Raises:
+            UsageError: there is no agent of this name.
             RunConflict: the id is taken by a run of another agent or input.
             RunEnded: the run of this id was purged.
             ValueNotJournalable: the input has no stored form.
             ConfigError: the id cannot be used.
         """
         book = self._open_book()
+        if isinstance(what, str):
+            what = book.service.call(self._by_name, what)
         what = check_startable(what, conversation=conversation, saga=saga, budget=budget)
         with self._first(what, input, run_id, conversation, saga, budget, labels, title) as first:
             created = book.service.call(self._start, first, self._as_started(what), detached)
@@ -274,7 +305,7 @@ class Starting(Serving):
 
     async def astart(
         self,
-        what: Startable | TheirAgent,
+        what: Startable | TheirAgent | str,
         input: object = None,  # noqa: A002 - as in `start`
         *,
         run_id: str | None = None,
@@ -296,6 +327,8 @@ class Starting(Serving):
             ...     return await asyncio.gather(*(answer(book, agent, each) for each in questions))
         """
         book = self._open_book()
+        if isinstance(what, str):
+            what = await asyncio.wrap_future(book.service.submit(self._by_name(what)))
         what = check_startable(what, conversation=conversation, saga=saga, budget=budget)
         if what not in self._started:
             with suppress(ConfigError, MissingExtra):  # `_first` tells them, unless the run has ended
@@ -351,6 +384,7 @@ class Starting(Serving):
     async def _start(self, first: RunSnapshot, started: Started | None = None, detached: bool = False) -> bool:
         """Create a run (True) or attach to it; without `started`, it is left to whoever has its code."""
         book = self._open_book()
+        started = None if first.by_name else started
         known, within = book.worker.known, None if detached else within_run(book.id)
         if within is not None and await note_start(book.connection, within.run):
             first = first.model_copy(update={"started_by": within.run})
@@ -419,6 +453,8 @@ def check_startable(
             "saga=True is for an Agent: a workflow has sagas of its own, `async with run.saga() as saga:` around the "
             "steps that are undone together"
         )
+    if saga and isinstance(what, RemoteAgent):
+        raise ConfigError("saga=True undoes tools by their compensate=, which those of a remote worker do not have")
     if saga and not isinstance(what, Agent):
         raise ConfigError(
             "saga=True undoes tools by their compensate=, which the tools of Pydantic AI do not have. Ask the agent in "

@@ -130,13 +130,14 @@ class Journal:
         """True once the run has ended here, or its process gives it back: nothing is waited for any more."""
 
     @cached_property
-    def _runner(self) -> ToolRunner:
-        # Made where tools are called: a workflow has none.
+    def runner(self) -> ToolRunner:
+        """Runs the tool calls. Made at the first: a workflow has none."""
         return ToolRunner(self.writer, self._tell, lambda: self.inside, self._admitted, self._unknown_errors)
 
     @cached_property
-    def _approvals(self) -> Approvals:
-        return Approvals(self.writer, lambda: self.answers, lambda execution: self._runner.recorded(execution.call))
+    def approvals(self) -> Approvals:
+        """Asks people whether calls may run."""
+        return Approvals(self.writer, lambda: self.answers, lambda execution: self.runner.recorded(execution.call))
 
     @property
     def position(self) -> int:
@@ -151,7 +152,7 @@ class Journal:
     @property
     def busy(self) -> bool:
         """True while a positional call is under way that can go on."""
-        return self._busy and (not self._tools or self._working > self._runner.resting)
+        return self._busy and (not self._tools or self._working > self.runner.resting)
 
     @property
     def state(self) -> JsonValue:
@@ -299,7 +300,7 @@ class Journal:
             if self._unanswered is not None and places and self._unanswered.position == places[0][0]:
                 await self.writer.append(self._unanswered, what="a request whose error the code has seen")
             self._unanswered = None
-            while isinstance(answers := await self._approvals.settle(places, self._runner.ask(places)), Blocked):
+            while isinstance(answers := await self.approvals.settle(places, self.runner.ask(places)), Blocked):
                 await self._wait_for(answers)
             if len(places) == 1:
                 return [await self._outcome(*places[0], answers[0], asyncio.Semaphore())]
@@ -324,7 +325,7 @@ class Journal:
         try:
             while True:
                 async with slots:
-                    ended = await self._runner.run(position, execution, answer, slots)
+                    ended = await self.runner.run(position, execution, answer, slots)
                 if not isinstance(ended, Blocked):
                     return ended
                 self._working -= 1
@@ -332,7 +333,7 @@ class Journal:
                     await self._wait_for(ended)
                 finally:
                     self._working += 1
-                (answer,) = self._runner.ask([(position, execution)])
+                (answer,) = self.runner.ask([(position, execution)])
         finally:
             self._working -= 1
             if self.shared is not None:
@@ -365,7 +366,7 @@ class Journal:
                 replay_rules.refuse_missing_calls(fold, self.writer.place.attempt, self._position)
                 # Nothing is under way: what is open was cut by the handler itself, with a time limit of its own.
                 if fold.intents:
-                    await self._runner.close_cut_calls("its handler")
+                    await self.runner.close_cut_calls("its handler")
         fields: dict[str, object] = {"action": action, "inputs": list(inputs), "head": fold.head or 0}
         if action in ("continue", "complete"):
             base = fold.last_commit.seq if fold.last_commit else None
@@ -454,12 +455,12 @@ class Journal:
 
         A safe one ends in an error of type ``Cancelled``, an unsafe one is unknown.
         """
-        await self._runner.close_cut_calls()
+        await self.runner.close_cut_calls()
 
     async def record_known(self) -> None:
         """Record what only this holder knows, before it gives the run back: results, and which calls never began."""
         if self.writer.ended_by is None:
-            await self._runner.record_known()
+            await self.runner.record_known()
 
     async def block(self, signals: Sequence[Paused]) -> Paused:
         """Pause for calls that cannot go on.
@@ -496,6 +497,13 @@ class Journal:
             self.replayed += moment.how in ("replayed", "reused")
             tracing.answered(moment.how, {"agentbook.position": moment.position, "agentbook.call": moment.name})
         self.observe(moment)
+
+    def seek(self, position: int, count: int = 0) -> None:
+        """Go to a position, for a remote worker, which numbers its calls. Raises unless `count` calls fit in there."""
+        self._position = position
+        for _ in range(count):
+            self._take()
+        self._position = position
 
     def _take(self) -> int:
         if self._position >= self._max_calls:

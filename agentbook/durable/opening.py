@@ -47,6 +47,7 @@ class JournalRequest:
         book: the id of the book whose process keeps the code while the run waits.
         accepted: the sequence of the last record that the engine has heard of.
         began_in: what the run's idempotency keys begin with, if it began in another book than this one.
+        remote: whether the code runs in a remote worker, whose name is this task's alone. It outlives this process.
     """
 
     place: Place
@@ -61,6 +62,7 @@ class JournalRequest:
     book: str = ""
     accepted: int | None = None
     began_in: str | None = None
+    remote: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,11 +120,12 @@ async def open_journal(
             else await read_fold(connection, place.run, place.step, request.head, cache, request.accepted)
         )
         first = False
-        _check_delivery(request, fold)
+        check_delivery(request, fold)
         # A server that could not store its count of deliveries gives the same number out again.
         before = fold.holder if parent is None else None
         twin = before is not None and (before.dispatch, before.delivery) == (request.dispatch, request.delivery)
-        if before is not None and twin and held is not None and await held():
+        goes_on = request.remote and before is not None and before.worker == request.worker
+        if before is not None and twin and not goes_on and held is not None and await held():
             raise fenced_by(before)
         writer = Writer(
             connection, place, new_claim_id(), fold, deadline=limits.append_deadline, redactor=redactor or Redactor(),
@@ -133,6 +136,8 @@ async def open_journal(
             # above could fence its successor's child.
             await parent.confirm_tail()
         claim = _claim(request, fold)
+        if goes_on:
+            claim = claim.model_copy(update={"in_place": True})
         if fold.head is None:
             began_in = request.began_in if parent is None else parent.book
             claim = claim.model_copy(update={"book": began_in or await connection.book_id()})
@@ -173,7 +178,7 @@ async def reopen_journal(
         writer.fold = await read_fold(connection, place.run, place.step, request.head, cache, request.accepted)
         if writer.fold.upto != paused and not await only_said(connection, place.run, place.step, paused):
             return False
-        _check_delivery(request, writer.fold)
+        check_delivery(request, writer.fold)
         failpoint("before_claim", place.iteration)
         try:
             claim = _claim(request, writer.fold).model_copy(update={"in_place": True})
@@ -185,7 +190,7 @@ async def reopen_journal(
         return True
 
 
-def _check_delivery(request: JournalRequest, fold: Fold) -> None:
+def check_delivery(request: JournalRequest, fold: Fold) -> None:
     """Refuse a delivery that comes too late, before anything is written.
 
     Raises:

@@ -75,7 +75,8 @@ class ToolRunner:
         self._tell = tell
         self._inside = inside
         self._admitted = admitted
-        self._begun: set[int] = set()
+        self.begun: set[int] = set()
+        """The intents of the calls that this holder has started."""
         self._running: set[ToolContextPort] = set()
 
     @property
@@ -106,9 +107,9 @@ class ToolRunner:
             intent = call.intent
             if intent is None or not call.open:
                 continue
-            if intent.claim != self._writer.claim and intent.seq not in self._begun:
+            if intent.claim != self._writer.claim and intent.seq not in self.begun:
                 continue
-            declared = intent.replay if intent.seq in self._begun else "safe"  # what never began has no effect
+            declared = intent.replay if intent.seq in self.begun else "safe"  # what never began has no effect
             fields = {"position": call.position, "intent": intent.seq, **cut_outcome(declared, call.partial, by)}
             denied = denial_of(self._writer.fold.facts, intent)
             ended = denied_result(call.position, intent.seq, denied) if denied else ToolResult.model_validate(fields)
@@ -120,7 +121,7 @@ class ToolRunner:
         await writer.decide_pending()
         for seq, call in list(writer.fold.intents.items()):
             intent = call.intent
-            if intent is None or intent.claim != writer.claim or seq in self._begun or not call.open:
+            if intent is None or intent.claim != writer.claim or seq in self.begun or not call.open:
                 continue
             if intent.replay == "unsafe" and denial_of(writer.fold.facts, intent) is None:
                 await NamedRecords(writer).store_resolution(seq, happened=False, value=None, by="its holder")
@@ -174,6 +175,13 @@ class ToolRunner:
                 intent = await self._intend(position, execution, key)
                 return await self._run(position, execution, key, intent, "ran", slots)
 
+    async def begin(
+        self, position: int, execution: PreparedCall, answer: replay_rules.RunNow | replay_rules.RunAgain
+    ) -> None:
+        """Give a call its intent, if it needs one, and leave it to a remote worker to run it."""
+        intent = answer.intent if isinstance(answer, replay_rules.RunAgain) else None
+        self.begun.add(intent or await self._intend(position, execution, answer.key))
+
     async def _intend(self, position: int, execution: PreparedCall, key: str) -> int:
         """Write that a call is about to start; the record's sequence."""
         call = execution.call
@@ -214,7 +222,7 @@ class ToolRunner:
         self, position: int, execution: PreparedCall, key: str, intent: int, how: How, slots: asyncio.Semaphore | None
     ) -> ToolOutcome | Blocked:
         name, place = execution.call.name, self._writer.place
-        self._begun.add(intent)
+        self.begun.add(intent)
         ended = False
 
         async def emit(chunk: object) -> None:

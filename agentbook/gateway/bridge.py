@@ -1,7 +1,326 @@
-"""The bridge for workers in any language."""
+"""The bridge for workers in any language (README.md, The bridge). What a request does is in `worker/remote.py`."""
 
-from __future__ import annotations
+import asyncio
+import hmac
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Awaitable, Callable, Coroutine
+from dataclasses import dataclass
+from typing import Annotated, Any, Literal, TypeVar
 
-from fastapi import APIRouter
+from fastapi import APIRouter, Body, Depends, Path, Query, Request, Response
+from pydantic import BaseModel, Field, JsonValue
 
-router = APIRouter()
+from agentbook import codec
+from agentbook.book import Book
+from agentbook.errors import JournalUnavailable
+from agentbook.gateway import bodies
+from agentbook.gateway.access import MayWork, on_service, one_per_app
+from agentbook.gateway.bodies import JsonRoute, Wait, record_json, seconds
+from agentbook.gateway.problems import Refused, refusals
+from agentbook.jetstream.refusals import ApiError, Undecided
+from agentbook.jetstream.streams import JOURNAL, RUNS, TASKS, exists
+from agentbook.runs import tokens
+from agentbook.runs.tokens import Grant
+from agentbook.worker.remote import RemoteExecution, RemoteTasks, TaskOver, Ticket, Work
+from agentbook.worker.remote_turn import (
+    CallResult,
+    CompleteTask,
+    ContinueTask,
+    FailTask,
+    Instruction,
+    Mode,
+    Name,
+    PauseTask,
+    Position,
+    RawRecord,
+    RemoteBody,
+    RemoteCall,
+    RemoteTurn,
+    TaskEnd,
+)
+
+T = TypeVar("T")
+
+_SLOW = 1.0
+"""Seconds after which a request is looked into: a turn would wait for a missing stream for ever."""
+
+_LONGEST = 55.0
+_DROP = "Drop the task, and poll for another."
+_REFUSALS = {
+    409: f"`fenced`, `cancelled`, `waiting` for a person, `out_of_order` or `moved_on`. {_DROP}",
+    410: f"`stale` or `committed`. {_DROP}",
+    503: "`not_provisioned` or `unavailable`. Send the same request again.",
+}
+
+
+class PollRequest(RemoteBody):
+    """The agents that a worker works for."""
+
+    agents: list[bodies.Name] = Field(min_length=1, max_length=32)
+
+
+class RemoteTask(BaseModel):
+    """One round of a run, for one worker."""
+
+    id: str
+    agent: str
+    run: str
+    step: str
+    iteration: int
+    attempt: int
+    input: JsonValue
+    state: JsonValue = Field(description="What the last round left; null in the first.")
+    woken: Literal["timer", "input"] | None
+    conversation: bool = Field(description="Whether the run waits for an input after a final answer.")
+    heartbeat: float = Field(description="Seconds between two heartbeats.")
+
+
+class ModelCall(RemoteBody):
+    """A request to a model, in any form: only its digest is kept."""
+
+    request: JsonValue = None
+    model: Name = "model"
+
+
+class PartialOutput(RemoteBody):
+    """A piece of what a tool emits while it runs."""
+
+    output: JsonValue
+
+
+class InputsRequest(RemoteBody):
+    """Which inputs, and the number of the call before which they join."""
+
+    mode: Mode
+    n: Position
+
+
+class JoinedInput(BaseModel):
+    """An input that joins the conversation."""
+
+    request_id: str
+    mode: str
+    content: JsonValue
+    by: str | None
+
+
+class Heartbeat(RemoteBody):
+    """A sign of life."""
+
+    text: str = Field("", max_length=65_536, description="What a model has said since the last one: a preview.")
+
+
+class TaskJournal(BaseModel):
+    """Records as they are stored, and the sequence of the last one there is."""
+
+    records: list[dict[str, JsonValue]]
+    tail: int
+
+
+class TaskCheckpoint(BaseModel):
+    """The state that the last round left, and the commit that holds it."""
+
+    state: JsonValue
+    source: Literal["journal", "none"]
+    seq: int | None
+
+
+class Bridge:
+    """A gateway's way to the tasks of remote workers."""
+
+    def __init__(self, book: Book) -> None:
+        self.tasks = RemoteTasks(book.worker, book.service.loop)
+        self._book = book
+        self._key = b""
+
+    async def signed(self, ticket: str, caller: Grant) -> str:
+        """Return a task's id, which is good only for this caller, at any gateway of the book."""
+        self._key = self._key or await on_service(self._book, tokens.signing_key(self._book.connection))
+        return f"{ticket}.{hmac.digest(self._key, f'{ticket}.{caller.name}'.encode(), 'sha256')[:16].hex()}"
+
+    async def answer(self, work: Coroutine[Any, Any, T]) -> T:
+        """Return what some work on the service loop comes to, or refuse in the bridge's words."""
+        try:
+            async with asyncio.timeout(_LONGEST):
+                return await on_service(self._book, self._provisioned(work))
+        except TaskOver as over:
+            raise Refused(410 if over.why in ("stale", "committed") else 409, over.why, str(over), _DROP) from None
+        except (TimeoutError, ApiError, Undecided, JournalUnavailable) as error:
+            detail = str(error) or "The book's server does not answer."
+            raise Refused(503, "unavailable", detail, "Send the same request again.") from None
+
+    async def _provisioned(self, work: Coroutine[Any, Any, T]) -> T:
+        working = asyncio.create_task(work)
+        try:
+            await asyncio.wait([working], timeout=_SLOW)
+            for stream in (JOURNAL, RUNS, TASKS):
+                if not working.done() and not await exists(self._book.connection, stream):
+                    hint = "Send the same request again; `agentbook doctor` tells the book's owner what to do."
+                    raise Refused(503, "not_provisioned", f"The book's stream {stream} is missing.", hint)
+            return await working
+        finally:
+            working.cancel()
+
+
+TheBridge = Annotated[Bridge, Depends(one_per_app(Bridge))]
+
+
+@dataclass(frozen=True)
+class HeldTask:
+    """The task that a request names."""
+
+    bridge: Bridge
+    ticket: Ticket
+
+    async def do(self, work: Work[T]) -> T:
+        return await self.bridge.answer(self.bridge.tasks.do(self.ticket, work))
+
+    async def claiming(self, work: Callable[[RemoteTurn], Awaitable[T]]) -> T:
+        async def claimed(execution: RemoteExecution) -> T:
+            return await work(await execution.claimed())
+
+        return await self.do(claimed)
+
+    async def end(self, end: TaskEnd) -> None:
+        await self.bridge.answer(self.bridge.tasks.end(self.ticket, end))
+
+
+async def _held(task: str, caller: MayWork, bridge: TheBridge) -> HeldTask:
+    packed = task.partition(".")[0]
+    if not hmac.compare_digest(task.encode(), (await bridge.signed(packed, caller)).encode()):
+        raise Refused(404, "no_task", "No such task was given to this token.", _DROP)
+    ticket = Ticket.model_validate_json(urlsafe_b64decode(packed + "=="))
+    _require_agent(caller, ticket.agent)
+    return HeldTask(bridge, ticket)
+
+
+def _require_agent(caller: Grant, agent: str) -> None:
+    if not caller.works_for(agent) or caller.run is not None:
+        hint = f"Ask the book's owner for one made with `agentbook token NAME --for work --agent {agent}`."
+        raise Refused(403, "forbidden", f"Your token is not for the tasks of agent {agent}.", hint)
+
+
+TheTask = Annotated[HeldTask, Depends(_held)]
+Number = Annotated[int, Path(ge=0)]
+
+router = APIRouter(prefix="/tasks", tags=["bridge"], route_class=JsonRoute, responses=refusals(_REFUSALS))
+
+
+@router.post("/poll", response_model=RemoteTask, responses={204: {"description": "No task came."}})
+async def poll_task(
+    body: PollRequest, request: Request, caller: MayWork, bridge: TheBridge, wait: Wait = "0s"
+) -> RemoteTask | Response:
+    """Wait for a task. From their first poll on, the agents can be started by name."""
+    for agent in body.agents:
+        _require_agent(caller, agent)
+    polling = asyncio.create_task(bridge.answer(bridge.tasks.poll(caller.name, body.agents, seconds(wait))))
+    hung_up = asyncio.ensure_future(request.receive())  # the body is read: nothing else can come
+    try:
+        await asyncio.wait((polling, hung_up), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        polling.cancel()
+        hung_up.cancel()
+    if not polling.done() or (given := polling.result()) is None:
+        return Response(status_code=204)
+    ticket, task = given.ticket, given.dispatch
+    return RemoteTask(
+        id=await bridge.signed(urlsafe_b64encode(ticket.model_dump_json().encode()).decode().rstrip("="), caller),
+        agent=ticket.agent, run=task.run, step=task.step, iteration=task.iteration, attempt=task.attempt,
+        input=given.input, state=given.state, woken=task.woken, conversation=given.conversation,
+        heartbeat=ticket.ack_wait / 3,
+    )  # fmt: skip
+
+
+@router.put("/{task}/calls/{n}/model", response_model_exclude_unset=True)
+async def begin_model_call(held: TheTask, n: Number, body: ModelCall) -> Instruction:
+    """Ask whether call n, a request to a model, is to be made."""
+    return await held.claiming(lambda turn: turn.model(n, body.model, body.request))
+
+
+@router.put("/{task}/calls/{n}/tools", response_model_exclude_unset=True)
+async def begin_tool_calls(held: TheTask, n: Number, body: list[RemoteCall]) -> list[Instruction]:
+    """Ask the same of the tool calls n, n + 1 …, which may run side by side."""
+    return await held.claiming(lambda turn: turn.tools(n, body))
+
+
+@router.put("/{task}/calls/{n}/result", status_code=204)
+async def end_call(held: TheTask, n: Number, body: CallResult) -> None:
+    """Say how call n ended. The first result stands."""
+    await held.claiming(lambda turn: turn.result(n, body))
+
+
+@router.put("/{task}/calls/{n}/partial/{i}", status_code=204)
+async def emit_partial_output(held: TheTask, n: Number, i: Number, body: PartialOutput) -> None:
+    """Keep piece i of what call n emits, for whoever takes over."""
+    await held.claiming(lambda turn: turn.partial(n, i, body.output))
+
+
+@router.post("/{task}/inputs")
+async def place_inputs(held: TheTask, body: InputsRequest) -> list[JoinedInput]:
+    """Take the inputs that join before call n."""
+    return [
+        JoinedInput(request_id=each.request_id, mode=each.mode, content=codec.plain(each.content), by=each.by)
+        for each in await held.claiming(lambda turn: turn.inputs(body.mode, body.n))
+    ]
+
+
+@router.post("/{task}/heartbeat", status_code=204)
+async def send_heartbeat(held: TheTask, body: Heartbeat | None = None) -> None:
+    """Keep the task, and learn whether it is still yours."""
+
+    async def show(execution: RemoteExecution) -> None:
+        if body is not None and body.text:
+            execution.context.stream(body.text)
+
+    await held.do(show)
+
+
+@router.get("/{task}/checkpoint")
+async def get_checkpoint(held: TheTask) -> TaskCheckpoint:
+    """Read the state that the last round left."""
+
+    async def read(execution: RemoteExecution) -> TaskCheckpoint:
+        fold = await execution.fold()
+        seq = fold.last_commit.seq if fold.last_commit else None
+        return TaskCheckpoint(state=codec.plain(fold.state), source="journal" if seq else "none", seq=seq)
+
+    return await held.do(read)
+
+
+@router.get("/{task}/journal")
+async def read_task_journal(held: TheTask, start: Annotated[int, Query(alias="from", ge=0)] = 1) -> TaskJournal:
+    """Claim the journal and read it, to replay it yourself."""
+    records, tail = await held.claiming(lambda turn: turn.records(start or 1))
+    return TaskJournal(records=list(map(record_json, records)), tail=tail)
+
+
+@router.put("/{task}/journal/{after}")
+async def append_record(
+    held: TheTask, after: Number, body: Annotated[RawRecord, Body(discriminator="kind")]
+) -> dict[str, JsonValue]:
+    """Store one more record of a call, if the journal ends at that sequence."""
+    return record_json(await held.claiming(lambda turn: turn.append(after, body)))
+
+
+@router.post("/{task}/complete", status_code=204)
+async def complete_task(held: TheTask, body: CompleteTask) -> None:
+    """End the run with its output."""
+    await held.end(body)
+
+
+@router.post("/{task}/continue", status_code=204)
+async def continue_task(held: TheTask, body: ContinueTask) -> None:
+    """End the round, and ask for the next one."""
+    await held.end(body)
+
+
+@router.post("/{task}/fail", status_code=204)
+async def fail_task(held: TheTask, body: FailTask) -> None:
+    """End the run with an error."""
+    await held.end(body)
+
+
+@router.post("/{task}/pause", status_code=204)
+async def pause_task(held: TheTask, body: PauseTask) -> None:
+    """Stop within the round, for a wait or until a person resumes the run."""
+    await held.end(body)

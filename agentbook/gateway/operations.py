@@ -36,11 +36,9 @@ _SETTLED_AT = {"question": "answers/{}", "approval": "approvals/{}", "halt": "re
 
 async def start(book: Book, wanted: bodies.StartRequest) -> bool:
     """Start a run as `Book.start` does. Return False if it was there already."""
-    if (what := book.worker.known.registered.get(wanted.agent)) is None:
-        raise NotFound(f"there is no agent {wanted.agent!r}: there are {', '.join(book.worker.known.registered)}")
     limits = wanted.budget and wanted.budget.model_dump(exclude_none=True)
     run = await book.astart(
-        what, wanted.input, run_id=wanted.run_id, conversation=wanted.conversation, saga=wanted.saga,
+        wanted.agent, wanted.input, run_id=wanted.run_id, conversation=wanted.conversation, saga=wanted.saga,
         budget=Budget(**limits) if limits else None, labels=wanted.labels, title=wanted.title,
     )  # fmt: skip
     return run.is_new

@@ -274,6 +274,11 @@ async def ensure(connection: Connection, base: str) -> None:
             )
 
 
+async def exists(connection: Connection, base: str) -> bool:
+    """Return whether a stream is there."""
+    return await _config(connection, stream_name(connection.names, base)) is not None
+
+
 async def _config(connection: Connection, stream: str) -> Json | None:
     try:
         answer = await connection.api.call(f"STREAM.INFO.{stream}")

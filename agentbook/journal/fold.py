@@ -212,6 +212,8 @@ class Fold:
             return self.claims_in_row  # a request in vain is no progress, nor a call that may kill its holder again
         if type(record) is not Claim:
             return 0
+        if record.in_place:
+            return self.claims_in_row or 1  # its code has not died
         # A person's takeover begins a new row. Only with its first claim: if its own holders die, that counts.
         taken_over = record.forced and (self.holder is None or self.holder.dispatch != record.dispatch)
         # So does a new attempt: the one before has timed out, and its holder need not have died.

@@ -165,7 +165,7 @@ class Claim(Envelope, frozen=True):
 
     Attributes:
         book: in the journal's first claim, the id with which its calls' keys begin.
-        in_place: True if code that has waited goes on where it stands: nothing is replayed under this claim.
+        in_place: True if the code goes on where it stands, after a wait or in a remote worker: nothing is replayed.
     """
 
     of_2: ClassVar[frozenset[str]] = frozenset({"book", "in_place"})

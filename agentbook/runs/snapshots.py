@@ -256,6 +256,11 @@ class RunSnapshot(_SnapshotPart):
         return self.status in TERMINAL
 
     @property
+    def by_name(self) -> bool:
+        """True if it was started with the name of a remote agent: it has no digest, so any worker of that name fits."""
+        return self.code == ""
+
+    @property
     def finishes(self) -> bool:
         """True if it counts as completed whenever it has answered, and a message takes it up again."""
         return self.origin is not None and self.origin.finishes

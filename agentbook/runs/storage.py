@@ -33,7 +33,7 @@ from agentbook.jetstream.refusals import (
     Undecided,
     WrongLastSequence,
 )
-from agentbook.jetstream.streams import JOURNAL, RUNS
+from agentbook.jetstream.streams import ACCESS, JOURNAL, RUNS, exists
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import filled, spilled, unspilled
 from agentbook.journal.reader import look_at_fold
@@ -236,6 +236,21 @@ async def compare_and_swap(
         # On R3 another write can be proposed and not yet applied: who won is not decided.
         await asyncio.sleep(pause)
     raise JournalUnavailable(f"{what} is still undecided: try again")
+
+
+async def note_remote_agent(connection: Connection, name: str) -> None:
+    """Note that a remote worker has polled for an agent: from now on it can be started by its name."""
+    subject = connection.names.subject("access", "agent", name)
+    if await connection.last(ACCESS, subject) is None:
+        await store(connection, subject, name.encode(), what=f"the name of agent {name}")
+
+
+async def remote_agents(connection: Connection) -> list[str]:
+    """Return the names of the agents for which remote workers have polled."""
+    if not await exists(connection, ACCESS):
+        return []
+    noted = connection.read(ACCESS, connection.names.subject("access", "agent", "*"))
+    return [each.data.decode() async for each in noted]
 
 
 async def store(

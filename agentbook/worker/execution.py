@@ -99,8 +99,10 @@ class Execution:
 
     Attributes:
         dispatch: the task message: run, step, turn, attempt.
+        remote: whether the code runs in a remote worker.
     """
 
+    remote = False
     _registration: Registration
 
     def __init__(self, loops: Loops, settings: Settings, worker: str, known: KnownCode, delivery: Delivery) -> None:
@@ -174,7 +176,7 @@ class Execution:
         if isinstance(task, Settlement):
             return task
         (self._registration,) = registrations_of(task)
-        if versioned.snapshot.pin_of(step := self.dispatch.step) is None:
+        if versioned.snapshot.pin_of(step := self.dispatch.step) is None and not versioned.snapshot.by_name:
             await storage.change(
                 self._loops.service, self.run, lambda run: run.with_code({step: run.pin_of(step) or task.pin})
             )
@@ -224,6 +226,8 @@ class Execution:
     async def _halt_for_code(self, current: Versioned) -> Settlement:
         """Halt a run whose code no process has, unless somebody has changed it meanwhile."""
         service = self._loops.service
+        if current.snapshot.by_name and current.snapshot.pin_of(self.dispatch.step) is None:
+            return Settlement.HAND_ON  # a remote worker may poll at any time
         if self._delivery.delivered < _PATIENCE or service.outages.recent or await self._held_elsewhere(service):
             return Settlement.HAND_ON
         name = current.snapshot.type_of(self.dispatch.step)

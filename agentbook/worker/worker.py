@@ -16,6 +16,7 @@ from pydantic import ValidationError
 
 from agentbook.authoring import Runnable
 from agentbook.errors import FormatVersion
+from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.reading import Delivery, Puller
 from agentbook.jetstream.streams import TASKS
@@ -65,6 +66,11 @@ class Worker:
         self._executions: dict[Execution, asyncio.Task[None]] = {}
         self._without_slot: Counter[Execution] = Counter()  # each with the number of runs that it waits for
         self._announcements: Subscription | None = None
+
+    @property
+    def loops(self) -> Loops:
+        """What it has of its book."""
+        return self._loops
 
     @property
     def healthy(self) -> bool:
@@ -163,6 +169,9 @@ class Worker:
         """
         self._drained = True
         await self._stop_pulling()
+        for execution in self._executions:
+            if execution.remote:
+                execution.stop()  # its worker goes on through another gateway
         tasks = list(self._executions.values())
         if tasks:
             await asyncio.wait(tasks, timeout=timeout)
@@ -212,9 +221,18 @@ class Worker:
             log.warning("task %s cannot be read: %s", delivery.subject, error)
             self._slots.release()
             return
+        self._begin(execution, heartbeat, handed)
+
+    def host(self, execution: Execution, *, handed: bool) -> asyncio.Task[None]:
+        """Execute the task of a remote worker, which takes no slot here."""
+        self._without_slot[execution] += 1
+        return self._begin(execution, self._settings.heartbeat_every, handed)
+
+    def _begin(self, execution: Execution, heartbeat: float, handed: bool) -> asyncio.Task[None]:
         task = asyncio.create_task(self._execute(execution, heartbeat, handed), name=f"execute {execution.run}")
         self._executions[execution] = task
         task.add_done_callback(lambda _: self._ended(execution))
+        return task
 
     async def _execute(self, execution: Execution, heartbeat: float, handed: bool) -> None:
         try:
@@ -290,6 +308,12 @@ async def _cancel_all(pulling: Iterable[asyncio.Task[None]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def ensure_queue(connection: Connection, kind: str, ack_wait: float) -> float:
+    """Create the consumer that all workers of a type share, unless it is there. Returns its ack wait in seconds."""
+    tasks = connection.names.task(kind, "*", "*", "*")
+    return await connection.ensure_consumer(TASKS, f"w-{kind}", filters=[tasks], ack_wait=ack_wait)
+
+
 class PullLoop:
     """Pulls the tasks of one type.
 
@@ -362,9 +386,7 @@ class PullLoop:
     async def _serve(self) -> None:
         durable = f"w-{self.kind}"
         service = self._loops.service
-        ack_wait = await service.ensure_consumer(
-            TASKS, durable, filters=[service.names.task(self.kind, "*", "*", "*")], ack_wait=self._settings.ack_wait
-        )
+        ack_wait = await ensure_queue(service, self.kind, self._settings.ack_wait)
         # The consumer may be older than this book: its own ack wait sets the pace.
         self.heartbeat = min(self._settings.heartbeat_every, ack_wait / 3)
         puller = await service.pull(TASKS, durable)

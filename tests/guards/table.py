@@ -770,7 +770,7 @@ _OUTAGES = (
     Guard(
         "a call that never began is said to be so",
         "durable/journal.py",
-        "await self._runner.record_known()",
+        "await self.runner.record_known()",
         "pass",
         "crash/test_outages.py::test_a_holder_that_leaves_says_which_call_never_began",
     ),

@@ -1,0 +1,94 @@
+// A durable agent loop for Node 20 or later, over agentbook's bridge (README.md, The bridge). Copy it, and change it.
+import { setTimeout as sleep } from "node:timers/promises";
+
+class Refused extends Error {}
+const wellFormed = (_, value) => (typeof value === "string" ? value.toWellFormed() : value);
+const described = (error) => ({ type: error?.name || "Error", message: String(error?.message ?? error) });
+
+/** Work on the runs of `agents`, one round at a time, for ever. Call it several times for several at once. */
+export async function work({ url, token, agents }) {
+  const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
+
+  // The whole protocol. 2xx: go on. 4xx: drop the task. Anything else, or no answer: the same request again.
+  async function send(method, path, value) {
+    const address = new URL(`${url.replace(/\/$/, "")}/tasks/${path}`), body = JSON.stringify(value, wellFormed);
+    for (let pause = 25; ; pause = Math.min(2 * pause, 1000)) {
+      const [status, text] = await fetch(address, { method, headers, body, signal: AbortSignal.timeout(60_000) })
+        .then(async (answer) => [answer.status, await answer.text()])
+        .catch((error) => [0, error.cause?.message ?? error.message]);
+      if (status >= 200 && status < 300) return text ? JSON.parse(text) : null;
+      if (status >= 400 && status < 500) throw Object.assign(new Refused(text), { status });
+      if (pause === 800) console.error(`waiting for ${url}: ${text}`);
+      await sleep(pause * (0.5 + Math.random()));
+    }
+  }
+
+  for (;;) {
+    const task = await send("POST", "poll?wait=30s", { agents: Object.keys(agents) });
+    if (!task) continue;
+    const ask = (method, path, value) => send(method, `${task.id}/${path}`, value), over = new AbortController();
+    let text = "";
+    (async () => {
+      // Heartbeats keep the task, and carry the model's text. One that is refused aborts the model and the tools.
+      for (let last = performance.now(); await sleep(50, true, { signal: over.signal }); ) {
+        if (!text && performance.now() - last < task.heartbeat * 1000) continue;
+        const piece = [...text].slice(0, 10_000).join("");
+        [text, last] = [text.slice(piece.length), performance.now()];
+        await ask("POST", "heartbeat", { text: piece });
+      }
+    })().catch((error) => over.abort(error));
+    await round(task, agents[task.agent], ask, (more) => (text += more), over.signal)
+      .catch((error) => {
+        if (error instanceof Refused && ![400, 413, 422].includes(error.status)) throw error;
+        return ask("POST", "pause", { error: described(error) }); // a mistake here: the run halts until it is mended
+      })
+      .catch((error) => console.error(`dropped run ${task.run}: ${error.message}`));
+    over.abort();
+  }
+}
+
+// One reply of the model, which is call 0, and its tools. After a crash this runs again from its top.
+async function round(task, { model, name: modelName, tools = {} }, ask, say, signal) {
+  const messages = task.state?.messages ?? [{ role: "user", content: task.input }];
+  async function join(n, ...modes) {
+    for (const mode of modes)
+      for (const { content } of await ask("POST", "inputs", { mode, n })) messages.push({ role: "user", content, source: mode });
+  }
+  async function obey(n, told, run) {
+    if (told.do === "use") return told.result;
+    const result = await run();
+    await ask("PUT", `calls/${n}/result`, result);
+    return result;
+  }
+
+  await join(0, "steer", ...(messages.at(-1).role === "assistant" ? ["follow_up"] : []));
+  const { output: reply } = await obey(0, await ask("PUT", "calls/0/model", { request: messages, model: modelName }),
+    async () => ({ output: await model({ messages, tools, signal }, say), model: modelName }));
+  const { text, tool_calls: calls = [], provider } = reply;
+  messages.push({ role: "assistant", text, tool_calls: calls, provider });
+
+  if (!calls.length) {
+    await join(1, "steer", "follow_up");
+    const answered = messages.at(-1).role === "assistant";
+    if (answered && !task.conversation) return ask("POST", "complete", { output: text, state: { messages } });
+    return ask("POST", "continue", { state: { messages }, answer: text, until_input: answered });
+  }
+
+  const unknown = { replay: "safe", run: () => Promise.reject(new Error(`the tools are: ${Object.keys(tools)}`)) };
+  const used = calls.map(({ name }) => (Object.hasOwn(tools, name) ? tools[name] : unknown));
+  const told = await ask("PUT", "calls/1/tools", used.map(({ replay, approve, on_unknown }, i) => ({ ...calls[i], replay, approve, on_unknown })));
+  const results = await Promise.all(used.map((tool, i) => obey(1 + i, told[i], async () => {
+    let pieces = told[i].partial.length;
+    const emit = (output) => ask("PUT", `calls/${1 + i}/partial/${pieces++}`, { output });
+    try {
+      return { output: await tool.run(calls[i].input ?? {}, { key: told[i].key, emit, signal }) };
+    } catch (error) {
+      if (error instanceof Refused) throw error;
+      // After a time-out or a lost connection, nobody knows whether it happened.
+      const lost = /Timeout|Abort|TIMEOUT|ETIMEDOUT|ECONNRESET|EPIPE|SOCKET/.test([error?.name, error?.code, error?.cause?.code]);
+      return lost && tool.replay !== "safe" ? { interrupted: { cause: String(error) } } : { error: described(error) };
+    }
+  })));
+  messages.push(...calls.map(({ id, name }, i) => ({ role: "tool", call_id: id, name, ...results[i] })));
+  return ask("POST", "continue", { state: { messages } });
+}

@@ -1,0 +1,351 @@
+"""The tasks of remote workers: programs in any language, for which this process holds the claim.
+
+A task is executed as any other, by an `Execution`. Its handler does what the worker's requests ask, one at a time
+(`RemoteTurn`), and these are its heartbeats. No code of the user runs here, so it all lives on the service loop.
+
+**The task is the worker's, not this process's.** An execution may end at any time: the next request makes another from
+the `Ticket`, here or elsewhere, which claims under the same name.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, Literal, TypeVar
+
+from pydantic import BaseModel, JsonValue
+
+from agentbook import codec
+from agentbook.authoring import Handler, Runnable
+from agentbook.durable.opening import JournalRequest, check_delivery
+from agentbook.errors import AgentbookError, Fenced, JournalError, JournalUnavailable, RunEnded, Settled
+from agentbook.jetstream.connection import Connection
+from agentbook.jetstream.streams import TASKS
+from agentbook.journal.fold import Fold
+from agentbook.journal.payloads import filled
+from agentbook.journal.reader import FoldCache, read_fold, read_journal
+from agentbook.journal.records import Claim, Commit, Pause
+from agentbook.runs import storage
+from agentbook.runs.events import Dispatch
+from agentbook.runs.snapshots import RunSnapshot
+from agentbook.runs.storage import Versioned
+from agentbook.worker.context import TaskContext
+from agentbook.worker.execution import Execution, Settlement
+from agentbook.worker.ownership import KnownCode
+from agentbook.worker.remote_turn import CompleteTask, ContinueTask, FailTask, PauseTask, RemoteTurn, TaskEnd
+from agentbook.worker.turn import Loops, TurnTask, superseded
+from agentbook.worker.worker import Worker, ensure_queue
+
+T = TypeVar("T")
+
+_LEASE = 0.9
+"""The share of the ack wait after which a silent worker is let go: the next delivery must find no living holder."""
+
+_SHORTEST_POLL = 0.1
+
+
+class Ticket(BaseModel, frozen=True):
+    """All that a process needs to hold a task for a remote worker.
+
+    Attributes:
+        worker: the name under which it claims, which no other task has.
+        delivery: as `Delivery.encode` gives it.
+        ack_wait: seconds without a request after which the task is delivered again.
+    """
+
+    agent: str
+    worker: str
+    delivery: str
+    ack_wait: float
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment:
+    """A task as its worker is given it, with its values as plain JSON."""
+
+    ticket: Ticket
+    dispatch: Dispatch
+    input: JsonValue
+    state: JsonValue
+    conversation: bool
+
+
+class TaskOver(Exception):
+    """A remote worker does not have its task any more.
+
+    Attributes:
+        why: the reason, as a word.
+        last: the commit or pause with which this very task ended, if it did.
+    """
+
+    def __init__(
+        self, why: Literal["fenced", "cancelled", "waiting", "stale", "committed"], text: str,
+        last: Commit | Pause | None = None,
+    ) -> None:  # fmt: skip
+        super().__init__(text)
+        self.why, self.last = why, last
+
+
+class _NoCode(Handler[TaskContext]):
+    @cached_property
+    def code(self) -> str:
+        return ""
+
+
+class RemoteExecution(Execution):
+    """The execution of a task for a remote worker.
+
+    Attributes:
+        assigned: True once the worker has the task.
+    """
+
+    remote = True
+
+    def __init__(self, loops: Loops, ticket: Ticket, *, assigned: bool) -> None:
+        delivery = loops.service.handed_over(ticket.delivery.encode())
+        super().__init__(loops, loops.service.settings, ticket.worker, KnownCode(loops.book), delivery)
+        self.assigned = self._adopted = assigned
+        self._ticket = ticket
+        self._turn: RemoteTurn | None = None
+        self._requests: asyncio.Queue[tuple[Work[Any], asyncio.Future[Any]]] = asyncio.Queue()
+
+    @property
+    def context(self) -> TaskContext:
+        """The turn, for the work of a request."""
+        assert self._context is not None, "requests are served by its handler"
+        return self._context
+
+    def ask(self, work: Work[T]) -> asyncio.Future[T]:
+        """Queue the work of a request. Its future stays open if the execution ends first."""
+        answer: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._requests.put_nowait((work, answer))
+        return answer
+
+    async def claimed(self) -> RemoteTurn:
+        """Return the turn's calls; the first time, this claims the journal."""
+        self._turn = self._turn or await RemoteTurn.claim(self.context)
+        return self._turn
+
+    async def fold(self) -> Fold:
+        """Return what the journal holds, without claiming it."""
+        if self.context.claim is not None:
+            return (await self.context.journal()).writer.fold
+        task, cache = self.dispatch, self._loops.cache
+        fold = await read_fold(self._loops.service, task.run, task.step, task.head, cache, task.journal_seq)
+        cache.keep(task.run, task.step, fold)
+        return fold
+
+    async def assignment(self) -> Assignment:
+        """Return what the worker is told of its task."""
+        run = await storage.with_input(self._loops.service, self.context.task.snapshot)
+        state = codec.plain((await self.fold()).state)
+        return Assignment(self._ticket, self.dispatch, codec.plain(run.input), state, run.conversation)
+
+    async def _serve(self, context: TaskContext) -> None:
+        """The handler. What ends the turn is raised, as by any handler; other errors are the request's."""
+        while not context.ended:
+            lease = asyncio.get_running_loop().call_later(self._ticket.ack_wait * _LEASE, self.stop)
+            try:
+                work, answer = await self._requests.get()
+            finally:
+                lease.cancel()
+            await self._confirm(context)
+            try:
+                result = None if answer.done() else await work(self)
+            except (JournalError, RunEnded):
+                raise
+            except AgentbookError as error:
+                if not answer.done():
+                    answer.set_exception(error)
+            else:
+                if not answer.done():
+                    answer.set_result(result)
+            if not context.ended:
+                await self._delivery.in_progress()
+
+    async def _confirm(self, context: TaskContext) -> None:
+        """Raise the signal that stops this holder, if there is one: the last request may have gone elsewhere."""
+        current = await storage.load(self._loops.service, self.run)
+        if current and (signal := superseded(current.snapshot, context.step, context.task.request, journaled=True)):
+            self._signal = signal
+            raise signal
+        if context.claim is not None:
+            await (await context.journal()).writer.confirm_tail()
+            return
+        try:
+            check_delivery(context.task.request, await self.fold())
+        except Settled:
+            await context.journal()  # raises the same, and publishes what a dead holder has left unpublished
+
+    async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
+        if self._adopted or (current.snapshot.by_name and current.snapshot.pin_of(self.dispatch.step) is None):
+            return _NoCode(self._ticket.agent, self._serve)
+        return await super()._code_for(current, handed)
+
+    def _is_done(self, snapshot: RunSnapshot) -> bool:
+        step = snapshot.steps.get(self.dispatch.step)
+        if self._adopted and step and step.status == "running" and not (snapshot.ended or snapshot.suspended):
+            return False  # the worker may bring a result, and a later dispatch stops it only by its claim
+        return super()._is_done(snapshot)
+
+    async def _holder_shows_up(self, connection: Connection) -> bool:
+        return not self._adopted and await super()._holder_shows_up(connection)
+
+    async def _task(self, snapshot: RunSnapshot) -> TurnTask:
+        # The input is not decoded: its classes need not be known here.
+        return replace(await super()._task(snapshot.model_copy(update={"input": None})), snapshot=snapshot)
+
+    def _journal_request(self) -> JournalRequest:
+        return replace(super()._journal_request(), remote=True, book="")
+
+    async def _heartbeats(self, every: float) -> None:
+        """Send none: that this process lives says nothing of the worker."""
+
+    async def _announce_fenced(self, fenced: Fenced) -> None:
+        if fenced.by != self._worker:
+            await super()._announce_fenced(fenced)
+
+    async def _settle(self, settlement: Settlement) -> Settlement:
+        kept = self.assigned and settlement is Settlement.NAK
+        return await super()._settle(Settlement.LEAVE if kept else settlement)
+
+
+Work = Callable[[RemoteExecution], Awaitable[T]]
+
+
+class RemoteTasks:
+    """The tasks that a book holds for remote workers."""
+
+    def __init__(self, worker: Worker, service_loop: asyncio.AbstractEventLoop) -> None:
+        self._worker = worker
+        self._connection = service = worker.loops.service
+        self._loops = replace(worker.loops, user=service, user_loop=service_loop, cache=FoldCache(), waiting={})
+        self._held: dict[Ticket, tuple[RemoteExecution, asyncio.Task[None]]] = {}
+
+    async def poll(self, name: str, agents: Collection[str], seconds: float) -> Assignment | None:
+        """Wait for a task of some agents, for the worker of a name. If this is cancelled, no task stays taken."""
+        ack_wait = self._connection.settings.ack_wait
+        queues = {agent: await ensure_queue(self._connection, agent, ack_wait) for agent in agents}
+        for agent in queues:
+            await storage.note_remote_agent(self._connection, agent)
+        polls = [asyncio.create_task(self._next(name, *queue, seconds)) for queue in queues.items()]
+        chosen = None
+        try:
+            for ended in asyncio.as_completed(polls):
+                if chosen := await ended:
+                    break
+        finally:
+            for poll in polls:
+                poll.cancel()
+                poll.add_done_callback(lambda done: self._give_back(done, chosen))
+        if chosen is not None and chosen.ticket in self._held:
+            self._held[chosen.ticket][0].assigned = True
+        return chosen
+
+    def _give_back(self, poll: asyncio.Task[Assignment | None], chosen: Assignment | None) -> None:
+        spare = None if poll.cancelled() or poll.exception() else poll.result()
+        if spare is not None and spare is not chosen and spare.ticket in self._held:
+            self._held[spare.ticket][0].stop()
+
+    async def _next(self, name: str, agent: str, ack_wait: float, seconds: float) -> Assignment | None:
+        now = asyncio.get_running_loop().time
+        end = now() + seconds
+        puller = await self._connection.pull(TASKS, f"w-{agent}")
+        try:
+            while found := await puller.fetch(1, max(end - now(), _SHORTEST_POLL)):
+                worker = f"{name} {secrets.token_hex(4)}"
+                ticket = Ticket(agent=agent, worker=worker, delivery=found[0].encode().decode(), ack_wait=ack_wait)
+                if answer := await self._ask(ticket, RemoteExecution.assignment, assigned=False):
+                    return answer.result()
+                if now() > end + 1:
+                    break  # what comes is for other workers
+        finally:
+            await puller.close()
+        return None
+
+    async def do(self, ticket: Ticket, work: Work[T]) -> T:
+        """Do the work of a request, and count that as a heartbeat.
+
+        Raises:
+            TaskOver: the worker is to drop the task.
+            JournalUnavailable: it is to send the request again.
+        """
+        for _ in range(3):  # an execution that was here may have been overtaken by one elsewhere
+            if answer := await self._ask(ticket, work, assigned=True):
+                return answer.result()
+            if over := await self._why_over(ticket):
+                raise over
+        raise JournalUnavailable("the task's journal cannot be claimed just now: send the same request again")
+
+    async def end(self, ticket: Ticket, end: TaskEnd) -> None:
+        """End a task; nothing happens if it has ended so before. Raises as `do`."""
+
+        async def work(execution: RemoteExecution) -> None:
+            await (await execution.claimed()).end(end)
+
+        try:
+            await self.do(ticket, work)
+        except TaskOver as over:
+            if over.last is None or not await self._is_repeat(end, over.last):
+                raise
+
+    async def _is_repeat(self, end: TaskEnd, last: Commit | Pause) -> bool:
+        if isinstance(last, Pause):
+            return isinstance(end, PauseTask) and last.reason == ("parked" if end.error else "requested")
+        if isinstance(end, CompleteTask) and last.action == "complete":
+            output = (await filled(self._connection, last)).model_dump(include={"output"})["output"]
+            return codec.equal(output, self._loops.redactor.value(codec.encode(end.output)))
+        return (type(end), last.action) in ((ContinueTask, "continue"), (FailTask, "fail"))
+
+    async def _ask(self, ticket: Ticket, work: Work[T], *, assigned: bool) -> asyncio.Future[T] | None:
+        """Have the task's execution do some work. Returns its outcome; None if the execution ends first."""
+        if ticket not in self._held:
+            execution = RemoteExecution(self._loops, ticket, assigned=assigned)
+            self._held[ticket] = execution, (running := self._worker.host(execution, handed=assigned))
+            running.add_done_callback(lambda _: self._held.pop(ticket))
+        execution, running = self._held[ticket]
+        answer = execution.ask(work)
+        try:
+            await asyncio.wait((answer, running), return_when=asyncio.FIRST_COMPLETED)
+        except asyncio.CancelledError:
+            answer.cancel()
+            if not assigned:
+                execution.stop()
+            raise
+        return answer if answer.done() else None
+
+    async def _why_over(self, ticket: Ticket) -> TaskOver | None:
+        """Say what has become of a task, from what is stored: so every process says the same, at any time."""
+        delivery = self._connection.handed_over(ticket.delivery.encode())
+        task = Dispatch.decode(delivery.data)
+        current = await storage.load(self._connection, task.run)
+        if current is None or (step := current.snapshot.shown.steps.get(task.step)) is None:
+            return TaskOver("stale", f"run {task.run} is gone")
+        run, attempt = current.snapshot, (task.iteration, task.attempt)
+        holder = own = commit = None
+        claimed = False
+        for record in await read_journal(self._connection, task.run, task.step, start=(task.journal_seq or 0) + 1):
+            if (record.iteration, record.attempt) != attempt:
+                continue
+            if isinstance(record, Claim):
+                holder, claimed = record, claimed or record.worker == ticket.worker
+            elif isinstance(record, Commit | Pause):
+                own = record if holder and holder.worker == ticket.worker else own
+                commit = record if isinstance(record, Commit) else commit
+        if run.cancelled:
+            return TaskOver("cancelled", f"run {run.run} was cancelled", own)
+        if isinstance(own, Pause) and own.reason != "requested":
+            return TaskOver("waiting", f"run {run.run} waits for a person: {own.cause or 'to approve a call'}", own)
+        if own or commit:
+            return TaskOver("committed", f"this task of run {run.run} has ended", own)
+        replaced = holder is not None and holder.dispatch > task.dispatch and not claimed
+        if run.ended or replaced or (step.iteration, step.attempt) > attempt:
+            return TaskOver("stale", f"run {run.run} has gone on without this task")
+        if holder and (holder.dispatch, holder.delivery) > (task.dispatch, delivery.delivered):
+            return TaskOver("fenced", f"{holder.worker} has taken run {run.run} over")
+        if step.status != "running":
+            return TaskOver("waiting", f"run {run.run} waits for a person: {step.halt}")
+        return None
