@@ -1,7 +1,224 @@
-"""The page for people."""
+"""The page for people: its files, its one stream, and what its views send. Its script is `widgets/page.js`.
 
-from __future__ import annotations
+The gateway keeps no session. The stream's address says what is shown, and each stream begins with snapshots; a message
+is answered in its own response. So any gateway of the book can serve the next request, and a restart loses nothing.
+"""
 
-from fastapi import APIRouter
+import asyncio
+import json
+import time
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Callable, Generator
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from functools import partial
+from typing import Annotated, Generic, Literal, TypeVar
 
-router = APIRouter()
+from fastapi import APIRouter, Depends, Query, Response
+from fastapi.responses import FileResponse
+from fastapi.sse import EventSourceResponse, ServerSentEvent
+from pydantic import BaseModel, Field
+
+from agentbook.book import Book
+from agentbook.book.live_facts import Selection
+from agentbook.errors import AgentbookError
+from agentbook.gateway.access import PUBLIC, MayRead, TheBook, on_service, one_per_app, require
+from agentbook.gateway.bodies import JsonRoute
+from agentbook.gateway.operations import handle
+from agentbook.gateway.problems import Refused, problem_of
+from agentbook.live import widget_sources
+from agentbook.live.chat_actions import act
+from agentbook.live.followers import LiveRuns
+from agentbook.live.presenters import CardPresenter, DashboardPresenter, GraphPresenter, RunViews, Send, read_now
+from agentbook.runs.tokens import Right
+from agentbook.views import chat_display, graph_boxes
+from agentbook.views.dashboard import RunQuery
+from agentbook.views.html import stylesheet
+from agentbook.views.timeline import Message
+
+router = APIRouter(route_class=JsonRoute, include_in_schema=False)
+
+_LINGER_SECONDS = 5.0  # a page that is reloaded, or filters its runs, finds them still read
+_BEHIND_SECONDS = 30.0
+
+_MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}  # Windows may guess others
+
+_RIGHTS: dict[str, Right] = {
+    "earlier": "read", "record": "read",
+    "say": "talk", "withdraw": "talk", "answer": "talk", "approve": "talk", "deny": "talk",
+    "resolve": "run", "raise": "run", "resume": "run", "retry": "run", "stop": "run",
+}  # fmt: skip
+
+Follower = TypeVar("Follower", RunViews, LiveRuns)
+ViewName = Literal["card", "graph", "dashboard", "page"]
+
+
+class Watched(BaseModel):
+    """What a page shows: one run, else the dashboard as its reader has filtered, sorted and lengthened it."""
+
+    run: str | None = None
+    pending: bool = False
+    text: str = ""
+    by: str = ""
+    descending: bool = False
+    more: int = Field(0, ge=0)
+
+
+class ViewMessage(BaseModel, extra="allow"):
+    """A message of a view, as `views/chat_display.py` and `views/timeline.py` list them."""
+
+    type: str
+    id: str
+
+
+class _Shared(Generic[Follower]):
+    """Followers by key, each for as long as a page uses it. Lives on the service loop."""
+
+    def __init__(self, make: Callable[[str], Follower]) -> None:
+        self.open: dict[str, Follower] = {}
+        self._make: Callable[[str], Follower] = make
+        self._users = Counter[str]()
+
+    @contextmanager
+    def use(self, key: str = "") -> Generator[Follower]:
+        if key not in self.open:
+            self.open[key] = self._make(key)
+        self._users[key] += 1
+        try:
+            yield self.open[key]
+        finally:
+            asyncio.get_running_loop().call_later(_LINGER_SECONDS, self._release, key)
+
+    def _release(self, key: str) -> None:
+        self._users[key] -= 1
+        if not self._users[key]:
+            del self._users[key]
+            self.open.pop(key).close()
+
+
+class Pages:
+    """What stands behind all pages of one gateway. Lives on the service loop."""
+
+    def __init__(self, book: Book) -> None:
+        self._book = book
+        self._runs = _Shared(partial(RunViews, book))
+        self._dashboards = _Shared(lambda _: LiveRuns(book))
+
+    async def show(self, watched: Watched, send: Callable[[ViewName, Message], None]) -> None:
+        """Send snapshots, and then every change, until this is cancelled."""
+        if watched.run is None:
+            await self._show_dashboard(watched, partial(send, "dashboard"))
+        else:
+            await self._show_run(watched.run, partial(send, "card"), partial(send, "graph"))
+
+    async def answer(self, run: str, asked: ViewMessage, by: str) -> Message:
+        """Do or look up what a view asks for, and return the reply."""
+        if await act(await handle(self._book, run), asked.model_dump(), by):
+            for runs in self._dashboards.open.values():
+                runs.settled(run)
+            return chat_display.done(asked.id)
+        replies: list[Message] = []
+        with self._runs.use(run) as views:
+            await read_now(views.timeline, views.chat)
+            await _card(replies.append, views).answer({**asked.model_dump(), "part": asked.type == "record"})
+        return replies[0]
+
+    async def _show_dashboard(self, watched: Watched, send: Send) -> None:
+        query = RunQuery(watched.text, watched.by, watched.descending, watched.pending, empty="no runs yet")
+        with self._dashboards.use() as runs, closing(DashboardPresenter(send, runs, query, watched.more)) as dashboard:
+            await dashboard.answer({"type": "snapshot"})
+            await asyncio.Event().wait()
+
+    async def _show_run(self, run: str, to_card: Send, to_graph: Send) -> None:
+        await handle(self._book, run)
+        with (
+            self._runs.use(run) as views,
+            closing(_card(to_card, views)) as card,
+            closing(GraphPresenter(to_graph, views.timeline, Selection())) as graph,
+        ):
+            await read_now(views.timeline, views.chat)
+            await card.open()
+            await card.answer({"type": "snapshot", "part": "timeline"})
+            await graph.answer({"type": "snapshot"})
+            await asyncio.Event().wait()
+
+
+def _card(send: Send, views: RunViews) -> CardPresenter:
+    """Return a card whose timeline is open. Each page keeps its selection itself: readers do not share one."""
+    return CardPresenter(send, views, Selection(), lambda: replace(views.chat.chat.frame, unfolded=True))
+
+
+async def _watched(watched: Annotated[Watched, Query()], caller: MayRead) -> Watched:
+    require(caller, "read", watched.run or "*")
+    return watched
+
+
+ThePages = Annotated[Pages, Depends(one_per_app(Pages))]
+
+
+@router.get("/", dependencies=[PUBLIC])
+def page() -> Response:
+    """Return the page."""
+    return page_file("page.html")
+
+
+@router.get("/page/files/{name}", dependencies=[PUBLIC])
+def page_file(name: str) -> Response:
+    """Return a module or style sheet of the front end; ``views.css`` is the style that static views have too."""
+    if name == "views.css":
+        return Response(stylesheet(more=chat_display.RULES + graph_boxes.RULES[1:]), media_type="text/css")
+    for file in widget_sources.folder().iterdir():
+        if file.name == name and file.suffix in _MEDIA_TYPES:
+            return FileResponse(file, media_type=_MEDIA_TYPES[file.suffix])
+    raise Refused(404, "not_found", "The page has no such file.")
+
+
+@router.get("/page/caller")
+def page_caller(book: TheBook, caller: MayRead) -> dict[str, object]:
+    """Return whose token this is, and what the page may offer."""
+    may = sorted(filter(caller.may, set(_RIGHTS.values())))
+    agents = book.agents() if caller.may("run") and caller.run is None else {}
+    return {"name": caller.name, "run": caller.run, "may": may, "agents": agents}
+
+
+@router.get("/page/stream", response_class=EventSourceResponse)
+async def page_stream(
+    book: TheBook, pages: ThePages, watched: Annotated[Watched, Depends(_watched)]
+) -> AsyncIterator[ServerSentEvent]:
+    """Yield ``[view, message]`` for all views of a page. A page that falls behind is cut off, and begins anew."""
+    loop, unsent, news = asyncio.get_running_loop(), deque[tuple[float, ViewName, Message]](), asyncio.Event()
+
+    def put(view: ViewName, message: Message) -> None:
+        if unsent and time.monotonic() - unsent[0][0] > _BEHIND_SECONDS:
+            showing.cancel()
+        unsent.append((time.monotonic(), view, message))
+        news.set()
+
+    def send(view: ViewName, message: Message) -> None:
+        loop.call_soon_threadsafe(put, view, message)
+
+    showing = asyncio.wrap_future(book.service.submit(pages.show(watched, send)))
+    showing.add_done_callback(lambda _: news.set())
+    try:
+        while not showing.done():
+            if unsent:
+                yield ServerSentEvent(raw_data=json.dumps(unsent.popleft()[1:]))
+            else:
+                news.clear()
+                await news.wait()
+        if not showing.cancelled():
+            showing.result()
+    except AgentbookError as error:
+        yield ServerSentEvent(data=["page", problem_of(error)])
+    finally:
+        showing.cancel()
+
+
+@router.post("/page/runs/{run}/messages")
+async def page_message(run: str, asked: ViewMessage, book: TheBook, pages: ThePages, caller: MayRead) -> Response:
+    """Answer a message of a view, if the caller has the right for it."""
+    if asked.type not in _RIGHTS:
+        raise Refused(422, "invalid_request", f"A message's type is one of {', '.join(_RIGHTS)}.", "Reload the page.")
+    require(caller, _RIGHTS[asked.type])
+    reply = await on_service(book, pages.answer(run, asked, caller.name))
+    return Response(json.dumps(reply), media_type="application/json")

@@ -42,9 +42,13 @@ def _with_imports(name: str, above: list[str]) -> dict[str, str]:
     return {**found, name: text.replace("\nexport default ", "\nvoid ") if above else text}
 
 
-def _text(name: str) -> str:
+def folder() -> Path:
+    """Return the folder of the front end's files."""
     package = Path(agentbook.__file__).parent
-    for folder in (package / "_widgets", package.parent / "widgets"):
-        if (folder / name).is_file():
-            return (folder / name).read_text("utf-8")
-    raise ConfigError(f"this installation of agentbook lacks {name}: install it again")
+    return package / "_widgets" if (package / "_widgets").is_dir() else package.parent / "widgets"
+
+
+def _text(name: str) -> str:
+    if not (file := folder() / name).is_file():
+        raise ConfigError(f"this installation of agentbook lacks {name}: install it again")
+    return file.read_text("utf-8")

@@ -112,12 +112,14 @@ class RunQuery:
         text: words that a run's name, agent, status, question or cause must hold.
         by: the attribute of `RunLine` that sorts them; empty for the newest first.
         pending: only those that wait for a person.
+        empty: what is said of a book without runs.
     """
 
     text: str = ""
     by: str = ""
     descending: bool = False
     pending: bool = False
+    empty: str = NO_RUNS
 
     def finds(self, line: RunLine) -> bool:
         """Return whether a run is among them."""
@@ -137,6 +139,7 @@ class Dashboard:
         people: how many of them wait for a person.
         trouble: why the server does not serve, and what to do; empty if it does.
         pending: it shows only what waits for a person.
+        empty: what it says of a book without runs.
     """
 
     lines: tuple[RunLine, ...] = ()
@@ -145,6 +148,7 @@ class Dashboard:
     people: int = 0
     trouble: str = ""
     pending: bool = False
+    empty: str = NO_RUNS
 
     @property
     def headline(self) -> str:
@@ -152,7 +156,7 @@ class Dashboard:
         if self.pending:
             return "" if self.people else NOTHING_PENDING
         parts = [f"{count:,} {words.status(status)}" for status in SIGNS if (count := self.counts.get(status))]
-        return " · ".join(parts) if parts else NO_RUNS
+        return " · ".join(parts) if parts else self.empty
 
     @property
     def alarm(self) -> str:
@@ -241,7 +245,7 @@ def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None
         others = sorted(kept, key=lambda line: line.created, reverse=True)
     counts, people = Counter(line.status for line in runs), sum(line.person for line in runs)
     return Dashboard(
-        (*needy, *others)[:limit], max(len(found) - limit, 0), dict(counts), people, trouble, query.pending
+        (*needy, *others)[:limit], max(len(found) - limit, 0), dict(counts), people, trouble, query.pending, query.empty
     )
 
 

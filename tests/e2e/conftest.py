@@ -32,8 +32,10 @@ def lab(tmp_path_factory, request):
 
 
 @pytest.fixture(scope="module")
-def browser(lab):
+def browser():
     """Chromium. For a module: its loop must be gone before tests that bring their own."""
+    if CHROMIUM is None:
+        pytest.skip("no browser: install chromium")
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, headless=True, args=ARGUMENTS)
         yield browser
@@ -73,9 +75,9 @@ def open_cells(lab, open_notebook, request):
 def shoot():
     """Keeps a picture for people to look at, if `AGENTBOOK_SHOTS` names a folder for it."""
 
-    def shot(target, name):
+    def shot(target, name, **options):
         if folder := os.environ.get("AGENTBOOK_SHOTS"):
             Path(folder).mkdir(parents=True, exist_ok=True)
-            target.screenshot(path=f"{folder}/{name}.png")
+            target.screenshot(path=f"{folder}/{name}.png", **options)
 
     return shot

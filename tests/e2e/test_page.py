@@ -1,0 +1,225 @@
+"""The gateway's page, as people meet it in a browser."""
+
+import re
+
+import pytest
+from fastapi import FastAPI
+from gateways import serve_command, serving
+from playwright.sync_api import expect
+
+from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, gateway, tool, workflow
+from agentbook.runs import tokens
+
+pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
+
+HOSTILE = "<img src=x onerror=window.hacked=1>"
+
+AGENTS = '''
+import asyncio
+from pathlib import Path
+from agentbook import Agent, ScriptedModel, ToolCall, tool
+
+@tool(replay="safe")
+async def find_order(customer: str) -> int:
+    """Takes until the test lets it go on."""
+    while not Path("found").exists():
+        await asyncio.sleep(0.02)
+    return 42
+
+@tool(replay="unsafe", approve=True)
+async def refund(order: int, cents: int) -> str:
+    """Gives money back."""
+    return "refunded"
+
+@tool(replay="safe")
+async def ask_address(call: ToolCall) -> str:
+    """Asks a person."""
+    return await call.ask("Where shall the receipt go?", {"type": "string"})
+
+async def answer(request):
+    steer = [each.content for each in request.messages if each.role == "user"][-1]
+    yield f"I paid back **590 cents** ({steer}) and write to {request.messages[-1].output}"
+    await asyncio.Event().wait()
+
+calls = [("find_order", {"customer": "ada"}), ("refund", {"order": 42, "cents": 590}), ("ask_address", {})]
+model = ScriptedModel([*(ToolCall(*call) for call in calls), answer])
+support = Agent("support", model=model, tools=[find_order, refund, ask_address])
+'''
+
+
+@workflow()
+async def order(run, given):
+    return await run.ask("which", f"Which size of {given}?", schema={"type": "string"})
+
+
+@tool(replay="unsafe", on_unknown="halt")
+async def wire(to: str) -> str:
+    """Sends money."""
+    raise OutcomeUnknown(f"{to} did not answer")
+
+
+def payer(to):
+    return Agent("payer", model=ScriptedModel([ToolCall("wire", {"to": to}), f"Paid to {to}"]), tools=[wire])
+
+
+@pytest.fixture
+def visit(browser):
+    """Opens a link in a profile of its own; at the end no page has had an error, or asked another server."""
+    wrong = []
+
+    def opened(link, width=1400, **options):
+        page = browser.new_page(viewport={"width": width, "height": 800}, **options)
+        base = link.partition("#")[0]
+        page.on("pageerror", lambda error: wrong.append(str(error)))
+        page.on("console", lambda said: "Content Security Policy" in said.text and wrong.append(said.text))
+        page.on("request", lambda request: request.url.startswith(base) or wrong.append(request.url))
+        page.goto(link)
+        return page
+
+    expect.set_options(timeout=30_000)
+    yield opened
+    expect.set_options(timeout=None)
+    for context in browser.contexts:
+        context.close()
+    assert wrong == []
+
+
+@pytest.fixture
+def served(new_book):
+    """A gateway behind a path."""
+    book, site = new_book(), FastAPI()
+    site.mount("/user/ada/proxy/8080", gateway.app(book))
+    with serving(book, site) as served:
+        served.page = f"{served.url}/user/ada/proxy/8080/"
+        yield served
+
+
+def button(page, name):
+    return page.get_by_role("button", name=name, exact=True)
+
+
+def enter(page, label, text):
+    page.get_by_label(label).fill(text)
+    page.keyboard.press("Enter")
+
+
+def shows(page, text, where="main"):
+    expect(page.locator(where)).to_contain_text(text, use_inner_text=True)
+
+
+def test_a_run_is_started_steered_answered_and_stopped_across_a_killed_server(new_book, visit, shoot, tmp_path):
+    def look(page, name):
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+        for theme in ("dark", "light"):
+            page.emulate_media(color_scheme=theme)
+            shoot(page, f"page-{name}-{page.viewport_size['width']}-{theme}", full_page=True)
+
+    (tmp_path / "agents.py").write_text(AGENTS)
+    book = new_book()
+    with serve_command(book, "agents.py", cwd=tmp_path) as first:
+        pages = [visit(first.link, width) for width in (360, 1400)]
+        for page in pages:
+            enter(page, "input of the run", "Refund my order.")
+            shows(page, "find_order", ".ab-log")
+            enter(page, "message to the run", "to my card")
+            shows(page, "to my card", ".ab-said")
+            look(page, "working")
+    for page in pages:
+        shows(page, "goes on by itself", "#offline")
+        enter(page, "message to the run", "and hurry")
+        shows(page, "Try again when it is back")
+        look(page, "offline")
+    (tmp_path / "found").touch()
+    with serve_command(book, "agents.py", cwd=tmp_path, port=first.port):
+        for page in pages:
+            expect(button(page, "Approve")).to_be_visible()
+            expect(page.locator("#offline")).to_be_empty()
+            expect(page.get_by_label("message to the run")).to_have_value("and hurry")
+            page.reload()
+            button(page, "Approve").click()
+            shows(page, "Where shall the receipt go?", ".ab-asks")
+            look(page, "asking")
+            enter(page, "Your answer", "Ada")
+            shows(page, "I paid back 590 cents (to my card) and write to Ada")
+            button(page, "Stop").click()
+            shows(page, "cancelled", ".ab-top")
+            assert book.get(page.url.rpartition("/")[2]).status == "cancelled"
+            page.get_by_role("link", name="Runs").click()
+            expect(page.locator(".ab-line")).to_have_count(2)
+            look(page, "runs")
+
+
+def test_a_link_offers_what_it_may_do_and_says_when_it_has_ended(served, visit, shoot):
+    book = served.book
+    asking = book.start(order, "tea", run_id="tea")
+    book.start(payer("the bank"), "Pay.", run_id="pay")
+    page = visit(f"{served.page}#/pending")
+    shows(page, "needs a link")
+    enter(page, "Paste a link", served.issue("bob", "read"))
+    expect(page.locator(".ab-ask")).to_have_count(2)
+    offered = page.locator(".ab-asks, .ab-top, .ab-box, form").get_by_role("button")
+    expect(offered).to_have_count(0)
+
+    page.goto(f"{served.page}#token={served.issue('eve', 'talk')}")
+    expect(offered).to_have_text(["Answer"])
+    assert "token" not in page.url
+    shoot(page, "page-colleague")
+
+    page.goto(f"{served.page}#/runs/pay?token={served.issue('ada', 'talk', run='tea')}")
+    shows(page, "only for run tea")
+    page.get_by_role("link", name="To your run").click()
+    expect(offered).to_have_text(["Answer"])
+    enter(page, "Your answer", "large")
+    assert asking.wait(30) == "large"
+    shows(page, "ada", ".ab-log")
+
+    book.service.call(tokens.revoke, book.connection, "ada")
+    shows(page, "Ask the person who runs this server")
+    assert page.evaluate("localStorage.length") == 0
+    shoot(page, "page-revoked")
+
+
+def test_markup_is_text_wherever_it_stands(served, visit):
+    def harmless(*places):
+        for place in places:
+            shows(page, "<img src=x", place)
+        assert page.evaluate("[window.hacked, document.images.length]") == [None, 0]
+
+    served.book.register(order)
+    served.book.start(payer(HOSTILE), HOSTILE, run_id="pay", title=HOSTILE).steer(HOSTILE, by=HOSTILE)
+    page = visit(f"{served.page}#token={served.token}", bypass_csp=True)  # the policy is only the second defence
+    page.get_by_label("what to start").select_option("order")
+    enter(page, "input of the run", HOSTILE)
+    harmless(".ab-ask-question")
+    page.get_by_role("link", name="Needs you").click()
+    harmless(".ab-ask-halt", ".ab-ask-question", ".ab-runs")
+    page.get_by_label("Filter").fill("payer")
+    expect(page.locator(".ab-line")).to_have_count(1)
+    page.locator(".ab-run").click()
+    button(page, "It happened…").click()
+    enter(page, "what it returned", HOSTILE)
+    harmless(".ab-top", ".ab-entries .ab-agent", ".ab-foot")
+    shows(page, "finished", ".ab-top")
+    page.locator(".ab-graph button", has_text="wire").first.dispatch_event("click")
+    harmless(".ab-record")
+    page.goto(f"{served.page}#/runs/{HOSTILE}")
+    shows(page, "This cannot be shown")
+    harmless("main")
+
+
+def test_a_hidden_page_closes_its_stream_and_catches_up(served, visit):
+    hide = """hidden => {
+        Object.defineProperty(document, "hidden", { value: hidden, configurable: true });
+        document.dispatchEvent(new Event("visibilitychange"));
+    }"""
+    page = visit(f"{served.page}#token={served.token}")
+    expect(page.locator(".ab-head span")).to_have_text("no runs yet")
+    with page.expect_event("requestfailed", lambda request: "/stream" in request.url):
+        page.evaluate(hide, True)
+    asked = []
+    page.on("request", lambda request: asked.append(request.url))
+    served.book.start(order, "tea")
+    page.route(re.compile("/stream"), lambda route: route.fulfill(status=503, body="a proxy's page"), times=1)
+    page.evaluate(hide, False)
+    shows(page, "Which size of tea?")
+    assert sum("/stream" in url for url in asked) == 2

@@ -1,0 +1,97 @@
+"""What stands behind the page. The page itself is tried in tests/e2e/test_page.py."""
+
+import asyncio
+import json
+import sys
+from contextlib import contextmanager
+
+import pydantic_ai
+import pytest
+from gateways import serving
+from processes import wait_until
+from pydantic_ai.models.test import TestModel
+
+from agentbook import workflow
+from agentbook.gateway import page
+
+
+@workflow()
+async def asking(run, _):
+    return await run.ask("which", "Which?", schema={})
+
+
+@contextmanager
+def watching(http, **query):
+    with http.stream("GET", "/page/stream", params=query) as response:
+        assert response.status_code == 200
+        yield (json.loads(line[5:])[1] for line in response.iter_lines() if line.startswith("data:"))
+
+
+def first_ask(told):
+    return next(ask for message in told for ask in message.get("chat", message).get("asks", ()))
+
+
+def send(http, run, kind, **more):
+    return http.post(f"/page/runs/{run}/messages", json={"type": kind, "id": "1", **more})
+
+
+def test_a_message_needs_the_right_for_what_it_does(gateway):
+    run = gateway.book.start(asking, None)
+    reader, talker = (gateway.client(gateway.issue(right, right)) for right in ("read", "talk"))
+    for kind in ("say", "withdraw", "answer", "approve", "deny"):
+        assert send(reader, run.id, kind).status_code == 403
+    for kind in ("resolve", "raise", "resume", "retry", "stop"):
+        assert send(talker, run.id, kind).status_code == 403
+    assert send(gateway.http, run.id, "anew").status_code == 422
+
+
+def test_a_token_for_one_run_sees_no_other(gateway):
+    mine, other = (gateway.book.start(asking, None) for _ in range(2))
+    http = gateway.client(gateway.issue("one", "run", run=mine.id))
+    for query in ({}, {"pending": True}, {"run": ""}, {"run": other.id}):
+        with http.stream("GET", "/page/stream", params=query) as response:
+            assert response.status_code == 403
+    assert send(http, other.id, "earlier").status_code == 403
+    wait_until(other.journal, 30)
+    assert send(http, mine.id, "record", seq=other.journal()[0].seq).json()["type"] == "error"
+
+
+def test_another_gateway_answers_a_page_in_its_readers_name(gateway):
+    def pay() -> str:
+        return "paid"
+
+    agent = pydantic_ai.Agent(TestModel(), name="clerk", tools=[pydantic_ai.Tool(pay, requires_approval=True)])
+    run = gateway.book.start(agent, "Pay.")
+    with watching(gateway.http, run=run.id) as told, serving(gateway.book) as other:
+        ada, subject = other.client(other.issue("ada", "talk")), first_ask(told)["subject"]
+        assert send(ada, run.id, "record", seq=run.journal()[0].seq).json()["type"] == "record"
+        assert send(ada, run.id, "say", mode="steer", text="Hurry.", request="r", by="eve").status_code == 200
+        assert send(ada, run.id, "approve", subject=subject).json() == {"type": "done", "id": "1"}
+        assert any("paid" in message.get("entry", {}).get("html", "") for message in told)
+    assert {each.by for each in run.inputs()} == {"ada"}
+
+
+def test_an_answer_is_plain_data(gateway):
+    run, given = gateway.book.start(asking, None), {"$type": "dataclass", "class": "this:Order", "fields": {}}
+    with watching(gateway.http, run=run.id) as told:
+        send(gateway.http, run.id, "answer", subject=first_ask(told)["subject"], value=json.dumps(given))
+    assert run.wait(30) == given
+    assert "this" not in sys.modules
+
+
+def test_pages_share_one_follower_that_ends_with_the_last(gateway, monkeypatch):
+    async def followers():
+        return sorted(task.get_name().split()[0] for task in asyncio.all_tasks() if task.get_name() in names)
+
+    monkeypatch.setattr(page, "_LINGER_SECONDS", 0)
+    run, call = gateway.book.start(asking, None), gateway.book.service.call
+    names = (f"view {run.id}", f"graph {run.id}")
+    with watching(gateway.http, run=run.id) as one, watching(gateway.http, run=run.id) as two:
+        assert first_ask(one) == first_ask(two)
+        assert call(followers).count("view") == 1
+    wait_until(lambda: not call(followers), 20)
+
+
+@pytest.mark.parametrize("name", ["package.json", "..%2Fpyproject.toml", "tests%2Fpage.js", "%00.js"])
+def test_only_the_pages_files_are_served(gateway, name):
+    assert gateway.client().get(f"/page/files/{name}").status_code == 404

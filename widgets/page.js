@@ -1,0 +1,201 @@
+// The gateway's page. It shows the notebook's views, each with a stand-in for its widget's model: what they are told
+// comes from one stream, and what they send is a request (agentbook/gateway/page.py).
+
+import card from "./chat.js";
+import dashboard from "./dashboard.js";
+import { bdi, make } from "./dom.js";
+import graph from "./graph.js";
+import { Problem, events, pause, request, token } from "./page_client.js";
+import { StartForm } from "./page_start.js";
+
+const TYPING = 150; // milliseconds after the last key until a filter is applied
+
+const [main, nav, who, offline] = ["main", "nav", "#caller", "#offline"].map((each) => document.querySelector(each));
+
+const addressOf = (run) => `#/runs/${encodeURIComponent(run)}`;
+const openRun = (run) => location.assign(addressOf(run));
+const entitle = (...parts) => (document.title = [...parts, "agentbook"].filter(Boolean).join(" · "));
+
+class Model {
+  // `handlers` take the messages that need no request, by their type.
+  constructor(widget, handlers, run) {
+    this.run = run;
+    this.listeners = new Set();
+    // Every stream begins with snapshots.
+    this.handlers = { snapshot: ({ id, part }) => queueMicrotask(() => this.tell({ type: "done", id, part })), ...handlers };
+    this.close = widget.render({ model: this, el: main });
+  }
+
+  on(event, listener) {
+    if (event === "msg:custom") this.listeners.add(listener);
+  }
+
+  off(_, listener) {
+    this.listeners.delete(listener);
+  }
+
+  tell(message) {
+    this.listeners.forEach((listener) => listener(message));
+  }
+
+  send(message) {
+    if (message.type in this.handlers) this.handlers[message.type](message);
+    else this.post(message);
+  }
+
+  // Never sent again by itself: by then the run may be another than the person saw.
+  async post({ run = this.run, ...message }) {
+    const { id, part } = message;
+    const failed = (problem) => ({ type: "error", id, part, message: problem.message + (problem.final ? "" : " Try again when it is back.") });
+    this.tell(await request(`page/runs/${encodeURIComponent(run)}/messages`, JSON.stringify(message)).catch(failed));
+  }
+}
+
+// A screen has its `models`, the `query` of its stream, and `tell` for what comes from there.
+
+function runScreen(run) {
+  const record = (message) => {
+    models.graph.tell({ type: "select", seq: message.seq });
+    models.card.post(message);
+  };
+  const select = ({ seq }) => models.card.tell({ type: "select", part: "timeline", seq });
+  const models = { card: new Model(card, { record }, run), graph: new Model(graph, { select }) };
+  const tell = (view, message) => {
+    const { frame } = message.chat ?? message;
+    if (frame) entitle(frame.title);
+    models[view].tell(message);
+  };
+  return { models, query: { run }, tell };
+}
+
+function runsScreen(pending, mayStart) {
+  const form = mayStart && !pending ? new StartForm(openRun) : undefined;
+  if (form) main.append(form.root);
+  const query = { pending, more: 0 };
+  let typing;
+  const ask = (change) => {
+    Object.assign(query, change);
+    clearTimeout(typing);
+    typing = setTimeout(connect, TYPING);
+  };
+  const model = new Model(dashboard, {
+    open: ({ run }) => openRun(run),
+    more: () => ask({ more: query.more + 1 }),
+    find: ({ text, by, descending }) => ask({ text, by, descending }),
+  });
+  const tell = (_, message) => {
+    if (message.dashboard) message.dashboard.pending = false; // with its table, which leads from a question to its run
+    model.tell(message);
+  };
+  entitle(pending ? "Needs you" : "Runs");
+  return { models: { model }, query, tell, form };
+}
+
+let caller; // whose token this is, once the gateway has said so
+let screen;
+let connection;
+
+function clear() {
+  connection?.abort();
+  Object.values(screen?.models ?? {}).forEach((model) => model.close());
+  screen = undefined;
+  offline.textContent = "";
+  main.replaceChildren();
+  entitle();
+}
+
+// The token leaves the address at once, so that it is not passed on with a link or a bookmark.
+function navigate() {
+  const given = location.hash.match(/[#?]token=(.*)/);
+  if (given) {
+    token.value = given[1];
+    history.replaceState(null, "", location.hash.slice(0, given.index) || "#/");
+    showCaller(undefined);
+  }
+  clear();
+  if (token.value) connect();
+  else askForLink("This page needs a link with a token.");
+}
+
+function openScreen() {
+  if (caller.run && !location.hash.startsWith("#/runs/")) history.replaceState(null, "", addressOf(caller.run));
+  const address = location.hash || "#/";
+  for (const link of nav.children) link.setAttribute("aria-current", link.hash === address && "page");
+  const run = new URLSearchParams(address.replace("#/runs/", "run=")).get("run");
+  main.focus({ preventScroll: true });
+  return run ? runScreen(run) : runsScreen(address === "#/pending", caller.may.includes("run"));
+}
+
+// One stream, and none while the page is hidden: a browser has six connections to a server for all its tabs.
+async function connect() {
+  connection?.abort();
+  const { signal } = (connection = new AbortController());
+  while (token.value && !document.hidden && !signal.aborted) {
+    try {
+      return await follow(signal);
+    } catch (problem) {
+      if (!(problem instanceof Problem)) throw problem;
+      if (signal.aborted) break;
+      if (problem.final) return refused(problem);
+      const said = `${problem.message} This page goes on by itself when it is back.`;
+      if (offline.textContent !== said) offline.textContent = said;
+      await pause();
+    }
+  }
+}
+
+async function follow(signal) {
+  const found = await request("page/caller");
+  if (signal.aborted) return;
+  if (!caller) token.keep();
+  showCaller(found);
+  if (!screen) main.replaceChildren();
+  const { form, query, tell } = (screen ??= openScreen());
+  form?.offer(caller.agents);
+  for await (const [view, message] of events(`page/stream?${new URLSearchParams(query)}`, signal)) {
+    if (view === "page") throw new Problem(message);
+    offline.textContent = "";
+    tell(view, { ...message, id: undefined }); // without an id, a view takes what it has not asked for
+  }
+}
+
+function showCaller(found) {
+  caller = found;
+  const may = caller?.may ?? [];
+  document.body.dataset.may = may.join(" ");
+  nav.hidden = !caller || Boolean(caller.run);
+  who.hidden = !caller;
+  who.firstChild.replaceChildren(bdi(caller?.name), may.includes("run") ? "" : may.includes("talk") ? " · may answer" : " · may read");
+}
+
+function notice(title, ...parts) {
+  clear();
+  main.append(make("section", { class: "page-panel" }, make("h2", {}, make("span", { role: "alert" }, title)), ...parts));
+}
+
+function refused({ status, message }) {
+  if (status === 401) askForLink("This link does not work, or not any more.", "It has expired, was revoked, or is not complete. ");
+  else if (!caller) askForLink("This link does not open the page.", `${message} `);
+  else notice("This cannot be shown.", make("p", {}, message), make("p", {}, make("a", { href: "." }, caller.run ? "To your run" : "To all runs")));
+}
+
+function askForLink(title, why) {
+  token.forget();
+  showCaller(undefined);
+  const label = "Paste a link or a token";
+  const field = make("input", { type: "password", placeholder: label, "aria-label": label, required: true, autocomplete: "off" });
+  const form = make("form", {}, field, make("button", {}, "Open"));
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    token.value = field.value.trim().split("token=").at(-1);
+    navigate();
+  });
+  const [serve, issue] = ["agentbook serve", "agentbook token NAME --for talk"].map((command) => make("code", {}, command));
+  const own = make("p", {}, "If that is you: ", serve, " prints your link when it starts, and ", issue, " makes one for a colleague.");
+  notice(title, make("p", {}, why, "Ask the person who runs this server for a link."), own, form);
+}
+
+who.querySelector("button").addEventListener("click", () => askForLink("You are signed out."));
+document.addEventListener("visibilitychange", connect);
+window.addEventListener("hashchange", navigate);
+navigate();

@@ -1,0 +1,78 @@
+// The page's form that starts a run.
+
+import { make, unsent } from "./dom.js";
+import { request } from "./page_client.js";
+
+const random = () => [...crypto.getRandomValues(new Uint8Array(5))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
+
+// JSON as it was typed, so that large numbers stay exact; anything else is a text.
+function asJson(text) {
+  try {
+    JSON.parse(text);
+    return text;
+  } catch {
+    return JSON.stringify(text || null);
+  }
+}
+
+export class StartForm {
+  constructor(started) {
+    this.started = started;
+    this.agent = make("select", { "aria-label": "what to start" });
+    this.input = make("textarea", { rows: 1, "aria-label": "input of the run" }, unsent().get(StartForm));
+    this.conversation = make("input", { type: "checkbox" });
+    const title = "After an answer the run waits for your next message.";
+    this.option = make("label", { title }, this.conversation, " as a conversation");
+    this.form = make("form", { hidden: true }, this.agent, this.input, this.option, make("button", {}, "Start"));
+    this.wrong = make("p", { role: "alert" });
+    this.none = make("p", { hidden: true }, "This server knows no agents. Start it with their file: ", make("code", {}, "agentbook serve agents.py"));
+    this.root = make("section", { class: "page-panel" }, make("h2", {}, "Start a run"), this.form, this.wrong, this.none);
+    this.form.addEventListener("input", () => {
+      this.run = undefined;
+      unsent().set(StartForm, this.input.value);
+      this.describe();
+    });
+    this.form.addEventListener("submit", (event) => {
+      event.preventDefault();
+      this.start();
+    });
+    this.input.addEventListener("keydown", (event) => {
+      if (event.key !== "Enter" || event.shiftKey || event.isComposing) return;
+      event.preventDefault();
+      this.form.requestSubmit();
+    });
+  }
+
+  // Each time the page connects: a server that was started again may know other agents.
+  offer(agents) {
+    this.agents = agents;
+    const chosen = this.agent.value;
+    this.agent.replaceChildren(...Object.keys(agents).map((name) => make("option", { selected: name === chosen }, name)));
+    this.form.hidden = this.agent.length === 0;
+    this.none.hidden = !this.form.hidden;
+    this.describe();
+  }
+
+  describe() {
+    this.talks = this.agents[this.agent.value] === "agent";
+    this.input.placeholder = this.talks ? "What should it do?" : "Its input: JSON, or plain text";
+    this.input.required = this.talks;
+    this.option.hidden = !this.talks;
+  }
+
+  // The id stays until the form is changed: a double click, or another try after a lost answer, starts one run.
+  async start() {
+    const run = (this.run ??= `${this.agent.value.slice(0, 40)}-${random()}`);
+    const ofAgent = this.talks && { conversation: this.conversation.checked, title: this.input.value.match(/\S.{0,99}/u)?.[0] };
+    const fields = { run_id: run, agent: this.agent.value, ...ofAgent };
+    const input = (this.talks ? JSON.stringify : asJson)(this.input.value);
+    this.wrong.textContent = "";
+    try {
+      await request("runs", `{"input":${input},${JSON.stringify(fields).slice(1)}`);
+      unsent().delete(StartForm);
+      if (this.root.isConnected) this.started(run);
+    } catch (problem) {
+      this.wrong.textContent = `✗ ${problem.message}${problem.final ? "" : " Press Start again: the run is not started twice."}`;
+    }
+  }
+}
