@@ -2,6 +2,9 @@
 
 Both first give what is recorded and then what comes, in order, each record once. `Run.stream()` also gives the text
 that a model writes between two records: a preview, which is recorded nowhere and may have gaps.
+
+All who follow a run in one book share one consumer (`_Feed`). It waits for none of them: who comes late or falls behind
+reads what is stored, a page at a time.
 """
 
 from __future__ import annotations
@@ -9,10 +12,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import heapq
+import logging
 import math
 from collections import deque
-from collections.abc import AsyncGenerator, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from agentbook import codec, views
@@ -21,22 +26,33 @@ from agentbook.errors import RunNotFound
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.outages import be_patient
+from agentbook.jetstream.refusals import ShortRead
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.jetstream.transport import Subscription
-from agentbook.journal.payloads import filled_to_show
+from agentbook.journal.payloads import filled_to_show, references
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Answer, Commit, Record, Resolution, SagaFailed, decode
 from agentbook.runs import storage
 from agentbook.runs.children import children_in
 from agentbook.runs.previews import Listener, Preview
 from agentbook.runs.snapshots import AGENT_STEP
-from agentbook.runs.storage import output_of_run
+from agentbook.runs.storage import Read, output_of_run
 
 if TYPE_CHECKING:
     from agentbook.book.book import Book
     from agentbook.views.events import StreamEvent, Teller
 
+log = logging.getLogger(__name__)
+
 T = TypeVar("T")
+
+Until = Callable[[], Awaitable[object]]
+"""Is awaited on the service loop. What is recorded when it returns is the last that is given."""
+
+_PAGE_BYTES = 128 * 1024
+"""About how much of a journal a feed keeps, and a reader takes at once."""
+
+_feeds: dict[tuple[Connection, str], _Feed] = {}
 
 _KEPT_CHARACTERS = 100_000
 """Of the text that comes while nobody asks for it; what is older is left out."""
@@ -45,18 +61,27 @@ _OF_PEOPLE = ("question", "answer", "unanswered", "resolved")
 """What a run's stream tells of its sub-agents. Their halts it tells as its own: the run pauses for them."""
 
 
-async def records(book: Book, run: str, start: int) -> AsyncGenerator[Record, None]:
-    """Each record of a run from a sequence on, once, in order; it ends when the run has ended and all are given.
+async def one_by_one(batches: AsyncGenerator[list[T], None]) -> AsyncGenerator[T, None]:
+    """Yield the items of batches."""
+    async with contextlib.aclosing(batches):
+        async for batch in batches:
+            for item in batch:
+                yield item
 
-    Holds one ephemeral consumer while it runs. It lives over a restart of the server.
+
+async def records(book: Book, run: str, start: int, until: Until | None = None) -> AsyncGenerator[list[Record], None]:
+    """Each record of a run from a sequence on, once, in order, in batches. It lives over a restart of the server.
+
+    Args:
+        until: when it ends; None for when the run has ended and all are given.
 
     Raises:
         RunNotFound: there is no such run.
     """
-    reader = Reader(book, run, start)
+    reader = _Reader(book.connection, run, start, until)
     try:
-        while (record := await there(book, reader.next())) is not None:
-            yield record
+        while batch := await there(book, reader.next()):
+            yield batch
     finally:
         await asyncio.shield(there(book, reader.close()))
 
@@ -66,94 +91,172 @@ async def there(book: Book, work: Coroutine[Any, Any, T]) -> T:
     return await asyncio.wrap_future(book.service.submit(work))
 
 
-class Reader:
-    """The records of a run, one after the other. Lives on the service loop."""
+async def _stop(*tasks: asyncio.Task[Any] | None) -> None:
+    """Cancel tasks whose outcome nobody wants any more, and wait for them."""
+    begun = [task for task in tasks if task is not None]
+    for task in begun:
+        task.cancel()
+    await asyncio.gather(*begun, return_exceptions=True)
 
-    def __init__(self, book: Book, run: str, start: int) -> None:
-        connection = book.connection
+
+class _Feed:
+    """The newest records of a run, for all its readers. Lives on the service loop.
+
+    Attributes:
+        following: ends only by an error.
+        ended: gives the sequence of the run's last record, once the run has ended.
+        grown: done when there is more to read; then another takes its place.
+    """
+
+    def __init__(self, connection: Connection, run: str) -> None:
         self._connection = connection
         self._run = run
         self._subject = connection.names.journal(run, "*")
-        self._stored = connection.follow(JOURNAL, self._subject, start=start)
-        self._reached = start - 1
-        self._reading: asyncio.Task[Record | None] | None = None
-        self._ended: asyncio.Task[int] | None = None
+        self._readers = 0
+        self._kept: deque[tuple[Record, int]] = deque()
+        self._kept_after = 0
+        # Hundreds of pages at once would crowd out the heartbeats, which use the same connection.
+        self._paging = asyncio.Lock()
+        self.grown: asyncio.Future[None] = asyncio.Future()
+        self.following = asyncio.create_task(self._follow())
+        self.ended = asyncio.create_task(self.tail(self._over))
 
-    async def next(self) -> Record | None:
-        """The next record; None once there are no more."""
-        be_patient()
-        if self._ended is None:
-            self._ended = asyncio.create_task(self._last())
-        if self._reading is None:
-            self._reading = asyncio.create_task(self._one())
-        while not self._reading.done():
-            if not self._ended.done():
-                await asyncio.wait([self._reading, self._ended], return_when=asyncio.FIRST_COMPLETED)
-            elif self._reached >= self._ended.result():
-                return None
-            else:
-                await asyncio.wait([self._reading])
-        record, self._reading = self._reading.result(), None
-        self._reached = record.seq if record is not None else self._reached
-        return record
+    @classmethod
+    def join(cls, connection: Connection, run: str) -> _Feed:
+        feed = _feeds.get((connection, run))
+        if feed is None or feed.following.done():
+            feed = _feeds[connection, run] = cls(connection, run)
+        feed._readers += 1
+        return feed
 
-    async def close(self) -> None:
-        """Delete the consumer."""
-        for task in (self._reading, self._ended):
-            if task is not None:
-                task.cancel()
-                with contextlib.suppress(asyncio.CancelledError):
-                    await task
-        await self._stored.aclose()
+    async def leave(self) -> None:
+        self._readers -= 1
+        if not self._readers:
+            self._retire()
+            await _stop(self.following, self.ended)
 
-    async def _one(self) -> Record | None:
-        stored = await anext(self._stored, None)
-        return None if stored is None else decode(stored.data, stored.seq)
+    async def after(self, seq: int) -> list[Record]:
+        """Return the next records after a sequence; none if they are still to come."""
+        while seq < self._kept_after:
+            try:
+                async with self._paging:
+                    return await self._page(seq + 1)
+            except ShortRead as short:  # a replica lags, the disk is away, or the run is being purged
+                log.info("run %s is read again: %s", self._run, short)
+        return [record for record, _ in takewhile(lambda kept: kept[0].seq > seq, reversed(self._kept))][::-1]
 
-    async def _last(self) -> int:
-        """The sequence of the run's last record, once it has ended."""
-        await until_over(self._connection, self._run)
+    async def tail(self, until: Until | None = None) -> int:
+        """Return the sequence of the run's newest record, now or later."""
+        if until is not None:
+            await until()
         tail = await self._connection.last(JOURNAL, self._subject)
         return 0 if tail is None else tail.seq
 
+    async def _page(self, start: int) -> list[Record]:
+        page: list[Record] = []
+        size = 0
+        found = self._connection.read(JOURNAL, self._subject, start=start, upto=await self.tail(), size=_PAGE_BYTES)
+        async with contextlib.aclosing(found):
+            async for stored in found:
+                page.append(decode(stored.data, stored.seq))
+                if (size := size + len(stored.data)) >= _PAGE_BYTES:
+                    break
+        return page
 
-async def events(book: Book, run: str) -> AsyncGenerator[StreamEvent, None]:
-    """What happened in a run and what happens, each once; it ends when the run has ended and all is told.
+    async def _follow(self) -> None:
+        self._kept_after, size = await self.tail(), 0
+        self._announce()
+        coming = self._connection.follow(JOURNAL, self._subject, start=self._kept_after + 1)
+        async with contextlib.aclosing(coming):
+            async for stored in coming:
+                while size > _PAGE_BYTES:
+                    oldest, freed = self._kept.popleft()
+                    self._kept_after, size = oldest.seq, size - freed
+                self._kept.append((decode(stored.data, stored.seq), len(stored.data)))
+                size += len(stored.data)
+                self._announce()
 
-    Raises:
-        RunNotFound: there is no such run.
+    def _announce(self) -> None:
+        self.grown.set_result(None)
+        self.grown = asyncio.Future()
+
+    async def _over(self) -> None:
+        try:
+            await until_over(self._connection, self._run)
+        finally:
+            self._retire()  # a message may take the run up again, so this end does not hold for later readers
+
+    def _retire(self) -> None:
+        if _feeds.get((self._connection, self._run)) is self:
+            del _feeds[self._connection, self._run]
+
+
+class _Reader:
+    """One reader's place in the records of a run. Lives on the service loop."""
+
+    def __init__(self, connection: Connection, run: str, start: int, until: Until | None) -> None:
+        self._connection = connection
+        self._run = run
+        self._reached = start - 1
+        self._until = until
+        self._feed: _Feed | None = None
+        self._ended: asyncio.Task[int] | None = None
+
+    async def next(self) -> list[Record]:
+        """The next records; none once there are no more."""
+        be_patient()
+        if (feed := self._feed) is None:
+            feed = self._feed = _Feed.join(self._connection, self._run)
+            self._ended = None if self._until is None else asyncio.create_task(feed.tail(self._until))
+        ended = self._ended or feed.ended
+        while not (ended.done() and self._reached >= ended.result()):
+            news = [feed.grown, feed.following, *(() if ended.done() else (ended,))]
+            if batch := await feed.after(self._reached):
+                self._reached = batch[-1].seq
+                return batch
+            if feed.following.done():
+                feed.following.result()
+            await asyncio.wait(news, return_when=asyncio.FIRST_COMPLETED)
+        return []
+
+    async def close(self) -> None:
+        await _stop(self._ended)
+        if self._feed is not None:
+            await self._feed.leave()
+
+
+async def events(
+    book: Book, run: str, until: Until | None = None, read: Read = codec.shown
+) -> AsyncGenerator[list[StreamEvent], None]:
+    """What happened in a run and what happens, each once, in batches. Ends and raises as `records`.
+
+    Args:
+        read: decodes the run's output.
     """
-    stream = await there(book, _open(book, run))
+    stream = _Stream(book, run, until, read)
     try:
-        while (event := await there(book, stream.next())) is not None:
-            yield event
+        # Before the journal is read: what is said meanwhile is not missed.
+        await there(book, stream.listen())
+        while batch := await there(book, stream.next()):
+            yield batch
     finally:
         await asyncio.shield(there(book, stream.close()))
-
-
-async def _open(book: Book, run: str) -> _Stream:
-    be_patient()
-    if await storage.load(book.connection, run) is None:
-        raise RunNotFound(f"there is no run {run!r} in this book")
-    stream = _Stream(book, run)
-    # Before the journal is read: what is said meanwhile is not missed.
-    await stream.listen()
-    return stream
 
 
 class _Stream:
     """Records and the text between them, in one order. Lives on the service loop."""
 
-    def __init__(self, book: Book, run: str) -> None:
+    def __init__(self, book: Book, run: str, until: Until | None, read: Read) -> None:
         self._book = book
         self._run = run
-        self._reader = Reader(book, run, 1)
-        self._reading: asyncio.Task[Record | None] | None = None
+        self._read = read
+        self._reader = _Reader(book.connection, run, 1, until)
+        self._reading: asyncio.Task[list[Record]] | None = None
+        self._untold: deque[Record | None] = deque()
         self._teller = views.events.Teller()
         self._below = _SubAgentEvents(book.connection)
         self._listener = Listener()
         self._reached = 0
-        self._events: deque[StreamEvent] = deque()
         self._said: deque[Preview] = deque()
         self._heard = asyncio.Event()
         self._listening: Subscription | None = None
@@ -161,30 +264,36 @@ class _Stream:
 
     async def listen(self) -> None:
         """Hear the text, and find out how much of the journal is past."""
+        be_patient()
         connection = self._book.connection
+        if await storage.load(connection, self._run) is None:
+            raise RunNotFound(f"there is no run {self._run!r} in this book")
         self._listening = await connection.subscribe(connection.names.tokens(self._run, "*"), self._hear)
         tail = await connection.last(JOURNAL, connection.names.journal(self._run, "*"))
         self._teller.recorded = 0 if tail is None else tail.seq
 
-    async def next(self) -> StreamEvent | None:
-        """The next event; None once there are no more."""
+    async def next(self) -> list[StreamEvent]:
+        """The next events; none once there are no more."""
         be_patient()
-        while not self._events:
-            if (token := self._token()) is not None:
-                return token
-            if self._finished:
-                return None
-            await self._more()
-        return self._events.popleft()
+        told: list[StreamEvent] = []
+        while not self._finished:
+            told += iter(self._token, None)
+            if self._untold:
+                record = self._untold.popleft()
+                told += await self._tell(record)
+                if told and record is not None and references(record):
+                    break  # no batch holds more than one record's large values
+            elif told:
+                break
+            else:
+                await self._more()
+        return told
 
     async def close(self) -> None:
         """Delete the consumer and the subscription."""
         if self._listening is not None:
             await self._listening.close()
-        if self._reading is not None:
-            self._reading.cancel()
-            with contextlib.suppress(asyncio.CancelledError):
-                await self._reading
+        await _stop(self._reading)
         await self._reader.close()
 
     async def _more(self) -> None:
@@ -197,19 +306,21 @@ class _Stream:
             await asyncio.wait([self._reading, heard], return_when=asyncio.FIRST_COMPLETED)
         finally:
             heard.cancel()
-        if not self._reading.done():
-            return
-        record, self._reading = self._reading.result(), None
+        if self._reading.done():
+            batch, self._reading = self._reading.result(), None
+            self._untold.extend(batch or [None])
+
+    async def _tell(self, record: Record | None) -> list[StreamEvent]:
+        """The events up to a record; after the last one (None), all that are left."""
         recorded = self._teller.recorded
-        for event in await self._below.before(record, recorded):
-            self._events.append(replace(event, replayed=(event.seq or 0) <= recorded))
+        below = await self._below.before(record, recorded)
+        told = [replace(event, replayed=(event.seq or 0) <= recorded) for event in below]
         if record is None:
             self._finished = True
-            self._events.append(await self._end())
-        else:
-            self._reached = record.seq
-            self._listener.recorded(record)
-            self._events.extend(self._teller.events(await filled_to_show(self._book.connection, record)))
+            return [*told, await self._end()]
+        self._reached = record.seq
+        self._listener.recorded(record)
+        return [*told, *self._teller.events(await filled_to_show(self._book.connection, record))]
 
     async def _hear(self, message: Message) -> None:
         if (preview := Preview.decode(message.data)) is None:
@@ -241,7 +352,7 @@ class _Stream:
         if versioned is None or status == "purged":
             return finished
         if status == "completed":
-            return replace(finished, value=await output_of_run(self._book.connection, versioned.snapshot, codec.shown))
+            return replace(finished, value=await output_of_run(self._book.connection, versioned.snapshot, self._read))
         return replace(finished, error=info_of(versioned.snapshot).cause)
 
 

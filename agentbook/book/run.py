@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Literal, overload
 
 from agentbook import views
 from agentbook.book.answers import NOT_GIVEN, Approving, Input, answer_of, person, read
-from agentbook.book.event_stream import events
+from agentbook.book.event_stream import events, one_by_one
 from agentbook.book.event_stream import records as following
 from agentbook.book.export import LoadedRun, Readable, Whole, loaded, write
 from agentbook.book.live_facts import Selecting, chat_facts, facts_now
@@ -401,7 +401,7 @@ class Run(Readable, Approving, Selecting):
         """
         if follow:
             self._make_room()
-            return following(self.book, self.id, from_seq or 1)
+            return one_by_one(following(self.book, self.id, from_seq or 1))
         return self.book.service.call(self._records, from_seq or 1)
 
     def stream(self) -> AsyncGenerator[StreamEvent, None]:
@@ -415,7 +415,7 @@ class Run(Readable, Approving, Selecting):
             ...     print(event.text if event.kind == "token" else f"[{event.kind} {event.name}]", end="")
         """
         self._make_room()
-        return events(self.book, self.id)
+        return one_by_one(events(self.book, self.id))
 
     def check(self) -> CheckReport:
         """Audit the journal, and those of its sub-agents; the report is true when every rule holds."""

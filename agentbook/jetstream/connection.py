@@ -352,18 +352,21 @@ class Connection:
             raise JournalUnavailable(f"the server can neither read nor write: look at its disk ({error})") from error
         await self.purge(MEMO, subject)
 
-    def read(self, stream: str, subject: str, *, start: int = 1, upto: int | None = None) -> AsyncIterator[Stored]:
+    def read(
+        self, stream: str, subject: str, *, start: int = 1, upto: int | None = None, size: int | None = None
+    ) -> AsyncGenerator[Stored, None]:
         """Messages of a subject (wildcards allowed) in order, in pages.
 
         Args:
             upto: the sequence of a message of this subject, and the last one yielded;
                 None yields what there is.
+            size: bytes of a page, for a caller who may stop early.
 
         Raises:
             ShortRead: no message with sequence `upto` was reached, even after a few repeats.
             JournalUnavailable: a page did not arrive before the append deadline.
         """
-        return reading.pages(self._requests, self.api, self.names.stream(stream), subject, start, upto)
+        return reading.pages(self._requests, self.api, self.names.stream(stream), subject, start, upto, size)
 
     def pages(self, stream: str, subject: str) -> AsyncIterator[Stored]:
         """What a subject of a stream holds now; the stream by its full name."""

@@ -14,7 +14,7 @@ import json
 import logging
 import os
 import re
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -110,8 +110,8 @@ async def _from_leader(api: Api, stream: str, which: Json) -> Stored | None:
 
 
 async def pages(
-    requests: Requests, api: Api, stream: str, subject: str, start: int, upto: int | None
-) -> AsyncIterator[Stored]:
+    requests: Requests, api: Api, stream: str, subject: str, start: int, upto: int | None, size: int | None = None
+) -> AsyncGenerator[Stored, None]:
     """Messages of a subject in order, by batched direct gets, each ended by its marker.
 
     A replica may answer late, so a read that ends before `upto` is repeated a few times
@@ -124,7 +124,7 @@ async def pages(
     reached = start - 1
     short = 0
     while upto is None or reached < upto:
-        ask = partial(_page, requests, stream, subject, reached + 1)
+        ask = partial(_page, requests, stream, subject, reached + 1, size or _BATCH_BYTES)
         batch, more = await api.decided(ask, f"a read of {stream}")
         for stored in batch:
             if upto is not None and stored.seq > upto:
@@ -144,9 +144,11 @@ async def pages(
         await asyncio.sleep(0.01 * 2**short)
 
 
-async def _page(requests: Requests, stream: str, subject: str, start: int, _: float) -> tuple[list[Stored], bool]:
+async def _page(
+    requests: Requests, stream: str, subject: str, start: int, size: int, _: float
+) -> tuple[list[Stored], bool]:
     """One batch, and whether the server says that more is pending."""
-    body = {"seq": start, "next_by_subj": subject, "batch": _BATCH, "max_bytes": _BATCH_BYTES}
+    body = {"seq": start, "next_by_subj": subject, "batch": _BATCH, "max_bytes": size}
     page, end = await requests.page(f"$JS.API.DIRECT.GET.{stream}", json.dumps(body).encode(), _SILENCE)
     if end.status == "204":
         return [_stored(message) for message in page], int(end.headers.get("Nats-Num-Pending", "0")) > 0

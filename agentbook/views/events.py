@@ -76,6 +76,7 @@ class StreamEvent:
         value: of records as it is stored, in JSON.
         error: what it ended with, if it failed: ``TypeName: message``.
         by: who sent or said it, if that is known.
+        request_id: of ``input_placed``, the id under which it was sent.
         child: the run of a sub-agent that the call begins; it has a stream of its own. Of ``question``, ``answer``,
             ``unanswered`` and ``resolved``: the sub-agent that it comes from, if it does.
         replayed: it was recorded before this stream began.
@@ -93,6 +94,7 @@ class StreamEvent:
     value: object = None
     error: str | None = None
     by: str | None = None
+    request_id: str | None = None
     child: str | None = None
     replayed: bool = False
 
@@ -170,7 +172,14 @@ class Teller:
             case StepError():
                 yield {"kind": "step_ended", "name": record.name, "error": _said(record.error)}
             case InputPlaced():
-                yield _at(record, "input_placed", name=record.mode, value=record.content, by=record.by)
+                yield _at(
+                    record,
+                    "input_placed",
+                    name=record.mode,
+                    value=record.content,
+                    by=record.by,
+                    request_id=record.request_id,
+                )
             case Question():
                 yield {"kind": "question", "name": record.id, "text": record.prompt}
             case Answer():
