@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from agentbook import codec
 from agentbook.book.outcome import goes_on
-from agentbook.errors import UsageError, WrongAnswer
+from agentbook.errors import AlreadyAnswered, UsageError, WrongAnswer
 from agentbook.journal.records import ErrorInfo
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, approval_id
 from agentbook.journal.resolutions import StatedOutcome
@@ -69,10 +69,10 @@ def answer_in_words(run: Run, question: str, value: str, *, by: str | None = Non
     """
     try:
         return run.answer(question, json_or_text(value), by=by, step=step)
-    except WrongAnswer as wrong:
+    except (WrongAnswer, AlreadyAnswered) as wrong:
         try:  # a text that reads like JSON: 12345 may be a postcode
             return run.answer(question, value, by=by, step=step)
-        except WrongAnswer:
+        except (WrongAnswer, AlreadyAnswered):
             raise wrong from None
 
 
