@@ -1,7 +1,191 @@
-"""Journals and runs as server-sent events."""
+"""Journals and runs as server-sent events. A reader's place is the id of its last event, so any gateway resumes it."""
 
 from __future__ import annotations
 
-from fastapi import APIRouter
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from dataclasses import fields
+from typing import Annotated, Any
 
-router = APIRouter()
+from fastapi import APIRouter, Header, Query, Response
+from fastapi.responses import StreamingResponse
+from fastapi.routing import APIRoute
+from fastapi.sse import KEEPALIVE_COMMENT, format_sse_event
+from pydantic_core import to_json
+from starlette.datastructures import QueryParams
+from starlette.routing import Match
+from starlette.types import Scope, Send
+
+from agentbook import codec
+from agentbook.book import Book, event_stream
+from agentbook.errors import AgentbookError
+from agentbook.gateway import operations
+from agentbook.gateway.access import MayRead, TheBook, on_service
+from agentbook.gateway.api import RunId, Step
+from agentbook.gateway.bodies import record_json
+from agentbook.gateway.problems import problem_of
+from agentbook.journal.payloads import filled_to_show, references
+from agentbook.views.events import StreamEvent
+
+router = APIRouter(tags=["journal"])
+
+Chunks = AsyncGenerator[bytes, None]
+
+EVENTS: dict[int | str, dict[str, Any]] = {
+    200: {"description": "Server-sent events.", "content": {"text/event-stream": {"schema": {"type": "string"}}}}
+}
+_RESUMABLE = EVENTS | {204: {"description": "The run has ended, and nothing is left to read."}}
+_JOURNAL = "/runs/{run}/steps/{step}/journal"
+_LAST_ID = "The id of the last event that was received."
+_FIELDS = [field.name for field in fields(StreamEvent)]
+_PING_SECONDS = 15.0
+
+
+class EventStream(StreamingResponse):
+    """Sends chunks of whole events, and closes their source as soon as the reader hangs up.
+
+    FastAPI's own streams cannot choose their status, and pass each single event through three tasks.
+    """
+
+    media_type = "text/event-stream"
+
+    def __init__(self, chunks: Chunks) -> None:
+        self._chunks = _kept_alive(chunks)
+        super().__init__(self._chunks, headers={"Cache-Control": "no-store", "X-Accel-Buffering": "no"})
+
+    async def stream_response(self, send: Send) -> None:
+        async with aclosing(self._chunks):
+            await super().stream_response(send)
+
+
+async def _kept_alive(chunks: Chunks) -> Chunks:
+    """Add a comment whenever a stream is silent for long: proxies cut idle connections."""
+    handed: asyncio.Queue[bytes | None] = asyncio.Queue()
+
+    async def read() -> None:
+        try:
+            async with aclosing(chunks):
+                async for chunk in chunks:
+                    handed.put_nowait(chunk)
+                    await handed.join()
+        finally:
+            handed.put_nowait(None)
+
+    reading = asyncio.create_task(read())
+    try:
+        while True:
+            try:
+                async with asyncio.timeout(_PING_SECONDS):
+                    chunk = await handed.get()
+            except TimeoutError:
+                yield KEEPALIVE_COMMENT
+                continue
+            if chunk is None:
+                break
+            yield chunk
+            handed.task_done()
+        await reading
+    finally:
+        reading.cancel()
+
+
+class _IfFollowing(APIRoute):
+    """Takes only requests with ``follow=1``. The others go on to the page of records, which has the same path."""
+
+    def matches(self, scope: Scope) -> tuple[Match, Scope]:
+        follows = QueryParams(scope.get("query_string", b"")).get("follow", "").lower() in ("1", "true")
+        return super().matches(scope) if follows else (Match.NONE, {})
+
+
+@router.get(f"{_JOURNAL}/events", response_class=Response, responses=_RESUMABLE)
+async def follow_journal(
+    run: RunId,
+    step: Step,
+    book: TheBook,
+    _: MayRead,
+    first: Annotated[int, Query(alias="from", ge=0, description="The first sequence wanted.")] = 1,
+    last: Annotated[str, Header(alias="Last-Event-ID", pattern=r"^[0-9]{0,20}$", description=_LAST_ID)] = "",
+) -> Response:
+    """Follow a step's journal: each record is an event, whose id is its sequence. The same as `journal?follow=1`."""
+    first = int(last) + 1 if last else max(first, 1)
+    ahead = await operations.journal(book, run, step, first, limit=1)
+    if ahead.ended and not ahead.records:
+        return Response(status_code=204)
+    return EventStream(_with_end(_records(book, run, step, first)))
+
+
+router.add_api_route(_JOURNAL, follow_journal, route_class_override=_IfFollowing, include_in_schema=False)
+
+
+async def _records(book: Book, run: str, step: str, first: int) -> Chunks:
+    async with aclosing(event_stream.records(book, run, first)) as batches:
+        async for batch in batches:
+            ready: list[bytes] = []
+            for record in (each for each in batch if each.step == step):
+                if large := references(record):
+                    record = await on_service(book, filled_to_show(book.connection, record))
+                ready.append(_event(record_json(record), str(record.seq)))
+                if large:
+                    yield b"".join(ready)
+                    ready.clear()
+            if ready:
+                yield b"".join(ready)
+
+
+@router.get("/runs/{run}/events", response_class=Response, responses=_RESUMABLE)
+async def follow_run(
+    run: RunId,
+    book: TheBook,
+    _: MayRead,
+    last: Annotated[
+        str, Header(alias="Last-Event-ID", pattern=r"^([0-9]{1,20}(\.[0-9]{1,3})?)?$", description=_LAST_ID)
+    ] = "",
+) -> Response:
+    """Follow what happens in a run, as `run.stream()` tells it. Text on its way has no id, and may have gaps."""
+    seq, _dot, nth = last.partition(".")
+    after = int(seq or 0), int(nth or 0)
+    if (await operations.state(book, run)).ended and last:
+        async with aclosing(_events(book, run, after)) as rest:
+            if await anext(rest, None) is None:
+                return Response(status_code=204)
+    return EventStream(_with_end(_events(book, run, after)))
+
+
+async def _events(book: Book, run: str, after: tuple[int, int]) -> Chunks:
+    """Yield the events after an id. That is a record's sequence; further events before the next record count on."""
+    seq = nth = 0
+    async with aclosing(event_stream.events(book, run, read=codec.plain)) as batches:
+        async for batch in batches:
+            ready: list[bytes] = []
+            for event in batch:
+                if event.kind == "token":
+                    ready.append(_event(_json(event)))
+                    continue
+                seq, nth = (seq, nth + 1) if event.seq is None or event.seq == seq else (event.seq, 0)
+                if (seq, nth) > after:
+                    ready.append(_event(_json(event), f"{seq}.{nth}" if nth else str(seq)))
+            if ready:
+                yield b"".join(ready)
+
+
+def _json(event: StreamEvent) -> dict[str, Any]:
+    told = {name: getattr(event, name) for name in _FIELDS}
+    return told if event.seq is None else told | {"value": codec.plain(told["value"])}
+
+
+async def _with_end(chunks: Chunks) -> Chunks:
+    """Say why a stream ends, so that its reader can tell that from a connection that was cut."""
+    try:
+        async with aclosing(chunks):
+            async for chunk in chunks:
+                yield chunk
+    except AgentbookError as error:
+        yield _event(problem_of(error), name="problem")
+    else:
+        yield _event({}, name="end")
+
+
+def _event(data: object, id_: str | None = None, *, name: str | None = None) -> bytes:
+    # ASCII: some clients take U+2028 and its like for the end of a line.
+    return format_sse_event(data_str=to_json(data, ensure_ascii=True).decode(), id=id_, event=name)
