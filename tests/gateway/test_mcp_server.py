@@ -1,0 +1,81 @@
+"""`/mcp`, with the client of MCP's makers."""
+
+from contextlib import asynccontextmanager
+
+import httpx2
+import pytest
+from gateways import serving
+from mcp import Client
+from mcp.client.streamable_http import streamable_http_client
+from shop_agents import AGENTS, refunded
+
+pytestmark = [pytest.mark.live, pytest.mark.anyio]
+
+
+@pytest.fixture(autouse=True)
+def shop(gateway):
+    gateway.book.register(*AGENTS)
+    refunded.clear()
+
+
+@asynccontextmanager
+async def assistant(gateway, token=None, mode="auto", **options):
+    headers = {"Authorization": f"Bearer {token or gateway.token}"}
+    async with (
+        httpx2.AsyncClient(headers=headers, timeout=55, trust_env=False, verify=False, **options) as http,
+        Client(streamable_http_client(f"{gateway.url}/mcp", http_client=http), mode=mode) as client,
+    ):
+        yield client
+
+
+async def twice(client, tool, **arguments):
+    """Call a tool as an assistant does whose first call has timed out."""
+    for _ in range(2):
+        result = await client.call_tool(tool, arguments)
+        assert not result.is_error, result.content
+    return result.structured_content
+
+
+async def refusal(client, tool, **arguments):
+    result = await client.call_tool(tool, arguments)
+    assert result.is_error
+    return result.content[0].text
+
+
+@pytest.mark.parametrize(("agent", "mode"), [("ours", "legacy"), ("theirs", "auto")])
+async def test_calls_that_are_repeated_at_another_gateway_do_nothing_twice(gateway, agent, mode):
+    async def in_turns(request):
+        ports.reverse()
+        request.url = request.url.copy_with(port=ports[0])
+        request.headers["Host"] = request.url.netloc.decode()
+
+    with serving(gateway.book) as other:
+        ports = [gateway.port, other.port]
+        async with assistant(gateway, mode=mode, event_hooks={"request": [in_turns]}) as client:
+            assert agent in await twice(client, "list_agents")
+            run = await twice(client, "start_run", run_id=agent, agent=agent, input="Refund 42", conversation=True)
+            (asked,) = run["pending"]
+            run = await twice(client, "approve_call", run_id=agent, subject=asked["subject"], approved=True)
+            assert (run["output"], refunded) == ("That is settled.", [42])
+            run = await twice(client, "send_message", run_id=agent, request_id="m1", text="Thanks")
+            assert run["output"] == "Goodbye."
+            assert "Not sent" in await refusal(client, "send_message", run_id=agent, request_id="m1", text="Other")
+            assert (await twice(client, "cancel_run", run_id=agent))["status"] == "cancelled"
+
+
+async def test_a_token_for_one_run_answers_under_its_name_and_sees_no_other(gateway):
+    async with assistant(gateway) as client:
+        assert "run_id" in await refusal(client, "start_run", agent="survey")
+        assert "survey" in await refusal(client, "start_run", run_id="typo", agent="survy")
+        for run in ("hers", "other"):
+            await twice(client, "start_run", run_id=run, agent="survey", input="Ada")
+    async with assistant(gateway, gateway.issue("ada", "talk", run="hers")) as client:
+        assert not {"start_run", "cancel_run"} & {tool.name for tool in (await client.list_tools()).tools}
+        assert [each["run_id"] for each in (await twice(client, "list_runs"))["runs"]] == ["hers"]
+        (asked,) = (await twice(client, "list_pending"))["pending"]
+        answer = {"subject": asked["subject"], "value": "[12345]"}  # a text that reads like JSON
+        assert "only for run hers" in await refusal(client, "get_run", run_id="other")
+        assert "only for run hers" in await refusal(client, "answer_question", run_id="other", **answer)
+        run = await twice(client, "answer_question", run_id="hers", **answer)
+    assert run["output"] == {"name": "Ada", "postcode": "[12345]"}
+    assert [each.by for each in gateway.book.get("hers").inputs()] == ["ada"]
