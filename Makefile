@@ -24,7 +24,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows test portable notebooks notebooks-update docs e2e conformance-newest pictures crash programs bad-days chaos races leaks two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab
+.PHONY: setup lint types arrows test portable notebooks notebooks-update docs e2e conformance-newest openapi pictures crash programs bad-days chaos races leaks two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab
 
 setup: $(INSTALLED)
 
@@ -80,6 +80,13 @@ conformance-newest: setup
 	build/newest/$(notdir $(BIN))/python -m pip install --quiet --disable-pip-version-check --upgrade --editable '.[models]' \
 	  pydantic-ai-slim fastmcp pytest pytest-timeout pytest-xdist hypothesis
 	build/newest/$(notdir $(BIN))/python -m pytest $(ARGS) $(patsubst %,tests/live/test_pydantic_ai_%.py,conformance durable)
+
+# A generated client and a fuzzer, in an environment of their own: schemathesis pins another jsonschema-rs.
+OPENAPI_TOOLS := build/openapi/$(notdir $(BIN))
+openapi: setup
+	$(BIN)/python -m venv build/openapi
+	$(OPENAPI_TOOLS)/python -m pip install --quiet --disable-pip-version-check 'openapi-python-client~=0.29.1' 'schemathesis~=4.32'
+	OPENAPI_TOOLS=$(OPENAPI_TOOLS) $(BIN)/python -m pytest -s --timeout 0 $(ARGS) tests/gateway/openapi_tools.py
 
 # The card in each state, width and theme, as contact sheets in SHOTS; and the README's pictures, in .github.
 SHOTS ?= build/pictures
