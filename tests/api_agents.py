@@ -1,8 +1,9 @@
 """What the API's tests, the generated client and the fuzzer start."""
 
 from collections import defaultdict
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import date
+from uuid import UUID, uuid4
 
 from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, handler, tool, workflow
 
@@ -13,6 +14,11 @@ attempts = defaultdict(list)
 class Order:
     number: int
     due: date
+
+
+@dataclass
+class Ticket(Order):
+    id: UUID = field(default_factory=uuid4)
 
 
 @tool(replay="unsafe", approve=True)
@@ -45,8 +51,8 @@ async def identity(run, given):
 
 
 @workflow()
-async def due(run, order: Order):
-    return order.due.year
+async def due(run, ticket: "Ticket"):
+    return ticket.due.year
 
 
 @workflow()

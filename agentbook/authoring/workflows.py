@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_type_hints
 
+from pydantic import JsonValue, PydanticUserError, TypeAdapter, ValidationError
+
+from agentbook import codec
 from agentbook.authoring.fingerprints import Declared
-from agentbook.errors import ConfigError
+from agentbook.authoring.tools import decoded, faults
+from agentbook.errors import ConfigError, InvalidInput
 from agentbook.ids import check_name
 from agentbook.models.model import function_name, is_async
 from agentbook.runs.limits_and_retries import LONGEST_SECONDS, LoopBounds, RetryPolicy
@@ -122,6 +128,31 @@ class WorkflowFunction(Declared):
     @property
     def made_of(self) -> list[object]:
         return ["workflow", self.name, self.function]
+
+    def input_from_json(self, given: JsonValue) -> object:
+        """Return JSON as the type that the function's input is annotated with; as it is, if pydantic knows none.
+
+        Raises:
+            InvalidInput: it does not fit; or it gives another value each time, so that no start could be repeated.
+        """
+        try:
+            # Only this annotation: that of the run may be imported for type checkers alone.
+            annotation = list(inspect.signature(self.function).parameters.values())[1].annotation
+            names = getattr(inspect.unwrap(self.function), "__globals__", {})
+            hints = get_type_hints(SimpleNamespace(__annotations__={"input": annotation}), names, include_extras=True)
+            adapter = TypeAdapter[object](hints["input"])
+        except (IndexError, NameError, PydanticUserError):
+            return given
+        try:
+            value, again = decoded(adapter, given), decoded(adapter, given)
+        except ValidationError as error:
+            raise InvalidInput(f"the input does not fit workflow {self.name}: {faults(error)}") from None
+        if not codec.same(codec.encode(value, "input"), codec.encode(again, "input")):
+            raise InvalidInput(
+                f"the input of workflow {self.name} has a default that differs each time, such as a new id or the time "
+                "of day: send that field too, so that a repeated start is known as one"
+            )
+        return value
 
 
 def workflow(

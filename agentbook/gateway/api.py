@@ -17,7 +17,7 @@ from agentbook.gateway.problems import Refused, refusals
 from agentbook.runs import control, inputs
 from agentbook.runs.snapshots import Status
 
-router = APIRouter(route_class=bodies.JsonRoute, generate_unique_id_function=lambda route: route.name)
+router = APIRouter(route_class=bodies.JsonRoute)
 
 RunId = Annotated[str, Path(pattern=r"^[A-Za-z0-9_~-]{1,512}$")]
 Step = Annotated[str, Path(description="`agent` of an agent, `main` of a workflow or a handler.")]
@@ -29,6 +29,13 @@ _MOVED_ON = refusals({409: "`moved_on`: the run has another revision. Or its sta
 _FULL = refusals({429: "`inputs_full`: too many inputs are queued."})
 _FIRST_STANDS = _FULL | refusals({409: "`already_answered` otherwise, `answer_too_late`, or the run has `ended`."})
 _TEXT = {"schema": {"type": "string"}}
+
+
+@router.get("/agents", tags=["runs"])
+async def list_agents(book: TheBook, _: MayRun) -> bodies.AgentList:
+    """List what can be started."""
+    found = await run_in_threadpool(book.agents)
+    return bodies.AgentList(agents=[bodies.AgentSummary(name=name, kind=kind) for name, kind in found.items()])
 
 
 @router.post(

@@ -42,8 +42,9 @@ def app(
         raise ConfigError("public_urls and allow_origins are lists: put the address into [ ]")
     own, others = [origin_of(url) for url in public_urls], [origin_of(url) for url in allow_origins]
     served = FastAPI(
-        title="agentbook", version=agentbook.__version__, docs_url=None, redoc_url=None, redirect_slashes=False
-    )
+        title="agentbook", version=agentbook.__version__, docs_url=None, redoc_url=None, redirect_slashes=False,
+        generate_unique_id_function=lambda route: route.name,
+    )  # fmt: skip
     served.state.book = book
     served.state.shared = {}
     served.state.stopping = asyncio.Event()

@@ -15,7 +15,7 @@ from starlette.exceptions import HTTPException
 from agentbook.journal.records import Record
 from agentbook.runs import inputs
 from agentbook.runs.pending import WaitingKind
-from agentbook.runs.snapshots import Status, StepStatus
+from agentbook.runs.snapshots import Status, StepStatus, WhatKind
 
 LONGEST_WAIT = 50.0
 """Seconds; proxies cut a request at 60."""
@@ -89,7 +89,7 @@ class StartRequest(_Sent):
     agent: Name
     """The name of an agent, a workflow or a handler."""
     input: Any = None
-    """Any JSON; for an agent, its first message."""
+    """An agent's first message; for a workflow, JSON of the type that its input is annotated with."""
     conversation: bool = False
     """The agent waits for a follow-up after each answer."""
     saga: bool = False
@@ -168,6 +168,19 @@ class ResolutionRequest(_Sent):
     """Refuse if the call was started less than so many seconds ago."""
     revision: int | None = None
     """Refuse if the run has another one. Send it with `did_not_happen`: the call may halt again under the same key."""
+
+
+class AgentSummary(_Told):
+    """An agent, a workflow or a handler."""
+
+    name: str
+    kind: WhatKind
+
+
+class AgentList(_Told):
+    """What can be started."""
+
+    agents: list[AgentSummary]
 
 
 class Pending(_Told):

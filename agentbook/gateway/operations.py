@@ -14,6 +14,7 @@ from urllib.parse import quote
 from fastapi.concurrency import run_in_threadpool
 
 from agentbook import codec
+from agentbook.authoring import WorkflowFunction
 from agentbook.book import Book, Run, outcome
 from agentbook.book.book import listed
 from agentbook.errors import NotFound, RunNotFound
@@ -36,9 +37,12 @@ _SETTLED_AT = {"question": "answers/{}", "approval": "approvals/{}", "halt": "re
 
 async def start(book: Book, wanted: bodies.StartRequest) -> bool:
     """Start a run as `Book.start` does. Return False if it was there already."""
+    given = wanted.input
+    if isinstance(flow := book.worker.known.registered.get(wanted.agent), WorkflowFunction):
+        given = await run_in_threadpool(flow.input_from_json, given)
     limits = wanted.budget and wanted.budget.model_dump(exclude_none=True)
     run = await book.astart(
-        wanted.agent, wanted.input, run_id=wanted.run_id, conversation=wanted.conversation, saga=wanted.saga,
+        wanted.agent, given, run_id=wanted.run_id, conversation=wanted.conversation, saga=wanted.saga,
         budget=Budget(**limits) if limits else None, labels=wanted.labels, title=wanted.title,
     )  # fmt: skip
     return run.is_new

@@ -13,6 +13,7 @@ from pydantic import BaseModel, Field
 from starlette.exceptions import HTTPException
 
 from agentbook import errors
+from agentbook.jetstream.refusals import ApiError, ShortRead, Undecided
 from agentbook.notices import printable, redacted
 
 MEDIA_TYPE = "application/problem+json"
@@ -75,6 +76,8 @@ def problem_of(error: Exception) -> Problem:
             status = next(_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES)
             code = _CODES.get(type(error)) or re.sub(r"\B(?=[A-Z])", "_", type(error).__name__).lower()
             return Refused(status, code, str(error), _HINTS.get(code, "")).problem
+        case Undecided() | ApiError() | ShortRead():
+            return problem_of(errors.JournalUnavailable(f"the book's server cannot serve now: {error}"))
         case RequestValidationError():
             faults = "; ".join(f"{'.'.join(map(str, each['loc']))}: {each['msg']}" for each in error.errors()[:10])
             return Refused(422, "invalid_request", faults, "See /docs for what this request takes.").problem
@@ -99,7 +102,16 @@ def answer_with_problems(app: FastAPI) -> None:
     async def handle(_: Request, error: Exception) -> JSONResponse:
         return response_to(error)
 
-    for kind in (Refused, errors.AgentbookError, RequestValidationError, HTTPException, Exception):
+    for kind in (
+        Refused,
+        errors.AgentbookError,
+        Undecided,
+        ApiError,
+        ShortRead,
+        RequestValidationError,
+        HTTPException,
+        Exception,
+    ):
         app.add_exception_handler(kind, handle)
     describe = app.openapi
     app.openapi = lambda: _with_problems(describe())
@@ -121,7 +133,7 @@ def _with_problems(document: dict[str, Any]) -> dict[str, Any]:
         for method, operation in methods.items():
             responses, closed, has_body = operation["responses"], "security" in operation, "requestBody" in operation
             for status, applies, meaning in (
-                ("400", has_body, "The body is not JSON."),
+                ("400", True, "The body is not JSON, or the `Host` is not known here."),
                 ("401", closed, "The token is missing, wrong, expired or revoked."),
                 ("403", closed, "The token does not allow this."),
                 ("404", "{" in path, "What the path names does not exist."),

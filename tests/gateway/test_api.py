@@ -6,7 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import api_agents
 import jsonschema_rs
+import pydantic_ai
 import pytest
+from pydantic_ai.models.test import TestModel
 
 import agentbook
 from agentbook.errors import MovedOn
@@ -92,6 +94,25 @@ def test_what_looks_like_a_stored_form_stays_data(http, gateway):
     given = [{"$type": "dataclass", "class": "api_agents:Order", "fields": {}}, {"$blob": {"sha256": "0"}}]
     run = started(http, "tagged", "identity", given)
     assert run["input"] == run["output"] == gateway.book.get("tagged").wait() == given
+
+
+def test_a_workflow_is_given_the_type_that_its_input_is_annotated_with(http):
+    assert {"name": "due", "kind": "workflow"} in http.get("/agents").json()["agents"]
+    for day, fault in (("soon", "due: "), ("2027-01-31", "a default that differs each time")):
+        answer = http.post("/runs", json={"run_id": "typed", "agent": "due", "input": {"number": 7, "due": day}})
+        assert (answer.status_code, fault in answer.text) == (422, True)
+    assert started(http, "typed", "due", {"number": 7, "due": "2027-01-31", "id": "0" * 32})["output"] == 2027
+
+
+def test_an_agent_of_pydantic_ai_is_started_approved_and_asked_again(http, gateway):
+    agent = pydantic_ai.Agent(TestModel(custom_output_text="paid"), name="theirs")
+    agent.tool_plain(requires_approval=True)(api_agents.pay.function)
+    gateway.book.register(agent)
+    http.post(started(http, "pai", "theirs", conversation=True)["pending"][0]["path"], json={"approved": True})
+    assert settled(http, "pai")["output"] == "paid"
+    say(http, "pai", "m", {"text": "and?"}, "follow_up")
+    run = settled(http, "pai")
+    assert (run["output"], run["turns"]) == ("paid", 2)
 
 
 def test_pages_of_runs_are_not_shifted_by_a_new_run(http):
