@@ -128,12 +128,17 @@ async def fetch_value(connection: Connection, run: str, blob: object, *, name: s
 
 
 def references(record: Record) -> dict[str, str]:
-    """The digests of a record's large values, and the fields they belong to."""
+    """The digests of a record's large values, each with a field that it belongs to."""
+    return {digest: name for name, digest in _digests(record).items()}
+
+
+def _digests(record: Record) -> dict[str, str]:
+    """The same by field: two fields may hold one value."""
     found: dict[str, str] = {}
     for name in (*FIELDS, _INTERRUPTED):
         value = reference(record, name)
         if is_blob(value):
-            found[str(cast("dict[str, Json]", value)["$blob"]["sha256"])] = name
+            found[name] = str(cast("dict[str, Json]", value)["$blob"]["sha256"])
     return found
 
 
@@ -156,7 +161,7 @@ async def filled(connection: Connection, record: Record) -> Record:
 
 async def filled_to_show(connection: Connection, record: Record) -> Record:
     """The same for a chat or a stream, which show no state. A value that is gone stays a reference, and is logged."""
-    if set(references(record).values()) <= {"state", "preamble"}:
+    if set(_digests(record)) <= {"state", "preamble"}:
         return record
     try:
         return await filled(connection, record)
@@ -169,11 +174,11 @@ async def filled_to_show(connection: Connection, record: Record) -> Record:
 
 def filled_from(values: Mapping[str, bytes], record: Record) -> Record:
     """The same with values that are here, by digest."""
-    wanted = references(record)
+    wanted = _digests(record)
     if not wanted:
         return record
     fields = cast("Json", from_json(record.encode()))
-    for digest, name in wanted.items():
+    for name, digest in wanted.items():
         if name == _INTERRUPTED:
             cast("Json", fields[name])["partial"] = from_json(values[digest])
         else:

@@ -7,7 +7,7 @@ from live.journal_steps import Step, outcome
 from processes import wait_until
 from pydantic_core import to_json
 
-from agentbook import Agent, ScriptedModel, ToolCall, tool
+from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
 from agentbook.errors import JournalTruncated, PayloadTooLarge
 from agentbook.jetstream.streams import JOURNAL, PAYLOADS, stream_name
 from agentbook.journal.payloads import filled, references
@@ -215,3 +215,15 @@ async def test_a_damaged_value_of_a_turn_that_is_over_stops_nobody_but_check_tel
     await damage(step, "missing")
     assert (await step.open(iteration=1, dispatch=2)).state == ["small"]
     assert not (await audit(step.connection, step.run, "agent"))[0]
+
+
+def test_a_large_value_that_a_record_holds_twice_is_read_in_both_places(book):
+    value = "x" * 300_000
+
+    @handler("twice")
+    async def twice(ctx):
+        await ctx.journal()
+        ctx.checkpoint(value)
+        await ctx.complete(value)
+
+    assert len(book.start(twice).wait(20)) == len(value)
