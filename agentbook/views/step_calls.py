@@ -16,6 +16,7 @@ from agentbook import codec
 from agentbook.ids import step_key
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
+    Claim,
     ErrorInfo,
     FailedRequest,
     InputPlaced,
@@ -73,11 +74,27 @@ class StepCalls:
         self._open: dict[tuple[str, str], _Start] = {}
         self._start_of: dict[int, _Start] = {}
         self._positions: dict[int, int] = {}
+        self._holders: dict[str, Claim] = {}
+        self._continued: dict[str, str] = {}
         self._upto = 0
+
+    def claim(self, stored: str) -> str:
+        """Return the id under which a claim is shown: a remote worker that has changed gateways is one holder."""
+        return self._continued.get(stored, stored)
 
     def shown(self, record: Record) -> Record | None:
         """Return a record as views show it, under its own sequence; None if an `Agent` would have none."""
         is_new, self._upto = record.seq > self._upto, max(record.seq, self._upto)
+        if is_new and isinstance(record, Claim):
+            before = self._holders.get(record.step)
+            if record.in_place and before is not None and before.dispatch == record.dispatch:
+                self._continued[record.claim] = before.claim
+            else:
+                self._holders[record.step] = record
+        if record.claim in self._continued:
+            if isinstance(record, Claim):
+                return None
+            record = record.model_copy(update={"claim": self.claim(record.claim)})
         turn = self._turns.get(at := (record.step, record.iteration, record.attempt))
         turn = self._claims[record.claim] = turn or self._turns.setdefault(at, _Positions())
         if is_new and record.kind == "claim":

@@ -158,7 +158,8 @@ class Growing:
     def build(self, facts: RunFacts) -> Timeline:
         """The timeline of the records so far. Arguments as for `build`."""
         if (live := facts.live) is not None:
-            facts = replace(facts, live=replace(live, position=self._calls.cursor(live.claim, live.position)))
+            claim = self._calls.claim(live.claim)
+            facts = replace(facts, live=replace(live, claim=claim, position=self._calls.cursor(claim, live.position)))
         steps = {name: self._steps.get(name, _Step(name)) for name in facts.steps} | self._steps
         # Of several steps each has positions, claims and fences of its own: they are told one after the other.
         several = len(steps) > 1
