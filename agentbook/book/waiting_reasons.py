@@ -158,6 +158,8 @@ async def _nobody(book: Book, run: RunSnapshot, name: str) -> dict[str, str]:
         return {f"{name} lease": lease}
     if kind in book.worker.types:
         return {}  # this process is busy with others
+    if run.by_name:
+        return {f"{name} nobody": f"needs a remote worker that polls for {kind}: start one, and `agentbook serve`."}
     return {f"{name} nobody": f"needs a free process that knows {kind}: start its script, or `agentbook worker FILE`."}
 
 

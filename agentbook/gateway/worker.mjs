@@ -57,7 +57,7 @@ async function round(task, { model, name: modelName, tools = {} }, ask, say, sig
   async function obey(n, told, run) {
     if (told.do === "use") return told.result;
     const result = await run();
-    await ask("PUT", `calls/${n}/result`, result);
+    if (result) await ask("PUT", `calls/${n}/result`, result);
     return result;
   }
 
@@ -86,9 +86,11 @@ async function round(task, { model, name: modelName, tools = {} }, ask, say, sig
       if (error instanceof Refused) throw error;
       // After a time-out or a lost connection, nobody knows whether it happened.
       const lost = /Timeout|Abort|TIMEOUT|ETIMEDOUT|ECONNRESET|EPIPE|SOCKET/.test([error?.name, error?.code, error?.cause?.code]);
-      return lost && tool.replay !== "safe" ? { interrupted: { cause: String(error) } } : { error: described(error) };
+      if (!lost || tool.replay === "safe") return { error: described(error) };
+      return tool.on_unknown === "halt" ? null : { interrupted: { cause: String(error) } };
     }
   })));
+  if (results.includes(null)) return ask("POST", "pause", { delay: 0 }); // the replay finds it open, and asks a person
   messages.push(...calls.map(({ id, name }, i) => ({ role: "tool", call_id: id, name, ...results[i] })));
   return ask("POST", "continue", { state: { messages } });
 }

@@ -10,6 +10,7 @@ the `Ticket`, here or elsewhere, which claims under the same name.
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, replace
@@ -21,7 +22,7 @@ from pydantic import BaseModel, JsonValue
 from agentbook import codec
 from agentbook.authoring import Handler, Runnable
 from agentbook.durable.opening import JournalRequest, check_delivery
-from agentbook.errors import AgentbookError, Fenced, JournalError, JournalUnavailable, RunEnded, Settled
+from agentbook.errors import AgentbookError, Fenced, FormatVersion, JournalError, JournalUnavailable, RunEnded, Settled
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import TASKS
 from agentbook.journal.fold import Fold
@@ -38,6 +39,8 @@ from agentbook.worker.ownership import KnownCode
 from agentbook.worker.remote_turn import CompleteTask, ContinueTask, FailTask, PauseTask, RemoteTurn, TaskEnd
 from agentbook.worker.turn import Loops, TurnTask, superseded
 from agentbook.worker.worker import Worker, ensure_queue
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -231,39 +234,45 @@ class RemoteTasks:
         queues = {agent: await ensure_queue(self._connection, agent, ack_wait) for agent in agents}
         for agent in queues:
             await storage.note_remote_agent(self._connection, agent)
-        polls = [asyncio.create_task(self._next(name, *queue, seconds)) for queue in queues.items()]
+        taken: list[Ticket] = []
+        polls = [asyncio.create_task(self._next(name, *queue, seconds, taken)) for queue in queues.items()]
         chosen = None
         try:
             for ended in asyncio.as_completed(polls):
                 if chosen := await ended:
                     break
+            return chosen
         finally:
             for poll in polls:
                 poll.cancel()
-                poll.add_done_callback(lambda done: self._give_back(done, chosen))
-        if chosen is not None and chosen.ticket in self._held:
-            self._held[chosen.ticket][0].assigned = True
-        return chosen
+            for ticket in self._held.keys() & taken:
+                execution, _ = self._held[ticket]
+                execution.assigned = chosen is not None and ticket == chosen.ticket
+                if not execution.assigned:
+                    execution.stop()
 
-    def _give_back(self, poll: asyncio.Task[Assignment | None], chosen: Assignment | None) -> None:
-        spare = None if poll.cancelled() or poll.exception() else poll.result()
-        if spare is not None and spare is not chosen and spare.ticket in self._held:
-            self._held[spare.ticket][0].stop()
-
-    async def _next(self, name: str, agent: str, ack_wait: float, seconds: float) -> Assignment | None:
+    async def _next(
+        self, name: str, agent: str, ack_wait: float, seconds: float, taken: list[Ticket]
+    ) -> Assignment | None:
         now = asyncio.get_running_loop().time
         end = now() + seconds
         puller = await self._connection.pull(TASKS, f"w-{agent}")
         try:
             while found := await puller.fetch(1, max(end - now(), _SHORTEST_POLL)):
+                try:
+                    Dispatch.decode(found[0].data)
+                except (ValueError, FormatVersion) as error:
+                    log.warning("task %s is left to a gateway that can read it: %s", found[0].subject, error)
+                    break
                 worker = f"{name} {secrets.token_hex(4)}"
                 ticket = Ticket(agent=agent, worker=worker, delivery=found[0].encode().decode(), ack_wait=ack_wait)
+                taken.append(ticket)
                 if answer := await self._ask(ticket, RemoteExecution.assignment, assigned=False):
                     return answer.result()
                 if now() > end + 1:
                     break  # what comes is for other workers
         finally:
-            await puller.close()
+            await asyncio.shield(puller.close())
         return None
 
     async def do(self, ticket: Ticket, work: Work[T]) -> T:
@@ -312,8 +321,6 @@ class RemoteTasks:
             await asyncio.wait((answer, running), return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
             answer.cancel()
-            if not assigned:
-                execution.stop()
             raise
         return answer if answer.done() else None
 

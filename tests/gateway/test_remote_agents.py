@@ -1,0 +1,134 @@
+"""Agents that are started by name, and the documented JavaScript worker as its users meet it."""
+
+import os
+import re
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+from gateways import serving
+from processes import wait_until
+
+import agentbook
+from agentbook import Agent, ScriptedModel
+from agentbook.errors import RunHalted, UsageError
+from agentbook.settings import Settings
+from agentbook.testing import audit
+
+pytestmark = pytest.mark.live
+
+FOLDER = Path(agentbook.__file__).parent / "gateway"
+OTHERS = """
+let asked = 0;
+const run = async () => { throw new DOMException("the bank is silent", "TimeoutError"); };
+const calling = async ({ messages: [first, , result] }) =>
+  result ? { text: JSON.stringify(result) } : { tool_calls: [{ id: "1", name: first.content }] };
+work({ url: process.env.GATEWAY, token: process.env.TOKEN, agents: {
+  echo: { model: async ({ messages }) => ({ text: messages.flatMap((each) => each.content ?? []).join() }) },
+  flaky: { model: async () => { if (!asked++) throw new Error("no key"); return { text: "mended" }; } },
+  bank: { model: calling, tools: { pay: { run }, wire: { run, on_unknown: "halt" }, find: { run, replay: "safe" } } },
+} });
+"""
+
+
+@pytest.fixture(scope="module")
+def gateway(server):
+    """With an ack wait longer than any test waits: a task that is taken and forgotten does not come again."""
+    namespace = f"t{os.urandom(4).hex()}"
+    settings = Settings(dir=server.dir, durability="process", server_grace=2.0, ack_wait=300, namespace=namespace)
+    with agentbook.open(settings=settings) as book, serving(book) as served:
+        yield served
+    audit(settings)
+
+
+@pytest.fixture(scope="module")
+def remote(gateway, tmp_path_factory):
+    """The book, with a process that runs the README's example, and some more agents."""
+    if shutil.which("node") is None:
+        pytest.skip("no node")
+    example = re.search(r"## The bridge.*?```js\n(.*?)```", (FOLDER / "README.md").read_text("utf-8"), re.DOTALL)[1]
+    folder = tmp_path_factory.mktemp("node")
+    shutil.copy(FOLDER / "worker.mjs", folder)
+    (folder / "billing.mjs").write_text(OTHERS + example, "utf-8")
+    env = os.environ | {"GATEWAY": gateway.url, "TOKEN": gateway.issue("node", "work")}
+    with subprocess.Popen(["node", "billing.mjs"], cwd=folder, env=env) as process:
+        try:
+            wait_until(lambda: {"billing", "bank"} <= set(gateway.book.agents()))
+            yield gateway.book
+        finally:
+            process.kill()
+
+
+def test_the_documented_worker_has_approvals_a_chat_and_costs(remote):
+    run = remote.start("billing", "Refund order 42")
+    run.approve(run.pending(30)[0].subject)
+    assert run.wait(30) == "Refunded order 42."
+    assert "Refunded order 42." in run.chat._repr_mimebundle_()["text/plain"]
+    assert "24" in run.costs()._repr_mimebundle_()["text/plain"].split()
+    assert not remote.start("billing", "Refund order 42", run_id=run.id).is_new
+
+
+def test_a_conversation_with_a_remote_agent_goes_on(remote):
+    run = remote.start("echo", "one", conversation=True)
+    assert run.wait(30) == "one"
+    run.follow_up("two")
+    assert run.wait(30) == "one,two"
+
+
+def test_an_error_in_a_remote_worker_halts_its_run_until_it_is_resumed(remote):
+    run = remote.start("flaky", "hi")
+    with pytest.raises(RunHalted, match="no key"):
+        run.wait(30)
+    run.resume()
+    assert run.wait(30) == "mended"
+
+
+def test_a_time_out_leaves_an_unsafe_call_in_doubt(remote):
+    pay, find, wire = (remote.start("bank", tool) for tool in ("pay", "find", "wire"))
+    assert '"interrupted"' in pay.wait(30)
+    assert '"error"' in find.wait(30)
+    with pytest.raises(RunHalted) as halted:
+        wire.wait(30)
+    wire.resolve(halted.value.halt.subject, value="wired")
+    assert "wired" in wire.wait(30)
+
+
+def test_a_poll_for_several_agents_gives_back_what_it_does_not_take(gateway):
+    def poll(wait):
+        return gateway.http.post(f"/tasks/poll?wait={wait}", json={"agents": ["a", "b", "c"]})
+
+    poll("0s")
+    runs = {gateway.book.start(agent).id for agent in "abcabc"}
+    answers = [poll("10s") for _ in runs]
+    assert {each.json()["run"] for each in answers if each.status_code == 200} == runs
+
+
+def test_a_worker_whose_gateway_has_stopped_is_not_shown_as_dead(gateway):
+    with agentbook.open(settings=gateway.book.settings) as book, serving(book) as first:
+        http = first.client(gateway.token)
+        http.post("/tasks/poll", json={"agents": ["moving"]})
+        run = gateway.book.start("moving")
+        task = "/tasks/" + http.post("/tasks/poll?wait=20s", json={"agents": ["moving"]}).json()["id"]
+        http.put(f"{task}/calls/0/tools", json=[{"name": "pay"}])
+    gateway.http.put(f"{task}/calls/0/result", json={"output": "paid"})
+    gateway.http.post(f"{task}/complete", json={"output": "done"})
+    assert run.wait(30) == "done"
+    assert [record.kind for record in run.journal()].count("claim") == 2
+    assert "taken over" not in str(run.timeline)
+
+
+def test_a_run_of_a_python_object_does_not_go_to_a_remote_worker(remote):
+    ours = Agent("echo", model=ScriptedModel(["from Python"]))
+    assert {remote.start(ours, "hi").wait(30) for _ in range(2)} == {"from Python"}
+    assert {remote.start("echo", "hi").wait(30) for _ in range(2)} == {"hi"}
+    remote.unregister(ours)
+
+
+def test_a_name_starts_what_is_registered(book):
+    book.register(agent := Agent("greeter", model=ScriptedModel(["Hello."])))
+    assert book.agents() == {"greeter": "agent"}
+    assert book.start("greeter", "hi").wait(30) == "Hello."
+    book.unregister(agent)
+    with pytest.raises(UsageError, match="there is no agent 'greeter'"):
+        book.start("greeter", "hi")
