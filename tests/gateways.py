@@ -55,9 +55,9 @@ def environment_of(book):
 
 
 @contextmanager
-def serve_command(book, *arguments, port=0, env=None, cwd=None):
+def serve_command(book, *arguments, port=0, env=None, cwd=None, python=sys.executable):
     """Run `agentbook serve` on the same book. The gateway also has the `process`, and the `link` that it printed."""
-    command = [sys.executable, "-m", "agentbook", "serve", "--port", str(port), *map(str, arguments)]
+    command = [python, "-m", "agentbook", "serve", "--port", str(port), *map(str, arguments)]
     env = environment_of(book) | (env or {})
     with subprocess.Popen(command, env=env, cwd=cwd, stdout=subprocess.PIPE, encoding="utf-8") as process:
         try:

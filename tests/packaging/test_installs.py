@@ -8,13 +8,17 @@ import subprocess
 import sys
 import sysconfig
 import tarfile
+import tomllib
 import venv
+from importlib.metadata import distribution
 from pathlib import Path
 
 import nbformat
 import pytest
 from distributions import ROOT, build
+from gateways import serve_command
 from nbformat.sign import NotebookNotary
+from packaging.requirements import Requirement
 
 from agentbook.live.widget_sources import module
 
@@ -36,15 +40,15 @@ print(json.dumps({
 FRONT_END = sorted(path.name for path in (ROOT / "widgets").iterdir() if path.suffix in (".js", ".css"))
 
 
-def python_of(folder: Path) -> Path:
-    """A virtual environment that sees this one's packages, but not this one's agentbook."""
+def python_of(folder: Path, packages: Path | None = None) -> Path:
+    """A virtual environment that sees this one's packages, or those of a folder, but not this one's agentbook."""
     venv.create(folder, symlinks=True, with_pip=False)
     python = folder / "bin" / "python"
     site = subprocess.check_output(
         [python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))"], text=True
     ).strip()
     # A path file, not PYTHONPATH: what is installed here comes first.
-    Path(site, "around.pth").write_text(sysconfig.get_path("purelib") + "\n")
+    Path(site, "around.pth").write_text(f"{packages or sysconfig.get_path('purelib')}\n")
     return python
 
 
@@ -112,3 +116,37 @@ def test_copied_notebooks_are_trusted_and_a_persons_own_stay_as_they_are(tmp_pat
     notebook.write_text("mine")
     subprocess.run([python, "-c", LOOK], cwd=here, check=True, capture_output=True, env=environment())
     assert notebook.read_text() == "mine"
+
+
+def only_what_is_required(extra: str, folder: Path) -> Path:
+    """A folder with links to those packages of this environment that pip would install for an extra."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]
+    wanted, tops = [("agentbook", extra)], set()
+    for name, its_extra in wanted:
+        if name == "agentbook":
+            required = project["dependencies"] + project["optional-dependencies"][its_extra]
+        else:
+            required = distribution(name).requires or []
+            tops |= {file.parts[0] for file in distribution(name).files}
+        for each in map(Requirement, required):
+            if each.marker is None or each.marker.evaluate({"extra": its_extra}):
+                wanted.extend({(each.name, one) for one in each.extras or [""]} - set(wanted))
+    folder.mkdir()
+    for top in tops - {".."}:
+        (folder / top).symlink_to(Path(sysconfig.get_path("purelib"), top))
+    return folder
+
+
+@pytest.mark.live
+def test_the_extra_serve_alone_serves_the_page_and_a_run(book, tmp_path):
+    python = python_of(tmp_path / "venv", only_what_is_required("serve", tmp_path / "packages"))
+    install(python, build(ROOT, "wheel", tmp_path / "dist"))
+    assert not (tmp_path / "packages" / "IPython").exists()
+    agents = "from agentbook import Agent, ScriptedModel\nclerk = Agent('clerk', model=ScriptedModel(['hello']))"
+    (tmp_path / "agents.py").write_text(agents)
+    with serve_command(book, "agents.py", cwd=tmp_path, env={"PYTHONPATH": ""}, python=python) as served:
+        served.http.post("/runs", json={"run_id": "r", "agent": "clerk", "input": "hi"}).raise_for_status()
+        assert served.http.get("/runs/r?wait=30s").json()["output"] == "hello"
+        of_the_run = [f"runs/r/{each}" for each in ("graph", "graph?format=svg", "costs", "export", "events")]
+        for path in ("", "page/files/chat.js", "docs/swagger-ui.css", "openapi.json", *of_the_run):
+            assert served.http.get(path).status_code == 200, path
