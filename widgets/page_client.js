@@ -13,7 +13,7 @@ export class Problem extends Error {
   }
 }
 
-const unreachable = () => new Problem({ detail: "The server does not answer." });
+const unreachable = () => new Problem({ detail: "The server did not answer." });
 
 // A tab keeps the token that it was opened with, and a new tab gets the newest. A browser may forbid both.
 function stores() {

@@ -5,6 +5,9 @@ import { request } from "./page_client.js";
 
 const random = () => [...crypto.getRandomValues(new Uint8Array(5))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
 
+// Whole words only: half a secret would not be recognised, and so not be redacted.
+const titleOf = (text) => text.trim().match(/^.{1,100}(?!\S)/u)?.[0];
+
 // JSON as it was typed, so that large numbers stay exact; anything else is a text.
 function asJson(text) {
   try {
@@ -63,7 +66,7 @@ export class StartForm {
   // The id stays until the form is changed: a double click, or another try after a lost answer, starts one run.
   async start() {
     const run = (this.run ??= `${this.agent.value.slice(0, 40)}-${random()}`);
-    const ofAgent = this.talks && { conversation: this.conversation.checked, title: this.input.value.match(/\S.{0,99}/u)?.[0] };
+    const ofAgent = this.talks && { conversation: this.conversation.checked, title: titleOf(this.input.value) };
     const fields = { run_id: run, agent: this.agent.value, ...ofAgent };
     const input = (this.talks ? JSON.stringify : asJson)(this.input.value);
     this.wrong.textContent = "";

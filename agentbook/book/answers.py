@@ -106,7 +106,7 @@ def json_or_text(value: str) -> object:
     """What a person typed as a value, wherever one is typed: JSON if it is that, else the text as it is."""
     try:
         return loads(value)
-    except ValueError:
+    except (ValueError, RecursionError):
         return value
 
 

@@ -50,7 +50,7 @@ _RIGHTS: dict[str, Right] = {
 }  # fmt: skip
 
 Follower = TypeVar("Follower", RunViews, LiveRuns)
-ViewName = Literal["card", "graph", "dashboard", "page"]
+ViewName = Literal["card", "graph", "dashboard"]
 
 
 class Watched(BaseModel):
@@ -134,7 +134,7 @@ class Pages:
         with (
             self._runs.use(run) as views,
             closing(_card(to_card, views)) as card,
-            closing(GraphPresenter(to_graph, views.timeline, Selection())) as graph,
+            closing(GraphPresenter(to_graph, views.graph, Selection())) as graph,
         ):
             await read_now(views.timeline, views.chat)
             await card.open()

@@ -60,6 +60,8 @@ async def act(run: Run, asked: Mapping[str, object], by: str | None = None) -> b
 
 
 async def _say(run: Run, request: str, mode: str, text: str, by: str | None) -> None:
+    if mode == "answer":  # it would not be checked against its question
+        raise UsageError("a message's mode is steer or follow_up: a question has its own box")
     connection, redactor = run.book.connection, run.book.redactor
     await asyncio.to_thread(run.book._take_up_finished, run.id)  # pyright: ignore[reportPrivateUsage] - of one package
     stored, created = await inputs.submit(

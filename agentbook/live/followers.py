@@ -593,6 +593,7 @@ class LiveRuns:
         self._asks_read: set[str] = set()
         self._answers_read: set[str] = set()
         self._asks_took = 0.0
+        self._reading_asks = asyncio.Lock()
         self._stored: dict[str, int] = {}  # run, of sub-agents too -> the sequence of its snapshot
         self._counted: dict[str, tuple[int, int, int | None]] = {}  # run -> snapshot, last record, tokens so far
         self._children: dict[str, list[str]] = {}  # root -> the runs of its sub-agents
@@ -608,6 +609,11 @@ class LiveRuns:
         """The runs as they stand; the first call reads them."""
         self._follow()
         await self._ready.wait()
+        self.now(limit, query)  # notes which runs are shown
+        # With what they ask: a page that connects again would else drop a question that is being answered.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_ASKS_SECONDS), self._reading_asks:
+                await self._read_asks()
         return self.now(limit, query)
 
     def now(self, limit: int, query: RunQuery) -> Dashboard:
@@ -660,7 +666,8 @@ class LiveRuns:
                 self._changed.clear()
                 for changed in list(self._listeners.values()):
                     changed()
-                await self._read_asks()
+                async with self._reading_asks:
+                    await self._read_asks()
                 await self._read_answers()
                 await self._count()
                 await self._changed.wait()

@@ -10,6 +10,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Protocol
 
@@ -39,6 +40,76 @@ _MOST = 1000
 Send = Callable[[Message], None]
 
 
+class LiveGraph:
+    """The graph of a run as it goes on, for all that show it. A thread draws it: the service loop has better to do."""
+
+    def __init__(self, live: LiveTimeline) -> None:
+        self._live = live
+        self._listeners: dict[int, Send] = {}
+        self._sent: Message = {}
+        self._drawing = asyncio.Lock()
+        self._dirty = asyncio.Event()
+        self._redrawing: asyncio.Task[None] | None = None
+        self._ended: dict[str, RunGraph] = {}
+
+    async def listen(self, key: int, send: Send) -> Message:
+        """Return the graph as it stands, and send each newer one."""
+        await self._live.ready()
+        self._live.listen(id(self), lambda _: self._changed())
+        await self._draw()
+        self._listeners[key] = send
+        self._changed()
+        return self._sent
+
+    def forget(self, key: int) -> None:
+        """Tell a listener no more."""
+        self._listeners.pop(key, None)
+
+    def _changed(self) -> None:
+        self._dirty.set()
+        if self._redrawing is None or self._redrawing.done():
+            self._redrawing = asyncio.create_task(self._redraw(), name=f"graph {self._live.live.run}")
+            self._redrawing.add_done_callback(report)
+
+    async def _redraw(self) -> None:
+        while self._listeners and (self._dirty.is_set() or self._grows_unseen()):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_CHILDREN_SECONDS):
+                    await self._dirty.wait()
+            self._dirty.clear()
+            began = time.monotonic()
+            await self._draw()
+            await asyncio.sleep(max(_CALM_SECONDS, 2 * (time.monotonic() - began)))  # a long run takes long to draw
+
+    def _grows_unseen(self) -> bool:
+        """What a sub-agent does changes nothing in its parent's timeline: it must be looked for."""
+        timeline = self._live.timeline
+        return timeline.head.status not in TERMINAL and any(True for _ in children_of(timeline))
+
+    async def _draw(self) -> None:
+        async with self._drawing:
+            timeline = self._live.timeline
+            drawn = await asyncio.to_thread(lambda: with_children(draw(timeline), timeline, self._graph_of))
+        if (message := graph.graph(drawn, timeline)) != self._sent:
+            self._sent = message
+            for send in list(self._listeners.values()):
+                send(message)
+
+    def _graph_of(self, child: str) -> RunGraph | None:
+        if child in self._ended:
+            return self._ended[child]
+        try:
+            run = self._live.live.book.get(child)
+            ended = run.status in TERMINAL
+            drawn = run.graph()
+        except AgentbookError as error:
+            log.debug("sub-agent %s: not drawn: %s", child, error)
+            return None
+        if ended:
+            self._ended[child] = drawn
+        return drawn
+
+
 class RunViews:
     """The views of one run, each of which costs nothing until it is shown."""
 
@@ -46,6 +117,7 @@ class RunViews:
         self.live = LiveRun(book, run)
         self.timeline = LiveTimeline(self.live)
         self.chat = LiveChat(self.live)
+        self.graph = LiveGraph(self.timeline)
 
     def close(self) -> None:
         """Follow the run no more."""
@@ -148,78 +220,25 @@ class CardPresenter(Presenter):
 
 
 class GraphPresenter(Presenter):
-    """Answers `graph.js`. Drawing is done in a thread: the service loop has better to do."""
+    """Answers `graph.js`."""
 
-    def __init__(self, send: Send, live: LiveTimeline, selection: Selection) -> None:
+    def __init__(self, send: Send, live: LiveGraph, selection: Selection) -> None:
         self._send = send
         self._live = live
         self._selection = selection
-        self._sent: Message = {}
-        self._dirty = asyncio.Event()
-        self._redrawing: asyncio.Task[None] | None = None
-        self._ended: dict[str, RunGraph] = {}
 
     async def answer(self, asked: Mapping[str, object]) -> None:
-        request = str(asked.get("id"))
-        seq = asked.get("seq")
         if asked.get("type") == "snapshot":
-            await self._live.ready()
-            self._live.listen(id(self), lambda _: self._dirty.set())
+            self._send({**await self._live.listen(id(self), self._send), "id": str(asked.get("id"))})
             self._selection.listen(id(self), lambda seq: self._send(graph.select(seq)))
-            self._sent = await self._drawn()
-            self._send({**self._sent, "id": request})
             if self._selection.seq is not None:
                 self._send(graph.select(self._selection.seq))
-            if self._redrawing is None or self._redrawing.done():
-                self._redrawing = asyncio.create_task(self._redraw(), name=f"graph {self._live.live.run}")
-                self._redrawing.add_done_callback(report)
-        elif asked.get("type") == "select" and isinstance(seq, int):
+        elif asked.get("type") == "select" and isinstance(seq := asked.get("seq"), int):
             self._selection.choose(seq, id(self))
 
     def close(self) -> None:
         self._live.forget(id(self))
         self._selection.forget(id(self))
-        if self._redrawing is not None:
-            self._redrawing.cancel()
-
-    async def _redraw(self) -> None:
-        """Draw again what has changed, until the run has ended; a sub-agent's changes are looked for."""
-        while True:
-            timeline = self._live.timeline
-            grows = any(True for _ in children_of(timeline))
-            try:
-                async with asyncio.timeout(_CHILDREN_SECONDS if grows else None):
-                    await self._dirty.wait()
-            except TimeoutError:
-                pass
-            self._dirty.clear()
-            began = time.monotonic()
-            drawn = await self._drawn()
-            if drawn != self._sent:
-                self._sent = drawn
-                self._send(drawn)
-            if self._live.timeline.head.status in TERMINAL and not self._dirty.is_set():
-                return
-            await asyncio.sleep(max(_CALM_SECONDS, 2 * (time.monotonic() - began)))  # a long run takes long to draw
-
-    async def _drawn(self) -> Message:
-        timeline = self._live.timeline
-        drawn = await asyncio.to_thread(lambda: with_children(draw(timeline), timeline, self._graph_of))
-        return graph.graph(drawn, timeline)
-
-    def _graph_of(self, child: str) -> RunGraph | None:
-        if child in self._ended:
-            return self._ended[child]
-        try:
-            run = self._live.live.book.get(child)
-            ended = run.status in TERMINAL
-            drawn = run.graph()
-        except AgentbookError as error:
-            log.debug("sub-agent %s: not drawn: %s", child, error)
-            return None
-        if ended:
-            self._ended[child] = drawn
-        return drawn
 
 
 class DashboardPresenter(Presenter):

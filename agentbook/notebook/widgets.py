@@ -306,9 +306,9 @@ def _report(done: Future[None]) -> None:
 class GraphWidget(LiveWidget):
     """The live graph of a run."""
 
-    def __init__(self, handle: Run, live: LiveTimeline) -> None:
+    def __init__(self, handle: Run) -> None:
         super().__init__(handle, "graph", graph_boxes.RULES)
-        self._presenter = GraphPresenter(self.send, live, selection_of(handle.book, handle.id))
+        self._presenter = GraphPresenter(self.send, _views_of(handle).graph, selection_of(handle.book, handle.id))
 
     def __repr__(self) -> str:
         return f"<graph of {self._handle.id}>"
@@ -322,7 +322,7 @@ class GraphWidget(LiveWidget):
 
 def show_graph(run: Run, drawn: RunGraph) -> None:
     """Display the live graph of a run here, and for a saved notebook the graph as it was drawn."""
-    GraphWidget(run, live_timeline(run)).display(drawn.shown_as("auto")._repr_mimebundle_())
+    GraphWidget(run).display(drawn.shown_as("auto")._repr_mimebundle_())
 
 
 class DashboardWidget(LiveWidget):

@@ -1,7 +1,5 @@
 """The gateway's page, as people meet it in a browser."""
 
-import re
-
 import pytest
 from fastapi import FastAPI
 from gateways import serve_command, serving
@@ -219,7 +217,7 @@ def test_a_hidden_page_closes_its_stream_and_catches_up(served, visit):
     asked = []
     page.on("request", lambda request: asked.append(request.url))
     served.book.start(order, "tea")
-    page.route(re.compile("/stream"), lambda route: route.fulfill(status=503, body="a proxy's page"), times=1)
+    page.route("**/stream?*", lambda route: route.fulfill(status=503, body="a proxy's page"), times=1)
     page.evaluate(hide, False)
     shows(page, "Which size of tea?")
     assert sum("/stream" in url for url in asked) == 2

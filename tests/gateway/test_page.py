@@ -13,6 +13,7 @@ from pydantic_ai.models.test import TestModel
 
 from agentbook import workflow
 from agentbook.gateway import page
+from agentbook.runs import inputs
 
 
 @workflow()
@@ -95,3 +96,27 @@ def test_pages_share_one_follower_that_ends_with_the_last(gateway, monkeypatch):
 @pytest.mark.parametrize("name", ["package.json", "..%2Fpyproject.toml", "tests%2Fpage.js", "%00.js"])
 def test_only_the_pages_files_are_served(gateway, name):
     assert gateway.client().get(f"/page/files/{name}").status_code == 404
+
+
+def test_a_dashboard_opens_with_its_questions_so_that_a_page_that_reconnects_keeps_them(gateway):
+    run = gateway.book.start(asking, None)
+    wait_until(lambda: run.status == "waiting", 30)
+    with watching(gateway.http, text=run.id) as told:
+        (line,) = next(told)["dashboard"]["lines"]
+    assert [ask["title"] for ask in line["asks"]] == ["Which?"]
+
+
+def test_a_message_cannot_pass_for_an_answer(gateway):
+    run = gateway.book.start(asking, None)
+    wait_until(run.pending, 30)
+    (question,) = run.pending()
+    said = send(gateway.http, run.id, "say", mode="answer", text="x", request=inputs.ANSWER + question.subject)
+    assert said.is_client_error
+    assert run.pending()
+
+
+@pytest.mark.parametrize("depth", [400, 5000])
+def test_what_is_typed_may_be_nested_without_end(gateway, depth):
+    run = gateway.book.start(asking, None)
+    sent = send(gateway.http, run.id, "resolve", subject="none", outcome="happened", text="[" * depth + "]" * depth)
+    assert sent.is_client_error
