@@ -19,6 +19,7 @@ from agentbook.gateway.bodies import JsonRoute, Wait, record_json, seconds
 from agentbook.gateway.problems import Refused, refusals
 from agentbook.jetstream.refusals import ApiError, Undecided
 from agentbook.jetstream.streams import JOURNAL, RUNS, TASKS, exists
+from agentbook.journal.records import InputPlaced
 from agentbook.runs import tokens
 from agentbook.runs.tokens import Grant
 from agentbook.worker.remote import RemoteExecution, RemoteTasks, TaskOver, Ticket, Work
@@ -59,6 +60,22 @@ class PollRequest(RemoteBody):
     agents: list[bodies.Name] = Field(min_length=1, max_length=32)
 
 
+class JoinedInput(BaseModel):
+    """An input that joins the conversation."""
+
+    request_id: str
+    mode: str
+    content: JsonValue
+    by: str | None
+
+
+def _joined(placed: list[InputPlaced]) -> list[JoinedInput]:
+    return [
+        JoinedInput(request_id=each.request_id, mode=each.mode, content=codec.plain(each.content), by=each.by)
+        for each in placed
+    ]
+
+
 class RemoteTask(BaseModel):
     """One round of a run, for one worker."""
 
@@ -70,6 +87,7 @@ class RemoteTask(BaseModel):
     attempt: int
     input: JsonValue
     state: JsonValue = Field(description="What the last round left; null in the first.")
+    inputs: list[JoinedInput] = Field(description="After a retry, what had joined this round before: it joins first.")
     woken: Literal["timer", "input"] | None
     conversation: bool = Field(description="Whether the run waits for an input after a final answer.")
     heartbeat: float = Field(description="Seconds between two heartbeats.")
@@ -93,15 +111,6 @@ class InputsRequest(RemoteBody):
 
     mode: Mode
     n: Position
-
-
-class JoinedInput(BaseModel):
-    """An input that joins the conversation."""
-
-    request_id: str
-    mode: str
-    content: JsonValue
-    by: str | None
 
 
 class Heartbeat(RemoteBody):
@@ -227,7 +236,7 @@ async def poll_task(
         id=await bridge.signed(urlsafe_b64encode(ticket.model_dump_json().encode()).decode().rstrip("="), caller),
         agent=ticket.agent, run=task.run, step=task.step, iteration=task.iteration, attempt=task.attempt,
         input=given.input, state=given.state, woken=task.woken, conversation=given.conversation,
-        heartbeat=ticket.ack_wait / 3,
+        inputs=_joined(given.inputs), heartbeat=ticket.ack_wait / 3,
     )  # fmt: skip
 
 
@@ -256,12 +265,18 @@ async def emit_partial_output(held: TheTask, n: Number, i: Number, body: Partial
 
 
 @router.post("/{task}/inputs")
-async def place_inputs(held: TheTask, body: InputsRequest) -> list[JoinedInput]:
+async def place_inputs(held: TheTask, body: InputsRequest, request: Request) -> list[JoinedInput]:
     """Take the inputs that join before call n."""
-    return [
-        JoinedInput(request_id=each.request_id, mode=each.mode, content=codec.plain(each.content), by=each.by)
-        for each in await held.claiming(lambda turn: turn.inputs(body.mode, body.n))
-    ]
+    hung_up = asyncio.ensure_future(request.receive())
+
+    async def place(turn: RemoteTurn) -> list[InputPlaced]:
+        # A worker that has given this request up may have had its answer elsewhere, and would never read more.
+        return [] if hung_up.done() else await turn.inputs(body.mode, body.n)
+
+    try:
+        return _joined(await held.claiming(place))
+    finally:
+        hung_up.cancel()
 
 
 @router.post("/{task}/heartbeat", status_code=204)

@@ -50,9 +50,9 @@ export async function work({ url, token, agents }) {
 // One reply of the model, which is call 0, and its tools. After a crash this runs again from its top.
 async function round(task, { model, name: modelName, tools = {} }, ask, say, signal) {
   const messages = task.state?.messages ?? [{ role: "user", content: task.input }];
+  const hear = (inputs) => messages.push(...inputs.map(({ content, mode }) => ({ role: "user", content, source: mode })));
   async function join(n, ...modes) {
-    for (const mode of modes)
-      for (const { content } of await ask("POST", "inputs", { mode, n })) messages.push({ role: "user", content, source: mode });
+    for (const mode of modes) hear(await ask("POST", "inputs", { mode, n }));
   }
   async function obey(n, told, run) {
     if (told.do === "use") return told.result;
@@ -61,6 +61,7 @@ async function round(task, { model, name: modelName, tools = {} }, ask, say, sig
     return result;
   }
 
+  hear(task.inputs);
   await join(0, "steer", ...(messages.at(-1).role === "assistant" ? ["follow_up"] : []));
   const { output: reply } = await obey(0, await ask("PUT", "calls/0/model", { request: messages, model: modelName }),
     async () => ({ output: await model({ messages, tools, signal }, say), model: modelName }));

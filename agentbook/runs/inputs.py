@@ -459,14 +459,8 @@ class Placement:
 
     def left(self) -> list[InputPlaced]:
         """Return what earlier attempts placed and this turn has not been given: its commit would name it unread."""
-        attempt = self._writer.place.attempt
-        before = [
-            record
-            for number, past in sorted(self._writer.fold.attempts.items())
-            if number < attempt
-            for record in past.placed
-            if record.request_id not in self.given and record.before is None
-        ]
+        earlier = placed_earlier(self._writer.fold, self._writer.place.attempt)
+        before = [record for record in earlier if record.request_id not in self.given]
         self.given += [record.request_id for record in before]
         return before
 
@@ -531,12 +525,18 @@ class Placement:
         return [record for attempt in self._writer.fold.attempts.values() for record in attempt.placed]
 
 
+def placed_earlier(fold: Fold, attempt: int) -> list[InputPlaced]:
+    """Return the inputs that the attempts before this one have placed, but for those of named steps."""
+    earlier = (past for number, past in sorted(fold.attempts.items()) if number < attempt)
+    return [record for past in earlier for record in past.placed if record.before is None]
+
+
 def recorded(fold: Fold, attempt: int, mode: str, position: int) -> list[InputPlaced]:
     """Return the recorded inputs of a mode that join here: of this attempt at this position, of earlier ones all.
 
     A new attempt begins the turn again, so what an earlier one had placed joins at the first call of the mode.
     """
-    before = [record for number in sorted(fold.attempts) if number < attempt for record in fold.attempts[number].placed]
+    before = placed_earlier(fold, attempt)
     mine = fold.attempts[attempt].placed if attempt in fold.attempts else []
     here = [record for record in mine if record.position == position]
     return [record for record in (*before, *here) if record.mode == mode and record.before is None]

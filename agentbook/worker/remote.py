@@ -28,9 +28,10 @@ from agentbook.jetstream.streams import TASKS
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import filled
 from agentbook.journal.reader import FoldCache, read_fold, read_journal
-from agentbook.journal.records import Claim, Commit, Pause
+from agentbook.journal.records import Claim, Commit, InputPlaced, Pause
 from agentbook.runs import storage
 from agentbook.runs.events import Dispatch
+from agentbook.runs.inputs import placed_earlier
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.storage import Versioned
 from agentbook.worker.context import TaskContext
@@ -74,6 +75,7 @@ class Assignment:
     input: JsonValue
     state: JsonValue
     conversation: bool
+    inputs: list[InputPlaced]
 
 
 class TaskOver(Exception):
@@ -144,8 +146,9 @@ class RemoteExecution(Execution):
     async def assignment(self) -> Assignment:
         """Return what the worker is told of its task."""
         run = await storage.with_input(self._loops.service, self.context.task.snapshot)
-        state = codec.plain((await self.fold()).state)
-        return Assignment(self._ticket, self.dispatch, codec.plain(run.input), state, run.conversation)
+        task, fold = self.dispatch, await self.fold()
+        inputs = [each for each in placed_earlier(fold, task.attempt) if each.iteration == task.iteration]
+        return Assignment(self._ticket, task, codec.plain(run.input), codec.plain(fold.state), run.conversation, inputs)
 
     async def _serve(self, context: TaskContext) -> None:
         """The handler. What ends the turn is raised, as by any handler; other errors are the request's."""

@@ -20,6 +20,7 @@ from agentbook.durable.call_types import Blocked, PreparedCall, ToolCall
 from agentbook.durable.journal import Journal
 from agentbook.durable.tool_calls import ms_since
 from agentbook.errors import ConfigError, InputsQueued, MovedOn, Parked, ToolError, UsageError
+from agentbook.failpoints import failpoint
 from agentbook.ids import outside_key
 from agentbook.journal import replay_rules
 from agentbook.journal.fold import PastCall
@@ -213,8 +214,8 @@ class RemoteTurn:
         self._come_to(position, 0)
         if (mode, position) not in self._placed:
             placed = await self._placement.place(mode, position)
-            # Those of earlier attempts come with the first question, which the process before this one has answered.
-            self._placed[mode, position] = [each for each in placed if not self._moved or each.position >= position]
+            # Those of earlier attempts came with the task: no process knows what another one has given out.
+            self._placed[mode, position] = [each for each in placed if each.attempt == self._context.attempt]
         return self._placed[mode, position]
 
     async def model(self, position: int, name: str, request: JsonValue) -> Instruction:
@@ -308,7 +309,9 @@ class RemoteTurn:
             fields["error"] = error_info(result.error.raised)
         else:
             fields["output"] = codec.encode(result.output, "output")
+        failpoint("inside_tool", self._context.iteration, call.intent.name)
         await append_result(self._writer, ToolResult.model_validate(fields), call.intent.name)
+        failpoint("after_result", self._context.iteration, call.intent.name)
 
     def _running(self, call: PastCall) -> int:
         """Return the intent of a call that this worker may be running."""
@@ -341,7 +344,9 @@ class RemoteTurn:
             await self._writer.append(FailedRequest.model_validate({**fields, "error": error, "retriable": False}))
             raise await self._journal.block([Parked(self._context.run, str(cut))]) from None
         record = ModelResponse.model_validate({**fields, "request": digest})
+        failpoint("inside_model", self._context.iteration, name)
         await self._writer.append(record, what=f"the response of {name}")
+        failpoint("after_model", self._context.iteration, name)
 
     def _ms(self, position: int) -> float:
         return ms_since(self._begun[position]) if position in self._begun else 0.0

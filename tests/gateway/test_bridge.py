@@ -1,0 +1,536 @@
+"""The bridge, request by request, as a worker in any language meets it. Real workers die in crash/test_bridge.py."""
+
+import itertools
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import replace
+
+import httpx2
+import pytest
+from gateways import serving
+from processes import wait_until
+
+import agentbook
+from agentbook.errors import BudgetExceeded, RunFailed, RunHalted
+from agentbook.jetstream.streams import JOURNAL
+from agentbook.settings import Settings
+from agentbook.testing import audit
+
+pytestmark = pytest.mark.live
+
+ASK = {"request": {"messages": [{"role": "user", "content": "refund order 42"}]}}
+REPLY = {"output": {"text": "at once", "usage": {"input_tokens": 7, "output_tokens": 3}}}
+FIND = {"name": "find", "input": {"order": 42}, "replay": "safe"}
+PAY = {"name": "pay", "input": {"order": 42}, "replay": "unsafe"}
+ERROR = {"type": "Error", "message": "the bank says no"}
+REQUESTS = [
+    ("PUT", "calls/0/model", ASK),
+    ("PUT", "calls/0/tools", [PAY]),
+    ("PUT", "calls/0/partial/0", {"output": "late"}),
+    ("PUT", "calls/0/result", {"output": "late"}),
+    ("POST", "inputs", {"mode": "steer", "n": 0}),
+    ("POST", "heartbeat", {}),
+    ("GET", "journal", None),
+    ("PUT", "journal/1", {"kind": "tool.intent", "position": 0, **PAY}),
+    ("POST", "complete", {"output": "late"}),
+    ("POST", "continue", {"state": "late"}),
+    ("POST", "fail", {"error": {"type": "Error", "message": "late"}}),
+    ("POST", "pause", {"delay": 77}),
+]
+"""All that a worker can ask under its claim."""
+
+numbers = itertools.count()
+
+
+@contextmanager
+def served(settings):
+    with agentbook.open(settings=settings) as book, serving(book) as gateway:
+        yield gateway
+
+
+@pytest.fixture(scope="module")
+def gateway(server):
+    """With the usual ack wait: no task is lost because the machine is slow."""
+    settings = Settings(dir=server.dir, durability="process", server_grace=2.0, namespace=f"t{os.urandom(4).hex()}")
+    with served(settings) as first:
+        yield first
+    audit(settings)
+
+
+@pytest.fixture(scope="module")
+def second(gateway):
+    """Another gateway of the same book, which knows nothing of the first one's tasks."""
+    with served(gateway.book.settings) as other:
+        yield other
+
+
+class Worker:
+    """A client for an agent of its own, whose name its first poll makes known.
+
+    It takes the first answer to each request of a task for lost and asks again, at its gateways in turn.
+    """
+
+    def __init__(self, *gateways):
+        self.book, self.agent = gateways[0].book, f"agent{next(numbers)}"
+        token = gateways[0].issue(self.agent, "work", agents=[self.agent])
+        self.clients = [each.client(token) for each in gateways]
+        assert self.poll("0s").status_code == 204
+
+    def poll(self, wait, **more):
+        return self.clients[0].post(f"/tasks/poll?wait={wait}", json={"agents": [self.agent]}, **more)
+
+    def start(self, **more):
+        self.run = self.book.start(self.agent, "refund order 42", **more)
+        return self.take()
+
+    def take(self):
+        answer = self.poll("20s")
+        assert answer.status_code == 200, answer.text
+        return Task(self.clients, answer.json())
+
+    def take_over(self):
+        self.run.resume(force=True)
+        return self.take()
+
+    def kinds(self):
+        return [record.kind for record in self.run.journal() if record.kind != "claim"]
+
+
+class Task(dict):
+    """What a poll gave. A request gives its answer's body, 204, or the status and code of its refusal."""
+
+    def __init__(self, clients, told):
+        super().__init__(told)
+        self.clients = clients
+
+    def once(self, method, path, body=None, at=0):
+        answer = self.clients[at].request(method, f"/tasks/{self['id']}/{path}", json=body)
+        if answer.is_success:
+            return answer.json() if answer.status_code == 200 else answer.status_code
+        assert answer.headers["content-type"] == "application/problem+json"
+        return answer.status_code, answer.json()["code"]
+
+    def twice(self, method, path, body):
+        lost = self.once(method, path, body)
+        assert self.once(method, path, body, at=-1) == lost
+        return lost
+
+    def put(self, path, body):
+        return self.twice("PUT", path, body)
+
+    def post(self, path, **body):
+        return self.twice("POST", path, body)
+
+    def assert_all_refused(self, *refusal):
+        answers = {path: self.twice(method, path, body) for method, path, body in REQUESTS}
+        assert answers == dict.fromkeys(answers, refusal)
+
+
+@pytest.fixture
+def alone(gateway):
+    return Worker(gateway)
+
+
+@pytest.fixture(params=["one gateway", "two gateways"])
+def worker(request, gateway, second):
+    return Worker(gateway) if request.param == "one gateway" else Worker(gateway, second)
+
+
+def test_an_agent_can_be_started_from_its_first_poll_on(gateway, alone):
+    unknown = gateway.http.post("/runs", json={"run_id": "named", "agent": "nobody", "input": 1})
+    assert unknown.status_code == 404
+    assert alone.agent in unknown.text
+    assert gateway.http.post("/runs", json={"run_id": "named", "agent": alone.agent, "input": [1]}).status_code == 201
+    told = {"run": "named", "step": "agent", "iteration": 0, "attempt": 1, "input": [1], "state": None, "woken": None}
+    task = alone.take()
+    assert {name: task[name] for name in told} == told
+    assert alone.poll("0s").status_code == 204
+
+
+def test_a_poll_whose_caller_has_hung_up_keeps_no_task(alone):
+    with pytest.raises(httpx2.TimeoutException):
+        alone.poll("30s", timeout=0.2)
+    assert alone.start()["run"] == alone.run.id
+
+
+@pytest.mark.parametrize("first", [REQUESTS[0], REQUESTS[4], REQUESTS[6]], ids=lambda request: request[1])
+def test_the_first_call_input_or_journal_request_claims(alone, first):
+    task = alone.start()
+    assert task.post("heartbeat") == 204
+    assert task.once("GET", "checkpoint")["source"] == "none"
+    assert alone.run.journal() == []
+    task.twice(*first)
+    assert [record.kind for record in alone.run.journal()] == ["claim"]
+
+
+def test_each_request_of_a_turn_is_recorded_once_and_the_next_turn_has_its_state(worker):
+    task = worker.start()
+    assert task.put("calls/0/model", ASK) == {"do": "run"}
+    assert task.put("calls/0/result", REPLY) == 204
+    told = task.put("calls/1/tools", [FIND, PAY, PAY])
+    assert [each["do"] for each in told] == ["run"] * 3
+    assert len({each["key"] for each in told}) == 3
+    assert task.put("calls/2/partial/0", {"output": "sent"}) == 204
+    for n in (3, 1, 2):
+        assert task.put(f"calls/{n}/result", {"output": n}) == 204
+    assert task.post("continue", state={"paid": True}) == 204
+    assert worker.kinds() == ["model", *["tool.intent"] * 3, "tool.partial", *["tool.result"] * 3, "commit"]
+    assert [(r.position, r.output) for r in worker.run.journal() if r.kind == "tool.result"] == [(3, 3), (1, 1), (2, 2)]
+
+    task = worker.take()
+    assert (task["iteration"], task["state"]) == (1, {"paid": True})
+    commit = worker.run.journal()[-1]
+    assert task.once("GET", "checkpoint") == {"state": {"paid": True}, "source": "journal", "seq": commit.seq}
+    assert task.post("complete", output="done") == 204
+    assert worker.run.wait(20) == "done"
+    assert task.post("complete", output="done") == 204
+
+
+def test_requests_that_meet_their_own_repeats_are_recorded_once(worker):
+    task = worker.start()
+
+    def answered(request, at):
+        while (answer := task.once(*request, at=at)) == (503, "unavailable"):
+            pass
+        return answer
+
+    with ThreadPoolExecutor(4) as pool:
+        for request in (*REQUESTS[1:4], ("POST", "complete", {"output": "done"})):
+            first, *others = pool.map(answered, [request] * 4, [0, -1, 0, -1])
+            assert others == [first] * 3
+    assert worker.run.wait(20) == "done"
+    assert worker.kinds() == ["tool.intent", "tool.partial", "tool.result", "commit"]
+
+
+def test_a_request_that_arrives_after_later_ones_changes_nothing(worker):
+    task = worker.start()
+    requests = [
+        ("POST", "inputs", {"mode": "steer", "n": 0}),
+        ("PUT", "calls/0/model", ASK),
+        ("PUT", "calls/0/result", REPLY),
+        ("PUT", "calls/1/tools", [PAY]),
+        ("PUT", "calls/1/partial/0", {"output": "sent"}),
+        ("PUT", "calls/1/result", {"output": "paid"}),
+    ]
+    for request in requests:
+        task.once(*request)
+    task.once("PUT", "calls/2/tools", [PAY])
+    worker.run.steer("too late for call 0")
+    before = worker.kinds()
+    for request in requests:
+        task.once(*request, at=-1)
+    assert worker.kinds() == before
+    assert task.put("calls/2/result", {"output": "paid too"}) == 204
+    assert [r.output for r in worker.run.journal() if r.kind == "tool.result"] == ["paid", "paid too"]
+
+
+def test_changing_gateways_is_no_restart(gateway, second):
+    worker = Worker(gateway, second)
+    task = worker.start()
+    for _ in range(gateway.book.settings.restart_limit):
+        assert task.put("calls/0/model", ASK) == {"do": "run"}
+        assert task.post("heartbeat") == 204
+    assert task.put("calls/0/result", REPLY) == 204
+    assert worker.kinds() == ["model"]
+
+
+def test_who_takes_over_uses_what_has_ended_and_runs_again_only_what_is_safe(worker):
+    first = worker.start()
+    first.put("calls/0/model", ASK)
+    first.put("calls/0/result", REPLY)
+    calls = [PAY, FIND, FIND, PAY]
+    told = first.put("calls/1/tools", calls)
+    first.put("calls/1/result", {"output": None})
+    assert first.put("calls/1/result", {"output": "the first stands"}) == 204
+    first.put("calls/2/result", {"error": ERROR})
+    first.put("calls/3/partial/0", {"output": "page 1"})
+    first.put("calls/4/partial/0", {"output": "sent to the bank"})
+
+    task = worker.take_over()
+    model = task.put("calls/0/model", ASK)
+    assert (model["do"], model["result"]["output"]["text"]) == ("use", "at once")
+    ended, failed, safe, unsafe = task.put("calls/1/tools", calls)
+    assert ended == {"do": "use", "why": "replayed", "result": {"output": None}}
+    assert failed["result"]["error"]["message"] == ERROR["message"]
+    assert safe == {"do": "run", "key": told[2]["key"], "partial": ["page 1"]}
+    assert (unsafe["do"], unsafe["why"]) == ("use", "interrupted")
+    assert unsafe["result"]["interrupted"]["partial"] == ["sent to the bank"]
+    assert task.put("calls/3/partial/1", {"output": "page 2"}) == 204
+    assert task.put("calls/3/result", {"output": "found"}) == 204
+    assert task.post("complete", output="done") == 204
+
+
+def test_an_open_call_of_another_client_is_not_ones_own_at_the_next_gateway(gateway, second):
+    worker = Worker(gateway, second)
+    worker.start().put("calls/0/tools", [PAY])
+    task = worker.take_over()
+    task.once("GET", "journal")
+    assert [each["do"] for each in task.once("PUT", "calls/0/tools", [PAY], at=1)] == ["use"]
+
+
+def test_a_replay_that_asks_for_another_call_waits_for_a_person(worker):
+    first = worker.start()
+    first.put("calls/0/tools", [PAY])
+    first.put("calls/0/result", {"output": "paid"})
+    assert worker.take_over().put("calls/0/tools", [PAY | {"input": {"order": 43}}]) == (409, "waiting")
+    with pytest.raises(RunHalted, match="43"):
+        worker.run.wait(20)
+
+
+def test_another_call_under_the_number_of_an_open_one_is_not_run(worker):
+    task = worker.start()
+    task.put("calls/0/tools", [FIND])
+    assert task.once("PUT", "calls/0/tools", [PAY], at=-1)[0] == 409
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("calls/5/tools", [PAY]),
+        ("calls/1/model", ASK),
+        ("calls/1/result", {"output": "unasked"}),
+        ("calls/0/partial/1", {"output": "a gap"}),
+    ],
+)
+def test_a_request_out_of_order_is_refused(worker, path, body):
+    task = worker.start()
+    task.put("calls/0/tools", [FIND])
+    assert task.put(path, body) == (409, "out_of_order")
+    assert worker.kinds() == ["tool.intent"]
+
+
+def test_a_turn_does_not_complete_over_an_open_call(worker):
+    task = worker.start()
+    task.put("calls/0/tools", [PAY])
+    assert task.post("complete", output="early") == (409, "out_of_order")
+
+
+@pytest.mark.parametrize("approved", [True, False])
+def test_a_call_that_needs_approval_waits_for_it(worker, approved):
+    calls = [PAY | {"approve": True}]
+    assert worker.start().put("calls/0/tools", calls) == (409, "waiting")
+    (question,) = worker.run.pending(20)
+    worker.run.answer(f"approve:{question.subject}", approved)
+    (told,) = worker.take().put("calls/0/tools", calls)
+    assert (told["do"], told.get("why")) == (("run", None) if approved else ("use", "denied"))
+    assert worker.take_over().put("calls/0/tools", calls)[0]["why"] == ("interrupted" if approved else "denied")
+
+
+@pytest.mark.parametrize("happened", [True, False])
+def test_a_call_in_doubt_that_halts_goes_on_as_a_person_says(worker, happened):
+    calls = [PAY | {"on_unknown": "halt"}]
+    (first,) = worker.start().put("calls/0/tools", calls)
+    assert worker.take_over().put("calls/0/tools", calls) == (409, "waiting")
+    with pytest.raises(RunHalted) as halted:
+        worker.run.wait(20)
+    worker.run.resolve(halted.value.halt.subject, **({"value": "paid"} if happened else {"did_not_happen": True}))
+    (told,) = worker.take().put("calls/0/tools", calls)
+    assert told == ({"do": "use", "why": "resolved", "result": {"output": "paid"}} if happened else first)
+    if not happened:
+        assert worker.take_over().put("calls/0/tools", calls) == (409, "waiting")
+
+
+def test_a_budget_counts_what_the_worker_reports(worker):
+    task = worker.start(budget=agentbook.Budget(max_model_calls=1))
+    task.put("calls/0/model", ASK)
+    assert task.put("calls/0/result", REPLY) == 204
+    assert task.put("calls/1/model", ASK) == (409, "waiting")
+    with pytest.raises(BudgetExceeded):
+        worker.run.wait(20)
+
+
+def test_a_model_that_failed_is_asked_again_under_its_number(worker):
+    task = worker.start()
+    for result in ({"error": ERROR}, REPLY):
+        assert task.put("calls/0/model", ASK) == {"do": "run"}
+        assert task.put("calls/0/result", result) == 204
+    assert worker.kinds().count("model") == 1
+
+
+def test_inputs_join_once_and_at_the_same_place_for_who_takes_over(worker):
+    first = worker.start()
+    worker.run.steer("hurry")
+    worker.run.follow_up("and then?")
+    placed = first.post("inputs", mode="steer", n=0)
+    assert [each["content"] for each in placed] == ["hurry"]
+    first.put("calls/0/model", ASK)
+    first.put("calls/0/result", REPLY)
+    worker.run.steer("later")
+    task = worker.take_over()
+    assert task.post("inputs", mode="steer", n=0) == placed
+    task.put("calls/0/model", ASK)
+    for mode, content in (("steer", "later"), ("follow_up", "and then?")):
+        assert [each["content"] for each in task.post("inputs", mode=mode, n=1)] == [content]
+    assert worker.kinds().count("input.placed") == 3
+
+
+@pytest.mark.parametrize("queued", [True, False])
+def test_a_turn_that_waits_for_an_input_is_followed_by_one_that_reads_it(worker, queued):
+    task = worker.start(conversation=True)
+    if queued:
+        worker.run.follow_up("more")
+    assert task.post("continue", state=1, until_input=True, answer="so far") == 204
+    if not queued:
+        assert worker.run.wait(20) == "so far"
+        assert worker.poll("0s").status_code == 204
+        worker.run.follow_up("more")
+    assert [each["content"] for each in worker.take().post("inputs", mode="follow_up", n=0)] == ["more"]
+
+
+def test_a_paused_turn_comes_again_with_what_it_has_done(worker):
+    task = worker.start()
+    task.put("calls/0/tools", [PAY])
+    task.put("calls/0/result", {"output": "paid"})
+    assert task.post("pause", delay=0.05) == 204
+    woken = worker.take()
+    assert (woken["iteration"], bool(woken["woken"])) == (0, True)
+    assert woken.put("calls/0/tools", [PAY])[0]["result"] == {"output": "paid"}
+
+
+@pytest.mark.parametrize("ended", [True, False])
+def test_a_retry_of_a_halted_turn_does_not_pay_again(worker, ended):
+    task = worker.start()
+    task.put("calls/0/tools", [PAY])
+    if ended:
+        task.put("calls/0/result", {"output": "paid"})
+    assert task.post("pause", error=ERROR) == 204
+    with pytest.raises(RunHalted, match="the bank says no"):
+        worker.run.wait(20)
+    worker.run.retry()
+    again = worker.take()
+    assert again["attempt"] == 2
+    assert again.put("calls/0/tools", [PAY])[0]["do"] == "use"
+
+
+def test_a_retry_is_given_the_inputs_of_the_attempt_before(worker):
+    task = worker.start()
+    task.put("calls/0/model", ASK)
+    task.put("calls/0/result", REPLY)
+    worker.run.steer("hurry")
+    placed = task.post("inputs", mode="steer", n=1)
+    task.post("pause", error=ERROR)
+    with pytest.raises(RunHalted):
+        worker.run.wait(20)
+    worker.run.retry()
+    again = worker.take()
+    assert again["inputs"] == placed != []
+    assert again.post("inputs", mode="steer", n=0) == []
+    again.put("calls/0/model", ASK)
+    again.put("calls/0/result", REPLY)
+    assert again.post("inputs", mode="steer", n=1) == []
+
+
+def test_a_task_that_fails_ends_its_run(worker):
+    assert worker.start().post("fail", error=ERROR) == 204
+    with pytest.raises(RunFailed, match="the bank says no"):
+        worker.run.wait(20)
+
+
+def test_a_raw_record_is_stored_once_and_only_after_the_tail(worker):
+    task = worker.start()
+    tail = task.once("GET", "journal")["tail"]
+    intent = task.put(f"journal/{tail}", {"kind": "tool.intent", "position": 0, **PAY})
+    result = {"kind": "tool.result", "intent": intent["seq"], "output": "paid"}
+    assert task.put(f"journal/{tail}", result) == (409, "moved_on")
+    stored = task.put(f"journal/{intent['seq']}", result)
+    assert task.once("GET", f"journal?from={stored['seq']}")["records"][0] == stored
+    for wrong in (result, result | {"intent": tail}, {"kind": "commit", "action": "complete"}):
+        assert task.put(f"journal/{stored['seq']}", wrong)[0] in (409, 422)
+    assert worker.kinds() == ["tool.intent", "tool.result"]
+    assert worker.take_over().put("calls/0/tools", [PAY])[0]["result"] == {"output": "paid"}
+
+
+@pytest.mark.parametrize(
+    "value",
+    ["." * 300_000, {"$type": "os:system", "value": "id"}, {"$blob": {"name": "x"}}, "\x00<b>é😀"],
+    ids=["large", "tagged", "reference", "odd"],
+)
+def test_a_value_comes_back_as_it_was_sent(worker, value):
+    calls = [PAY | {"input": {"note": value}}]
+    task = worker.start()
+    task.put("calls/0/tools", calls)
+    task.put("calls/0/result", {"output": value})
+    task = worker.take_over()
+    assert task.put("calls/0/tools", calls)[0]["result"] == {"output": value}
+    assert task.post("continue", state=value) == 204
+    task = worker.take()
+    assert task["state"] == value
+    assert task.post("complete", output=value) == 204
+    assert worker.run.wait(20) == value
+
+
+def test_the_text_of_a_heartbeat_reaches_who_watches(gateway, alone):
+    task = alone.start()
+    task.put("calls/0/model", ASK)
+
+    def watch():
+        with gateway.http.stream("GET", f"/runs/{alone.run.id}/events") as events:
+            return any("thinking" in line for line in events.iter_lines())
+
+    with ThreadPoolExecutor(1) as pool:
+        seen = pool.submit(watch)
+        try:
+            wait_until(lambda: task.post("heartbeat", text="thinking ") == 204 and seen.done())
+        finally:
+            alone.run.cancel()
+    assert seen.result()
+
+
+def test_a_task_stays_by_heartbeats_and_without_them_goes_to_a_client_that_fences_the_first(settings):
+    with served(replace(settings, ack_wait=1.5)) as gateway:
+        worker = Worker(gateway)
+        first = worker.start()
+        first.put("calls/0/tools", [PAY])
+        end = time.monotonic() + 2
+        while time.monotonic() < end:
+            assert first.post("heartbeat") == 204
+            assert worker.poll("0.1s").status_code == 204
+        assert worker.take().put("calls/0/tools", [PAY])[0]["why"] == "interrupted"
+        before = worker.run.journal()
+        first.assert_all_refused(409, "fenced")
+        assert worker.run.journal() == before
+
+
+def test_a_task_of_a_cancelled_run_is_refused(worker):
+    task = worker.start()
+    task.once("GET", "journal")
+    worker.run.cancel()
+    task.assert_all_refused(409, "cancelled")
+
+
+def test_a_task_that_has_committed_is_gone(worker):
+    task = worker.start()
+    task.post("complete", output="done")
+    assert worker.run.wait(20) == "done"
+    task.assert_all_refused(410, "committed")
+
+
+def test_a_task_that_a_later_one_has_replaced_is_stale(worker):
+    task = worker.start()
+    worker.take_over().put("calls/0/tools", [FIND])
+    task.assert_all_refused(410, "stale")
+
+
+def test_a_task_of_a_purged_run_is_stale(worker):
+    task = worker.start()
+    worker.run.cancel()
+    worker.book.purge(worker.run.id)
+    assert task.put("calls/0/tools", [PAY]) == (410, "stale")
+
+
+def test_a_task_is_for_the_token_that_polled_it(gateway, alone):
+    task, other = alone.start(), Worker(gateway)
+    assert other.clients[0].post("/tasks/poll", json={"agents": [alone.agent]}).status_code == 403
+    Task(other.clients, task).assert_all_refused(404, "no_task")
+    Task(alone.clients, {"id": task["id"].swapcase()}).assert_all_refused(404, "no_task")
+    Task([gateway.client(gateway.issue("ada", "run"))], task).assert_all_refused(403, "forbidden")
+    assert alone.run.journal() == []
+
+
+def test_without_the_journals_stream_a_worker_is_told_to_ask_again(settings):
+    with served(replace(settings, ack_wait=30, append_deadline=0.5)) as gateway:
+        task, connection = Worker(gateway).start(), gateway.book.connection
+        gateway.book.service.call(connection.api.once, f"STREAM.DELETE.{connection.names.stream(JOURNAL)}")
+        assert task.once("PUT", "calls/0/tools", [PAY]) == (503, "not_provisioned")
