@@ -24,7 +24,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows test portable notebooks notebooks-update docs e2e conformance-newest openapi pictures crash programs bad-days chaos races leaks two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab
+.PHONY: setup lint types arrows test portable notebooks notebooks-update docs e2e conformance-newest openapi pictures crash bridge-matrix programs bad-days chaos races leaks two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab
 
 setup: $(INSTALLED)
 
@@ -95,6 +95,10 @@ pictures: setup
 
 crash: setup
 	$(PYTEST) $(ARGS) tests/crash
+
+# The JavaScript worker and its gateway at every failpoint, of which the suite has a few. It needs node.
+bridge-matrix: setup
+	AGENTBOOK_WHOLE_MATRIX=1 AGENTBOOK_REQUIRE=node $(BIN)/python -m pytest --timeout 300 $(ARGS) tests/crash/test_bridge.py
 
 # More made-up programs than in the suite, each killed at every record: COUNT of each kind.
 COUNT ?= 250

@@ -20,6 +20,10 @@ from agentbook.runs import storage
 from agentbook.runs.events import StepEvent, decode
 from agentbook.runs.snapshots import RunSnapshot
 
+TURNS = {0: "first", 1: "unsafe", 2: "after"}
+CUT = ("after_intent", "inside_tool", "after_spill")
+"""Failpoints between a call's intent and its result: nobody can know whether it happened."""
+
 _TAIL = {
     "before_claim": None,
     "after_claim": "claim",
@@ -138,6 +142,30 @@ def finished(standing: Standing) -> list[tuple[str, str]]:
 
 def committed(standing: Standing, iteration: int) -> bool:
     return any(isinstance(record, Commit) for record in standing.of_turn(iteration))
+
+
+def answer_of(failpoint: str, turn: int) -> str:
+    """A run that was cut inside the unsafe call says so; every other one ends as without a crash."""
+    return billing.UNSURE if turn == 1 and failpoint in CUT else billing.ANSWER
+
+
+def assert_counts(ledger, failpoint: str, turn: int, *, woken: bool) -> None:
+    """Every start there was, by name: no call twice but a safe one that was cut, and a request without its answer."""
+    expected = {"clerk": 5 if failpoint == "inside_model" else 4, "search": 1, "refund": 1, "notify": 1}
+    tool = billing.TOOLS[turn]
+    if failpoint in ("inside_tool", "after_spill") and turn != 1:
+        expected[tool] = 2
+    if failpoint == "after_intent":
+        # A woken holder may start the call whose intent it had stored, and no other.
+        expected[tool] = (0 if turn == 1 else 1) + (1 if woken else 0)
+    assert {name: ledger.count(name) for name in expected} == expected
+
+
+def assert_nothing_repeated(ledger, done) -> None:
+    """What had ended started once, and the unsafe call no second time."""
+    starts = ledger.starts()
+    assert {call: starts[call] for call in done} == dict.fromkeys(done, 1)
+    assert ledger.count("refund") <= 1
 
 
 class Gate:

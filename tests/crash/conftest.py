@@ -10,6 +10,8 @@ from agents import fleet
 from agentbook import crashlab
 from agentbook.crashlab import Fault
 
+pytest.register_assert_rewrite("crash.cells")
+
 
 @pytest.fixture
 def fleet_ledger(tmp_path, monkeypatch):

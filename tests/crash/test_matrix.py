@@ -15,7 +15,18 @@ import signal
 
 import pytest
 from agents import billing
-from crash.cells import Gates, RunLedger, committed, finished, look, prove_inside
+from crash.cells import (
+    TURNS,
+    Gates,
+    RunLedger,
+    answer_of,
+    assert_counts,
+    assert_nothing_repeated,
+    committed,
+    finished,
+    look,
+    prove_inside,
+)
 from crash.side_by_side import Place, beginning, cell
 
 from agentbook import crashlab
@@ -23,10 +34,6 @@ from agentbook.crashlab import Fault
 from agentbook.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS, set_hook
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
-
-TURNS = {0: "first", 1: "unsafe", 2: "after"}
-CUT = ("after_intent", "inside_tool", "after_spill")
-"""Failpoints between a call's intent and its result: nobody can know whether it happened."""
 
 CELLS = [
     pytest.param(failpoint, turn, id=f"{failpoint}-{name}")
@@ -69,30 +76,6 @@ class Order:
 
     def look(self):
         return look(self.place.settings, self.id)
-
-
-def answer_of(failpoint: str, turn: int) -> str:
-    """A run that was cut inside the unsafe call says so; every other one ends as without a crash."""
-    return billing.UNSURE if turn == 1 and failpoint in CUT else billing.ANSWER
-
-
-def assert_counts(ledger, failpoint: str, turn: int, *, woken: bool) -> None:
-    """Every start there was, by name: no call twice but a safe one that was cut, and a request without its answer."""
-    expected = {"clerk": 5 if failpoint == "inside_model" else 4, "search": 1, "refund": 1, "notify": 1}
-    tool = billing.TOOLS[turn]
-    if failpoint in ("inside_tool", "after_spill") and turn != 1:
-        expected[tool] = 2
-    if failpoint == "after_intent":
-        # A woken holder may start the call whose intent it had stored, and no other.
-        expected[tool] = (0 if turn == 1 else 1) + (1 if woken else 0)
-    assert {name: ledger.count(name) for name in expected} == expected
-
-
-def assert_nothing_repeated(ledger, done) -> None:
-    """What had ended started once, and the unsafe call no second time."""
-    starts = ledger.starts()
-    assert {call: starts[call] for call in done} == dict.fromkeys(done, 1)
-    assert ledger.count("refund") <= 1
 
 
 @cell
