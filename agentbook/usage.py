@@ -80,11 +80,11 @@ def read_usage(usage: Mapping[str, JsonValue] | None) -> Usage:
 
 
 def amounts(usage: Mapping[str, JsonValue] | None) -> dict[str, float]:
-    """Return the numbers among what a model reported."""
+    """Return the numbers among what a model reported, without those too large to be summed as floats."""
     return {
         name: amount
         for name, amount in (usage or {}).items()
-        if isinstance(amount, int | float) and not isinstance(amount, bool)
+        if isinstance(amount, int | float) and not isinstance(amount, bool) and abs(amount) < 1e100
     }
 
 

@@ -32,8 +32,10 @@ router = APIRouter(tags=["journal"])
 
 Chunks = AsyncGenerator[bytes, None]
 
+# Generators of clients take this for the schema of the whole text, validators for that of each event.
+_STREAM = {"type": ["string", "object"]}
 EVENTS: dict[int | str, dict[str, Any]] = {
-    200: {"description": "Server-sent events.", "content": {"text/event-stream": {"schema": {"type": "string"}}}}
+    200: {"description": "Server-sent events.", "content": {"text/event-stream": {"schema": _STREAM}}}
 }
 _RESUMABLE = EVENTS | {204: {"description": "The run has ended, and nothing is left to read."}}
 _JOURNAL = "/runs/{run}/steps/{step}/journal"

@@ -220,7 +220,8 @@ async def _parked(connection: Connection, run: RunSnapshot, name: str, step: Ste
 async def _open_question(connection: Connection, run: RunSnapshot, name: str, id_: str) -> Question | None:
     """Return a question that a step waits for; None if it is answered, even if the step has not read the answer."""
     facts = await facts_asking(connection, run, name, id_)
-    given = await inputs.get(connection, run.run, name, f"{inputs.ANSWER}{id_}")
+    root, _, below = run.run.partition("~")  # the answers to a sub-agent are given to its root
+    given = await inputs.get(connection, root, below.partition("~")[0] or name, f"{inputs.ANSWER}{id_}")
     if (
         id_ in facts.answers
         or id_ in facts.closed

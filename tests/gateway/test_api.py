@@ -244,6 +244,25 @@ def test_the_views_of_a_run_are_those_of_python(http, gateway, tmp_path):
     assert gateway.client().get("/healthz").json() == {"ok": True}
 
 
+def test_a_figure_that_no_float_holds_counts_as_not_reported(http, gateway):
+    reply = agentbook.ModelReply(text="hi", usage={"cost": 10**400})
+    gateway.book.register(agentbook.Agent("dear", model=agentbook.ScriptedModel([reply])))
+    assert started(http, "dear", "dear")["output"] == "hi"
+    assert http.get("/runs/dear/costs").json()["total"]["cost"] is None
+
+
+def test_a_sub_agent_does_not_list_what_its_root_was_answered(http, gateway):
+    @agentbook.workflow()
+    async def above(run, given):
+        return await run.agent("below", api_agents.payer, given)
+
+    gateway.book.register(above)
+    child = started(http, "above", "above")["pending"][0]["subject"].partition(".")[0]
+    gateway.book.unregister(above)
+    assert http.post(settled(http, child)["pending"][0]["path"], json={"approved": False}).status_code == 200
+    assert http.get(f"/runs/{child}").json()["pending"] == []
+
+
 def test_a_token_for_one_run_lists_and_starts_no_other(http, gateway):
     started(http, "mine", "payer")
     theirs = started(http, "theirs", "payer")["pending"]
