@@ -14,7 +14,7 @@ from typing import Literal, cast
 
 from ag_ui import core as ui
 from ag_ui.encoder import EventEncoder
-from fastapi import APIRouter, Response
+from fastapi import APIRouter, Request, Response
 from fastapi.concurrency import run_in_threadpool
 from fastapi.exceptions import RequestValidationError
 from pydantic import JsonValue, ValidationError
@@ -27,7 +27,8 @@ from agentbook.errors import AgentbookError, AlreadyAnswered, AnswerTooLate, Con
 from agentbook.gateway import bodies, operations
 from agentbook.gateway.access import MayRead, TheBook, require
 from agentbook.gateway.bodies import Pending, RunState
-from agentbook.gateway.problems import Refused, problem_of
+from agentbook.gateway.guard import LAST_EVENT
+from agentbook.gateway.problems import Problem, Refused, problem_of
 from agentbook.gateway.streams import Chunks, EventStream
 from agentbook.ids import check_run_id, text_token
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, approval_id
@@ -47,7 +48,9 @@ _OURS = "agentbook:"
 
 
 @router.post("/agui/{agent}", include_in_schema=False)
-async def run_agent(agent: bodies.Name, asked: ui.RunAgentInput, book: TheBook, caller: MayRead) -> Response:
+async def run_agent(
+    agent: bodies.Name, asked: ui.RunAgentInput, request: Request, book: TheBook, caller: MayRead
+) -> Response:
     """Pass on a thread's new messages and answers. Stream what its client lacks, until the run needs a person."""
     run = _run_of(asked.thread_id)
     require(caller, "read", run)
@@ -61,6 +64,7 @@ async def run_agent(agent: bodies.Name, asked: ui.RunAgentInput, book: TheBook, 
             await _answer(book, caller, run, entry)
     except ValidationError as error:
         raise RequestValidationError(error.errors()) from None
+    request.scope[LAST_EVENT] = _error  # clients take a stream that just ends for a finished answer
     return EventStream(_encoded(_events(book, asked, state)))
 
 
@@ -142,8 +146,12 @@ async def _encoded(batches: AsyncGenerator[list[ui.BaseEvent], None]) -> Chunks:
             async for batch in batches:
                 yield "".join(map(encode, batch)).encode()
     except AgentbookError as error:
-        problem = problem_of(error)
-        yield encode(ui.RunErrorEvent(message=problem.detail, code=problem.code)).encode()
+        yield _error(problem_of(error))
+
+
+def _error(problem: Problem) -> bytes:
+    event = ui.RunErrorEvent(message=f"{problem.detail} {problem.hint}".strip(), code=problem.code)
+    return EventEncoder().encode(event).encode()
 
 
 async def _events(book: Book, asked: ui.RunAgentInput, state: RunState) -> AsyncGenerator[list[ui.BaseEvent], None]:

@@ -22,6 +22,9 @@ from agentbook.gateway.access import CALLER, no_token, on_service
 from agentbook.gateway.problems import Refused, response_to
 from agentbook.runs import tokens
 
+LAST_EVENT = "agentbook.last_event"
+"""Where in its scope a route may put a function from a `Problem` to the event with which its stream is cut."""
+
 _GRACE_SECONDS = 0.5
 """For so long a request is left alone, whatever happens: most are done by then, and so cost no watch."""
 
@@ -193,7 +196,8 @@ class _Answer:
         if not self._begun:
             await response_to(why)(scope, receive, self.send)
         elif self._streams:
-            await self.send({"type": "http.response.body"})
+            last = scope[LAST_EVENT](why.problem) if LAST_EVENT in scope else b""
+            await self.send({"type": "http.response.body", "body": last})
 
 
 def _invalid_token() -> Refused:

@@ -19,6 +19,7 @@ from agentbook.gateway import bodies, operations
 from agentbook.gateway.access import MayRead, one_per_app, require
 from agentbook.gateway.bodies import LONGEST_WAIT, Name, Remark, RunState
 from agentbook.gateway.problems import Refused, problem_of
+from agentbook.journal.replay_rules import APPROVAL_PREFIX
 from agentbook.runs.snapshots import Status, WhatKind
 from agentbook.runs.tokens import Grant, Right
 
@@ -100,6 +101,8 @@ class _Tools:
         self, run_id: str, subject: str, value: Any, step: Name | None = None, wait: Seconds = _WAIT
     ) -> RunState:
         """Give your user's answer to a pending question. `value` must fit its `schema`. The first answer stands."""
+        if subject.startswith(APPROVAL_PREFIX):  # a user may have allowed this tool for good, and not that one
+            raise Refused(422, "invalid_request", "This is an approval.", "Call approve_call.")
         # Assistants send 5 as "5", and the MCP package makes a list of "[5]": the question decides what is meant.
         typed = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
         run = await operations.handle(self.book, run_id)

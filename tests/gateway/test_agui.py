@@ -11,6 +11,7 @@ from gateways import serve_command
 from shop_agents import AGENTS, refunded
 
 from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, tool
+from agentbook.runs import tokens
 
 pytestmark = pytest.mark.live
 
@@ -124,6 +125,17 @@ def test_a_halt_and_a_cancellation_are_not_taken_for_success(gateway, chat):
     assert chat("banker", "halts", say="Pay").events[-1].get("code") == "halted"
     gateway.book.get("halts").cancel()
     assert chat("banker", "halts").events[-1]["outcome"] == {"type": "cancelled"}
+
+
+def test_a_stream_that_the_gateway_cuts_is_not_taken_for_success(gateway, chat):
+    def revoke(event):
+        if event["type"] == "RUN_STARTED":
+            gateway.book.service.call(tokens.revoke, gateway.book.connection, "leaver")
+
+    gateway.book.register(Agent("slow", model=ScriptedModel(["At last."], delay=600)))
+    seen = chat("slow", "cut", token=gateway.issue("leaver", "run"), say="Hello", watch=revoke)
+    assert seen.events[-1].get("code") == "invalid_token"
+    gateway.book.get("cut").cancel()
 
 
 def test_after_a_killed_gateway_nothing_is_done_or_shown_twice(gateway, chat, tmp_path):

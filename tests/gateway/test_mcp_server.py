@@ -55,6 +55,8 @@ async def test_calls_that_are_repeated_at_another_gateway_do_nothing_twice(gatew
             assert agent in await twice(client, "list_agents")
             run = await twice(client, "start_run", run_id=agent, agent=agent, input="Refund 42", conversation=True)
             (asked,) = run["pending"]
+            sideways = {"run_id": agent, "subject": f"approve:{asked['subject']}", "value": True}
+            assert "approve_call" in await refusal(client, "answer_question", **sideways)
             run = await twice(client, "approve_call", run_id=agent, subject=asked["subject"], approved=True)
             assert (run["output"], refunded) == ("That is settled.", [42])
             run = await twice(client, "send_message", run_id=agent, request_id="m1", text="Thanks")
