@@ -19,6 +19,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any, TypeVar
+from weakref import WeakValueDictionary
 
 from agentbook import codec, views
 from agentbook.book.outcome import info_of, until_over
@@ -53,6 +54,7 @@ _PAGE_BYTES = 128 * 1024
 """About how much of a journal a feed keeps, and a reader takes at once."""
 
 _feeds: dict[tuple[Connection, str], _Feed] = {}
+_turns: WeakValueDictionary[asyncio.AbstractEventLoop, asyncio.Lock] = WeakValueDictionary()
 
 _KEPT_CHARACTERS = 100_000
 """Of the text that comes while nobody asks for it; what is older is left out."""
@@ -81,6 +83,7 @@ async def records(book: Book, run: str, start: int, until: Until | None = None) 
     reader = _Reader(book.connection, run, start, until)
     try:
         while batch := await there(book, reader.next()):
+            await _take_turn()
             yield batch
     finally:
         await asyncio.shield(there(book, reader.close()))
@@ -89,6 +92,12 @@ async def records(book: Book, run: str, start: int, until: Until | None = None) 
 async def there(book: Book, work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on the service loop and wait for it on this one."""
     return await asyncio.wrap_future(book.service.submit(work))
+
+
+async def _take_turn() -> None:
+    """Let one reader at a time go on. A record wakes all of them, and the loop's other work must get in between."""
+    async with _turns.setdefault(asyncio.get_running_loop(), asyncio.Lock()):
+        await asyncio.sleep(0)
 
 
 async def _stop(*tasks: asyncio.Task[Any] | None) -> None:
@@ -238,6 +247,7 @@ async def events(
         # Before the journal is read: what is said meanwhile is not missed.
         await there(book, stream.listen())
         while batch := await there(book, stream.next()):
+            await _take_turn()
             yield batch
     finally:
         await asyncio.shield(there(book, stream.close()))
@@ -309,6 +319,7 @@ class _Stream:
         if self._reading.done():
             batch, self._reading = self._reading.result(), None
             self._untold.extend(batch or [None])
+            await _take_turn()
 
     async def _tell(self, record: Record | None) -> list[StreamEvent]:
         """The events up to a record; after the last one (None), all that are left."""
