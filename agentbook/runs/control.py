@@ -288,7 +288,7 @@ async def resume_by_person(
     seen: RunSnapshot | None = None,
 ) -> Resumed:  # fmt: skip
     """Resume a run because a person says so. Only that releases a suspended one, and then returns ``released``."""
-    if not (await _load(connection, run)).snapshot.suspended:
+    if not (await _load(connection, run, seen)).snapshot.suspended:
         return await resume(connection, run, force=force, bounds=bounds, seen=seen)
     if bounds:
         await allow(connection, run, bounds)
@@ -524,6 +524,7 @@ def _moved_on(now: Versioned) -> MovedOn:
 
 
 async def _load(connection: Connection, run: str, seen: RunSnapshot | None = None) -> Versioned:
+    """Return a run. Raises `MovedOn` if it was dispatched since it was `seen`: of two equal requests, one wins."""
     current = await storage.load(connection, run)
     if current is None:
         raise RunNotFound(f"there is no run {run!r}")

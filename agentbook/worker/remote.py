@@ -215,6 +215,7 @@ class RemoteExecution(Execution):
             await super()._announce_fenced(fenced)
 
     async def _settle(self, settlement: Settlement) -> Settlement:
+        """Give no task back that a worker has: it may be in a tool, and brings the result to any gateway."""
         kept = self.assigned and settlement is Settlement.NAK
         return await super()._settle(Settlement.LEAVE if kept else settlement)
 
