@@ -82,16 +82,18 @@ async def records(book: Book, run: str, start: int, until: Until | None = None) 
     """
     reader = _Reader(book.connection, run, start, until)
     try:
-        while batch := await there(book, reader.next()):
+        while batch := await book.service.acall(reader.next()):
             await _take_turn()
             yield batch
     finally:
-        await asyncio.shield(there(book, reader.close()))
+        await asyncio.shield(book.service.acall(reader.close()))
 
 
-async def there(book: Book, work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on the service loop and wait for it on this one."""
-    return await asyncio.wrap_future(book.service.submit(work))
+def _begin(work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    """Begin a task whose error is for its readers, not for asyncio's log: once the book closes, none comes for it."""
+    task = asyncio.create_task(work)
+    task.add_done_callback(lambda done: done.cancelled() or done.exception())
+    return task
 
 
 async def _take_turn() -> None:
@@ -127,8 +129,8 @@ class _Feed:
         # Hundreds of pages at once would crowd out the heartbeats, which use the same connection.
         self._paging = asyncio.Lock()
         self.grown: asyncio.Future[None] = asyncio.Future()
-        self.following = asyncio.create_task(self._follow())
-        self.ended = asyncio.create_task(self.tail(self._over))
+        self.following = _begin(self._follow())
+        self.ended = _begin(self.tail(self._over))
 
     @classmethod
     def join(cls, connection: Connection, run: str) -> _Feed:
@@ -216,7 +218,7 @@ class _Reader:
         be_patient()
         if (feed := self._feed) is None:
             feed = self._feed = _Feed.join(self._connection, self._run)
-            self._ended = None if self._until is None else asyncio.create_task(feed.tail(self._until))
+            self._ended = None if self._until is None else _begin(feed.tail(self._until))
         ended = self._ended or feed.ended
         while not (ended.done() and self._reached >= ended.result()):
             news = [feed.grown, feed.following, *(() if ended.done() else (ended,))]
@@ -245,12 +247,12 @@ async def events(
     stream = _Stream(book, run, until, read)
     try:
         # Before the journal is read: what is said meanwhile is not missed.
-        await there(book, stream.listen())
-        while batch := await there(book, stream.next()):
+        await book.service.acall(stream.listen())
+        while batch := await book.service.acall(stream.next()):
             await _take_turn()
             yield batch
     finally:
-        await asyncio.shield(there(book, stream.close()))
+        await asyncio.shield(book.service.acall(stream.close()))
 
 
 class _Stream:
@@ -309,7 +311,7 @@ class _Stream:
     async def _more(self) -> None:
         """Wait for a record or a text."""
         if self._reading is None:
-            self._reading = asyncio.create_task(self._reader.next())
+            self._reading = _begin(self._reader.next())
         self._heard.clear()
         heard = asyncio.create_task(self._heard.wait())
         try:

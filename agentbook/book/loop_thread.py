@@ -118,6 +118,23 @@ class LoopThread:
             future.cancel()
             raise
 
+    async def acall(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a coroutine on the loop and wait for it on another. It is cancelled with its caller.
+
+        Raises:
+            UsageError: the book is closed, or closes meanwhile.
+        """
+        if self.closing:  # a loop that is about to stop would take the work, and never do it
+            work.close()
+            raise closed()
+        try:
+            return await asyncio.wrap_future(self.submit(work))
+        except asyncio.CancelledError:
+            caller = asyncio.current_task()
+            if self.closing and caller is not None and not caller.cancelling():
+                raise closed() from None
+            raise
+
     def stack(self) -> list[FrameType]:
         """Return the frames that the thread is in now, the outermost first."""
         innermost = sys._current_frames().get(self._thread.ident or 0)  # pyright: ignore[reportPrivateUsage] - documented

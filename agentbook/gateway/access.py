@@ -1,6 +1,5 @@
 """What a route is given: the book, and the caller, who must have the right that the route names."""
 
-import asyncio
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Annotated, Any, TypeVar
@@ -24,7 +23,7 @@ _BEARER = HTTPBearer(scheme_name="token", description="Made by `agentbook token`
 
 async def on_service(book: Book, work: Coroutine[Any, Any, T]) -> T:
     """Await work on the book's service loop, where its connection lives. It is cancelled with its caller."""
-    return await asyncio.wrap_future(book.service.submit(work))
+    return await book.service.acall(work)
 
 
 def one_per_app(make: Callable[[Book], T]) -> Callable[[Request], Coroutine[Any, Any, T]]:

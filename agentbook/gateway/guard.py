@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from agentbook.book import Book
 from agentbook.errors import AgentbookError, ConfigError
 from agentbook.gateway.access import CALLER, no_token, on_service
-from agentbook.gateway.problems import Refused, response_to
+from agentbook.gateway.problems import Refused, response_to, stopping
 from agentbook.runs import tokens
 
 LAST_EVENT = "agentbook.last_event"
@@ -114,7 +114,7 @@ class Guard:
         except TimeoutError:
             if not ended.done():
                 raise
-            await answer.end(_closed() if ended.cancelled() else ended.result(), scope, receive)
+            await answer.end(ended.result(), scope, receive)
         finally:
             ended.cancel()
 
@@ -149,7 +149,7 @@ class Guard:
         return grant
 
     async def _until_ended(self, token: str) -> Refused:
-        """Wait until a request may not go on, and return why. Cancelled if the book closes."""
+        """Wait until a request may not go on, and return why."""
         await asyncio.sleep(_GRACE_SECONDS)
         waits = [asyncio.create_task(self._until_stopped())]
         if token:
@@ -163,13 +163,13 @@ class Guard:
 
     async def _until_stopped(self) -> Refused:
         await self.stopping.wait()
-        return _closed()
+        return stopping()
 
     async def _until_invalid(self, token: str) -> Refused:
         try:
             await on_service(self.book, tokens.until_invalid(self.book.connection, token))
         except AgentbookError:
-            return _closed()
+            return stopping()
         return _invalid_token()
 
 
@@ -203,7 +203,3 @@ class _Answer:
 def _invalid_token() -> Refused:
     hint = "Ask the book's owner for a new link, made with `agentbook token NAME`."
     return Refused(401, "invalid_token", "This token has expired, was revoked, or is not one of this book.", hint)
-
-
-def _closed() -> Refused:
-    return Refused(503, "unavailable", "The gateway is stopping, or has lost its book.", "Send the request again.")

@@ -67,6 +67,11 @@ class Refused(Exception):
         self.problem = Problem(status=status, title=HTTPStatus(status).phrase, code=code, detail=detail, hint=hint)
 
 
+def stopping() -> Refused:
+    """Return the refusal of a request that this gateway can no longer serve."""
+    return Refused(503, "unavailable", "The gateway is stopping, or has lost its book.", "Send the request again.")
+
+
 def problem_of(error: Exception) -> Problem:
     """Return what a caller is told of an exception."""
     match error:
@@ -100,6 +105,8 @@ def answer_with_problems(app: FastAPI) -> None:
     """Have an app answer each exception with its `Problem`, and say so in its OpenAPI document."""
 
     async def handle(_: Request, error: Exception) -> JSONResponse:
+        if app.state.book.service.closing:  # a 409 would have a worker drop a task that the next gateway can serve
+            error = stopping()
         return response_to(error)
 
     for kind in (

@@ -32,7 +32,7 @@ def shipped(folder: str, *patterns: str) -> set[str]:
     return {path.name for pattern in patterns for path in (ROOT / folder).glob(pattern)}
 
 
-WIDGETS = shipped("widgets", "*.js", "*.css")
+WIDGETS = shipped("widgets", "*.js", "*.css", "*.html")
 NOTEBOOKS = shipped("notebooks", "*.ipynb", "*.jsonl")
 
 
@@ -43,7 +43,7 @@ def test_the_wheel_holds_the_package_the_widgets_and_the_notebooks(wheel: Path) 
     notebooks = {f"agentbook/_notebooks/{name}" for name in NOTEBOOKS}
     assert {"timeline.js", "timeline.css"} <= WIDGETS
     assert "01_first_agent.ipynb" in NOTEBOOKS
-    assert files_of(wheel) == package | widgets | notebooks | {"agentbook/py.typed"}
+    assert files_of(wheel) == package | widgets | notebooks | {"agentbook/py.typed", "agentbook/gateway/worker.mjs"}
 
 
 def test_the_wheel_carries_the_licence_the_readme_and_its_extras(wheel: Path) -> None:
