@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, Self
 
 from fastapi import Query, Request, Response
 from fastapi.routing import APIRoute
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import BaseModel, ConfigDict, Field, model_validator
 from pydantic_core import from_json
 from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException
@@ -167,7 +167,13 @@ class ResolutionRequest(_Sent):
     min_age: Limit | None = None
     """Refuse if the call was started less than so many seconds ago."""
     revision: int | None = None
-    """Refuse if the run has another one. Send it with `did_not_happen`: the call may halt again under the same key."""
+    """Refuse if the run has another one. `did_not_happen` needs it: the call may halt again under the same key."""
+
+    @model_validator(mode="after")
+    def _may_be_repeated(self) -> Self:
+        if self.outcome == "did_not_happen" and self.revision is None:
+            raise ValueError("did_not_happen needs the run's revision, or a repeat might start the call once more")
+        return self
 
 
 class AgentSummary(_Told):

@@ -213,6 +213,7 @@ async def test_a_wait_ends_when_the_run_of_a_cell_asks(http, gateway):
 def test_the_first_resolution_stands_and_a_repeat_does_not_start_the_call_again(http, gateway):
     run = started(http, "halts", "wirer")
     path, again = run["pending"][0]["path"], {"outcome": "did_not_happen", "revision": run["revision"]}
+    assert http.post(path, json={"outcome": "did_not_happen"}).status_code == 422
     assert http.post(path, json=again).status_code == 200
     assert settled(http, "halts")["pending"][0]["input"] == {"amount": 5}
     assert refusal(http.post(path, json=again)) == (409, "moved_on")
