@@ -12,8 +12,8 @@ SUITE := $(wildcard tests notebooks)
 LEFT_OUT := --ExecutePreprocessor.store_widget_state=False --ExecutePreprocessor.record_timing=False \
 	--ClearMetadataPreprocessor.enabled=True --ClearMetadataPreprocessor.clear_cell_metadata=False \
 	--ClearMetadataPreprocessor.preserve_nb_metadata_mask=kernelspec
-# Two at a time: the tests wait for processes more than they compute. Files stay whole, since they share servers.
-WORKERS ?= 2
+# Three at a time, for two cores: the tests also wait for processes. Files stay whole, since they share servers.
+WORKERS ?= 3
 PYTEST := $(BIN)/python -m pytest -p tests.plugins.shares -n $(WORKERS) --dist loadfile
 
 # pyright runs on node: the machine's, else one from a wheel (200 MB), so that nothing but the index is needed.

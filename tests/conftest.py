@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import re
 import signal
@@ -24,6 +25,12 @@ pytest_plugins = ["agentbook.testing"]
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # As where a shell begins the tests in its background: the processes that tests interrupt would inherit that.
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_finish():
+    """Spare the collector all that is imported by now: each full collection would stop every loop for long."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.fixture(scope="session")

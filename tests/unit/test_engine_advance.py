@@ -295,10 +295,10 @@ def test_a_hundred_thousand_transitions_take_seconds():
     rng = random.Random(7)
     turns = [event("step.continue", seq=2 * n + 2, iteration=n) for n in range(50_000)]
     run = fresh()
-    started = time.perf_counter()
+    started = time.thread_time()
     for n, happened in enumerate(turns):
         run = accept(run, happened)
         late = turns[rng.randint(0, n)]
         assert not isinstance(advance(run, late, at=AT), Accepted)
     assert run.steps["agent"].turns == 50_000
-    assert time.perf_counter() - started < 10
+    assert time.thread_time() - started < 10
