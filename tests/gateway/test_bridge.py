@@ -15,6 +15,7 @@ from processes import wait_until
 import agentbook
 from agentbook.errors import BudgetExceeded, RunFailed, RunHalted
 from agentbook.jetstream.streams import JOURNAL
+from agentbook.runs.storage import note_remote_agent
 from agentbook.settings import Settings
 from agentbook.testing import audit
 
@@ -67,7 +68,7 @@ def second(gateway):
 
 
 class Worker:
-    """A client for an agent of its own, whose name its first poll makes known.
+    """A client for an agent of its own.
 
     It takes the first answer to each request of a task for lost and asks again, at its gateways in turn.
     """
@@ -76,12 +77,13 @@ class Worker:
         self.book, self.agent = gateways[0].book, f"agent{next(numbers)}"
         token = gateways[0].issue(self.agent, "work", agents=[self.agent])
         self.clients = [each.client(token) for each in gateways]
-        assert self.poll("0s").status_code == 204
 
     def poll(self, wait, **more):
         return self.clients[0].post(f"/tasks/poll?wait={wait}", json={"agents": [self.agent]}, **more)
 
     def start(self, **more):
+        # As a first poll does, which takes a tenth of a second.
+        self.book.service.call(note_remote_agent, self.book.connection, self.agent)
         self.run = self.book.start(self.agent, "refund order 42", **more)
         return self.take()
 
@@ -124,7 +126,7 @@ class Task(dict):
         return self.twice("POST", path, body)
 
     def assert_all_refused(self, *refusal):
-        answers = {path: self.twice(method, path, body) for method, path, body in REQUESTS}
+        answers = {request[1]: self.once(*request, at=-1) for request in REQUESTS}
         assert answers == dict.fromkeys(answers, refusal)
 
 
@@ -139,6 +141,7 @@ def worker(request, gateway, second):
 
 
 def test_an_agent_can_be_started_from_its_first_poll_on(gateway, alone):
+    assert alone.poll("0s").status_code == 204
     unknown = gateway.http.post("/runs", json={"run_id": "named", "agent": "nobody", "input": 1})
     assert unknown.status_code == 404
     assert alone.agent in unknown.text
@@ -517,7 +520,7 @@ def test_a_task_of_a_purged_run_is_stale(worker):
     task = worker.start()
     worker.run.cancel()
     worker.book.purge(worker.run.id)
-    assert task.put("calls/0/tools", [PAY]) == (410, "stale")
+    task.assert_all_refused(410, "stale")
 
 
 def test_a_task_is_for_the_token_that_polled_it(gateway, alone):
