@@ -41,7 +41,7 @@ class JournalRequest:
         worker: the name of the worker's process that people are shown: ``kernel 4188``.
         code: digest of the code that will run.
         head: the sequence of the journal's first record, if the engine knows it.
-        halting: the tools whose calls halt the run if their outcome is unknown.
+        halting: the tools whose calls halt the run if their outcome is unknown; None if each intent says it.
         reconcile: the reconcilers of the tools that have one.
         forced: whether a person had this dispatch take the step from a holder that may be alive.
         book: the id of the book whose process keeps the code while the run waits.
@@ -56,7 +56,7 @@ class JournalRequest:
     worker: str
     code: str
     head: int | None = None
-    halting: frozenset[str] = frozenset()
+    halting: frozenset[str] | None = None
     reconcile: Mapping[str, Reconcile] = field(default_factory=dict[str, Reconcile])
     forced: bool = False
     book: str = ""
@@ -281,7 +281,7 @@ async def _close_earlier_attempts(writer: Writer, request: JournalRequest) -> No
                 if verdict.outcome == "happened":
                     await append_result(writer, resolved_result(call), call.intent.name)
                 continue
-            if call.intent.name in request.halting:
+            if call.intent.on_unknown == "halt" if request.halting is None else call.intent.name in request.halting:
                 halted.append(Halted(call, f"{DIED}; {verdict}" if verdict else DIED))
                 continue
             unknown = f"its holder died; {verdict}" if verdict else "its holder died"

@@ -191,6 +191,8 @@ class ToolRunner:
         )  # fmt: skip
         if execution.child:
             intended = intended.model_copy(update={"child": child_id(key)})
+        if execution.on_unknown == "halt" and intended.replay == "unsafe":
+            intended = intended.model_copy(update={"on_unknown": "halt"})
         record = await self._writer.append(intended, what=f"the input of {call.name}")
         failpoint("after_intent", record.iteration, call.name)
         return record.seq

@@ -230,6 +230,8 @@ class FailedRequest(Envelope, frozen=True):
 
 
 class ToolIntent(Envelope, frozen=True):
+    of_2: ClassVar[frozenset[str]] = frozenset({"on_unknown"})
+
     kind: Literal["tool.intent"] = "tool.intent"
     position: int
     name: str
@@ -238,6 +240,7 @@ class ToolIntent(Envelope, frozen=True):
     key: str
     call_id: str | None = None
     child: str | None = None
+    on_unknown: OnUnknown = "tell_model"
 
 
 class ToolPartial(Envelope, frozen=True):

@@ -32,6 +32,7 @@ class Registration:
         code: digest of what it runs.
         task: the agent, handler or workflow itself.
         halting: names of the tools whose calls halt the run if it is unknown how they ended: a person says so then.
+            None where tools are declared call by call: by a handler, or a remote worker.
         transactional: the same, in a run that is a saga.
         undo: takes the place of `handler` once the run is rolled back, and ends in a commit that aborts.
         reconcile: by tool, the function that finds out how a call ended.
@@ -40,7 +41,7 @@ class Registration:
     type: str
     handler: HandlerFunction
     code: str
-    halting: frozenset[str] = frozenset()
+    halting: frozenset[str] | None = None
     reconcile: Mapping[str, Reconcile] = field(default_factory=dict[str, Reconcile])
     task: object = None
     transactional: frozenset[str] = frozenset()

@@ -9,7 +9,7 @@ import pytest
 from live.journal_steps import Step, outcome, through_proxy
 from typer.testing import CliRunner
 
-from agentbook import Agent, ScriptedModel, ToolCall, tool
+from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
 from agentbook.authoring import Tool
 from agentbook.cli.app import app
 from agentbook.durable.call_types import PreparedCall
@@ -591,3 +591,20 @@ def test_the_command_says_how_a_call_ended(book, monkeypatch):
     assert (said.exit_code, said.stdout) == (0, "run r: r.agent.0.1 is resolved: it returned {'receipt': 7}\n")
     assert run.wait(20) == "done"
     assert reply_of(run)["output"] == {"receipt": 7}
+
+
+def test_a_handlers_call_in_doubt_halts_a_new_attempt_too(book):
+    charges = Charges(OutcomeUnknown("the bank did not answer"))
+
+    @handler("till")
+    async def till(ctx):
+        await charges.call(await ctx.journal())
+        await ctx.complete("went on")
+
+    run = book.start(till, None)
+    with pytest.raises(RunHalted):
+        run.wait(20)
+    run.retry()
+    with pytest.raises(RunHalted):
+        run.wait(20)
+    assert len(charges.started) == 1
