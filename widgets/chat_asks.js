@@ -123,7 +123,7 @@ export class Asks {
     const wait = (waits) => answers.querySelectorAll("button").forEach((each) => each.setAttribute("aria-disabled", waits));
     wait(true);
     answers.querySelector(".ab-wrong")?.remove();
-    this.send({ subject: ask.subject, ...message }, (wrong) => {
+    this.send({ subject: ask.subject, ...(ask.since && { since: ask.since }), ...message }, (wrong) => {
       wait(false);
       if (wrong) answers.append(make("div", { class: "ab-wrong", role: "alert" }, `✗ ${wrong}`));
       else unsent().delete(this.key(ask));

@@ -145,7 +145,7 @@ def _ask(waiting: Waiting) -> Ask:
                 f"Look for its key {visible(waiting.key, 700)} where it would have happened, then say:"
             )
             title = f"{name} may or may not have happened."
-            return views.chat.Ask("halt", waiting.subject, title, detail, do=waiting.do)
+            return views.chat.Ask("halt", waiting.subject, title, detail, do=waiting.do, since=waiting.since)
         case "approval":
             until = still_waits(waiting.until)
             return views.chat.Ask("approval", waiting.subject, prose(waiting.prompt), until, do=waiting.do)
@@ -172,7 +172,8 @@ def _ask(waiting: Waiting) -> Ask:
             title = prose(waiting.raised) or f"{name} cannot go on as it is."
             # The stored advice is for a script; here there is a button.
             cause = waiting.cause.replace(f"start run {waiting.run} again with the same id and input", "resume the run")
-            return views.chat.Ask("parked", waiting.subject, title, prose(cause, 2_000), do=waiting.do)
+            detail = prose(cause, 2_000)
+            return views.chat.Ask("parked", waiting.subject, title, detail, do=waiting.do, since=waiting.since)
 
 
 def _choices(schema: JsonValue) -> tuple[tuple[str, str], ...]:

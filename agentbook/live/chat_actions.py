@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from agentbook.book import Run
 from agentbook.book.answers import NOT_GIVEN, answer_of, json_or_text, person
 from agentbook.codec import schemas
-from agentbook.errors import UsageError
+from agentbook.errors import MovedOn, UsageError
 from agentbook.journal.replay_rules import approval_id
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.runs import control, inputs, storage
 from agentbook.runs.answers import answer
 from agentbook.runs.limits_and_retries import bounds_in
-from agentbook.runs.pending import waiting_in
+from agentbook.runs.pending import Waiting, waiting_in
 
 
 async def act(run: Run, asked: Mapping[str, object], by: str | None = None) -> bool:
@@ -28,6 +28,8 @@ async def act(run: Run, asked: Mapping[str, object], by: str | None = None) -> b
     """
     connection, redactor = run.book.connection, run.book.redactor
     subject = _text(asked, "subject")
+    if (since := _text(asked, "since")) and any(each.since != since for each in await _waiting(run, subject)):
+        raise MovedOn(f"run {run.id} has gone on since, and has halted there again: look at it, then decide anew")
     match asked.get("type"):
         case "say":
             await _say(run, _text(asked, "request"), _text(asked, "mode"), _said(asked), by)
@@ -89,14 +91,13 @@ async def _answer(run: Run, question: str, asked: Mapping[str, object]) -> objec
     if "value" in asked:
         return json_or_text(_text(asked, "value"))
     text = _said(asked)
-    current = await storage.load(run.book.connection, run.id)
-    if current is not None:
-        async for waiting in waiting_in(run.book.connection, current.snapshot):
-            if waiting.subject != question:
-                continue
-            if schemas.fault_of(text, waiting.schema):
-                return _value(text)
-    return text
+    return _value(text) if any(schemas.fault_of(text, each.schema) for each in await _waiting(run, question)) else text
+
+
+async def _waiting(run: Run, subject: str) -> list[Waiting]:
+    if (current := await storage.load(run.book.connection, run.id)) is None:
+        return []
+    return [each async for each in waiting_in(run.book.connection, current.snapshot) if each.subject == subject]
 
 
 def _value(text: str) -> object:

@@ -24,7 +24,7 @@ from agentbook.errors import (
     UsageError,
     WrongAnswer,
 )
-from agentbook.ids import root_of, run_of, step_asking, subject_of
+from agentbook.ids import check_any_run_id, root_of, run_of, step_asking, subject_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.journal import resolutions
@@ -190,7 +190,7 @@ async def resolve(
     """
     subject = subject_of(subject, run)
     if root_of(run_of(subject)) == root_of(run):
-        run = run_of(subject)
+        run = check_any_run_id(run_of(subject))
     current = await storage.load(connection, run)
     if current is None:
         raise RunNotFound(f"there is no run {run!r}")

@@ -158,6 +158,7 @@ class Ask:
         choices: the answers there are, each as it is shown and in JSON, if the question has only so many.
         wanted: what the answer must be, in words; empty for any text.
         do: the call that settles it.
+        since: which halt of this subject it is: a run may halt there again.
     """
 
     kind: AskKind
@@ -167,6 +168,7 @@ class Ask:
     choices: tuple[tuple[str, str], ...] = ()
     wanted: str = ""
     do: str = ""
+    since: str = ""
 
 
 @dataclass(frozen=True, slots=True)

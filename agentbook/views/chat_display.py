@@ -18,6 +18,8 @@ The messages between a chat and the widget that shows it.
 | any of them, at once | ``{type: "heard", id}``: until it comes, the kernel is busy with a cell |
 | any of them, in vain | ``{type: "error", id, message}`` |
 
+A message that settles a halt has its ``subject`` and ``since``, so that a repeat does not settle the next one.
+
 Without being asked, to every view: a snapshot without an id, once it begins; ``{type: "entry", entry}`` replaces the
 entry of that id or adds it in the order of its record; ``head``, ``frame``, ``queue``, ``asks`` and ``box`` replace
 that part; ``{type: "draft", draft, at}`` is the HTML of a draft from its character `at` on, in UTF-16 units, with what

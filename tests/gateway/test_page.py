@@ -5,6 +5,7 @@ import json
 import sys
 from contextlib import contextmanager
 
+import api_agents
 import pydantic_ai
 import pytest
 from gateways import serving
@@ -120,3 +121,21 @@ def test_what_is_typed_may_be_nested_without_end(gateway, depth):
     run = gateway.book.start(asking, None)
     sent = send(gateway.http, run.id, "resolve", subject="none", outcome="happened", text="[" * depth + "]" * depth)
     assert sent.is_client_error
+
+
+@pytest.mark.parametrize(("what", "kind"), [(api_agents.wirer, "resolve"), (api_agents.broken, "retry")])
+def test_a_button_that_is_pressed_again_does_not_settle_the_next_halt(gateway, what, kind):
+    run = gateway.book.start(what, "go")
+    with watching(gateway.http, run=run.id) as told:
+        ask = first_ask(told)
+    (first,) = run.pending()
+    pressed = {"subject": ask["subject"], "since": ask.get("since"), "outcome": "did_not_happen"}
+    assert send(gateway.http, run.id, kind, **pressed).status_code == 200
+    wait_until(lambda: any(each.since != first.since for each in run.pending()))
+    assert send(gateway.http, run.id, kind, **pressed).json().get("code") == "moved_on"
+
+
+def test_a_call_whose_key_names_no_run_is_not_looked_up(gateway):
+    run = gateway.book.start(asking, None)
+    sent = send(gateway.http, run.id, "resolve", subject=f"{run.id}~{'x' * 2**21}.main.0.1", outcome="failed")
+    assert sent.status_code == 422

@@ -207,7 +207,7 @@ test("a question with few answers has a button for each", () => {
 });
 
 test("an unknown outcome is settled in two steps: what happened, then the record of it", () => {
-  const { model, el } = open({ asks: [halt] });
+  const { model, el } = open({ asks: [{ ...halt, since: "noon" }] });
   button(el, "It happened…").click();
   assert.equal(model.last("resolve"), undefined);
   const field = el.querySelector(".ab-ask input");
@@ -222,6 +222,7 @@ test("an unknown outcome is settled in two steps: what happened, then the record
   button(el, "It did not happen: run it").click();
   button(el, "Run it").click();
   assert.equal(model.last("resolve").outcome, "did_not_happen");
+  assert.equal(model.last("resolve").since, "noon");
 });
 
 test("an approval is given or denied, with why", () => {
