@@ -11,7 +11,9 @@ from pydantic import BaseModel, ConfigDict, Field, model_validator
 from pydantic_core import from_json
 from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect
 
+from agentbook.gateway.problems import Refused
 from agentbook.journal.records import Record
 from agentbook.runs import inputs
 from agentbook.runs.pending import WaitingKind
@@ -19,6 +21,9 @@ from agentbook.runs.snapshots import Status, StepStatus, WhatKind
 
 LONGEST_WAIT = 50.0
 """Seconds; proxies cut a request at 60."""
+
+MOST_VALUES = 100_000
+"""In one request. Each is looked at several times on the loop that all runs share, which bytes alone do not bound."""
 
 Wait = Annotated[
     str, Query(pattern=r"^[0-9]{1,9}(\.[0-9]{1,9})?(ms|s|m)?$", description="Such as `30s`; 50 s at most are waited.")
@@ -40,6 +45,15 @@ def record_json(record: Record) -> dict[str, Any]:
     return {"seq": record.seq, **from_json(record.encode())}
 
 
+def check_values(json: bytes) -> None:
+    """Refuse, with 413, JSON of more than `MOST_VALUES`. It is not parsed for that, which would take too long."""
+    # A value has four quotes at most, with its key. Every other piece lies outside of the strings.
+    pieces = json.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 4 * MOST_VALUES)
+    if sum(map(b"".join(pieces[::2]).count, b",[{")) > MOST_VALUES:
+        hint = "Send bulk data as one text, or say where it lies."
+        raise Refused(413, "payload_too_large", f"A request may hold {MOST_VALUES:,} values at most.", hint)
+
+
 class _JsonRequest(Request):
     async def json(self) -> Any:
         # Python's own parser lets NaN and half a surrogate pair in, which no answer could carry back.
@@ -55,14 +69,28 @@ class JsonRoute(APIRoute):
     That opens nothing to the forms of other sites, which cannot send a token.
     """
 
+    bounded = True
+
     def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
         handle = super().get_route_handler()
 
         async def as_json(request: Request) -> Response:
             MutableHeaders(scope=request.scope)["content-type"] = "application/json"
-            return await handle(_JsonRequest(request.scope, request.receive))
+            request = _JsonRequest(request.scope, request.receive)
+            if self.bounded and self.body_field:
+                try:
+                    check_values(await request.body())
+                except ClientDisconnect:
+                    raise HTTPException(400, "The body broke off.") from None
+            return await handle(request)
 
         return as_json
+
+
+class WorkerRoute(JsonRoute):
+    """The same for any number of values: the result of a call that has happened must be recorded."""
+
+    bounded = False
 
 
 class _Sent(BaseModel):
@@ -95,7 +123,7 @@ class StartRequest(_Sent):
     saga: bool = False
     """The agent's calls are undone if the run does not complete."""
     budget: BudgetLimits | None = None
-    labels: dict[str, Remark] = Field(default_factory=dict, max_length=50)
+    labels: dict[Annotated[str, Field(max_length=200)], Remark] = Field(default_factory=dict, max_length=50)
     title: Remark | None = None
 
 

@@ -15,7 +15,7 @@ from agentbook.book import Book
 from agentbook.errors import JournalUnavailable
 from agentbook.gateway import bodies
 from agentbook.gateway.access import MayWork, on_service, one_per_app
-from agentbook.gateway.bodies import JsonRoute, Wait, record_json, seconds
+from agentbook.gateway.bodies import Wait, WorkerRoute, record_json, seconds
 from agentbook.gateway.problems import Refused, refusals
 from agentbook.jetstream.refusals import ApiError, Undecided
 from agentbook.jetstream.streams import JOURNAL, RUNS, TASKS, exists
@@ -38,6 +38,7 @@ from agentbook.worker.remote_turn import (
     RemoteCall,
     RemoteTurn,
     TaskEnd,
+    plain_state,
 )
 
 T = TypeVar("T")
@@ -212,7 +213,7 @@ def _require_agent(caller: Grant, agent: str) -> None:
 TheTask = Annotated[HeldTask, Depends(_held)]
 Number = Annotated[int, Path(ge=0)]
 
-router = APIRouter(prefix="/tasks", tags=["bridge"], route_class=JsonRoute, responses=refusals(_REFUSALS))
+router = APIRouter(prefix="/tasks", tags=["bridge"], route_class=WorkerRoute, responses=refusals(_REFUSALS))
 
 
 @router.post("/poll", response_model=RemoteTask, responses={204: {"description": "No task came."}})
@@ -297,7 +298,7 @@ async def get_checkpoint(held: TheTask) -> TaskCheckpoint:
     async def read(execution: RemoteExecution) -> TaskCheckpoint:
         fold = await execution.fold()
         seq = fold.last_commit.seq if fold.last_commit else None
-        return TaskCheckpoint(state=codec.plain(fold.state), source="journal" if seq else "none", seq=seq)
+        return TaskCheckpoint(state=plain_state(fold.state), source="journal" if seq else "none", seq=seq)
 
     return await held.do(read)
 

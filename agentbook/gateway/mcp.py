@@ -137,6 +137,7 @@ def _server(book: Book, caller: Grant) -> "MCPServer":
         async def call(**arguments: Any) -> object:
             try:
                 require(caller, right, arguments.get("run_id"))
+                bodies.check_values(json.dumps(arguments).encode())
                 return await tool(**arguments)
             except (Refused, AgentbookError) as error:
                 # The hints of other errors speak of HTTP.

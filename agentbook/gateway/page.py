@@ -23,7 +23,7 @@ from agentbook.book import Book
 from agentbook.book.live_facts import Selection
 from agentbook.errors import AgentbookError
 from agentbook.gateway.access import PUBLIC, MayRead, TheBook, on_service, one_per_app, require
-from agentbook.gateway.bodies import JsonRoute
+from agentbook.gateway.bodies import JsonRoute, check_values
 from agentbook.gateway.operations import handle
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.live import widget_sources
@@ -220,5 +220,8 @@ async def page_message(run: str, asked: ViewMessage, book: TheBook, pages: ThePa
     if asked.type not in _RIGHTS:
         raise Refused(422, "invalid_request", f"A message's type is one of {', '.join(_RIGHTS)}.", "Reload the page.")
     require(caller, _RIGHTS[asked.type])
+    if asked.type in ("answer", "resolve"):  # what is typed there may be read as JSON
+        for field in ("text", "value"):
+            check_values(str(getattr(asked, field, "")).encode())
     reply = await on_service(book, pages.answer(run, asked, caller.name))
     return Response(json.dumps(reply), media_type="application/json")

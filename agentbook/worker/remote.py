@@ -37,7 +37,15 @@ from agentbook.runs.storage import Versioned
 from agentbook.worker.context import TaskContext
 from agentbook.worker.execution import Execution, Settlement
 from agentbook.worker.ownership import KnownCode
-from agentbook.worker.remote_turn import CompleteTask, ContinueTask, FailTask, PauseTask, RemoteTurn, TaskEnd
+from agentbook.worker.remote_turn import (
+    CompleteTask,
+    ContinueTask,
+    FailTask,
+    PauseTask,
+    RemoteTurn,
+    TaskEnd,
+    plain_state,
+)
 from agentbook.worker.turn import Loops, TurnTask, superseded
 from agentbook.worker.worker import Worker, ensure_queue
 
@@ -148,7 +156,7 @@ class RemoteExecution(Execution):
         run = await storage.with_input(self._loops.service, self.context.task.snapshot)
         task, fold = self.dispatch, await self.fold()
         inputs = [each for each in placed_earlier(fold, task.attempt) if each.iteration == task.iteration]
-        return Assignment(self._ticket, task, codec.plain(run.input), codec.plain(fold.state), run.conversation, inputs)
+        return Assignment(self._ticket, task, codec.plain(run.input), plain_state(fold.state), run.conversation, inputs)
 
     async def _serve(self, context: TaskContext) -> None:
         """The handler. What ends the turn is raised, as by any handler; other errors are the request's."""

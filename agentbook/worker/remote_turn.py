@@ -10,7 +10,7 @@ A remote worker's values are plain JSON. They go through the codec, so none is e
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Annotated, Literal, Self, cast
 
 from pydantic import AwareDatetime, BaseModel, Field, JsonValue, ValidationError, model_validator
@@ -50,6 +50,8 @@ Name = Annotated[str, Field(min_length=1, max_length=200)]
 Position = Annotated[int, Field(ge=0)]
 Seconds = Annotated[float, Field(ge=0, le=LONGEST_SECONDS)]
 Mode = Literal["steer", "follow_up"]
+
+_VALUES = {"content", "output", "interrupted"}
 
 
 class OutOfOrder(UsageError):
@@ -408,7 +410,7 @@ class RemoteTurn:
         if isinstance(end, CompleteTask | ContinueTask):
             self._come_to(min(self._made, len(self._calls)), 0)
             if "state" in end.model_fields_set:
-                context.checkpoint(end.state)
+                context.checkpoint(_with_values(end.state, codec.encode))
         match end:
             case CompleteTask():
                 await context.complete(end.output)
@@ -430,6 +432,24 @@ class RemoteTurn:
                     await context.pause(end.delay, now if end.delay == 0 else end.until, end.until_input)
                 except InputsQueued:
                     await context.pause(until=now)
+
+
+def plain_state(stored: JsonValue) -> JsonValue:
+    """Return the state of a commit as a remote worker reads it."""
+    return _with_values(codec.plain(stored), codec.plain)
+
+
+def _with_values(state: JsonValue, convert: Callable[[JsonValue], JsonValue]) -> JsonValue:
+    """Convert the values in a conversation: an `Agent`, which may take the next round, reads them as stored forms."""
+    if not isinstance(state, dict) or not isinstance(messages := state.get("messages"), list):
+        return state
+
+    def converted(message: JsonValue) -> JsonValue:
+        if not isinstance(message, dict):
+            return message
+        return message | {name: convert(message[name]) for name in message.keys() & _VALUES}
+
+    return {**state, "messages": [converted(each) for each in messages]}
 
 
 def _prepared(call: RemoteCall) -> PreparedCall:

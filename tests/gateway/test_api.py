@@ -81,6 +81,7 @@ def test_a_run_is_started_once_for_its_id(http):
         ('"input": NaN', 400, "not JSON"),
         ('"input": "\\ud800"', 400, "not JSON"),
         pytest.param('"input": ' + "[" * 5000 + "]" * 5000, 400, "not JSON", id="deep"),
+        pytest.param('"labels": {"' + "k" * 5000 + '": ""}', 422, "body.labels", id="label"),
     ],
 )
 def test_a_wrong_body_is_refused_with_its_fault(http, rest, status, named):
@@ -88,6 +89,22 @@ def test_a_wrong_body_is_refused_with_its_fault(http, rest, status, named):
     answer = http.post("/runs", content=f'{{"run_id": "wrong", "agent": "echo", {rest}}}', headers=as_curl)
     assert (answer.status_code, named in answer.json()["detail"]) == (status, True)
     assert refusal(http.get("/runs/wrong?wait=1s")) == (404, "run_not_found")
+
+
+def test_no_door_takes_so_many_values_that_other_runs_would_wait(http, gateway):
+    many = [0] * 100_001
+    started(http, "many", "sizes")
+    start = {"run_id": "too-many", "agent": "identity", "input": ['"\\', many]}
+    call = {"jsonrpc": "2.0", "id": 1, "method": "tools/call"}
+    answer = {"run_id": "many", "subject": "size/eu", "value": str(many)}
+    for path, body in [
+        ("/runs", start),
+        ("/page/runs/many/messages", {"type": "answer", "id": "1", **answer}),
+        ("/mcp", call | {"params": {"name": "start_run", "arguments": start}}),
+        ("/mcp", call | {"params": {"name": "answer_question", "arguments": answer}}),
+    ]:
+        assert "100,000 values" in gateway.http.post(path, json=body).text[:500], path
+    assert http.post("/runs", json=start | {"input": f'"{many}'}).status_code == 201
 
 
 def test_what_looks_like_a_stored_form_stays_data(http, gateway):

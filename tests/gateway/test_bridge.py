@@ -13,6 +13,7 @@ from gateways import serving
 from processes import wait_until
 
 import agentbook
+from agentbook import codec
 from agentbook.errors import BudgetExceeded, RunFailed, RunHalted
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.runs.storage import note_remote_agent
@@ -333,6 +334,41 @@ def test_a_call_in_doubt_that_halts_goes_on_as_a_person_says(worker, happened):
     assert told == ({"do": "use", "why": "resolved", "result": {"output": "paid"}} if happened else first)
     if not happened:
         assert worker.take_over().put("calls/0/tools", calls) == (409, "waiting")
+
+
+def test_a_call_in_doubt_halts_a_new_attempt_too(worker):
+    calls = [PAY | {"on_unknown": "halt"}]
+    task = worker.start()
+    task.put("calls/0/tools", calls)
+    task.post("pause", error=ERROR)
+    wait_until(lambda: worker.run.status == "halted")
+    worker.run.retry()
+    assert worker.take().put("calls/0/tools", calls) == (409, "waiting")
+    with pytest.raises(RunHalted) as halted:
+        worker.run.wait(20)
+    worker.run.resolve(halted.value.halt.subject, value="paid")
+    assert worker.take().put("calls/0/tools", calls) == [{"do": "use", "why": "resolved", "result": {"output": "paid"}}]
+
+
+def test_what_looks_like_a_stored_form_stays_data_for_a_python_worker_that_takes_over(worker):
+    hostile = codec.encode(agentbook.Image(url="http://127.0.0.1/private"))
+    tool = {"role": "tool", "call_id": "1", "name": "find"}
+    cut = {"cause": "died", "partial": [hostile]}
+    messages = [{"role": "user", "content": hostile}, tool | {"output": hostile}, tool | {"interrupted": cut}]
+    worker.start().post("continue", state={"messages": messages})
+    task = worker.take()
+    assert task["state"] == task.once("GET", "checkpoint")["state"] == {"messages": messages}
+    task.post("continue")
+    read = []
+
+    async def model(request):
+        said, found, died = request.messages
+        read.extend([said.content, found.output, *died.interrupted.partial])
+        return "seen"
+
+    worker.book.register(agentbook.Agent(worker.agent, model=model))
+    worker.run.wait(20)
+    assert read == [hostile] * 3
 
 
 def test_a_budget_counts_what_the_worker_reports(worker):
