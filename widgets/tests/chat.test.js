@@ -47,7 +47,7 @@ test("a view asks for a snapshot when it renders, and shows what was said, calle
   const calls = [...el.querySelectorAll(".ab-call summary")].map((one) => one.textContent);
   assert.deepEqual(calls, [
     'search_orders() → "ok" 41 ms',
-    'get_invoice() → "ok" not repeated',
+    'get_invoice() → "ok" not repeated · 38 ms',
     "refund(order=42, cents=5900) ⚡ may have happened: not run again",
   ]);
   assert.match(el.querySelector(".ab-note").textContent, /taken over by kernel 4188/);
