@@ -161,17 +161,18 @@ class Redactor:
         if kind in ("UUID", "Decimal") and (marked := self._walk(stored.get("value"))) != stored.get("value"):
             return marked
         clean: Fields = {}
+        ours = TAG in stored  # else it may be anybody's JSON, of which nothing is spared
         for key, item in stored.items():
-            if key in _OF_CODEC or (key == "name" and kind == "enum"):
+            if ours and (key in _OF_CODEC or (key == "name" and kind == "enum")):
                 clean[key] = item
-            elif key == "fields" and isinstance(item, dict):
+            elif ours and key == "fields" and isinstance(item, dict):
                 clean[key] = {name: self._walk(field) for name, field in item.items()}
             elif key == "escaped" and kind == "str":
                 clean[key] = self._text(str(FROM_STORED["str"](stored))).encode("unicode_escape").decode()
             elif key == "base64" and kind in _BINARY:
                 clean[key] = bytes_to_text(self._bytes(base64.b64decode(str(item), validate=True), stored.get("dtype")))
             else:
-                clean[key] = self._walk(item)
+                clean[key if ours else self._text(key)] = self._walk(item)
         return clean
 
     def _bytes(self, data: bytes, dtype: JsonValue) -> bytes:

@@ -174,6 +174,7 @@ def test_a_value_can_be_read_without_its_secret():
     assert written(UUID(int=7), str(UUID(int=7))) == "«redacted: KEY»"
     assert written(ErrorInfo(type="a", message="message"), "message").message == "«redacted: KEY»"
     assert written({"$type": "bytes", "base64": KEY}) == {"$type": "bytes", "base64": "«redacted: KEY»"}
+    assert written({"$type": "str", "kind": KEY})["kind"] == "«redacted: KEY»"
 
 
 def test_a_secret_that_is_set_or_named_later_is_one_from_then_on(caplog):
