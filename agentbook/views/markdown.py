@@ -21,7 +21,8 @@ class _Parser(MarkdownIt):
 
 
 # An image stays a link: its address could carry off what the model has read.
-_parser = _Parser("js-default", {"html": False, "breaks": True}).disable("image")
+# Each level of nesting is one more pass over a text of brackets: so no more than in CommonMark mode.
+_parser = _Parser("js-default", {"html": False, "breaks": True, "maxNesting": 20}).disable("image")
 
 
 @lru_cache(maxsize=512)
