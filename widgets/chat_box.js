@@ -37,9 +37,9 @@ export class Box {
     this.first.classList.toggle("ab-main", steers && !box.second);
     this.first.hidden = !box.mode;
     this.later.hidden = !steers;
-    this.line.hidden = !box.mode && !this.field.value;
+    this.line.hidden = (!box.mode || box.if_begun) && !this.field.value;
     this.over.textContent = box.mode ? "" : box.hint;
-    this.root.hidden = this.line.hidden && !box.hint;
+    this.root.hidden = this.line.hidden && !this.over.textContent;
   }
 
   key(event) {

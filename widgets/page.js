@@ -59,10 +59,17 @@ function runScreen(run) {
     models.card.post(message);
   };
   const select = ({ seq }) => models.card.tell({ type: "select", part: "timeline", seq });
-  const models = { card: new Model(card, { record }, run), graph: new Model(graph, { select }) };
+  const stop = (message) => {
+    if (window.confirm("Stop this run for good? It cannot be resumed. What it has done stays done.")) models.card.post(message);
+    else models.card.tell({ type: "done", id: message.id });
+  };
+  const models = { card: new Model(card, { record, stop }, run), graph: new Model(graph, { select }) };
   const tell = (view, message) => {
     const { frame } = message.chat ?? message;
-    if (frame) entitle(frame.title);
+    if (frame) {
+      entitle(frame.title);
+      frame.unfolded &&= caller.may.includes("run"); // who cannot mend a run has come for its chat
+    }
     models[view].tell(message);
   };
   return { models, query: { run }, tell };
@@ -146,8 +153,8 @@ async function connect() {
 
 async function follow(signal) {
   const found = await request("page/caller");
+  if (!caller && !signal.aborted) await token.keep(found);
   if (signal.aborted) return;
-  if (!caller) token.keep();
   showCaller(found);
   if (!screen) main.replaceChildren();
   const { form, query, tell } = (screen ??= openScreen());
@@ -192,7 +199,8 @@ function askForLink(title, why) {
   });
   const [serve, issue] = ["agentbook serve", "agentbook token NAME --for talk"].map((command) => make("code", {}, command));
   const own = make("p", {}, "If that is you: ", serve, " prints your link when it starts, and ", issue, " makes one for a colleague.");
-  notice(title, make("p", {}, why, "Ask the person who runs this server for a link."), own, form);
+  const back = token.ofBrowser() ? make("p", {}, "This browser is still signed in with another link. ", make("a", { href: "." }, "Go on with that one")) : "";
+  notice(title, make("p", {}, why, "Ask the person who runs this server for a link."), back, own, form);
 }
 
 who.querySelector("button").addEventListener("click", () => askForLink("You are signed out."));

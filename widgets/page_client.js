@@ -15,7 +15,7 @@ export class Problem extends Error {
 
 const unreachable = () => new Problem({ detail: "The server did not answer." });
 
-// A tab keeps the token that it was opened with, and a new tab gets the newest. A browser may forbid both.
+// A tab keeps the token that it was opened with, and a new tab gets the browser's. A browser may forbid both.
 function stores() {
   try {
     return [sessionStorage, localStorage];
@@ -24,26 +24,37 @@ function stores() {
   }
 }
 
+const allowsMore = (one, other) => (Boolean(other.run) - Boolean(one.run) || one.may.length - other.may.length) > 0;
+
 export const token = {
   value: stores().map((store) => store.getItem(KEY)).find(Boolean),
-  keep: () => stores().forEach((store) => store.setItem(KEY, token.value)),
+  ofBrowser: () => stores()[1]?.getItem(KEY),
+  // The browser's gives way only if it has ended or allows less: trying a colleague's link signs nobody out.
+  async keep(caller) {
+    const [tab, browser] = stores();
+    const [value, held] = [token.value, token.ofBrowser()];
+    tab?.setItem(KEY, value);
+    if (held === value) return;
+    const better = !held || (await request("page/caller", undefined, held).then((own) => allowsMore(caller, own), ({ final }) => final));
+    if (better && value === token.value) browser?.setItem(KEY, value);
+  },
   forget() {
     for (const store of stores()) if (store.getItem(KEY) === token.value) store.removeItem(KEY);
     token.value = undefined;
   },
 };
 
-async function fetched(path, options) {
-  const headers = { Authorization: `Bearer ${encodeURIComponent(token.value)}`, "Content-Type": "application/json" };
+async function fetched(path, options, bearer = token.value) {
+  const headers = { Authorization: `Bearer ${encodeURIComponent(bearer)}`, "Content-Type": "application/json" };
   const response = await fetch(path, { ...options, headers, cache: "no-store" });
   if (response.ok) return response;
   throw response.headers.get("Content-Type")?.includes("problem+json") ? new Problem(await response.json()) : unreachable();
 }
 
 // GET, or POST a text of JSON. Throws a `Problem`.
-export async function request(path, body) {
+export async function request(path, body, bearer) {
   try {
-    return await (await fetched(path, { method: body ? "POST" : "GET", body, signal: AbortSignal.timeout(PATIENCE) })).json();
+    return await (await fetched(path, { method: body ? "POST" : "GET", body, signal: AbortSignal.timeout(PATIENCE) }, bearer)).json();
   } catch (error) {
     throw error instanceof Problem ? error : unreachable();
   }

@@ -18,7 +18,11 @@ T = TypeVar("T")
 CALLER = "agentbook.caller"
 """Where the guard leaves the caller's `Grant`, in the scope of a request."""
 
-_BEARER = HTTPBearer(scheme_name="token", description="Made by `agentbook token`.", auto_error=False)
+_BEARER = HTTPBearer(
+    scheme_name="token",
+    description="What follows `#token=` in a link of `agentbook serve` or `agentbook token`.",
+    auto_error=False,
+)
 
 
 async def on_service(book: Book, work: Coroutine[Any, Any, T]) -> T:

@@ -9,7 +9,7 @@ from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import PlainTextResponse
 
 from agentbook.book.export import exported
-from agentbook.errors import MissingExtra
+from agentbook.errors import MissingExtra, RunEnded
 from agentbook.gateway import bodies, operations
 from agentbook.gateway.access import PUBLIC, MayRead, MayRun, MayTalk, TheBook, on_service, require
 from agentbook.gateway.bodies import InputState, RunState, Wait, seconds
@@ -87,7 +87,8 @@ async def cancel_run(
 @router.post("/runs/{run}/resume", tags=["runs"], status_code=202, responses=_MOVED_ON)
 async def resume_run(run: RunId, body: bodies.ResumeRequest, book: TheBook, _: MayRun) -> RunState:
     """Have a run go on where it stands, with the code as it is now and the bounds that are named."""
-    await run_in_threadpool((await operations.handle(book, run)).resume, **dict(body))
+    if await run_in_threadpool((await operations.handle(book, run)).resume, **dict(body)) == "ended":
+        raise RunEnded(f"run {run} has ended, and cannot go on: start another, under a new run_id")
     return await operations.state(book, run)
 
 
@@ -208,7 +209,7 @@ async def get_graph(
     graph = await run_in_threadpool((await operations.handle(book, run)).graph)
     draw = {"mermaid": graph.to_mermaid, "dot": graph.to_dot, "svg": graph.to_svg, "text": graph.__str__}[form]
     if (drawn := await run_in_threadpool(draw)) is None:
-        raise MissingExtra("drawing a graph", "notebook")
+        raise MissingExtra("drawing a graph", "serve")
     return Response(drawn, media_type="image/svg+xml" if form == "svg" else "text/plain")
 
 

@@ -19,6 +19,23 @@ from agentbook.gateway.problems import answer_with_problems
 
 MAX_BODY = 16 * 2**20
 
+_INTRODUCTION = """Start durable runs, talk to them, answer what they ask, and read what they did.
+
+1. Press **Authorize** and paste a token: what follows `#token=` in the link that `agentbook serve` has printed.
+2. `GET /agents` names what can be started, and `POST /runs` starts it.
+3. `GET /runs/{run}?wait=30s` has its `output`; or what is `pending`, each with the `path` that settles it.
+
+If an answer is lost, or is 503, send the same request again: nothing is done twice.
+"""
+_TAGS = {
+    "runs": "Start, read and stop runs.",
+    "answers": "What waits for a person: questions, approvals, calls whose outcome is unknown.",
+    "inputs": "Messages to a run. An agent's step is `agent`, a workflow's is `main`.",
+    "journal": "What a run has recorded.",
+    "bridge": "For workers in other languages.",
+    "gateway": "This server.",
+}
+
 
 def app(
     book: Book, *, public_urls: Sequence[str] = (), allow_origins: Sequence[str] = (), max_body: int = MAX_BODY
@@ -43,7 +60,8 @@ def app(
     own, others = [origin_of(url) for url in public_urls], [origin_of(url) for url in allow_origins]
     served = FastAPI(
         title="agentbook", version=agentbook.__version__, docs_url=None, redoc_url=None, redirect_slashes=False,
-        generate_unique_id_function=lambda route: route.name,
+        generate_unique_id_function=lambda route: route.name, description=_INTRODUCTION,
+        openapi_tags=[{"name": name, "description": text} for name, text in _TAGS.items()],
     )  # fmt: skip
     served.state.book = book
     served.state.shared = {}

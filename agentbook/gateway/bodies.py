@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Any, Literal, Self, cast
 
 from fastapi import Query, Request, Response
 from fastapi.routing import APIRoute
 from pydantic import BaseModel, ConfigDict, Field, model_validator
-from pydantic_core import from_json
+from pydantic_core import PydanticCustomError, from_json
 from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
@@ -93,8 +93,22 @@ class WorkerRoute(JsonRoute):
     bounded = False
 
 
+def _example(**body: Any) -> ConfigDict:
+    """Return the setting for what ``/docs`` fills in; without it, it makes up a value for every field."""
+    return ConfigDict(json_schema_extra={"examples": [body]})
+
+
 class _Sent(BaseModel):
     model_config = ConfigDict(extra="forbid", strict=True, frozen=True, use_attribute_docstrings=True)
+
+    @model_validator(mode="before")
+    @classmethod
+    def _is_object(cls, sent: Any) -> Any:
+        if isinstance(sent, dict | cls):
+            return cast("object", sent)
+        names = [name for name, field in cls.model_fields.items() if field.is_required()] or cls.model_fields
+        fields = ", ".join(f"`{name}`" for name in names)
+        raise PydanticCustomError("object_type", "should be a JSON object with {fields}", {"fields": fields})
 
 
 class _Told(BaseModel):
@@ -111,6 +125,8 @@ class BudgetLimits(_Sent):
 
 class StartRequest(_Sent):
     """A run to start."""
+
+    model_config = _example(run_id="order-42", agent="billing", input="Refund order 42")
 
     run_id: Name
     """Chosen by the caller, so that a repeated request starts nothing twice."""
@@ -130,6 +146,8 @@ class StartRequest(_Sent):
 class CancelRequest(_Sent):
     """Why a run is cancelled."""
 
+    model_config = _example(reason="No longer needed")
+
     reason: Remark | None = None
     revision: int | None = None
     """Cancel only if the run still has this revision."""
@@ -145,6 +163,8 @@ class RetryRequest(_Sent):
 class ResumeRequest(BudgetLimits, RetryRequest):
     """Which halt is meant, and the bounds that change."""
 
+    model_config = _example(revision=7)
+
     force: bool = False
     """Take the run from a worker that lives, too."""
     max_iterations: Annotated[int, Field(gt=0)] | None = None
@@ -157,6 +177,8 @@ class ResumeRequest(BudgetLimits, RetryRequest):
 class InputRequest(_Sent):
     """A message to a step."""
 
+    model_config = _example(request_id="m1", mode="steer", content="Only half of it")
+
     request_id: str = Field(min_length=1, max_length=inputs.LONGEST_ID, pattern=r"^[^\x00-\x1f]+$")
     """Chosen by the caller. The same id again gives the original, for seven days."""
     mode: Literal["steer", "follow_up"]
@@ -166,6 +188,8 @@ class InputRequest(_Sent):
 
 class AnswerRequest(_Sent):
     """The answer to a question."""
+
+    model_config = _example(value="large")
 
     value: Any
     """It must fit the question's `schema`."""
@@ -177,6 +201,8 @@ class AnswerRequest(_Sent):
 class ApprovalRequest(_Sent):
     """Whether a call may run."""
 
+    model_config = _example(approved=True)
+
     approved: bool
     reason: Remark | None = None
     """The model reads why a call was denied."""
@@ -184,6 +210,8 @@ class ApprovalRequest(_Sent):
 
 class ResolutionRequest(_Sent):
     """How a call ended whose outcome is unknown."""
+
+    model_config = _example(outcome="happened", value="receipt 7")
 
     outcome: Literal["happened", "failed", "did_not_happen"]
     """After `did_not_happen` the call runs again, under the same key."""

@@ -17,12 +17,13 @@ export async function work({ url, token, agents }) {
         .then(async (answer) => [answer.status, await answer.text()])
         .catch((error) => [0, error.cause?.message ?? error.message]);
       if (status >= 200 && status < 300) return text ? JSON.parse(text) : null;
-      if (status >= 400 && status < 500) throw Object.assign(new Refused(text), { status });
+      if (status >= 400 && status < 500) throw Object.assign(new Refused(text), { status }, await new Response(text).json().catch(() => null));
       if (pause === 800) console.error(`waiting for ${url}: ${text}`);
       await sleep(pause * (0.5 + Math.random()));
     }
   }
 
+  console.error(`asking ${url} for runs of ${Object.keys(agents).join(", ")}`);
   for (;;) {
     const task = await send("POST", "poll?wait=30s", { agents: Object.keys(agents) });
     if (!task) continue;
@@ -42,7 +43,7 @@ export async function work({ url, token, agents }) {
         if (error instanceof Refused && ![400, 413, 422].includes(error.status)) throw error;
         return ask("POST", "pause", { error: described(error) }); // a mistake here: the run halts until it is mended
       })
-      .catch((error) => console.error(`dropped run ${task.run}: ${error.message}`));
+      .catch(({ status, detail, message }) => console.error(status === 409 && detail ? detail : `dropped run ${task.run}: ${detail ?? message}`));
     over.abort();
   }
 }

@@ -179,11 +179,13 @@ class Box:
         mode: what Enter does; None if there is no box.
         hint: the same in words.
         second: something else is to be done first.
+        if_begun: it is shown only to who has begun a message, since a question has its own answers.
     """
 
     mode: Mode | None
     hint: str
     second: bool = False
+    if_begun: bool = False
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -269,10 +271,12 @@ def _asked_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry,
 
 
 def box(facts: RunFacts, asks: Sequence[Ask] = ()) -> Box:
-    """What becomes of what a person types now. There is no box beside a question: that has its own answers."""
+    """What becomes of what a person types now."""
     status = facts.status
-    if status is None or not facts.listens or any(ask.kind in ("question", "approval", "halt") for ask in asks):
+    if status is None or not facts.listens:
         return Box(None, "")
+    if status not in TERMINAL and any(ask.kind in ("question", "approval", "halt") for ask in asks):
+        return Box("steer", words.BOX_HALTED, second=True, if_begun=True)
     if facts.finished and facts.conversation:
         return Box("follow_up", words.BOX_FINISHED)
     if status in TERMINAL:

@@ -559,7 +559,8 @@ def _fact(visit: Visit, record: Record) -> tuple[ChipKind, str, State, str, int]
             note = words.NEEDS_ANSWER if is_open else words.ASKED
             return "question", _quoted(record.prompt), waiting, note, record.seq
         case Answer():
-            note = words.answered(record.by, _quoted(record.value))
+            is_approval = key_of_approval(record.id) is not None
+            note = words.decided(record) if is_approval else words.answered(record.by, _quoted(record.value))
             return "question", _prompt(visit, record.id), "recorded", note, record.seq
         case QuestionClosed():
             return "question", _prompt(visit, record.id), "unanswered", words.unanswered(record.at), record.seq

@@ -263,6 +263,11 @@ def resolved(resolution: Resolution, verb: str = "said") -> str:
     return f"{visible(resolution.by, 30)} {verb} {_OUTCOMES[resolution.outcome]}"
 
 
+def decided(answer: Answer) -> str:
+    """Of a call that was approved or denied."""
+    return ("approved" if answer.value is True else "denied") + (f" by {visible(answer.by, 30)}" if answer.by else "")
+
+
 def answered(by: str | None, value: str) -> str:
     """Of a question that was answered."""
     return f"answered{f' by {visible(by, 30)}' if by else ''}: {value}"
@@ -577,7 +582,7 @@ BOX_CONVERSATION = "Your message…"
 BOX_FINISHED = "Ask something else…"
 BOX_HALTED = "Tell it something for when it goes on…"
 BOX_STEER = "Tell it something while it works…"
-BOX_OVER = "This run has ended. To ask something else, begin another."
+BOX_OVER = "This run has ended, and takes no more messages."
 
 NEEDS_YOU = "needs you"
 HOW_IT_WENT = "how it went"

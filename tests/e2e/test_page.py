@@ -133,15 +133,22 @@ def test_a_run_is_started_steered_answered_and_stopped_across_a_killed_server(ne
             expect(button(page, "Approve")).to_be_visible()
             expect(page.locator("#offline")).to_be_empty()
             expect(page.get_by_label("message to the run")).to_have_value("and hurry")
+            page.get_by_label("message to the run").press("Enter")  # begun before the approval came
+            shows(page, "and hurry", ".ab-said:last-child")
+            expect(page.get_by_label("message to the run")).to_be_hidden()
             page.reload()
             button(page, "Approve").click()
             shows(page, "Where shall the receipt go?", ".ab-asks")
             look(page, "asking")
             enter(page, "Your answer", "Ada")
-            shows(page, "I paid back 590 cents (to my card) and write to Ada")
+            shows(page, "I paid back 590 cents (and hurry) and write to Ada")
+            button(page, "Stop").click()  # Playwright says no
+            assert book.get(page.url.rpartition("/")[2]).status == "running"
+            page.once("dialog", lambda dialog: dialog.accept())
             button(page, "Stop").click()
             shows(page, "cancelled", ".ab-top")
             assert book.get(page.url.rpartition("/")[2]).status == "cancelled"
+            expect(page.locator(".ab-foot")).to_contain_text("approved by")
             page.get_by_role("link", name="Runs").click()
             expect(page.locator(".ab-line")).to_have_count(2)
             look(page, "runs")
@@ -173,8 +180,11 @@ def test_a_link_offers_what_it_may_do_and_says_when_it_has_ended(served, visit, 
 
     book.service.call(tokens.revoke, book.connection, "ada")
     shows(page, "Ask the person who runs this server")
-    assert page.evaluate("localStorage.length") == 0
     shoot(page, "page-revoked")
+    page.get_by_role("link", name="Go on with that one").click()
+    shows(page, "eve", "#caller")  # of the three, her link allows most
+    button(page, "Sign out").click()
+    assert page.evaluate("localStorage.length + sessionStorage.length") == 0
 
 
 def test_markup_is_text_wherever_it_stands(served, visit):

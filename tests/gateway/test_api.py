@@ -183,7 +183,13 @@ def test_an_approved_run_goes_on_until_its_budget_which_resume_raises(http):
     assert refusal(http.post(path, json={"approved": False})) == (409, "already_answered")
     run = settled(http, "budget")
     http.post(run["pending"][0]["path"], json={"revision": run["revision"], run["pending"][0]["subject"]: 2})
-    assert settled(http, "budget")["output"] == "paid"
+    run = settled(http, "budget")
+    assert run["output"] == "paid"
+    assert refusal(http.post("/runs/budget/resume", json={"revision": run["revision"]})) == (409, "ended")
+
+
+def test_a_body_that_is_no_object_is_told_its_fields(http):
+    assert "a JSON object with `approved`" in http.post("/runs/any/approvals/any", json=True).json()["detail"]
 
 
 def test_an_input_is_placed_once_or_withdrawn(http):

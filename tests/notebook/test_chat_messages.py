@@ -251,7 +251,7 @@ def test_a_person_says_in_the_chat_how_a_call_ended(talk, answer, state, said):
 def test_what_is_written_while_a_question_is_open_answers_it(talk):
     comm = start(talk, "asker", "asked")
     open_question = until_chat(talk, comm, lambda now: now["asks"])
-    assert "mode" not in open_question["box"]
+    assert open_question["box"]["if_begun"]
     subject = open_question["asks"][0]["subject"]
     assert ask(talk, comm, type="answer", subject=subject, text="blue")["type"] == "done"
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")

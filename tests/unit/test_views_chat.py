@@ -155,10 +155,10 @@ BOXES = [
     ("running", {}, (), "steer", "Tell it something while it works…"),
     ("running", {"listens": False}, (), None, ""),
     ("waiting", {"steps": LISTENS}, (), "follow_up", "Your message…"),
-    ("waiting", {}, (QUESTION,), None, ""),
+    ("waiting", {}, (QUESTION,), "steer", "Tell it something for when it goes on…"),
     ("halted", {}, (), "steer", "Tell it something for when it goes on…"),
     ("completed", {"finished": True, "conversation": True}, (), "follow_up", "Ask something else…"),
-    ("completed", {"finished": True}, (), None, "This run has ended. To ask something else, begin another."),
+    ("completed", {"finished": True}, (), None, "This run has ended, and takes no more messages."),
     (None, {}, (), None, ""),
 ]
 
@@ -167,7 +167,7 @@ BOXES = [
 def test_the_box_says_what_becomes_of_what_is_typed(status, more, asks, mode, hint) -> None:
     facts = replace(FACTS, status=status, **more)
     box = build([], facts, asks=asks).box
-    assert (box.mode, box.hint) == (mode, hint)
+    assert (box.mode, box.hint, box.if_begun) == (mode, hint, bool(asks))
 
 
 @pytest.mark.parametrize("state", SIGNS)
@@ -270,7 +270,8 @@ def test_each_part_that_changed_is_sent_whole() -> None:
     new = build([], replace(FACTS, status="waiting"), [said], [QUESTION])
     told = {message["type"]: message for message in chat_display.changes(old, new)}
     assert set(told) == {"head", "frame", "queue", "asks", "box"}
-    assert told["box"]["box"] == {"hint": ""}
+    hint = "Tell it something for when it goes on…"
+    assert told["box"]["box"] == {"mode": "steer", "hint": hint, "second": True, "if_begun": True}
     assert told["queue"]["queue"][0]["text"] == "be brief"
 
 

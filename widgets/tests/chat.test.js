@@ -192,7 +192,7 @@ test("shift enter and a word that is being composed send nothing", () => {
 
 test("a question has a field of its own, and no box beside it", () => {
   const asks = [{ kind: "question", subject: "q", title: "Which one?", detail: "", choices: [], wanted: "string", do: "" }];
-  const { model, el } = open({ asks, box: { hint: "" } });
+  const { model, el } = open({ asks, box: { mode: "steer", hint: "Tell it", if_begun: true } });
   assert.equal(el.querySelector(".ab-box").hidden, true);
   press(Object.assign(el.querySelector(".ab-ask input"), { value: "the second" }), "Enter");
   assert.deepEqual((({ type, subject, text }) => [type, subject, text])(model.last("answer")), ["answer", "q", "the second"]);
