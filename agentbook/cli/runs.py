@@ -198,7 +198,7 @@ def resume(
         for run in runs:
             try:
                 handle = book.get(run)
-                resumed = handle.resume(force=force, budget=None, **bounds)
+                resumed = handle.resume(force=force, budget=None, revision=None, **bounds)
                 say(f"run {run}: {(resumed == 'viewing' and left_to_caller(handle)) or told[resumed]}")
             except JournalTruncated as damage:  # the others go on all the same
                 damaged = bad_news(damage)

@@ -337,7 +337,7 @@ class RunMagics(AgentbookMagics):
         bounds = bounds_in(vars(given))
         laboratory.settle(run)
         run.book.renew(run.id, resumed=True, begin=True)
-        resumed = run.resume(force=given.force, budget=None, **bounds)
+        resumed = run.resume(force=given.force, budget=None, revision=None, **bounds)
         say(f"run {run.id}: {(resumed == 'viewing' and left_to_caller(run)) or _RESUMED[resumed]}")
         _say_who_is_missing(run)
         self.kept(run, given.name)
