@@ -88,6 +88,8 @@ __all__ = [
     "ModelError",
     "ModelReply",
     "ModelRequest",
+    "MovedOn",
+    "NotFound",
     "NotHalted",
     "NotRecorded",
     "NotStarted",

@@ -81,7 +81,7 @@ __all__ = [
     "BudgetExceeded", "CancelSignal",
     "ConfigError", "Failure", "Fenced", "FormatVersion", "HaltInFlight", "HaltTooYoung", "HeldElsewhere",
     "InputsFull", "InputsQueued", "InvalidInput", "InvalidOutput", "JournalError", "JournalFull", "JournalTruncated",
-    "JournalUnavailable", "MissingExtra", "ModelError", "NotHalted", "NotRecorded", "NotStarted",
+    "JournalUnavailable", "MissingExtra", "ModelError", "MovedOn", "NotFound", "NotHalted", "NotRecorded", "NotStarted",
     "OutcomeUnknown", "Paused", "PayloadTooLarge", "QuestionPending", "ReplayMismatch", "ResumeHalt",
     "RunCancelledError", "RunConflict", "RunEnded", "RunFailed", "RunHalted", "RunNotFound", "RunWaiting",
     "SagaAborted", "ServerError", "ServerNotFound", "ServerTooOld", "Signal", "Sleeping", "StepMismatch",

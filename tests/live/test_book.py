@@ -162,6 +162,7 @@ class Calls:
             "attach": lambda: book.attach(run.id),
             "get": lambda: book.get(run.id),
             "runs": book.runs,
+            "agents": book.agents,
             "costs": book.costs,
             "purge": lambda: book.purge(run.id),
             "prune": lambda: book.prune(60),
@@ -201,6 +202,7 @@ class Calls:
             "timeline": lambda: run.timeline,
             "chat": lambda: run.chat,
             "info": lambda: run.info,
+            "revision": lambda: run.revision,
             "status": lambda: run.status,
         }
         self.all = {"open": lambda: agentbook.open(settings=book.settings), **self.book, **self.run}

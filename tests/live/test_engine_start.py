@@ -108,9 +108,9 @@ async def test_a_run_that_was_begun_between_two_looks_is_attached_to(connection,
     await Holder(connection, "r").claim()
     last, looks = connection.last, []
 
-    async def too_early(stream, subject):
+    async def too_early(stream, subject, **how):
         looks.append(stream)
-        return await last(stream, subject) if len(looks) > 1 else None
+        return await last(stream, subject, **how) if len(looks) > 1 else None
 
     monkeypatch.setattr(connection, "last", too_early)
     run, created = await start(connection, a_run())
