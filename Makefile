@@ -24,7 +24,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows test portable notebooks notebooks-update docs e2e conformance-newest openapi pictures crash bridge-matrix programs bad-days chaos races leaks two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab
+.PHONY: setup lint types arrows test portable notebooks notebooks-update docs e2e conformance-newest openapi pictures crash bridge-matrix programs bad-days chaos races leaks worker-kills two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab
 
 setup: $(INSTALLED)
 
@@ -128,6 +128,9 @@ races: setup
 # What 2,000 runs leave in one book: memory, threads, files, consumers, subscriptions.
 leaks: setup
 	cd tests && ../$(BIN)/python -m crash.leaks $(ARGS)
+
+worker-kills: setup
+	cd tests && ../$(BIN)/python -m crash.worker_kills $(ARGS)
 
 two-notebooks: setup
 	cd tests && ../$(BIN)/python -m crash.two_notebooks $(ARGS)

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import gc
+import math
 import os
 import select
 import signal
@@ -339,6 +341,37 @@ def become(command: Sequence[str]) -> NoReturn:
         signal.signal(signal.SIGINT, lambda *_: None)
         sys.exit(subprocess.call(command))  # noqa: S603 - the caller answers for the command
     os.execv(command[0], [*command])  # noqa: S606
+
+
+def usable_cores(root: Path = Path("/")) -> int:
+    """Count the cores that this process may use: those it may run on, within its container's CPU limit, rounded up."""
+    if sys.platform == "linux":
+        return min([len(os.sched_getaffinity(0)), *_cpu_limits(root)])
+    if sys.platform == "win32":
+        import psutil
+
+        return min(len(psutil.Process().cpu_affinity() or [0]), 60)  # It waits for about so many children at most.
+    return os.cpu_count() or 1
+
+
+def _cpu_limits(root: Path) -> Iterator[int]:
+    """Yield the limits of this process's control groups, of version 1 or 2, and of those above them, in cores."""
+    groups = root / "proc/self/cgroup"
+    for line in os.fsdecode(groups.read_bytes()).splitlines() if groups.exists() else ():
+        _, controllers, path = line.split(":", 2)
+        group = Path(path.lstrip("/"))
+        files = ("cpu.cfs_quota_us", "cpu.cfs_period_us") if controllers else ("cpu.max",)
+        for each in (group, *group.parents):
+            folder = root / "sys/fs/cgroup" / controllers / each
+            with contextlib.suppress(OSError):  # The group does not control the CPU, or lies outside the container.
+                quota, period = b" ".join((folder / name).read_bytes() for name in files).split()
+                if quota.isdigit():  # No limit is "max" or -1.
+                    yield math.ceil(int(quota) / int(period))
+
+
+def collect_garbage_rarely() -> None:
+    """Look for cycles after 20,000 new objects. Only for processes of our own: a script or a kernel is its user's."""
+    gc.set_threshold(20_000)
 
 
 def is_root() -> bool:

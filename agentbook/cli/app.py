@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-import io
 import sys
-import traceback
-import warnings
 
 import typer
 
 import agentbook
 from agentbook.cli import backups, demo, runs, serve, server, worker
-from agentbook.cli.output import NOT_DONE, fail
-from agentbook.errors import AgentbookError
-from agentbook.notices import AgentbookWarning
-
-_with_place = warnings.formatwarning
+from agentbook.cli.output import NOT_DONE, error_text, fail, set_up_process
 
 app = typer.Typer(
     name="agentbook",
@@ -53,28 +46,14 @@ def _root(  # pyright: ignore[reportUnusedFunction] - typer calls it
     pass
 
 
-def _warning_line(
-    message: Warning | str, category: type[Warning], filename: str, lineno: int, line: str | None = None
-) -> str:
-    """Format a warning. Of one of agentbook's, the text says all that whoever types a command needs."""
-    ours = category is AgentbookWarning
-    return f"warning: {message}\n" if ours else _with_place(message, category, filename, lineno, line)
-
-
 def main() -> None:
     """Run the command line. An error of ours is one message, without a traceback."""
-    warnings.formatwarning = _warning_line
-    for stream in (sys.stdout, sys.stderr):
-        if isinstance(stream, io.TextIOWrapper):  # Into a pipe Windows would write its code page, which has no ✓.
-            stream.reconfigure(encoding="utf-8", errors=stream.errors)
+    set_up_process()
     try:
         # Without patterns: on Windows the answer "*" would become the names of files, and "~" a folder.
         app(windows_expand_args=False)
-    except AgentbookError as error:
-        fail(str(error))
-        sys.exit(NOT_DONE)
-    except Exception:  # noqa: BLE001 - Python's own exit code would say that something was found
-        fail(traceback.format_exc().rstrip())
+    except Exception as error:  # noqa: BLE001 - Python's own exit code would say that something was found
+        fail(error_text(error))
         sys.exit(NOT_DONE)
     except KeyboardInterrupt:
         sys.exit(130)

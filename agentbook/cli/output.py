@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import json
 import re
+import sys
+import traceback
+import warnings
 from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -16,11 +20,12 @@ from rich.console import Console
 from rich.text import Text
 from typer.core import TyperCommand
 
+from agentbook import system
 from agentbook.book import Book
 from agentbook.book import open as open_book
-from agentbook.errors import UsageError
+from agentbook.errors import AgentbookError, UsageError
 from agentbook.jetstream.server import Folder as EmbeddedFolder
-from agentbook.notices import ESCAPES, one_message, printable, redacted
+from agentbook.notices import ESCAPES, AgentbookWarning, one_message, printable, redacted
 from agentbook.settings import Settings, url_from_environment
 
 BAD_NEWS = 1
@@ -43,6 +48,7 @@ RunId = Annotated[str, typer.Argument(metavar="RUN", help="The run's id.", show_
 
 console = Console(highlight=False, soft_wrap=True)
 _errors = Console(stderr=True, highlight=False, soft_wrap=True)
+_with_place = warnings.formatwarning
 
 
 class TakesValues(TyperCommand):
@@ -52,6 +58,28 @@ class TakesValues(TyperCommand):
         known = {name for parameter in self.get_params(ctx) for name in parameter.opts}
         ctx.ignore_unknown_options = all(found[0] in known for found in map(_OPTION.match, args) if found)
         return super().parse_args(ctx, args)
+
+
+def set_up_process() -> None:
+    """Set how a process of the command line prints, warns and collects garbage."""
+    system.collect_garbage_rarely()
+    warnings.formatwarning = _warning_line
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):  # Into a pipe Windows would write its code page, which has no ✓.
+            stream.reconfigure(encoding="utf-8", errors=stream.errors)
+
+
+def _warning_line(
+    message: Warning | str, category: type[Warning], filename: str, lineno: int, line: str | None = None
+) -> str:
+    """Format a warning. Of one of agentbook's, the text says all that whoever types a command needs."""
+    ours = category is AgentbookWarning
+    return f"warning: {message}\n" if ours else _with_place(message, category, filename, lineno, line)
+
+
+def error_text(error: Exception) -> str:
+    """Return what to print of an error: of one of ours the message, of any other the traceback."""
+    return str(error) if isinstance(error, AgentbookError) else "".join(traceback.format_exception(error)).rstrip()
 
 
 def say(text: object = "", style: str = "") -> None:

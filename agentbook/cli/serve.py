@@ -17,6 +17,7 @@ from agentbook.book.answers import person
 from agentbook.book.starting import Startable
 from agentbook.cli import worker
 from agentbook.cli.output import AsJson, Folder, Url, as_json, opened, say, say_lines
+from agentbook.cli.processes import Stops
 from agentbook.errors import ConfigError, StoreUnavailable, UsageError
 from agentbook.jetstream.server import Folder as BookFolder
 from agentbook.notices import printable
@@ -67,7 +68,7 @@ def serve(
 
     server.check_tls(host, public_url or (), certfile, keyfile)
     agents = _agents_in(sources or [])
-    with server.listen(host, port) as listener, opened(folder, url, new=True) as book, worker.stops() as asked:
+    with server.listen(host, port) as listener, opened(folder, url, new=True) as book, Stops() as asked:
         urls = [*(public_url or ()), server.url_of(host, listener, tls=certfile is not None)]
         limit = max_body or application.MAX_BODY
         app = application.app(book, public_urls=urls, allow_origins=allow_origin or (), max_body=limit)

@@ -1,4 +1,4 @@
-"""The command ``worker``: a process that works on the runs of a module's or notebook's agents, until it is stopped.
+"""The command ``worker``: it works on the runs of a module's or notebook's agents, until it is stopped.
 
 The first SIGTERM or Ctrl-C lets the turns in hand finish, the second gives them back at once. A worker that cannot pull
 tasks for a while gives up, with exit code 1; but not because the server is away, nor with results in its hands.
@@ -7,11 +7,11 @@ tasks for a while gives up, with exit code 1; but not because the server is away
 from __future__ import annotations
 
 import os
-import signal
 import time
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -25,10 +25,9 @@ from agentbook.book.book import lingering
 from agentbook.book.code_loading import load_source
 from agentbook.book.starting import Startable
 from agentbook.cli.output import BAD_NEWS, Folder, Url, fail, say, settings_for, url_for
+from agentbook.cli.processes import TICK_SECONDS, Stage, Stops, supervise
 from agentbook.errors import ConfigError, JournalUnavailable
 from agentbook.worker.registry import startables_in
-
-_TICK_SECONDS = 0.05
 
 
 def add_worker(app: typer.Typer) -> None:
@@ -46,7 +45,11 @@ def worker(
         ),
     ],
     types: Annotated[str | None, typer.Option(help="Only these types, with commas.")] = None,
-    concurrency: Annotated[int | None, typer.Option(min=1, help="Tasks to work on at once.")] = None,
+    processes: Annotated[
+        int | None,
+        typer.Option(min=1, help="Processes to work in; of several, one that dies is replaced.", show_default="cores"),
+    ] = None,
+    concurrency: Annotated[int | None, typer.Option(min=1, help="Tasks to work on at once, in each process.")] = None,
     folder: Folder = None,
     url: Url = None,
     engine: Annotated[bool, typer.Option(help="Move runs too; some process must.")] = True,
@@ -59,6 +62,37 @@ def worker(
     SIGTERM or Ctrl-C (on Windows also Ctrl-Break) stops it: it takes no more tasks, lets the turns in hand finish, and
     gives the others back. A second one gives all back at once. Exit 1 if its tasks cannot be pulled for a while.
     """
+    work = partial(
+        _work,
+        source=source,
+        types=types,
+        concurrency=concurrency,
+        folder=folder,
+        url=url,
+        engine=engine,
+        drain=drain,
+        broken=broken,
+        quiet=quiet,
+    )
+    if (count := processes or system.usable_cores()) > 1:
+        raise typer.Exit(supervise(work, count))
+    work(Stops(), lambda _: None)
+
+
+def _work(
+    asked: Stops,
+    reached: Callable[[Stage], None],
+    *,
+    source: str,
+    types: str | None,
+    concurrency: int | None,
+    folder: Path | None,
+    url: str | None,
+    engine: bool,
+    drain: float,
+    broken: float,
+    quiet: bool,
+) -> None:
     found, lacking = defined_in(source)
     wanted = [each.strip() for each in types.split(",") if each.strip()] if types is not None else sorted(found)
     unknown = [each for each in wanted if each not in found]
@@ -73,8 +107,10 @@ def worker(
         if not quiet:
             say(text)
 
-    with stops() as asked, open_book(url_for(folder, url), settings=settings, engine=engine) as book:
+    reached("connecting")
+    with asked, open_book(url_for(folder, url), settings=settings, engine=engine) as book:
         book.register(*(found[each] for each in wanted))
+        reached("working")
         tell(
             f"worker {os.getpid()} serves {', '.join(book.worker.types)} on {book.target.url} · "
             f"engine {'on' if engine else 'off'} · concurrency {settings.concurrency} · stop it with Ctrl-C"
@@ -84,6 +120,7 @@ def worker(
         given_up = watch(book, asked, broken, tell)
         if given_up is not None:
             fail(given_up)
+            reached("given up")
             raise typer.Exit(BAD_NEWS)
         finish_turns(book, asked, drain, tell)
         close(book, asked)
@@ -105,33 +142,11 @@ def defined_in(source: str) -> tuple[dict[str, Startable], list[str]]:
     return found, lacking
 
 
-class _Asked:
-    """How often this process was asked to stop."""
-
-    def __init__(self) -> None:
-        self.times = 0
-
-    def __call__(self, *_: object) -> None:
-        self.times += 1  # and no Event: a signal may come while its lock is held
-
-
-@contextmanager
-def stops() -> Generator[_Asked]:
-    """Count the signals that ask this process to stop."""
-    asked = _Asked()
-    before = {number: signal.signal(number, asked) for number in system.STOP_SIGNALS}
-    try:
-        yield asked
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-
-
-def watch(book: Book, asked: _Asked, broken: float, tell: Callable[[str], None]) -> str | None:
+def watch(book: Book, asked: Stops, broken: float, tell: Callable[[str], None]) -> str | None:
     """Wait until the process is asked to stop. Return what keeps it from working, if that lasts."""
     said = ""
     while not asked.times:
-        time.sleep(_TICK_SECONDS)
+        time.sleep(TICK_SECONDS)
         if (trouble := book.connection.trouble) != said:
             said = trouble
             tell(trouble or "connected again")
@@ -142,7 +157,7 @@ def watch(book: Book, asked: _Asked, broken: float, tell: Callable[[str], None])
     return None
 
 
-def finish_turns(book: Book, asked: _Asked, seconds: float, tell: Callable[[str], None]) -> None:
+def finish_turns(book: Book, asked: Stops, seconds: float, tell: Callable[[str], None]) -> None:
     """Let the turns in hand finish, unless the process is asked to stop again."""
     holding = book.worker.holding
     if asked.times > 1 or seconds <= 0:
@@ -153,18 +168,18 @@ def finish_turns(book: Book, asked: _Asked, seconds: float, tell: Callable[[str]
     drained = book.service.submit(book.worker.drain(seconds))
     end = time.monotonic() + seconds + 1
     while not drained.done() and time.monotonic() < end and asked.times < 2:
-        time.sleep(_TICK_SECONDS)
+        time.sleep(TICK_SECONDS)
     if drained.done() and (left := book.worker.holding):
         tell(f"given back: {', '.join(left)}")
 
 
-def close(book: Book, asked: _Asked) -> None:
+def close(book: Book, asked: Stops) -> None:
     """Close the book, and wait until its results are stored, unless the process is asked to stop again."""
     book.close()
     if book in lingering and asked.times < 2:
         say("waiting until the server has stored the results in hand; stop again to give them up")
     while book in lingering and asked.times < 2:
-        time.sleep(_TICK_SECONDS)
+        time.sleep(TICK_SECONDS)
     if lingering.pop(book, None) and (runs := book.unrecorded):
         fail(f"results of {', '.join(runs)} are not stored: `agentbook pending` may ask you how those calls ended")
         raise typer.Exit(BAD_NEWS)

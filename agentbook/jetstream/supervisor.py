@@ -298,6 +298,7 @@ def main() -> None:
     """Run the server of the folder that is given on the command line."""
     path, binary, durability, grace = sys.argv[1:]
     system.detach()
+    system.collect_garbage_rarely()
     folder = Folder(Path(path))
     try:
         if (lock := identity.take(folder)) is None:

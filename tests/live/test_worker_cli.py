@@ -10,10 +10,12 @@ import textwrap
 import time
 from pathlib import Path
 
+import psutil
 import pytest
 from live.test_readme import python
 from processes import wait_until
 
+from agentbook import system
 from agentbook.book.starting import first_snapshot
 from agentbook.errors import UsageError
 from agentbook.jetstream.streams import HISTORY, TASKS
@@ -52,11 +54,11 @@ def folder(tmp_path, monkeypatch):
 
 
 @contextlib.contextmanager
-def a_worker(book, folder, *arguments):
+def a_worker(book, folder, *arguments, processes=1):
     """A worker process on the book's server."""
     settings = book.settings
     process = subprocess.Popen(
-        [Path(sys.executable).with_name("agentbook"), "worker", *arguments],
+        [Path(sys.executable).with_name("agentbook"), "worker", *arguments, f"--processes={processes}"],
         cwd=folder, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT,
         env=os.environ | {
             "AGENTBOOK_DIR": str(settings.dir.absolute()), "AGENTBOOK_NAMESPACE": settings.namespace,
@@ -141,6 +143,65 @@ def test_a_second_signal_gives_the_turn_back_and_another_worker_has_it_at_once(n
         assert run.wait(20) == "done"
     assert time.monotonic() - begun < 15, "it did not wait for the ack wait"
     assert len(claims(run)) == 3  # two of the first turn, one of the second
+
+
+def pid_that(says, worker):
+    return next(int(line.split()[1]) for line in worker.stdout if says in line)
+
+
+def test_a_process_that_is_killed_is_replaced_and_none_outlives_the_command(new_book, folder, start):
+    book = new_book(ack_wait=1.0)
+    for name in ("agents.py", "agents_under_test.py"):
+        (folder / name).write_text(SOURCE.replace('"safe"', '"unsafe"'))
+    run = begin(book, folder, "clerk", "hi")
+    with a_worker(book, folder, "agents.py", "--no-engine", processes=2) as worker:
+        pids = {pid_that("serves", worker) for _ in range(2)}
+        wait_until(lambda: (folder / "calls").exists() and (folder / "calls").read_text())
+        system.kill(killed := int((folder / "calls").read_text()))
+        assert pid_that("serves", worker) not in pids
+        assert run.wait(20) == "done"
+        assert (folder / "calls").read_text() == f"{killed}\n"
+        worker.kill()
+        worker.communicate(timeout=20)  # An orphan would keep the output open.
+
+
+def test_a_signal_to_the_command_and_its_processes_alike_counts_once(book, folder, start):
+    run = start("clerk", "hi")
+    with a_worker(book, folder, "agents.py", "--no-engine", processes=2) as worker:
+        pids = {pid_that("serves", worker) for _ in range(2)}
+        wait_until((folder / "calls").exists)
+        worker.terminate()
+        (busy,) = pids - {pid_that("stopped", worker)}
+        psutil.Process(busy).terminate()
+        with pytest.raises(subprocess.TimeoutExpired):
+            worker.wait(0.3)
+        (folder / "gate").touch()
+        assert worker.wait(20) == 0
+    assert [record.kind for record in run.journal()][-1] == "commit"
+
+
+def test_a_module_that_fails_is_said_once_for_all_processes(book, folder):
+    (folder / "bad.py").write_text("import gc\nprint('threshold', gc.get_threshold()[0])\n1 / 0")
+    with a_worker(book, folder, "bad.py", processes=3) as worker:
+        text, _ = worker.communicate(timeout=30)
+    assert (worker.returncode, text.count("ZeroDivisionError"), text.count("threshold 20000")) == (2, 1, 1)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="control groups are Linux's")
+@pytest.mark.parametrize(
+    ("group", "files", "cores"),
+    [
+        ("0::/", {"cpu.max": "max 100000"}, None),
+        ("0::/pod/app", {"pod/app/cpu.max": "max 100000", "pod/cpu.max": "50000 100000"}, 1),
+        ("3:cpu:/docker/a", {"cpu/cpu.cfs_quota_us": "100000", "cpu/cpu.cfs_period_us": "100000"}, 1),
+    ],
+)
+def test_the_cores_of_a_worker_are_those_within_its_containers_limit(tmp_path, group, files, cores):
+    files = {"proc/self/cgroup": group} | {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert system.usable_cores(tmp_path) == (cores or len(os.sched_getaffinity(0)))
 
 
 def test_only_the_types_that_are_asked_for_are_served(book, folder):
@@ -250,9 +311,10 @@ def test_a_worker_whose_consumer_is_deleted_mends_itself_and_says_so_meanwhile(b
     wait_until(lambda: book.worker.healthy)
 
 
-def test_a_worker_that_cannot_pull_for_long_ends_and_says_why(new_book, folder):
+@pytest.mark.parametrize("processes", [1, 2])
+def test_a_worker_that_cannot_pull_for_long_ends_and_says_why(new_book, folder, processes):
     book = new_book()
-    with a_worker(book, folder, "agents.py", "--no-engine", "--broken", "1") as worker:
+    with a_worker(book, folder, "agents.py", "--no-engine", "--broken", "1", processes=processes) as worker:
         assert "serves" in worker.stdout.readline()
         connection = book.connection
         stream = connection.names.stream(TASKS)
