@@ -54,7 +54,7 @@ def test_a_run_that_waits_takes_its_answer_and_has_the_values_of_its_step(book):
     run.answer("ship", True)
     number, budget, retry, info, ships = run.wait(20)
     assert (number, budget, retry, ships) == (42, Budget(max_model_calls=3), RetryPolicy(max_attempts=2), True)
-    assert info == replace(book.get("completed").info, title=None, standing=""), "as 0.1 has stored it"
+    assert info == replace(book.get("completed").info, title=None, standing="", agent=""), "as 0.1 has stored it"
     assert left.done == []
 
 
