@@ -305,6 +305,7 @@ class CellRun(_Here):
         return await self._called(self._cell.plain.step, name, fn, *args, replay=replay, **more)
 
     agent = _waiting_of_run(WorkflowContext.agent)
+    stored = _of_run(WorkflowContext.stored)
     parallel = _of_run(WorkflowContext.parallel)
     first_completed = _of_run(WorkflowContext.first_completed)
     sleep = _waiting_of_run(WorkflowContext.sleep)

@@ -33,6 +33,7 @@ from agentbook.journal.records import (
     ToolResult,
     decode,
     timestamp,
+    ungrouped,
 )
 from agentbook.runs.children import children_in
 from agentbook.runs.snapshots import RunSnapshot
@@ -342,7 +343,8 @@ def _lines(path: Path) -> Iterator[tuple[int, Json]]:
 def frame(parts: Sequence[tuple[Timeline, Sequence[Record]]]) -> pd.DataFrame:
     """The records as a pandas DataFrame, tidy: one row a record, one column a fact.
 
-    Columns: `seq` (index); `at` (UTC instant); `run`, `step`; `iteration`, `attempt`, `position` (nullable
+    Columns: `seq` (index; steps that were stored as a group have a row each, and share it);
+    `at` (UTC instant); `run`, `step`; `iteration`, `attempt`, `position` (nullable
     integers); `kind`, `declared` (categories); `name`; `ms` (float, milliseconds that the call ran); `tokens`
     (all that the model reported of a request); `replayed` (how often a later holder took the record from the journal
     instead of running the call); `holder` (which of its run's holders wrote it, from 1; none for a person's word),
@@ -374,16 +376,17 @@ def frame(parts: Sequence[tuple[Timeline, Sequence[Record]]]) -> pd.DataFrame:
 
 def _rows(timeline: Timeline, records: Sequence[Record]) -> Iterator[dict[str, object]]:
     chips = (chip for block in timeline.blocks for row in block.rows for chip in row.chips)
-    replayed = Counter(chip.seq for chip in chips if chip.state == "replayed")
+    replayed = Counter((chip.seq, chip.column) for chip in chips if chip.state == "replayed")
+    times = {seq: count for (seq, _), count in replayed.items()}  # a group has a column for each of its steps
     numbers: dict[str, int] = {}
     holders = {
         claim.claim: (numbers.setdefault(claim.worker, len(numbers) + 1), claim.worker)
         for claim in records
         if isinstance(claim, Claim)
     }
-    shown = {record.seq: record for record in views.step_calls.as_calls(records)}
+    shown = {record.seq: record for record in views.step_calls.as_calls(records) if record.kind != "step.values"}
     names = {seq: record.name for seq, record in shown.items() if isinstance(record, ToolIntent)}
-    for stored in records:
+    for stored in ungrouped(*records):
         record = shown.get(stored.seq, stored)
         holder, worker = holders.get(record.claim, (None, None))
         yield {
@@ -399,7 +402,7 @@ def _rows(timeline: Timeline, records: Sequence[Record]) -> Iterator[dict[str, o
             "declared": getattr(record, "replay", None),
             "ms": getattr(record, "ms", None),
             "tokens": views.costs.tokens(record) if isinstance(record, ModelResponse) else None,
-            "replayed": replayed[record.seq],
+            "replayed": times.get(record.seq, 0),
             "holder": holder,
             "claim": record.claim,
             "worker": worker,

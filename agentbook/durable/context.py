@@ -232,7 +232,8 @@ class WorkflowContext:
             name: 1 to 200 characters. It may come again with other arguments, which is another step.
             fn: an async function, or a plain one, which runs in a thread.
             args: its arguments, as are `kwargs`.
-            replay: ``unsafe``: it is never started again where it may have happened. ``safe``: it may be.
+            replay: ``unsafe``: it is never started again where it may have happened. ``safe``: it may be, in a long
+                row of quick ones even after it has returned (see `stored`).
             timeout: seconds after which it is cut: a safe step raises TimeoutError, an unsafe one is unknown.
             reconcile: asked how an unsafe step ended before a person is: ``reconcile(input, key)``.
             unknown_on: exceptions after which it may or may not have happened.
@@ -258,6 +259,21 @@ class WorkflowContext:
             )
         )  # fmt: skip
         return await self._perform(call)
+
+    async def stored(self) -> None:
+        """Wait until the value of each step that has returned is stored: no crash changes it from then on.
+
+        In a long row of quick safe steps, the code goes on while up to 16 values are on their way. All else that is
+        recorded waits for them by itself. Call this right after a step whose value leaves the run in another way:
+        through a safe step, or outside of steps.
+
+        Example:
+            >>> ticket = await run.step("ticket", new_ticket, replay="safe")  # doctest: +SKIP
+            >>> await run.stored()  # doctest: +SKIP
+        """
+        if self._journal.writer.behind:
+            async with self.pausing.under_way():
+                await self._journal.writer.decide_pending()
 
     async def agent(self, name: str, agent: AgentLike | TheirAgent, input: object = None) -> Any:  # noqa: A002 - as in `Book.start`
         """Have an agent answer, as a child of this run: it is cancelled with it, and part of its costs and views.
@@ -543,11 +559,13 @@ class WorkflowContext:
 
     async def _perform(self, call: StepCall) -> object:
         now, branch = self._asker()
+        # Not in a cell, which shows what it is given, nor in a tool or a step, beside which others may run.
+        alone = self._journal.shared is self.pausing and asking.get() is now.root and now.alone
 
         async def run() -> list[StepOutcome]:
             if call.agent is not None:
                 return [await agent_calls.outcome(self._steps, self.pausing, call, now, self._waits.mode)]
-            return [await self._steps.run(call)]
+            return [await self._steps.run(call, alone=alone)]
 
         told = False
         try:
@@ -626,6 +644,8 @@ class WorkflowContext:
         """
         last = ends[0] if len(ends) == 1 else max(ends, key=lambda end: end.seq, default=StepOutcome())
         given = not last.seq
+        if given and last.at:
+            now.passed(datetime.fromisoformat(last.at))  # it is stored behind the run
         while not given:
             try:
                 await now.turn(last.seq, last.at)

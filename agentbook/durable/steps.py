@@ -63,6 +63,9 @@ from agentbook.notices import AgentbookWarning
 
 log = logging.getLogger(__name__)
 
+_QUICK = 0.01
+"""Seconds that a function may take whose value is stored behind the run. Longer work is worth a wait for its record."""
+
 
 class Steps:
     """The named steps of one claim.
@@ -277,12 +280,17 @@ class Steps:
         if left is not None:
             raise StepMismatch(left.start_record.name, call.asked)
 
-    async def run(self, call: StepCall) -> StepOutcome:
+    async def run(self, call: StepCall, *, alone: bool = False) -> StepOutcome:
         """Return the recorded outcome of a step, wait for the step if it is running, or run it.
 
         What the function raises is part of the outcome. Raised are only signals, cancellation and the journal's own
         errors.
+
+        Args:
+            alone: whether nothing else of the code can go on before its caller does.
         """
+        if self._named.writer.behind and (step := self.facts.steps.get(call.name)) and step.value:
+            await self._named.writer.decide_pending()  # a second caller is answered in the order of the journal
         self._journal.check()
         detach = (self._detach and not call.attached) or call.agent is not None  # an agent is ended by `give_up`
         running = self.in_flight.get(call.name)
@@ -298,6 +306,7 @@ class Steps:
         if self._context.undoing is not None or (call.saga is not None and call.saga in self.facts.failed):
             raise RollingBack(f"step {call.name!r} is not recorded, and nothing new begins in a rollback")
         running = self.in_flight[call.name] = InFlightStep(self._journal, call.name)
+        running.in_row = alone and call.replay == "safe" and call.described is None and call.saga is None
         run = self._run_agent if call.agent is not None else self._run_request if call.role == "model" else self._run
         running.start(run(call, running), self._ended)
         return await running.join(detach=detach, unsafe=lambda: self.is_whole(call))
@@ -366,7 +375,8 @@ class Steps:
             stopped = self._why_stopped(running)
         elif stopped is None:
             # A safe step writes no marker, so nothing else would tell that a newer claim has taken the run over.
-            await running.unless_cut(self._named.writer.confirm_held())
+            writer = self._named.writer
+            await running.unless_cut(writer.confirm_soon() if running.in_row else writer.confirm_held())
             stopped = self._why_stopped(running)
         if stopped is not None:
             return StepOutcome(error=stopped)
@@ -391,7 +401,8 @@ class Steps:
         if result.error is not None:
             return await self._store_error(call, running, result, result.error)
         filled = has_filled(call, before, result.value)
-        outcome = await self._store_value(call, result.value)
+        quick = running.in_row and not running.is_cut and perf_counter() - begun <= _QUICK
+        outcome = await self._store_value(call, result.value, quick=quick)
         if described is not None:
             self._reach(described.role, tool="after_result", model="after_model")
         if filled:
@@ -456,11 +467,11 @@ class Steps:
             await agents.cancel(child, why)
             await self._named.store_error(call.name, asyncio.CancelledError(why), "failed")
 
-    async def _store_value(self, call: StepCall, value: object) -> StepOutcome:
+    async def _store_value(self, call: StepCall, value: object, *, quick: bool = False) -> StepOutcome:
         try:
             stored = codec.encode(value, f"the value of step {call.name}")
             told = call.told if call.replay == "safe" else None
-            record = await self._named.store_value(call.name, stored, call.saga, told)
+            record = await self._named.store_value(call.name, stored, call.saga, told, quick=quick)
         except (ValueNotJournalable, PayloadTooLarge) as error:
             if call.replay == "unsafe":
                 # It happened, so it must not run again: a person gives it a value that can be stored. The code sees no
@@ -560,7 +571,7 @@ class StepOutcome(NamedTuple):
         record: its final record, if it has one: its value, or what a person said of it.
         error: what it raised.
         halted: set if it may or may not have happened, and a person must say which.
-        seq: the sequence of the record that its callers are answered with; 0 if there is none.
+        seq: the sequence of the record that its callers are answered with; 0 if none is stored.
         at: when that was written.
         name: the step's name in the journal, where it is one of several.
     """
@@ -616,11 +627,12 @@ class InFlightStep:
         is_cut: True once its function was told to stop.
         ends_alone: True while the outcome of a safe one is being stored. No time-out waits for that: none would in a
             replay.
+        in_row: True if its value may be stored behind the run, should it be quick (journal/README.md, Groups).
     """
 
     def __init__(self, journal: object, name: str) -> None:
         self.name = name
-        self.is_cut = self.ends_alone = False
+        self.is_cut = self.ends_alone = self.in_row = False
         self._journal = journal
         self._callers = 0
         self._waiters: list[asyncio.Future[None]] = []

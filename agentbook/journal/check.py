@@ -36,6 +36,7 @@ from agentbook.journal.records import (
     TimerFired,
     ToolIntent,
     ToolResult,
+    ungrouped,
 )
 from agentbook.notices import one_message
 
@@ -93,7 +94,8 @@ def check(records: Sequence[Record], *, turns: int | None = None, settled: bool 
         settled: False while the last event may not have been accepted yet, or if the run
             was ended from outside; the journal may then be one commit ahead.
     """
-    found = [violation for rule in _RULES for violation in rule(records)]
+    single = list(ungrouped(*records))
+    found = [violation for rule in _RULES for violation in rule(records if rule in _OF_MESSAGES else single)]
     if turns is not None:
         found += _turns(records, turns, settled)
     return CheckReport(len(records), tuple(sorted(found, key=lambda violation: violation.seq)))
@@ -611,6 +613,9 @@ def _is_elsewhere(intent: ToolIntent) -> bool:
     """True if the input is too large for its record."""
     return isinstance(intent.input, dict) and set(intent.input) == {"$blob"}
 
+
+_OF_MESSAGES = (_head, _order, _fence, _numbers)
+"""The rules for which a group of steps is one record. The others see each of its steps."""
 
 _RULES: tuple[Rule, ...] = (
     _head, _order, _fence, _dispatches, _numbers, _commits, _iterations, _answers, _open_intents, _inputs, _keys,

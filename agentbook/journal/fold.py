@@ -40,11 +40,13 @@ from agentbook.journal.records import (
     StepRuling,
     StepStarted,
     StepValue,
+    StepValues,
     Timer,
     TimerFired,
     ToolIntent,
     ToolPartial,
     ToolResult,
+    ungrouped,
 )
 from agentbook.usage import Spent, spent_by
 
@@ -158,7 +160,7 @@ class Fold:
             self.intents = {}
         past = self.attempt(record.attempt)
         match record:
-            case _ if record.kind in ("step.attempt", "step.value"):
+            case _ if record.kind in ("step.attempt", "step.value", "step.values"):
                 self.facts.add(record)  # most records, and each class that does not match takes its time
                 if type(record) is StepValue and record.role is not None and record.role.kind == "model":
                     self.spent += spent_by(record.role.usage)
@@ -311,7 +313,7 @@ class NamedStep:
 
     Attributes:
         marker: its newest marker, written before its function started; None if it only ran as safe.
-        value: what it returned.
+        value: what it returned. Its sequence is 0 while its holder is still storing it behind the run.
         error: what the function raised after that marker.
         resolution: what a person or a reconciler said of that marker.
         renamed: what changed code calls it now, as a person has said.
@@ -463,7 +465,11 @@ class Facts:
                 step.marker, step.error, step.resolution = record, None, None
             case StepValue():
                 step = self._step(record.name)
-                step.value = step.value or record
+                if step.value is None or not step.value.seq:
+                    step.value = record
+            case StepValues():
+                for value in ungrouped(record):
+                    self.add(value)
             case StepError():
                 self._step(record.name).error = record
             case Resolution():

@@ -85,19 +85,21 @@ class NamedRecords:
         await self.writer.append(StepStarted.model_validate({"name": name, **start}), what=f"the input of step {name}")
 
     async def store_value(
-        self, name: str, value: JsonValue, saga: str | None = None, asked: Asked | None = None
+        self, name: str, value: JsonValue, saga: str | None = None, asked: Asked | None = None, *, quick: bool = False
     ) -> StepValue:
         """Store what a step returned.
 
         Args:
             asked: how the code has asked for it, if no marker says so.
+            quick: whether it may be stored behind the run (`Writer.append_quick`).
         """
-        record = await self.writer.append(
+        record = await (self.writer.append_quick if quick else self.writer.append)(
             StepValue.model_validate({"name": name, "value": value, **(asked or {}), **_of(saga)}),
             what=f"the value of step {name}",
         )
         assert isinstance(record, StepValue)
-        failpoint("after_step_value", record.iteration, name)
+        if record.seq:
+            failpoint("after_step_value", record.iteration, name)
         return record
 
     async def store_value_once(

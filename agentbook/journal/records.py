@@ -6,6 +6,7 @@ its kind. Names of fields are stored in journals, and never change.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from typing import ClassVar, Literal, Self, cast, get_args
 
@@ -359,6 +360,19 @@ class StepValue(_Named, frozen=True):
     role: Role | None = None
 
 
+class StepValues(Envelope, frozen=True):
+    """Several safe steps have returned, one after the other (journal/README.md, Groups).
+
+    Attributes:
+        values: in their order. Of the envelope, each has only its own `at`.
+    """
+
+    of_2: ClassVar[frozenset[str]] = frozenset({"values"})
+
+    kind: Literal["step.values"] = "step.values"
+    values: list[StepValue] = Field(min_length=1)
+
+
 class StepError(_Named, frozen=True):
     """A step has raised.
 
@@ -557,8 +571,8 @@ class Purged(Envelope, frozen=True):
 
 Record = (
     Claim | ModelResponse | FailedRequest | ToolIntent | ToolPartial | ToolResult | InputPlaced | StepAttempt
-    | StepStarted | StepValue | StepError | Timer | TimerFired | Question | Answer | QuestionClosed | SagaFailed
-    | SagaCompensated | Pause | Resolution | StepRuling | Commit | Purged
+    | StepStarted | StepValue | StepValues | StepError | Timer | TimerFired | Question | Answer | QuestionClosed
+    | SagaFailed | SagaCompensated | Pause | Resolution | StepRuling | Commit | Purged
 )  # fmt: skip
 """Any record; `kind` tells which."""
 
@@ -572,6 +586,19 @@ RECORD_KINDS: tuple[str, ...] = tuple(map(str, _MODELS))
 
 FENCING = ("claim", "resolution", "step.ruling", "purged")
 """Kinds that fence: each carries a fresh claim id."""
+
+
+def ungrouped(*records: Record) -> Iterator[Record]:
+    """Give records with a `StepValue` for each step of a group in its place. Those share its sequence."""
+    for record in records:
+        if type(record) is not StepValues:
+            yield record
+            continue
+        for value in record.values:
+            yield value.stamped(
+                run=record.run, step=record.step, iteration=record.iteration, attempt=record.attempt,
+                claim=record.claim, n=record.n, at=value.at, seq=record.seq,
+            )  # fmt: skip
 
 
 def usage_in(record: Record) -> dict[str, JsonValue] | None:

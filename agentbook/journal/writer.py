@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from agentbook.errors import (
+    AgentbookError,
     Committed,
     ConfigError,
     Fenced,
@@ -42,7 +43,19 @@ from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.fold import Fold
 from agentbook.journal.memo import Memo, memo_name
 from agentbook.journal.payloads import spill, store_value
-from agentbook.journal.records import Claim, Commit, Pause, Purged, Record, Resolution, StepRuling, decode, timestamp
+from agentbook.journal.records import (
+    Claim,
+    Commit,
+    Pause,
+    Purged,
+    Record,
+    Resolution,
+    StepRuling,
+    StepValue,
+    StepValues,
+    decode,
+    timestamp,
+)
 from agentbook.journal.redaction import Redactor
 
 log = logging.getLogger(__name__)
@@ -66,6 +79,12 @@ _SMALLEST_MEMO = 32 * 1024
 
 _JUST_NOW = 0.0005
 """Seconds in which no other process can have read the journal and claimed it."""
+
+GROUP = 16
+"""How many values may not be stored yet, and how many of a row are waited for first (journal/README.md, Groups)."""
+
+_SMALL = 4096
+"""Bytes of a value that may join a group."""
 
 _HEADERS = 1024
 """Bytes that a message has left for them."""
@@ -92,6 +111,7 @@ class _Pending:
         whole: the same with its large values in place.
         what: whose record it is, for errors.
         ttl: for how long it is kept, None for ever.
+        queued: how many values it takes from the queue.
     """
 
     record: Record
@@ -100,6 +120,7 @@ class _Pending:
     whole: bytes
     what: str
     ttl: str | None
+    queued: int = 0
 
 
 class TailMoved(Exception):
@@ -148,6 +169,9 @@ class Writer:
         self._ended = ""
         self._pending: _Pending | None = None
         self._left: tuple[tuple[Record, str], ...] = ()
+        self._row = 0
+        self._queue: tuple[StepValue, ...] = ()
+        self._sending: asyncio.Task[None] | None = None
         self._telling = 0
         self._lock = asyncio.Lock()
         self._closing: asyncio.Event | None = None
@@ -168,7 +192,12 @@ class Writer:
         """True while it knows something of a call that the journal does not hold yet. May be asked on any thread."""
         pending = self._pending
         undecided = pending is not None and pending.record.kind in _KNOWN_HERE_ONLY
-        return self.ended_by is None and bool(self._telling or self._left or undecided)
+        return self.ended_by is None and bool(self._telling or self._left or self._queue or undecided)
+
+    @property
+    def behind(self) -> bool:
+        """True while the code has been given values that are not stored yet."""
+        return bool(self._queue)
 
     def end(self, signal: Signal) -> Signal:
         """Keep the first signal that ends this writer; later calls raise it again."""
@@ -207,6 +236,45 @@ class Writer:
             raise
         finally:
             self._telling -= tells
+
+    async def append_quick(self, record: StepValue, *, what: str) -> Record:
+        """Store the value of a quick safe step: behind the run, if it is one of a long row. Raises as `append`.
+
+        Returns:
+            The record as a replay will read it; its sequence is 0 if it is not stored yet.
+        """
+        if (row := self._row) >= GROUP and self._may_queue:
+            data = self.redactor.encoded(record.model_copy(update={"at": timestamp(self.clock.now())}).encode())
+            if len(data) <= min(_SMALL, self._connection.max_payload // (2 * GROUP)):
+                value = StepValue.read_back(data, 0)
+                self._queue += (value,)
+                self.fold.facts.add(value)
+                self._sending = self._sending or asyncio.create_task(self._send(), name=f"values of {self.place.run}")
+                return value
+        stored = await self.append(record, what=what)
+        self._row = row + 1
+        return stored
+
+    async def confirm_soon(self) -> None:
+        """Do as `confirm_held`, unless values are on their way and one more has room: their answer will tell."""
+        if not (self._sending and self._may_queue):
+            await self.confirm_held()
+
+    @property
+    def _may_queue(self) -> bool:
+        ending = self._closing or self._ended or self.ended_by
+        return len(self._queue) < GROUP and not (ending or self._left or self._telling or self.parent)
+
+    async def _send(self) -> None:
+        """Store the queue. The lock is given up after each group, so that a time limit can end a row of any length."""
+        try:
+            while self._queue and not self._ended:
+                await self.decide_pending()
+        except (Signal, AgentbookError, ApiError, PublishError) as error:
+            # The values stay queued, so the writer's next caller stores them or is given the error.
+            log.debug("values of run %s are not stored: %r", self.place.run, error)
+        finally:
+            self._sending = None
 
     def _keep(self, record: Record, what: str) -> None:
         """Keep a result whose caller was cancelled before it was sent: the next use of the writer stores it."""
@@ -296,6 +364,8 @@ class Writer:
         await self.held_back()
         if self.parent is not None:
             await self.parent.confirm_held()
+        if self._queue:
+            await self.decide_pending()
         just_heard = asyncio.get_running_loop().time() - self._stored_at <= _JUST_NOW
         if not just_heard or self._pending or self._ended or self.ended_by:
             await self._confirm()
@@ -342,7 +412,7 @@ class Writer:
             log.debug("no memo of run %s: %s", place.run, error)
 
     async def decide_pending(self) -> None:
-        """Decide what a cancelled caller left undecided, so that the fold holds it or it was never stored.
+        """Store the queued values, and decide what a cancelled caller left undecided, so that the fold holds it.
 
         Raises as `append`.
         """
@@ -367,6 +437,8 @@ class Writer:
         if self._pending is not None:
             # A cancelled caller left it undecided: its number belongs to it until it is decided.
             await self._decide(self._pending)
+        if self._queue and not self._ended:
+            await self._append_group(list(self._queue))
         while self._left and not self._ended:
             left = self._left[0]
             try:
@@ -377,14 +449,27 @@ class Writer:
             finally:
                 self._left = self._left[1:]
 
-    async def _append(self, record: Record, what: str, ttl: str | None = None) -> Record:
+    def _encoded(self, record: Record, at: str) -> bytes:
         place = self.place
-        stamped = record.stamped(
+        return record.stamped(
             run=place.run, step=place.step, iteration=place.iteration, attempt=place.attempt,
-            claim=self.claim, n=self._next, at=timestamp(self.clock.now()),
-        )  # fmt: skip
-        whole = self.redactor.encoded(stamped.encode())
-        data = await spill(self._connection, place.run, whole, what)
+            claim=self.claim, n=self._next, at=at,
+        ).encode()  # fmt: skip
+
+    async def _append_group(self, values: list[StepValue]) -> None:
+        """Store values as the code was given them: they are redacted already, and too small to be spilled."""
+        record = StepValues(values=values) if len(values) > 1 else values[0]
+        data = self._encoded(record, values[-1].at)
+        what = f"the value of step {values[0].name}" + (f" and {len(values) - 1} more" if len(values) > 1 else "")
+        self._pending = _Pending(record, self._next, data, data, what, None, len(values))
+        await self._decide(self._pending)
+        for value in values:
+            failpoint("after_step_value", self.place.iteration, value.name)
+
+    async def _append(self, record: Record, what: str, ttl: str | None = None) -> Record:
+        self._row = 0
+        whole = self.redactor.encoded(self._encoded(record, timestamp(self.clock.now())))
+        data = await spill(self._connection, self.place.run, whole, what)
         self._pending = _Pending(record, self._next, data, whole, what, ttl)
         return await self._decide(self._pending)
 
@@ -396,6 +481,7 @@ class Writer:
             raise
         self._pending = None
         self._next = pending.n + 1
+        self._queue = self._queue[pending.queued :]
         stored = pending.record.read_back(pending.whole, seq)
         self.fold.add(stored, len(pending.data))
         if self._folded is not None:

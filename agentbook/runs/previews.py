@@ -24,6 +24,7 @@ from agentbook.journal.records import (
     Record,
     StepError,
     StepValue,
+    StepValues,
 )
 from agentbook.journal.redaction import Redactor
 
@@ -124,6 +125,8 @@ class Listener:
         progress.upto, progress.claim = max(progress.upto, record.seq), record.claim
         if isinstance(record, StepValue | StepError):
             progress.ended[record.name] = record.seq
+        elif isinstance(record, StepValues):
+            progress.ended.update((value.name, record.seq) for value in record.values)
         elif isinstance(record, ModelResponse):
             progress.past = max(progress.past, (record.iteration, record.attempt, record.position, _ANSWERED))
         elif isinstance(record, FailedRequest):

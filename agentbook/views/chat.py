@@ -38,9 +38,11 @@ from agentbook.journal.records import (
     StepAttempt,
     StepError,
     StepValue,
+    StepValues,
     Timer,
     ToolIntent,
     ToolResult,
+    ungrouped,
 )
 from agentbook.journal.replay_rules import key_of_approval
 from agentbook.models.messages import FINAL_ANSWER
@@ -313,6 +315,8 @@ def _call_in(record: Record, records: Mapping[int, Record]) -> list[tuple[str, s
             return [("came back", details(record.response))]
         case StepValue():
             return [("came back", details(record.value))]
+        case StepValues():
+            return [(f"{visible(each.name)} came back", details(each.value)) for each in record.values]
         case StepError() | FailedRequest():
             return [("came back", _raised(record.error))]
         case _:
@@ -400,10 +404,11 @@ class Transcript:
                     self._ended[record.intent] = record
                     self._again.add(record.intent)
             case StepAttempt() | StepValue() | StepError():
-                same = self._steps.setdefault((record.step, record.name), [])
-                same.append(record)
+                self._add_step(record.step, record)
                 self._names[record.seq] = record.name
-                self._again.update(each.seq for each in same)
+            case StepValues():
+                for value in record.values:
+                    self._add_step(record.step, value)
             case Resolution(outcome="happened" | "failed") if record.of in self._intents:
                 self._ended[record.of] = stated_result(record)
                 self._again.add(record.of)
@@ -412,6 +417,11 @@ class Transcript:
                 self._again.update(self._turns[turn])
             case _:
                 pass
+
+    def _add_step(self, step: str, record: StepAttempt | StepValue | StepError) -> None:
+        same = self._steps.setdefault((step, record.name), [])
+        self._again.update(each.seq for each in same)
+        same.append(record)
 
     def entries(self, timeline: Timeline, facts: RunFacts) -> tuple[Entry, ...]:
         """The entries so far, in the order of their records.
@@ -477,8 +487,10 @@ class Transcript:
             yield taken
         if isinstance(record, FailedRequest) and (cut := _spoken(record.response)):
             yield replace(self._entry(record, "agent", self._agent, cut, how="cut off"), id=f"{record.seq}.cut")
-        entry = self._of(record)
-        if entry is not None:
+        for number, each in enumerate(ungrouped(record)):
+            if (entry := self._of(each)) is None:
+                continue
+            entry = replace(entry, id=f"{entry.id}.{number}") if number else entry
             yield replace(entry, past=past and not isinstance(record, Commit)) if past else entry
 
     def _of(self, record: Record) -> Entry | None:

@@ -33,6 +33,7 @@ from agentbook.journal.records import (
     ToolIntent,
     ToolPartial,
     ToolResult,
+    ungrouped,
 )
 from agentbook.notices import one_message, printable
 from agentbook.views.step_calls import StepCalls
@@ -123,7 +124,7 @@ class Teller:
 
     def events(self, record: Record) -> Iterator[StreamEvent]:
         """The events of one more record; some have none."""
-        for fields in self._told(self._calls.shown(record)):
+        for fields in (told for each in ungrouped(record) for told in self._told(self._calls.shown(each))):
             event: dict[str, Any] = {**fields}
             yield StreamEvent(
                 run=record.run, step=record.step, iteration=record.iteration, attempt=record.attempt, seq=record.seq,

@@ -18,10 +18,11 @@ from html import escape
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from agentbook.journal.records import Record
+from agentbook.journal.records import Record, StepValues
 from agentbook.views.html import SCOPE, legend, stylesheet
 from agentbook.views.timeline import Timeline
 from agentbook.views.timeline_types import Block, Chip, ChipKind, Row, own
+from agentbook.views.untrusted_text import visible
 from agentbook.views.words import KINDS, STATES, State, duration, plural
 
 MOST_LINES = 160
@@ -287,6 +288,12 @@ class _Clock:
         self.origin = origin or min(instants.values(), default=None)
         self.at = {seq: self._since(instant) for seq, instant in instants.items()}
         self.before = {seq: self.at[before] for before, seq in pairwise(self.at)}
+        # When each step of a group began and ended, by the group's sequence and its name.
+        self.grouped: dict[tuple[int | None, str], tuple[float, float]] = {}
+        for group in (record for record in records if isinstance(record, StepValues)):
+            ends = [self._since(datetime.fromisoformat(value.at)) for value in group.values]
+            for value, span in zip(group.values, pairwise([self.before.get(group.seq, 0.0), *ends]), strict=True):
+                self.grouped[group.seq, visible(value.name)] = span
         self.last = max(self.at.values(), default=0.0)
         if now is not None and self.origin is not None:
             self.last = max(self.last, self._since(datetime.fromisoformat(now)))
@@ -376,8 +383,8 @@ def _span(chip: Chip, row: Row, clock: _Clock, holdings: dict[str, ClaimSpan]) -
     elif chip.began is not None and chip.began > row.seq:
         begin = clock.of(chip.began, end)
     elif chip.kind == "step" and chip.declared == "safe":
-        begin = min(clock.before.get(chip.seq or 0, end), end)
-        return Span(begin, end, chip.state, chip.note, holding.number, chip.seq, estimated=True)
+        begin, end = clock.grouped.get((chip.seq, chip.name), (clock.before.get(chip.seq or 0, end), end))
+        return Span(min(begin, end), end, chip.state, chip.note, holding.number, chip.seq, estimated=True)
     else:
         begin = max(holding.begin, end - (chip.ms or 0.0))
     began = chip.began if chip.began is not None and chip.began > row.seq else None

@@ -448,7 +448,7 @@ def _concurrent(chips: Sequence[Chip], row: Row) -> Iterator[list[tuple[Chip, in
     end = 0
     for chip in chips:
         begun, done = _lasted(chip, row)
-        if group and (chip.kind not in ("tool", "agent", "step") or begun > end):
+        if group and (chip.kind not in ("tool", "agent", "step") or begun >= end):
             yield [(one, 1) for one in group]
             group, end = [], 0
         group.append(chip)

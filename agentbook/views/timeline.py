@@ -34,7 +34,16 @@ from pydantic import JsonValue
 from pydantic_core import from_json
 
 from agentbook.journal.fold import may_have_happened
-from agentbook.journal.records import Commit, InputPlaced, Record, StepError, StepValue, ToolIntent, ToolResult
+from agentbook.journal.records import (
+    Commit,
+    InputPlaced,
+    Record,
+    StepError,
+    StepValue,
+    ToolIntent,
+    ToolResult,
+    ungrouped,
+)
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
@@ -153,7 +162,8 @@ class Growing:
         self._purged = self._purged or record.kind == "purged"
         if (step := self._steps.get(record.step)) is None:
             step = self._steps[record.step] = _Step(record.step)
-        step.add(record)
+        for each in ungrouped(record):
+            step.add(each)
 
     def build(self, facts: RunFacts) -> Timeline:
         """The timeline of the records so far. Arguments as for `build`."""

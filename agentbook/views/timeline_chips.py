@@ -49,7 +49,7 @@ Kind = TypeVar("Kind", bound=Record)
 
 SlotKind = Literal["call", "request", "earlier", "input", "step", "timer", "fired", "question", "saga", "resolution"]
 SlotId = tuple[SlotKind, int | str]
-Order = tuple[int, int, int]
+Order = tuple[int, ...]
 """Sorts columns: positions ascending, what has no position where it first happened."""
 
 
@@ -160,7 +160,7 @@ class Slots:
         if not isinstance(slot, Slot):
             known = self._table.get(slot)
             if known is None:
-                known = self._table[slot] = _new(slot, record, self._edge)
+                known = self._table[slot] = _new(slot, record, self._edge, len(self._table))
                 insort(self._places, known, key=_order)
             slot = known
         slot.records.append(record)
@@ -255,7 +255,7 @@ def _slot_id(record: Record, found: Index, of_record: dict[int, Slot]) -> SlotId
             return None
 
 
-def _new(slot_id: SlotId, record: Record, edge: int) -> Slot:
+def _new(slot_id: SlotId, record: Record, edge: int, number: int) -> Slot:
     kind, name = slot_id
     match kind:
         case "call":
@@ -277,7 +277,7 @@ def _new(slot_id: SlotId, record: Record, edge: int) -> Slot:
             return Slot(kind, (edge, 0, record.seq), "rollback")
         case "step" | "question" | "resolution":
             label = kind if kind != "step" else f"step {visible(str(name), 24)}"
-            return Slot(kind, (edge, 0, record.seq), label)
+            return Slot(kind, (edge, 0, record.seq, number), label)  # the steps of a group share their sequence
 
 
 def call_chip(visit: Visit) -> Chip | None:

@@ -7,6 +7,7 @@ repeated. Each run is given its own id as input.
 from __future__ import annotations
 
 import asyncio
+import random
 
 from agentbook import (
     Agent,
@@ -21,6 +22,7 @@ from agentbook import (
     tool,
     workflow,
 )
+from agentbook.journal.records import ungrouped
 from agents.fleet import note
 
 PACE = 0.1
@@ -123,7 +125,33 @@ async def trip(run: WorkflowContext, id_: str) -> None:
             await saga.do(name, do, id_, name, undo=undo)
 
 
-KINDS = {each.name: each for each in (payer, desk, reader, flaky, order, trip)}
+DRAWS = 150
+
+
+async def draw(before: int) -> int:
+    """Quick, and something else each time."""
+    await asyncio.sleep(0.001 if random.random() < 0.3 else 0)
+    return before + random.randrange(1, 1_000_000)
+
+
+@workflow("tally")
+async def tally(run: WorkflowContext, id_: str) -> str:
+    """Rows of safe steps, stored in groups. Each effect is named after the sum that it stands on."""
+    total = 0
+    for _ in range(3):
+        for _ in range(DRAWS):
+            total = await run.step("draw", draw, total, replay="safe")
+        await run.step(f"book-{total}", do, id_, f"book-{total}")
+    return "booked"
+
+
+def booked(records) -> list[str]:
+    """The effects of a tally, by the draws that its journal holds."""
+    draws = [each for each in ungrouped(*records) if each.kind == "step.value" and each.name.startswith("draw")]
+    return [f"book-{each.value}" for each in draws[DRAWS - 1 :: DRAWS]]
+
+
+KINDS = {each.name: each for each in (payer, desk, reader, flaky, order, trip, tally)}
 SERVED = tuple(f"{__name__}:{name}" for name in KINDS)
 TOLD = ["one", "two", "three", "end"]
 """What readers are told, in this order."""
@@ -138,6 +166,7 @@ def expected(kind: str, run: str) -> object:
         "flaky": "charged",
         "order": ["saw stock", f"{run}/pay", f"{run}/ship"],
         "trip": None,
+        "tally": "booked",
     }[kind]
 
 

@@ -16,7 +16,8 @@ from agentbook import SagaAborted, system
 from agentbook.book.starting import first_snapshot
 from agentbook.errors import AlreadyAnswered, RunHalted
 from agentbook.failpoints import INPUT_FAILPOINTS, SAGA_FAILPOINTS, STEP_FAILPOINTS, WAIT_FAILPOINTS
-from agentbook.journal.records import Claim
+from agentbook.journal.records import Claim, ungrouped
+from agentbook.journal.writer import GROUP
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
 
@@ -153,6 +154,27 @@ def test_what_stands_around_waits_is_left_once_though_a_worker_stops_before_with
         unaware = kind == "stall" and SALE[nth - 1] == "step.value"
         lines = ledger.read_text().splitlines()
         assert (lines.count("do r/sell"), lines.count("release r")) == (1, 1 + unaware)
+        assert run.check()
+
+
+@cell
+@pytest.mark.parametrize("kind", ["crash", "stall"])
+def test_a_worker_that_stops_within_a_group_loses_no_more_and_no_effect_stands_on_what_is_lost(place, kind):
+    with place.fleet(stormy.SERVED) as (reader, member, ledger):
+        member("engine")
+        victim = member("worker", "inside_step", stormy.DRAWS, kind)
+        reader.service.call(reader._start, first_snapshot(stormy.tally, "r", "r", book=reader.id))
+        run = reader.get("r")
+        wait_until(lambda: victim.state != "running", 30)
+        assert sum(each.kind == "step.value" for each in ungrouped(*run.journal())) >= stormy.DRAWS - GROUP
+
+        member("worker")
+        assert answer(run, ledger, alive=True) == "booked"
+        if kind == "stall":
+            victim.wake()  # its next step is the unsafe one
+            victim.process.stdin.close()
+            assert victim.wait() == 0
+        assert ledger.read_text().splitlines() == [f"do r/{name}" for name in stormy.booked(run.journal())]
         assert run.check()
 
 

@@ -60,8 +60,8 @@ _JOURNAL = (
     Guard(
         "a record of an undecided append is decided before the next one",
         "journal/writer.py",
-        "            await self._decide(self._pending)\n        while",
-        "            self._pending = None\n        while",
+        "            await self._decide(self._pending)\n        if self._queue",
+        "            self._pending = None\n        if self._queue",
         "live/test_journal_append.py::test_a_cancelled_append_is_decided_before_the_next_one",
     ),
     Guard(
@@ -467,7 +467,7 @@ _COMPOSITION = (
     Guard(
         "the tail is read before a safe step runs",
         "durable/steps.py",
-        "            await running.unless_cut(self._named.writer.confirm_held())\n",
+        "            await running.unless_cut(writer.confirm_soon() if running.in_row else writer.confirm_held())\n",
         "            pass\n",
         "live/test_compose_steps.py::test_a_fenced_holder_starts_no_step",
     ),
@@ -797,7 +797,52 @@ _OUTAGES = (
     ),
 )
 
-GUARDS = (*_CELLS, *_JOURNAL, *_KEPT, *_ENGINE, *_INPUTS, *_WORKER, *_COMPOSITION, *_WAITS, *_OUTAGES)
+_GROUPS = (
+    Guard(
+        "groups: no record overtakes the values before it",
+        "journal/writer.py",
+        "                    await self._begin()\n                    return await",
+        "                    return await",
+        "live/test_journal_groups.py::test_an_unsafe_step_begins_only_when_the_values_before_it_are_stored",
+    ),
+    Guard(
+        "groups: a fenced holder calls no more than one group",
+        "journal/writer.py",
+        "len(self._queue) < GROUP and ",
+        "",
+        "live/test_journal_groups.py::test_a_holder_that_is_fenced_within_a_group_calls_nothing_beyond_it",
+    ),
+    Guard(
+        "groups: only what is stored leaves the queue",
+        "journal/writer.py",
+        "self._queue[pending.queued :]",
+        "()",
+        "live/test_journal_groups.py::test_a_group_whose_answer_is_lost_is_stored_once",
+    ),
+    Guard(
+        "groups: the first steps of a row wait",
+        "journal/writer.py",
+        "(row := self._row) >= GROUP",
+        "(row := self._row) >= 0",
+        "live/test_journal_groups.py::test_any_other_safe_step_waits_for_its_record[short]",
+    ),
+    Guard(
+        "groups: only a step that nothing can overtake joins one",
+        "durable/context.py",
+        " is now.root and now.alone",
+        " is now.root",
+        "live/test_journal_groups.py::test_any_other_safe_step_waits_for_its_record[task]",
+    ),
+    Guard(
+        "groups: the code's clock goes on as in a replay",
+        "durable/context.py",
+        "if given and last.at:",
+        "if False:",
+        "live/test_journal_groups.py::test_a_replay_sees_the_values_and_times_that_the_code_saw_and_no_secret",
+    ),
+)
+
+GUARDS = (*_CELLS, *_JOURNAL, *_KEPT, *_ENGINE, *_INPUTS, *_WORKER, *_COMPOSITION, *_WAITS, *_OUTAGES, *_GROUPS)
 
 
 def rows() -> str:

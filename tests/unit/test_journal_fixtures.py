@@ -45,7 +45,7 @@ def records():
 
 
 def test_the_fixtures_hold_every_kind_and_every_outcome():
-    kinds_of_version_2 = {"step.started", "step.ruling", "timer.fired", "question.closed"}
+    kinds_of_version_2 = {"step.started", "step.values", "step.ruling", "timer.fired", "question.closed"}
     assert {line["record"]["kind"] for line in [*LINES, *ADDED]} == set(RECORD_KINDS) - kinds_of_version_2
     results = [line["record"] for line in LINES if line["record"]["kind"] == "tool.result"]
     outcomes = {name for result in results for name in ("output", "error", "interrupted", "reused") if name in result}

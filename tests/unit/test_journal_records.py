@@ -33,6 +33,7 @@ from agentbook.journal.records import (
     StepRuling,
     StepStarted,
     StepValue,
+    StepValues,
     Timer,
     TimerFired,
     ToolIntent,
@@ -94,6 +95,7 @@ KINDS = {
     "question": st.builds(
         lambda schema, **more: Question.model_validate({"schema": schema, **more}), values, id=text, prompt=text
     ),
+    "step.values": st.builds(StepValues, values=st.builds(StepValue, name=text, value=values).map(lambda v: [v, v])),
     "step.started": st.builds(StepStarted, name=text, role=st.just(Role(kind="tool", name="look")), input=values),
     "timer.fired": st.builds(TimerFired, name=st.none() | text, code=st.none() | text),
     "question.closed": st.builds(QuestionClosed, id=text),

@@ -337,6 +337,28 @@ def test_a_time_out_that_comes_while_a_record_is_being_written_comes_at_the_same
         loop.call(kill_everywhere, a_program(rng := random.Random(seed), "waits", "races", *more)[2], rng)
 
 
+@pytest.mark.filterwarnings("ignore:step")
+def test_a_program_whose_safe_steps_are_stored_in_groups_sees_again_what_it_saw(loop, monkeypatch):
+    publish, groups = World.publish, []
+
+    async def slowly(world, subject, data, **how):
+        world.numbered = False  # what a kill loses of a group is done again
+        groups.append(b'"step.values"' in data)
+        await asyncio.sleep(0.002)
+        return await publish(world, subject, data, **how)
+
+    def row(name):
+        return [["step", f"{name}{n}", True, 0, 0] for n in range(6)]
+
+    monkeypatch.setattr(World, "publish", slowly)
+    monkeypatch.setattr("agentbook.journal.writer.GROUP", 3)
+    for seed in range(PROGRAMS // 3):
+        _, first, second = a_program(rng := random.Random(seed), "waits", "failures", "races", "equal")
+        beside = ["group", ["row", *row("b")], ["row", *row("c")]]
+        loop.call(kill_everywhere, ["row", *row("a"), first, *row("b"), beside if seed % 4 == 0 else second], rng)
+    assert any(groups)
+
+
 def test_a_time_out_that_has_come_takes_no_number_from_the_tasks_of_the_code(loop):
     world = World()
     loop.call(play, ["row", ["ask", "ok", None, 0.01], ["group", ["nap", "one", 1], ["nap", "two", 1]]], world)

@@ -187,6 +187,11 @@ class People:
             if undone != [name for name in reversed(effects) if name != "full"]:
                 violations.append(f"{cast}: {status}, undone is {undone} of {effects}")
         records = self._patiently(run.journal)
+        self._report.groups += sum(record.kind == "step.values" for record in records)
+        if cast.kind == "tally":
+            booked = stormy.booked(records)
+            if effects != (booked[: len(effects)] if cast.cancelled else booked):
+                violations.append(f"{cast}: what happened is {effects}, but its draws come to {booked}")
         holders = Counter((record.step, record.iteration) for record in records if isinstance(record, Claim))
         self._report.takeovers += sum(count - 1 for count in holders.values())
         if not cast.cancelled:

@@ -1,0 +1,154 @@
+"""journal/README.md, Groups: in a long row of quick safe steps, values are stored behind the run."""
+
+import asyncio
+import math
+
+import pytest
+from compose_runs import Runs, outcome
+from live.journal_steps import through_proxy
+
+import agentbook
+from agentbook.errors import Fenced, RunHalted
+from agentbook.journal.records import ungrouped
+from agentbook.journal.writer import GROUP, Writer
+
+pytestmark = [pytest.mark.live, pytest.mark.anyio]
+
+NAMES = [f"s{n}" for n in range(4 * GROUP)]
+
+
+@pytest.fixture(autouse=True)
+def quick_on_any_machine(monkeypatch):
+    monkeypatch.setattr("agentbook.durable.steps._QUICK", math.inf)
+
+
+@pytest.fixture
+def runs(connection):
+    return Runs(connection)
+
+
+async def row(runs, names):
+    with runs.run.code():
+        return [(await runs.run.step(name, runs.does(name), replay="safe"), runs.run.now()) for name in names]
+
+
+async def stored(runs):
+    return [each.name for each in ungrouped(*await runs.step.audit()) if each.kind == "step.value"]
+
+
+@pytest.fixture
+async def stuck(runs, server, settings):
+    """The proxy of a holder that has run ahead as far as it may: the answer to its first value is lost."""
+    async with through_proxy(server, settings) as (proxy, lossy):
+        direct, runs.step = runs.step, runs.step.over(lossy)
+        await runs.holder("pauses")
+        runs.step = direct
+        await row(runs, NAMES[:GROUP])
+        proxy.lose_next_ack(cut=False)
+        await row(runs, NAMES[GROUP : 2 * GROUP])
+        await proxy.stored.wait()
+        assert await stored(runs) == NAMES[: GROUP + 1]
+        yield proxy
+
+
+async def test_a_group_whose_answer_is_lost_is_stored_once(runs, stuck):
+    stuck.disconnect()
+    stuck.lose_next_ack(2, cut=True)
+    await runs.run.stored()
+    assert stuck.lost == 2
+    assert await stored(runs) == runs.starts == NAMES[: 2 * GROUP]
+    assert (await runs.step.kinds())[-2:] == ["step.value", "step.values"]
+
+
+@pytest.mark.parametrize("replay", ["safe", "unsafe"])
+async def test_a_holder_that_is_fenced_within_a_group_calls_nothing_beyond_it(runs, stuck, replay):
+    await runs.step.open(dispatch=2, worker="kernel 2")
+    stuck.disconnect()
+    with runs.run.code():
+        assert isinstance(await outcome(runs.run.step("more", runs.does("more"), replay=replay)), Fenced)
+    assert runs.starts == NAMES[: 2 * GROUP]
+    assert await stored(runs) == NAMES[: GROUP + 1]
+
+
+async def test_an_unsafe_step_begins_only_when_the_values_before_it_are_stored(runs, stuck):
+    async def pay():
+        return await stored(runs)
+
+    stuck.disconnect()
+    assert await runs.run.step("pay", pay) == NAMES[: 2 * GROUP]
+
+
+async def test_a_holder_that_gives_its_run_back_stores_its_values_first(runs, stuck):
+    assert runs.journal.writer.knows_more
+    stuck.disconnect()
+    await runs.journal.record_known()
+    assert not runs.journal.writer.knows_more
+    assert await stored(runs) == runs.starts
+
+
+async def test_a_replay_sees_the_values_and_times_that_the_code_saw_and_no_secret(runs):
+    await runs.holder("pauses")
+    runs.journal.writer.redactor.add("sk-12345678", "KEY")
+    does = runs.does
+    runs.does = lambda name: does(name, f"{name} sk-12345678 {'x' * 1000}")
+    saw = await row(runs, NAMES)
+    await runs.run.stored()
+    await runs.journal.writer.remember()
+    assert "sk-12345678" not in str([saw, await runs.step.audit()])
+    await runs.holder("pauses")
+    assert await row(runs, NAMES) == saw
+    assert runs.starts == NAMES
+
+
+@pytest.mark.parametrize("why", ["cell", "task", "slow", "large", "short"])
+async def test_any_other_safe_step_waits_for_its_record(runs, monkeypatch, why):
+    run = await runs.holder("in_place" if why == "cell" else "pauses")
+    if why == "slow":
+        monkeypatch.setattr("agentbook.durable.steps._QUICK", -1)
+    over = asyncio.Event()
+    with run.code():
+        beside = [asyncio.create_task(over.wait())] if why == "task" else []
+        for name in NAMES[: GROUP if why == "short" else GROUP + 2]:
+            await run.step(name, runs.does(name, "x" * 5000 if why == "large" else None), replay="safe")
+            assert not runs.journal.writer.behind
+    over.set()
+    await asyncio.gather(*beside)
+
+
+async def echo(value):
+    return value
+
+
+async def test_views_streams_and_exports_show_each_step_of_a_group(book, tmp_path, monkeypatch):
+    publish = Writer._publish
+
+    async def slowly(*record):
+        await asyncio.sleep(0.005)
+        return await publish(*record)
+
+    @agentbook.workflow()
+    async def echoes(run, _):
+        for name in NAMES:
+            await run.step(name, echo, name, replay="safe")
+
+    monkeypatch.setattr(Writer, "_publish", slowly)
+    await (run := await book.astart(echoes, None))
+    assert "step.values" in [record.kind for record in run.journal()]
+    assert [event.value async for event in run.stream() if event.name in NAMES] == NAMES
+    for each in (run, agentbook.load(run.export(tmp_path / "run.jsonl"))):
+        assert [chip.name for chip in each.timeline.blocks[-1].rows[-1].chips] == NAMES
+        assert list({entry.id: entry.gave for entry in each.chat.entries}.values()) == NAMES
+        assert list(each.frame()["value"])[1:-1] == NAMES
+        assert each.check()
+
+
+def test_a_time_limit_ends_an_endless_row(book):
+    @agentbook.workflow(timeout=0.3)
+    async def endless(run, _):
+        while True:
+            await run.step("look", echo, 1, replay="safe")
+
+    run = book.start(endless, None)
+    with pytest.raises(RunHalted, match="timeout"):
+        run.wait(20)
+    assert run.check()
