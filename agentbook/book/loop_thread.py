@@ -22,6 +22,7 @@ from types import FrameType
 from typing import Any, ParamSpec, TypeVar
 
 from agentbook import system
+from agentbook.durable.context import leave_run
 from agentbook.errors import JournalUnavailable, UsageError
 from agentbook.jetstream.refusals import NotConnected
 from agentbook.tracebacks import fold
@@ -74,6 +75,8 @@ class LoopThread:
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Run a coroutine on the loop; its future can be awaited from anywhere.
 
+        What the code of a run asks for begins once that run's values are stored (journal/README.md, Groups).
+
         Raises:
             UsageError: the loop is closed, or that of the parent process.
         """
@@ -95,7 +98,9 @@ class LoopThread:
 
     async def _while_open(self, work: Coroutine[Any, Any, T]) -> T:
         try:
-            return await work
+            with contextlib.closing(work):  # it may never begin
+                await leave_run()
+                return await work
         except (JournalUnavailable, NotConnected):
             if self.closing:
                 raise closed() from None

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar, overload
 
@@ -21,7 +22,7 @@ from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.functions import AgentLike, Reconcile, StepCall, Task, check_name, check_unique, step_call
 from agentbook.durable.journal import Journal
 from agentbook.durable.parallel import Completed
-from agentbook.durable.passes import Branch, Pass, TimeMark, asking, code_of
+from agentbook.durable.passes import Branch, Pass, TimeMark, asking, code_of, library
 from agentbook.durable.questions_and_sleeps import QuestionsAndSleeps
 from agentbook.durable.saga import Saga, SagaHost, Sagas
 from agentbook.durable.steps import StepOutcome, Steps, running_steps
@@ -41,6 +42,7 @@ from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.named_records import Asked, NamedRecords
 from agentbook.journal.records import Replay, StepRuling
 from agentbook.journal.resolutions import StatedOutcome, named_in, resolve_as_holder
+from agentbook.journal.writer import Writer
 
 T = TypeVar("T")
 
@@ -49,6 +51,23 @@ _TURNS = 5
 
 _OVERDUE = 0.05
 """Seconds after which a time-out fires that is over already: with none, asyncio sets no timer, and none is recorded."""
+
+_ahead_of: ContextVar[tuple[Writer, asyncio.AbstractEventLoop] | None] = ContextVar("ahead_of", default=None)
+"""The writer of values that the present code was given before they were stored, and its loop."""
+
+
+@library
+async def leave_run() -> None:
+    """Wait until the values are stored that were given to the code which began this task. On any loop.
+
+    Raises as `Writer.append`.
+    """
+    if (ahead_of := _ahead_of.get()) is None:
+        return
+    _ahead_of.set(None)  # what this task begins may outlive that run
+    writer, loop = ahead_of
+    if writer.behind:
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(writer.decide_pending(), loop))
 
 
 class WorkflowContext:
@@ -646,6 +665,7 @@ class WorkflowContext:
         given = not last.seq
         if given and last.at:
             now.passed(datetime.fromisoformat(last.at))  # it is stored behind the run
+            _ahead_of.set((self._journal.writer, asyncio.get_running_loop()))
         while not given:
             try:
                 await now.turn(last.seq, last.at)

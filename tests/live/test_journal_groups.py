@@ -119,19 +119,57 @@ async def echo(value):
     return value
 
 
-async def test_views_streams_and_exports_show_each_step_of_a_group(book, tmp_path, monkeypatch):
+def slow_groups(monkeypatch, seconds):
     publish = Writer._publish
 
-    async def slowly(*record):
-        await asyncio.sleep(0.005)
-        return await publish(*record)
+    async def slowly(writer, pending):
+        await asyncio.sleep(seconds if pending.queued else 0)
+        return await publish(writer, pending)
+
+    monkeypatch.setattr(Writer, "_publish", slowly)
+
+
+@pytest.mark.parametrize("how", ["once", "astart", "start in a safe step"])
+async def test_a_call_of_a_book_waits_for_the_values_before_it(book, monkeypatch, how):
+    @agentbook.workflow()
+    async def child(run, _):
+        pass
+
+    @agentbook.workflow()
+    async def parent(run, _):
+        for name in NAMES[: GROUP + 2]:
+            key = await run.step(name, echo, name, replay="safe")
+        writer = run._journal.writer
+
+        def start():
+            book.start(child, run_id=key)
+            return writer.behind
+
+        if how == "once":
+            return await book.once(key, lambda: writer.behind)
+        if how == "astart":
+            await book.astart(child, run_id=key)
+            return writer.behind
+        return await run.step("start", start, replay="safe")
+
+    slow_groups(monkeypatch, 0.15)
+    assert await (await book.astart(parent)) is False
+
+
+async def test_a_holder_that_is_fenced_within_a_group_hands_no_lost_value_to_a_book(runs, stuck, book):
+    await runs.step.open(dispatch=2, worker="kernel 2")
+    stuck.disconnect()
+    assert isinstance(await outcome(book.once(NAMES[2 * GROUP - 1], echo, "paid")), Fenced)
+
+
+async def test_views_streams_and_exports_show_each_step_of_a_group(book, tmp_path, monkeypatch):
+    slow_groups(monkeypatch, 0.005)
 
     @agentbook.workflow()
     async def echoes(run, _):
         for name in NAMES:
             await run.step(name, echo, name, replay="safe")
 
-    monkeypatch.setattr(Writer, "_publish", slowly)
     await (run := await book.astart(echoes, None))
     assert "step.values" in [record.kind for record in run.journal()]
     assert [event.value async for event in run.stream() if event.name in NAMES] == NAMES
