@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
+from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypeVar, overload
 
@@ -21,7 +22,7 @@ from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.functions import AgentLike, Reconcile, StepCall, Task, check_name, check_unique, step_call
 from agentbook.durable.journal import Journal
 from agentbook.durable.parallel import Completed
-from agentbook.durable.passes import Branch, Pass, TimeMark, asking, code_of
+from agentbook.durable.passes import Branch, Pass, TimeMark, asking, code_of, library
 from agentbook.durable.questions_and_sleeps import QuestionsAndSleeps
 from agentbook.durable.saga import Saga, SagaHost, Sagas
 from agentbook.durable.steps import StepOutcome, Steps, running_steps
@@ -41,6 +42,7 @@ from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.named_records import Asked, NamedRecords
 from agentbook.journal.records import Replay, StepRuling
 from agentbook.journal.resolutions import StatedOutcome, named_in, resolve_as_holder
+from agentbook.journal.writer import Writer
 
 T = TypeVar("T")
 
@@ -49,6 +51,23 @@ _TURNS = 5
 
 _OVERDUE = 0.05
 """Seconds after which a time-out fires that is over already: with none, asyncio sets no timer, and none is recorded."""
+
+_ahead_of: ContextVar[tuple[Writer, asyncio.AbstractEventLoop] | None] = ContextVar("ahead_of", default=None)
+"""The writer of values that the present code was given before they were stored, and its loop."""
+
+
+@library
+async def leave_run() -> None:
+    """Wait until the values are stored that were given to the code which began this task. On any loop.
+
+    Raises as `Writer.append`.
+    """
+    if (ahead_of := _ahead_of.get()) is None:
+        return
+    _ahead_of.set(None)  # what this task begins may outlive that run
+    writer, loop = ahead_of
+    if writer.behind:
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(writer.decide_pending(), loop))
 
 
 class WorkflowContext:
@@ -232,7 +251,8 @@ class WorkflowContext:
             name: 1 to 200 characters. It may come again with other arguments, which is another step.
             fn: an async function, or a plain one, which runs in a thread.
             args: its arguments, as are `kwargs`.
-            replay: ``unsafe``: it is never started again where it may have happened. ``safe``: it may be.
+            replay: ``unsafe``: it is never started again where it may have happened. ``safe``: it may be, in a long
+                row of quick ones even after it has returned (see `stored`).
             timeout: seconds after which it is cut: a safe step raises TimeoutError, an unsafe one is unknown.
             reconcile: asked how an unsafe step ended before a person is: ``reconcile(input, key)``.
             unknown_on: exceptions after which it may or may not have happened.
@@ -258,6 +278,21 @@ class WorkflowContext:
             )
         )  # fmt: skip
         return await self._perform(call)
+
+    async def stored(self) -> None:
+        """Wait until the value of each step that has returned is stored: no crash changes it from then on.
+
+        In a long row of quick safe steps, the code goes on while up to 16 values are on their way. All else that is
+        recorded waits for them by itself. Call this right after a step whose value leaves the run in another way:
+        through a safe step, or outside of steps.
+
+        Example:
+            >>> ticket = await run.step("ticket", new_ticket, replay="safe")  # doctest: +SKIP
+            >>> await run.stored()  # doctest: +SKIP
+        """
+        if self._journal.writer.behind:
+            async with self.pausing.under_way():
+                await self._journal.writer.decide_pending()
 
     async def agent(self, name: str, agent: AgentLike | TheirAgent, input: object = None) -> Any:  # noqa: A002 - as in `Book.start`
         """Have an agent answer, as a child of this run: it is cancelled with it, and part of its costs and views.
@@ -543,11 +578,13 @@ class WorkflowContext:
 
     async def _perform(self, call: StepCall) -> object:
         now, branch = self._asker()
+        # Not in a cell, which shows what it is given, nor in a tool or a step, beside which others may run.
+        alone = self._journal.shared is self.pausing and asking.get() is now.root and now.alone
 
         async def run() -> list[StepOutcome]:
             if call.agent is not None:
                 return [await agent_calls.outcome(self._steps, self.pausing, call, now, self._waits.mode)]
-            return [await self._steps.run(call)]
+            return [await self._steps.run(call, alone=alone)]
 
         told = False
         try:
@@ -626,6 +663,9 @@ class WorkflowContext:
         """
         last = ends[0] if len(ends) == 1 else max(ends, key=lambda end: end.seq, default=StepOutcome())
         given = not last.seq
+        if given and last.at:
+            now.passed(datetime.fromisoformat(last.at))  # it is stored behind the run
+            _ahead_of.set((self._journal.writer, asyncio.get_running_loop()))
         while not given:
             try:
                 await now.turn(last.seq, last.at)
