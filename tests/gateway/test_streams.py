@@ -15,6 +15,7 @@ from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, workflow
 from agentbook.jetstream.streams import JOURNAL
+from agentbook.journal.records import ungrouped
 
 pytestmark = pytest.mark.live
 
@@ -23,9 +24,12 @@ PATHS = {"journal": "/runs/{}/steps/main/journal?from=1&follow=1", "events": "/r
 
 @workflow()
 async def writer(run, sizes):
+    async def text(size):
+        return "\u2028" + "x" * size
+
     await run.ask("go", "Begin?", bool)
     for n, size in enumerate(sizes):
-        await run.step(f"s{n}", lambda size=size: "\u2028" + "x" * size, replay="safe")
+        await run.step(f"s{n}", text, size, replay="safe")
     return "done"
 
 
@@ -71,7 +75,10 @@ def test_a_stream_cut_100_times_has_each_record_once_in_order(gateway, kind):
     else:
         page = gateway.http.get(f"/runs/{run.id}/steps/main/journal?limit=1000").json()
         assert [each["data"] for each in got] == page["records"]
-    assert [int(each["id"]) for each in got] == [record.seq for record in run.journal()]
+    # Each step of a group is an event of the run, and the group is one record of its journal.
+    records = list(ungrouped(*run.journal())) if kind == "events" else run.journal()
+    assert [int(each["id"].partition(".")[0]) for each in got] == [record.seq for record in records]
+    assert len({each["id"] for each in got}) == len(got)
     wait_until(lambda: consumers(gateway.book) == 0)
 
 
