@@ -10,6 +10,7 @@ the call's siblings have ended and are recorded, because a pause is a holder's l
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
@@ -30,6 +31,7 @@ from agentbook.errors import (
     UsageError,
 )
 from agentbook.ids import outside_key
+from agentbook.journal.fold import Fold
 from agentbook.journal.halts import cause_of_halts
 from agentbook.journal.records import ErrorInfo, Interruption, OnUnknown, Pause, Replay, ToolResult, Wait
 
@@ -396,17 +398,20 @@ def is_unpaused(signal: Paused) -> bool:
     return isinstance(signal, ResumeHalt | QuestionPending | Sleeping | Parked) and not signal.seq
 
 
-def pause_of(signals: Sequence[Paused], head: int) -> tuple[Pause, Paused]:
+def pause_of(signals: Sequence[Paused], fold: Fold) -> tuple[Pause, Paused]:
     """Return the one pause for several signals, and the strongest of them.
 
-    A halt outranks a parked run, that outranks a question, and that a sleep.
+    A halt outranks a parked run, that outranks a question, and that a sleep. Questions are named in the order
+    in which they were asked, whichever came to wait first; those of sub-agents follow.
 
     Args:
         signals: at least one; of equal ones, the first counts.
-        head: the sequence of the journal's first record.
+        fold: of the journal that is paused.
     """
+    head, own = fold.head or 0, fold.facts.questions
     halts = {each.subject: each for each in reversed(signals) if isinstance(each, ResumeHalt)}
-    questions = {each.question: each for each in signals if isinstance(each, QuestionPending)}
+    pending = {each.question: each for each in signals if isinstance(each, QuestionPending)}
+    questions = sorted(pending, key=lambda id_: own[id_].seq if id_ in own else math.inf)
     sleeps = sorted((each for each in signals if isinstance(each, Sleeping)), key=lambda sleep: sleep.until)
     if halts:
         ordered = list(reversed(halts.values()))
@@ -419,8 +424,8 @@ def pause_of(signals: Sequence[Paused], head: int) -> tuple[Pause, Paused]:
         return (pause.model_copy(update={"over": parked.over}) if parked.over is not None else pause), parked
     wait: dict[str, object] = {"until": sleeps[0].until} if sleeps else {}
     if questions:
-        wait["questions"] = list(questions)
-    strongest = next(iter(questions.values()), None) or sleeps[0]
+        wait["questions"] = questions
+    strongest = pending[questions[0]] if questions else sleeps[0]
     return Pause(reason="question" if questions else "sleep", wait=Wait.model_validate(wait), head=head), strongest
 
 

@@ -471,7 +471,7 @@ class Journal:
         Returns:
             The one to be raised: the strongest, which names the pause from now on.
         """
-        pause, strongest = pause_of(signals, self.writer.fold.head or 0)
+        pause, strongest = pause_of(signals, self.writer.fold)
         strongest.seq = (await self._pause(pause)).seq
         strongest.together = tuple(signals)
         return strongest

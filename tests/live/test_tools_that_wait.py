@@ -103,6 +103,22 @@ def test_questions_asked_at_once_by_one_tool_are_awaited_together(book):
     assert outputs(run) == [["1", "2"]]
 
 
+def test_questions_wait_in_the_order_in_which_they_were_asked(book):
+    """The first one looks for its answer once more after half a second, and so comes to rest after the second."""
+
+    @workflow()
+    async def flow(run, _):
+        async def later():
+            await run.step("soon", asyncio.sleep, 0.3, replay="safe")
+            return await run.ask("b", "b?", str)
+
+        await asyncio.gather(run.ask("a", "a?", str), later(), run.step("slow", asyncio.sleep, 0.65, replay="safe"))
+
+    run = book.start(flow, run_id="r")
+    assert [each.subject for each in run.pending(20)] == ["a", "b"]
+    assert of(run, Pause)[-1].wait.questions == ["a", "b"]
+
+
 @pytest.mark.parametrize("swallowed", [Exception, BaseException])
 def test_a_tool_that_swallows_what_it_waits_for_waits_all_the_same(book, swallowed):
     @tool(replay="safe")
