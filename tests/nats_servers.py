@@ -59,11 +59,11 @@ class NatsServer:
 
 
 class Cluster:
-    """Three servers on loopback that hold each stream together."""
+    """Three servers on loopback that hold each stream together. The first `founders` of them begin the cluster."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, founders: int = 3) -> None:
         ports = _free_ports(3)
-        routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in ports)
+        routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in ports[:founders])
         self.servers = [
             NatsServer(
                 folder / f"n{number}",

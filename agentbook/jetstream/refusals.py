@@ -23,10 +23,12 @@ MEND_SERVER = (
     "see its log. If its disk is full or not writable, mend that and restart it; "
     "of a cluster, more than half of the servers must run"
 )
+MORE_SERVERS = "too few servers of the cluster are up and have room. Start them, or ask for fewer replicas"
 
 # The server's error codes, as in its errors.json. These a caller looks for in `ApiError.code`:
 CONSUMER_NOT_FOUND = 10014
 NO_MESSAGE = 10037
+NO_PEERS = 10005
 NOT_ENABLED = (10076, 10039)
 """JetStream is off: on the server, or for this account."""
 STREAM_EXISTS = 10058

@@ -19,9 +19,9 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
-from agentbook.errors import ConfigError, StoreUnavailable
+from agentbook.errors import ConfigError, ServerError, StoreUnavailable
 from agentbook.ids import text_token
-from agentbook.jetstream.refusals import STREAM_EXISTS, STREAM_NOT_FOUND, ApiError, Json, Stored
+from agentbook.jetstream.refusals import MORE_SERVERS, NO_PEERS, STREAM_EXISTS, STREAM_NOT_FOUND, ApiError, Json, Stored
 
 if TYPE_CHECKING:
     from agentbook.jetstream.connection import Connection
@@ -209,6 +209,7 @@ async def provision(connection: Connection) -> None:
 
     Raises:
         ConfigError: one exists with a property that agentbook cannot work with.
+        ServerError: a cluster had fewer servers than the book has replicas, until the append deadline.
         JournalUnavailable: JetStream did not answer before the append deadline.
     """
     tasks = [ensure(connection, base) for base in layout(connection.names)]
@@ -255,14 +256,7 @@ async def note(connection: Connection, more: dict[str, str]) -> None:
 async def ensure(connection: Connection, base: str) -> None:
     """Create one stream if it is missing, as `provision` does."""
     stream, wanted = stream_name(connection.names, base), _properties(connection.names, base)
-    existing = await _config(connection, stream)
-    if existing is None:
-        try:
-            await connection.api.call(f"STREAM.CREATE.{stream}", configuration(connection, base), timeout=30.0)
-        except ApiError as error:
-            if error.code != STREAM_EXISTS:
-                raise ConfigError(f"stream {stream} cannot be created: {error}") from None
-            existing = await _config(connection, stream)
+    existing = await _config(connection, stream) or await _create(connection, base)
     if existing is not None:
         if _notes_in(existing).get(RESTORING):
             raise ConfigError("this book is not whole yet: wait for `agentbook restore` or `move`, or run it again")
@@ -272,6 +266,26 @@ async def ensure(connection: Connection, base: str) -> None:
                 f"stream {stream} exists and does not fit: {'; '.join(differences)}. "
                 "Change it with `nats stream edit`, or choose another namespace."
             )
+
+
+async def _create(connection: Connection, base: str) -> Json | None:
+    """Create a stream. Return its configuration if another book was first.
+
+    A cluster that is starting has a leader before it has all its servers, so those are waited for.
+    """
+    stream = stream_name(connection.names, base)
+    async for _ in (tries := connection.api.tries(connection.settings.append_deadline)):
+        try:
+            await connection.api.call(f"STREAM.CREATE.{stream}", configuration(connection, base), timeout=30.0)
+        except ApiError as error:
+            if error.code == STREAM_EXISTS:
+                return await _config(connection, stream)
+            if error.code != NO_PEERS:
+                raise ConfigError(f"stream {stream} cannot be created: {error}") from None
+            tries.error = error
+        else:
+            return None
+    raise ServerError(f"stream {stream} cannot be created: {tries.error}: {MORE_SERVERS}")
 
 
 async def exists(connection: Connection, base: str) -> bool:

@@ -31,7 +31,7 @@ from agentbook.errors import JournalError, ServerError, UsageError
 from agentbook.ids import root_of
 from agentbook.jetstream import streams, transfer
 from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.refusals import STREAM_NOT_FOUND, ApiError, Json, PublishError, Stored
+from agentbook.jetstream.refusals import MORE_SERVERS, NO_PEERS, STREAM_NOT_FOUND, ApiError, Json, PublishError, Stored
 from agentbook.jetstream.streams import BOOK_ID, DEAD, INPUTS, JOURNAL, MEMO, PAYLOADS, RESTORING, RUNS, stream_name
 from agentbook.notices import tell
 from agentbook.runs import control, storage
@@ -46,7 +46,6 @@ _HEADERS = ("Agentbook-", "Nats-TTL")
 _MOVED_TO = "agentbook.moved-to"
 """The note with the id of the book in which the runs of this one may have gone on."""
 
-_NO_PEERS = 10005
 _AT_ONCE = 32
 """Runs that are restored side by side."""
 
@@ -383,6 +382,6 @@ def _or_else(outcome: str) -> Generator[None]:
         yield
     except (ApiError, PublishError, ServerError, TimeoutError) as error:
         why = str(error) or "the server does not answer"
-        if isinstance(error, ApiError) and error.code == _NO_PEERS:
-            why += ": too few servers of the cluster are up and have room. Start them, or ask for fewer --replicas"
+        if isinstance(error, ApiError) and error.code == NO_PEERS:
+            why += f": {MORE_SERVERS} (--replicas)"
         raise ServerError(f"{why}. {outcome}") from error

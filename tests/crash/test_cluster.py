@@ -11,6 +11,7 @@ from nats_servers import Cluster
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook import open as open_book
+from agentbook.errors import ServerError
 from agentbook.jetstream.streams import JOURNAL, layout, stream_name
 from agentbook.settings import Settings
 
@@ -66,6 +67,25 @@ def test_a_book_opens_though_the_servers_have_no_leader_yet(cluster):
         assert not back.is_alive(), "a leader was there"
         assert book.runs() is not None
     back.join()
+
+
+@pytest.mark.timeout(120)
+def test_a_new_book_waits_for_as_many_servers_as_it_has_replicas(tmp_path):
+    """Two have a leader, and the third is not there yet: so it is in a cluster that is just starting."""
+    cluster = Cluster(tmp_path, founders=2)
+    late = cluster.servers.pop()
+    try:
+        url = cluster.start().servers[0].target.url
+        with pytest.raises(ServerError, match="too few servers"):
+            open_book(url, settings=Settings(replicas=3, append_deadline=2.0))
+        coming = threading.Timer(1.0, late.start)
+        coming.start()
+        with open_book(url, settings=Settings(replicas=3, append_deadline=60.0)) as book:
+            assert book.runs() is not None
+        coming.join()
+    finally:
+        cluster.kill()
+        late.kill()
 
 
 @pytest.mark.timeout(300)
