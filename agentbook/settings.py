@@ -69,6 +69,7 @@ class Settings:
     replay_waits: bool = False
 
     def __post_init__(self) -> None:
+        object.__setattr__(self, "dir", Path(self.dir))  # a text will do, as for `open`
         if self.durability not in get_args(Durability):
             raise ConfigError(f"durability must be 'disk' or 'process', not {self.durability!r}")
         if not 1 <= self.restart_limit <= 1000:

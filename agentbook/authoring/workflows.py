@@ -91,7 +91,7 @@ def handler(
     check_timeout(f"handler {type}", timeout)
 
     def declare(function: Callable[[Context], Awaitable[None]]) -> Handler[Context]:
-        if not callable(function) or not is_async(function):
+        if not _is_async_of(function, 1):
             raise ConfigError(
                 f"@handler({type!r}) decorates an async function of one argument, the context, "
                 f"not {function_name(function)}"
@@ -187,7 +187,7 @@ def workflow(
     check_timeout("workflow", timeout)
 
     def declare(function: Callable[[WorkflowContext, Any], Awaitable[object]]) -> WorkflowFunction:
-        if not callable(function) or not is_async(function):
+        if not _is_async_of(function, 2):
             raise ConfigError(
                 f"@workflow decorates an async function of two arguments, the run and its input, "
                 f"not {function_name(function)}"
@@ -195,6 +195,15 @@ def workflow(
         return WorkflowFunction(check_name("workflow", name or function_name(function)), function, retry, timeout)
 
     return declare
+
+
+def _is_async_of(function: Callable[..., object], arguments: int) -> bool:
+    """True if it is an async function that can be called with so many arguments."""
+    try:
+        inspect.signature(function, follow_wrapped=False).bind(*[None] * arguments)
+    except (TypeError, ValueError):
+        return False
+    return is_async(function)
 
 
 def check_timeout(what: str, timeout: float | None) -> None:

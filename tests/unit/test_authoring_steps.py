@@ -1,5 +1,6 @@
 """Handlers and workflows as they are declared: what they hold, and what is refused."""
 
+import asyncio
 import math
 
 import pytest
@@ -79,6 +80,7 @@ def test_a_workflow_that_cannot_be_run_is_refused_and_says_why(steps, said):
     [
         (lambda: handler(lambda ctx: None), r'name the type: @handler\("name"\)'),
         (lambda: handler("x")(lambda ctx: None), "decorates an async function of one argument"),
+        (lambda: handler("x")(asyncio.wait_for), "decorates an async function of one argument"),
         (lambda: handler("two words"), "handler"),
         (lambda: handler("x", timeout=-1), "handler x: timeout is a positive number"),
     ],

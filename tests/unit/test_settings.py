@@ -15,6 +15,10 @@ def test_without_an_environment_the_defaults_hold() -> None:
     assert Settings.from_environment({}) == Settings()
 
 
+def test_a_folder_may_be_given_as_text() -> None:
+    assert Settings(dir="elsewhere").dir == Path("elsewhere")
+
+
 def test_a_book_survives_a_power_cut_unless_asked_otherwise() -> None:
     assert Settings().durability == "disk"
 
