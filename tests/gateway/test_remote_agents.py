@@ -69,6 +69,14 @@ def test_the_documented_worker_has_approvals_a_chat_and_costs(remote):
     assert not remote.start("billing", "Refund order 42", run_id=run.id).is_new
 
 
+def test_the_documented_worker_refunds_once_when_it_is_steered(remote):
+    run = remote.start("billing", "Refund order 42")
+    (asked,) = run.pending(30)
+    run.steer("Only half of it")
+    run.approve(asked.subject)
+    assert run.wait(30, until="pause") == "Refunded order 42."
+
+
 def test_a_conversation_with_a_remote_agent_goes_on(remote):
     run = remote.start("echo", "one", conversation=True)
     assert run.wait(30) == "one"
