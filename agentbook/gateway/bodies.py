@@ -54,6 +54,16 @@ def check_values(json: bytes) -> None:
         raise Refused(413, "payload_too_large", f"A request may hold {MOST_VALUES:,} values at most.", hint)
 
 
+async def checked_body(request: Request) -> bytes:
+    """Return the body of a request, once it has passed `check_values`."""
+    try:
+        body = await request.body()
+    except ClientDisconnect:
+        raise HTTPException(400, "The body broke off.") from None
+    check_values(body)
+    return body
+
+
 class _JsonRequest(Request):
     async def json(self) -> Any:
         # Python's own parser lets NaN and half a surrogate pair in, which no answer could carry back.
@@ -78,10 +88,7 @@ class JsonRoute(APIRoute):
             MutableHeaders(scope=request.scope)["content-type"] = "application/json"
             request = _JsonRequest(request.scope, request.receive)
             if self.bounded and self.body_field:
-                try:
-                    check_values(await request.body())
-                except ClientDisconnect:
-                    raise HTTPException(400, "The body broke off.") from None
+                await checked_body(request)
             return await handle(request)
 
         return as_json

@@ -1,15 +1,16 @@
 """MCP, for assistants: tools that start, read and answer runs. No session is kept, so any gateway takes any request."""
 
 import json
+import sys
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import lru_cache, partial, wraps
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from fastapi import APIRouter, Depends, Response
+from fastapi import APIRouter, Depends, Request, Response
 from fastapi.concurrency import run_in_threadpool
 from pydantic import Field
-from starlette.types import Receive, Scope, Send
+from starlette.types import Message, Receive, Scope, Send
 
 import agentbook
 from agentbook.book import Book
@@ -168,21 +169,30 @@ def _servers(book: Book) -> Callable[[Grant], "MCPServer"]:
 class _AnsweredBy(Response):
     """Leaves a request to an MCP server, with a session manager of its own: a mounted app has no lifespan."""
 
-    def __init__(self, server: "MCPServer") -> None:
+    def __init__(self, server: "MCPServer", body: bytes) -> None:
         from mcp.server.transport_security import TransportSecuritySettings
 
         super().__init__()
-        # The gateway has checked Host and Origin, by its own list.
+        # The gateway has checked Host, Origin and size, by its own settings.
         checked = TransportSecuritySettings(enable_dns_rebinding_protection=False)
-        server.streamable_http_app(stateless_http=True, json_response=True, transport_security=checked)
+        server.streamable_http_app(
+            stateless_http=True, json_response=True, transport_security=checked, max_request_body_size=sys.maxsize
+        )
         self._sessions = server.session_manager
+        self._unread: list[Message] = [{"type": "http.request", "body": body}]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def body_first() -> Message:
+            return self._unread.pop() if self._unread else await receive()
+
         async with self._sessions.run():
-            await self._sessions.handle_request(scope, receive, send)
+            await self._sessions.handle_request(scope, body_first, send)
 
 
 @router.post("/mcp", include_in_schema=False)
-async def mcp(caller: MayRead, server_for: Annotated[Any, Depends(one_per_app(_servers))]) -> Response:
+async def mcp(
+    request: Request, caller: MayRead, server_for: Annotated[Any, Depends(one_per_app(_servers))]
+) -> Response:
     """Answer a request of MCP's Streamable HTTP."""
-    return _AnsweredBy(await run_in_threadpool(server_for, caller))
+    body = await bodies.checked_body(request)
+    return _AnsweredBy(await run_in_threadpool(server_for, caller), body)

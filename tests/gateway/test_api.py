@@ -100,6 +100,7 @@ def test_no_door_takes_so_many_values_that_other_runs_would_wait(http, gateway):
     for path, body in [
         ("/runs", start),
         ("/page/runs/many/messages", {"type": "answer", "id": "1", **answer}),
+        ("/mcp", call | {"method": "ping", "params": {"_meta": {"many": many}}}),
         ("/mcp", call | {"params": {"name": "start_run", "arguments": start}}),
         ("/mcp", call | {"params": {"name": "answer_question", "arguments": answer}}),
     ]:

@@ -81,3 +81,8 @@ async def test_a_token_for_one_run_answers_under_its_name_and_sees_no_other(gate
         run = await twice(client, "answer_question", run_id="hers", **answer)
     assert run["output"] == {"name": "Ada", "postcode": "[12345]"}
     assert [each.by for each in gateway.book.get("hers").inputs()] == ["ada"]
+
+
+async def test_a_request_may_be_as_large_as_the_gateway_allows(gateway):
+    async with assistant(gateway) as client:
+        assert "survey" in await refusal(client, "start_run", run_id="large", agent="survy", input="a" * 5 * 2**20)
