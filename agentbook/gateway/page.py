@@ -148,6 +148,12 @@ def _card(send: Send, views: RunViews) -> CardPresenter:
     return CardPresenter(send, views, Selection(), lambda: replace(views.chat.chat.frame, unfolded=True))
 
 
+def _for_a_person(error: AgentbookError) -> Refused:
+    """Return the refusal for an error without its hint, which speaks of the API."""
+    problem = problem_of(error)
+    return Refused(problem.status, problem.code, problem.detail)
+
+
 async def _watched(watched: Annotated[Watched, Query()], caller: MayRead) -> Watched:
     require(caller, "read", watched.run or "*")
     return watched
@@ -209,7 +215,7 @@ async def page_stream(
         if not showing.cancelled():
             showing.result()
     except AgentbookError as error:
-        yield ServerSentEvent(data=["page", problem_of(error)])
+        yield ServerSentEvent(data=["page", _for_a_person(error).problem])
     finally:
         showing.cancel()
 
@@ -223,5 +229,8 @@ async def page_message(run: str, asked: ViewMessage, book: TheBook, pages: ThePa
     if asked.type in ("answer", "resolve"):  # what is typed there may be read as JSON
         for field in ("text", "value"):
             check_values(str(getattr(asked, field, "")).encode())
-    reply = await on_service(book, pages.answer(run, asked, caller.name))
+    try:
+        reply = await on_service(book, pages.answer(run, asked, caller.name))
+    except AgentbookError as error:
+        raise _for_a_person(error) from error
     return Response(json.dumps(reply), media_type="application/json")
