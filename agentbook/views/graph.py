@@ -410,6 +410,7 @@ class _Drawing:
                 self.add("lost", f"⊘ holder {number + 1} stalled", edge="lost")
             case "paused":
                 why = row.mark.text.partition(" · record ")[0].partition(" · waits ")[0].partition(" until ")[0]
+                why = why.removesuffix(" for an answer")  # the lines below say what is waited for
                 self.add("pause", why, *_waits(row.mark), state="waiting", seq=row.mark.seq)
             case "failed":
                 self.add("pause", "✗ this attempt failed", state="error", seq=row.mark.seq)

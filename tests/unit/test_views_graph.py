@@ -15,6 +15,7 @@ import views_stories as stories
 from views_stories import Story
 
 from agentbook.errors import MissingExtra
+from agentbook.journal.records import Wait
 from agentbook.views import graph as dot
 from agentbook.views.graph import RunGraph, draw, escaped
 from agentbook.views.run_facts import LiveExecution, RunFacts
@@ -90,6 +91,13 @@ def test_a_question_that_was_given_up_has_no_answer_and_a_timer_is_no_sleep() ->
     assert "question: “Refund it?” ∅ no answer" in found
     assert "timer nap" in found
     assert "‖ waits until an instant, or for an answer" in found
+
+
+def test_a_wait_for_an_answer_is_said_once() -> None:
+    story = Story()
+    story.claim("kernel 1", "aaaa")
+    story.pause("question", wait=Wait(questions=["size"]))
+    assert shown(graph(story))[-1] == "‖ waits for an answer"
 
 
 def test_two_attempts_show_the_failure_and_the_reuse() -> None:
