@@ -30,6 +30,7 @@ TICK_SECONDS = 0.05
 _MIN_SECONDS_BETWEEN_STARTS = 0.5
 _MAX_BACKOFF_SECONDS = 30
 _MAX_FAILED_STARTS = 3
+_SECONDS_TO_END = 3
 
 
 class Stops:
@@ -207,3 +208,7 @@ def _as_child(work: Work, pipe: Any) -> None:
     finally:
         for each in multiprocessing.active_children():
             each.kill()  # Python 3.11 would wait for ever for a ProcessPoolExecutor that a module keeps open.
+        if stage != "working":  # It has no results in hand, and a thread of the module would keep it for ever.
+            last = threading.Timer(_SECONDS_TO_END, os._exit, [NOT_DONE])
+            last.daemon = True
+            last.start()
