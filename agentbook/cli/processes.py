@@ -206,6 +206,8 @@ def _as_child(work: Work, pipe: Any) -> None:
         reached(stage, error_text(error))
         sys.exit(NOT_DONE)
     finally:
+        for number in system.STOP_SIGNALS:
+            signal.signal(number, signal.SIG_IGN)  # While Python ends, it has no handlers: one more would kill it.
         for each in multiprocessing.active_children():
             each.kill()  # Python 3.11 would wait for ever for a ProcessPoolExecutor that a module keeps open.
         if stage != "working":  # It has no results in hand, and a thread of the module would keep it for ever.

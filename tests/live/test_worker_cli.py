@@ -194,6 +194,24 @@ def test_a_module_that_fails_ends_the_command_though_it_has_begun_a_thread(book,
     assert (worker.returncode, text.count("ZeroDivisionError")) == (2, 1)
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Ctrl-C cannot be sent to one process")
+def test_ctrl_c_does_not_kill_a_process_that_has_stopped_in_order(book, folder):
+    # An object of a module goes after Python has given up its handlers of signals.
+    (folder / "late.py").write_text(SOURCE + textwrap.dedent("""
+        import signal, sys
+
+        class Last:
+            def __del__(self, send=signal.raise_signal, number=signal.SIGINT):
+                send(number)
+
+        sys.last = Last()
+    """))
+    with a_worker(book, folder, "late.py", "--no-engine", processes=2) as worker:
+        assert len({pid_that("serves", worker) for _ in range(2)}) == 2
+        worker.terminate()
+        assert worker.wait(20) == 0
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="control groups are Linux's")
 @pytest.mark.parametrize(
     ("group", "files", "cores"),
