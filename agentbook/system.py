@@ -17,7 +17,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
@@ -341,6 +341,26 @@ def become(command: Sequence[str]) -> NoReturn:
         signal.signal(signal.SIGINT, lambda *_: None)
         sys.exit(subprocess.call(command))  # noqa: S603 - the caller answers for the command
     os.execv(command[0], [*command])  # noqa: S606
+
+
+@contextlib.contextmanager
+def interrupts_held() -> Generator[None]:
+    """Within this block Ctrl-C waits, and in a child that is spawned here until `let_interrupts_in`. Not on Windows."""
+    if sys.platform != "win32":
+        from multiprocessing import resource_tracker
+
+        resource_tracker.ensure_running()  # The first spawn would start it, and that lets them in.
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+    try:
+        yield
+    finally:
+        let_interrupts_in()
+
+
+def let_interrupts_in() -> None:
+    """Take Ctrl-C again, and one that has waited."""
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
 
 def usable_cores(root: Path = Path("/")) -> int:

@@ -150,7 +150,7 @@ class _Slot:
         spawn = multiprocessing.get_context("spawn")
         self.pipe, theirs = spawn.Pipe()
         self.process = spawn.Process(target=_as_child, args=(self._work, theirs))
-        with theirs:
+        with theirs, system.interrupts_held():
             self.process.start()
         self.stage: Stage = "loading"
         self.error = ""
@@ -184,6 +184,7 @@ def _as_child(work: Work, pipe: Any) -> None:
     multiprocessing.set_start_method(None, force=True)  # Tools start processes as they would in a script.
     asked = Stops()
     signal.signal(signal.SIGINT, asked)  # No traceback for Ctrl-C while it loads.
+    system.let_interrupts_in()
     stage: Stage = "loading"
 
     def reached(now: Stage, error: str = "") -> None:

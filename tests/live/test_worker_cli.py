@@ -212,6 +212,21 @@ def test_ctrl_c_does_not_kill_a_process_that_has_stopped_in_order(book, folder):
         assert worker.wait(20) == 0
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="Ctrl-C cannot be sent to one process")
+def test_ctrl_c_while_a_process_starts_prints_no_traceback(book, folder, monkeypatch):
+    (folder / "sitecustomize.py").write_text(textwrap.dedent("""
+        import os, signal, sys
+
+        if "--multiprocessing-fork" in sys.argv:
+            for pid in (os.getppid(), os.getpid()):
+                os.kill(pid, signal.SIGINT)
+    """))
+    monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
+    with a_worker(book, folder, "agents.py", "--no-engine", processes=2) as worker:
+        text, _ = worker.communicate(timeout=30)
+    assert (worker.returncode, "KeyboardInterrupt" in text) == (0, False)
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="control groups are Linux's")
 @pytest.mark.parametrize(
     ("group", "files", "cores"),
