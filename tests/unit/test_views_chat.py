@@ -22,7 +22,7 @@ from views_stories import (
 )
 
 from agentbook import Image, codec
-from agentbook.journal.records import Answer, Question, Resolution, Wait
+from agentbook.journal.records import Answer, Question, Resolution, StepValue, Wait
 from agentbook.views import chat_display, markdown
 from agentbook.views.card import as_found
 from agentbook.views.chat import SIGNS, Ask, Chat, Said, build, written
@@ -338,6 +338,17 @@ def test_not_paid_twice_is_said_only_where_the_journal_shows_it(story, lead, new
     frame = build(story().records, FACTS).frame
     assert (frame.lead, frame.unfolded) == (lead, True)
     assert news in frame.news
+
+
+@pytest.mark.parametrize(("stored", "unseen"), [(15, "s15."), (16, "s16, s17, s18, s19 and 12 more.")])
+def test_after_a_long_row_each_safe_step_whose_value_may_be_lost_is_named(stored, unseen) -> None:
+    story = Story()
+    story.claim("kernel 1", "a1")
+    for n in range(40):
+        if n == stored:
+            story.claim("kernel 2", "b2")
+        story.add(StepValue(name=f"s{n}", value=n))
+    assert build(story.records, FACTS).frame.news.endswith(f"if it was under way: {unseen}")
 
 
 def test_nothing_ran_now_is_said_only_until_something_runs() -> None:
