@@ -11,6 +11,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager
+from contextvars import Context
 
 from pydantic import ValidationError
 
@@ -145,7 +146,8 @@ class Worker:
         if kind in self._pulling or self._drained:
             return
         loop = PullLoop(self._loops, self._settings, kind, self._slots, self._fetch_seconds, self._take)
-        task = asyncio.create_task(loop.run(), name=f"pull {kind}")
+        # Not in the context of who starts the first run: that may be another run's code, and all would be its tasks.
+        task = asyncio.create_task(loop.run(), name=f"pull {kind}", context=Context())
         await loop.serving()
         self._pulling[kind] = loop
         self._tasks[kind] = task

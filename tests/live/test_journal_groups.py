@@ -156,6 +156,24 @@ async def test_a_call_of_a_book_waits_for_the_values_before_it(book, monkeypatch
     assert await (await book.astart(parent)) is False
 
 
+@pytest.mark.parametrize("registered", [False, True])
+def test_a_run_that_a_workflow_starts_is_no_task_of_that_workflow(book, registered):
+    @agentbook.workflow()
+    async def child(run, _):
+        pass
+
+    @agentbook.workflow()
+    async def parent(run, _):
+        await (await book.astart(child))
+        await asyncio.create_task(run.step("first task", echo, 1, replay="safe"))
+
+    if registered:
+        book.register(child)
+    (run := book.start(parent)).wait(20)
+    # As in a replay, in which the child does not run again.
+    assert [record.branch for record in run.journal() if record.kind == "step.value"] == [[1]]
+
+
 async def test_a_holder_that_is_fenced_within_a_group_hands_no_lost_value_to_a_book(runs, stuck, book):
     await runs.step.open(dispatch=2, worker="kernel 2")
     stuck.disconnect()
