@@ -15,7 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 from multiprocessing.connection import wait
-from typing import Any, Literal
+from typing import Any, Literal, cast
 
 import typer
 
@@ -185,7 +185,7 @@ def _as_child(work: Work, pipe: Any) -> None:
     asked = Stops()
     signal.signal(signal.SIGINT, asked)  # No traceback for Ctrl-C while it loads.
     system.let_interrupts_in()
-    stage: Stage = "loading"
+    stage = cast("Stage", "loading")
 
     def reached(now: Stage, error: str = "") -> None:
         nonlocal stage
