@@ -142,7 +142,7 @@ def _ask(waiting: Waiting) -> Ask:
             because = f" ({prose(waiting.cause, 500)})" if waiting.cause else ""
             detail = (
                 f"It was started at {instant(waiting.since)}{took} and nobody saw it end{because}. "
-                f"Look for its key {visible(waiting.key, 700)} where it would have happened, then say:"
+                f"Look for its key {visible(waiting.key, 700)} where it would have happened: how did it end?"
             )
             title = f"{name} may or may not have happened."
             return views.chat.Ask("halt", waiting.subject, title, detail, do=waiting.do, since=waiting.since)

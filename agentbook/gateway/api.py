@@ -239,6 +239,7 @@ async def export_run(run: RunId, book: TheBook, _: MayRead) -> Response:
     return Response(await run_in_threadpool(exported, tree), headers=headers, media_type="application/octet-stream")
 
 
+@router.head("/healthz", dependencies=[PUBLIC], include_in_schema=False)
 @router.get("/healthz", tags=["gateway"], dependencies=[PUBLIC], responses=refusals({503: "It does not."}))
 async def get_health(book: TheBook) -> bodies.Health:
     """Tell a load balancer whether the gateway reaches its book. It needs no token."""

@@ -267,6 +267,7 @@ def test_the_views_of_a_run_are_those_of_python(http, gateway, tmp_path):
     (tmp_path / "run").write_bytes(http.get("/runs/views/export").content)
     assert agentbook.load(tmp_path / "run").output() == "heard hi"
     assert gateway.client().get("/healthz").json() == {"ok": True}
+    assert gateway.client().head("/healthz").status_code == 200
 
 
 def test_a_figure_that_no_float_holds_counts_as_not_reported(http, gateway):
