@@ -159,9 +159,10 @@ bench-quick: setup
 bench-quick-ratios: setup
 	@cd tests && ../$(BIN)/python -m bench --quick --ratios $(ARGS)
 
-# Others, too, with the harness in the folder PEERS; ARGS go to it.
+# Others, too, with the harness in the folder PEERS; ARGS go to it. Their steps are all what we call safe.
+REPLAY ?= safe
 bench-peers: setup
-	$(PEERS)/run --ours tests/bench/peer.py --ours-python $(BIN)/python $(ARGS) | $(BIN)/python tests/bench/table.py
+	AGENTBOOK_BENCH_REPLAY=$(REPLAY) $(PEERS)/run --ours tests/bench/peer.py --ours-python $(BIN)/python $(ARGS) | $(BIN)/python tests/bench/table.py
 
 demo: setup
 	$(BIN)/agentbook demo
