@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, cast, get_args
 
 import anyio
 from pydantic import JsonValue, ValidationError
-from pydantic_ai import ModelRetry, RunContext, ToolDenied, UserError
+from pydantic_ai import ApprovalRequired, ModelRetry, RunContext, ToolDenied, UserError
 from pydantic_ai.durable_exec import ExternalEventError, durable_unit_scope, record_durable_unit
 from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.messages import (
@@ -205,7 +205,11 @@ class AgentSteps:
 
     async def tool(self, ctx: RunContext[Any], tool: str, args: object, policy: ToolPolicy, body: Body) -> object:
         """Return the recorded result of a tool call, or run it; in the stored form of a `CallToolResult`."""
-        return await self._call(self._name(_call_name(ctx, tool, ctx.tool_call_id)), ctx, tool, args, policy, body)
+        what = _call_name(ctx, tool, ctx.tool_call_id)
+        asked = approval_id(self._calls.subject(self._name(what, take=False))) in self._calls.facts.questions
+        if asked and not ctx.tool_call_approved:
+            raise ApprovalRequired  # the tool no longer asks, but a person was asked, and may have denied this call
+        return await self._call(self._name(what), ctx, tool, args, policy, body)
 
     async def output(self, ctx: RunContext[Any], function: str, args: object, policy: ToolPolicy, body: Body) -> object:
         """Return the recorded value of an output function, or run it as a tool is run."""

@@ -613,6 +613,19 @@ async def test_a_model_is_not_told_that_a_call_failed_which_a_replay_has_passed_
     assert shop.paid == [5]
 
 
+@pytest.mark.parametrize("told", [False, True])
+async def test_a_denied_call_stays_denied_when_its_tool_no_longer_asks(book, told):
+    careful, changed = Shop("pay", tool={"requires_approval": True}), Shop("pay")
+    script = asyncio.create_task(careful.run())
+    (approval,) = await pending(book)
+    if not told:
+        script.cancel()
+        await asyncio.wait([script])
+    book.get("order").deny(approval.subject)
+    await asyncio.wait([script])
+    assert (await changed.run(), changed.paid) == ("go, a person denied it", [])
+
+
 async def test_the_model_reads_a_tools_result_by_its_aliases(book):
     class Paid(BaseModel):
         c: int = Field(alias="cents")
