@@ -122,7 +122,7 @@ class Durable(BaseDurabilityCapability[Any]):
     Raises:
         ConfigError: an argument cannot be used.
         RunConflict: from ``agent.run``: the id was used with another prompt or message history, the prompt with
-            other deps, or a tool that was called is gone.
+            other deps; a tool that was called is gone, or takes a call that it had refused.
         RunCancelledError: from ``agent.run``: the run of this id was cancelled meanwhile.
         ResumeHalt: from ``agent.run``, outside of workflows: a person must say how a call ended.
 

@@ -189,6 +189,16 @@ class AgentSteps:
                     "on what another tool has changed in deps, pass deps with that change"
                 )
 
+    def _refuse_late(self, name: str) -> None:
+        """Refuse an unsafe call that only a replay makes: the model went on without it, maybe by asking again."""
+        call = _CALL.fullmatch(name, len(self._scope))
+        if call and int(call["round"]) < self._answered_round and name not in self._calls.facts.steps:
+            raise RunConflict(
+                f"run {self.host.run.id} has gone on without the call {name}: the agent lacked that tool or refused "
+                "the call. Now it would be made, though the model may have had it done since. Go on with the tool and "
+                "the deps as they were, or begin a run with another id"
+            )
+
     async def model(self, ctx: RunContext[Any], body: Body) -> object:
         """Return the recorded reply of this round, or ask the model."""
         if 0 < self._answered_round == ctx.run_step - 1:
@@ -209,7 +219,10 @@ class AgentSteps:
         asked = approval_id(self._calls.subject(self._name(what, take=False))) in self._calls.facts.questions
         if asked and not ctx.tool_call_approved:
             raise ApprovalRequired  # the tool no longer asks, but a person was asked, and may have denied this call
-        return await self._call(self._name(what), ctx, tool, args, policy, body)
+        name = self._name(what)
+        if policy.replay == "unsafe":
+            self._refuse_late(name)
+        return await self._call(name, ctx, tool, args, policy, body)
 
     async def output(self, ctx: RunContext[Any], function: str, args: object, policy: ToolPolicy, body: Body) -> object:
         """Return the recorded value of an output function, or run it as a tool is run."""

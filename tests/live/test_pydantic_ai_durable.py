@@ -626,6 +626,19 @@ async def test_a_denied_call_stays_denied_when_its_tool_no_longer_asks(book, tol
     assert (await changed.run(), changed.paid) == ("go, a person denied it", [])
 
 
+async def test_a_replay_does_not_start_a_call_that_the_model_was_told_had_been_refused(book):
+    def refuse(ctx, cents):
+        if ctx.run_step == 1:
+            raise ModelRetry("not yet")
+
+    strict, changed = Shop("pay", "pay", tool={"args_validator": refuse}), Shop("pay", "pay")
+    with pytest.raises(UsageLimitExceeded):
+        await strict.run(usage_limits=UsageLimits(request_limit=2))
+    with pytest.raises(RunConflict, match=r"pay-1\.1"):
+        await changed.run()
+    assert (await strict.run(), strict.paid, changed.paid) == ("go, not yet, paid", [5], [])
+
+
 async def test_the_model_reads_a_tools_result_by_its_aliases(book):
     class Paid(BaseModel):
         c: int = Field(alias="cents")
