@@ -334,8 +334,11 @@ class AgentSteps:
     async def approval(self, ctx: RunContext[Any], call: ToolCallPart) -> bool | ToolDenied:
         """Ask a person whether a call may run."""
         name = self._name(_call_name(ctx, call.tool_name, call.tool_call_id), take=False)
+        facts, id_ = self._calls.facts, approval_id(self._calls.subject(name))
+        if id_ not in facts.questions and name in facts.steps and facts.steps[name].value is not None:
+            return True  # it was done before its tool began to ask: a denial could not undo it
         prompt = approval_prompt(call.tool_name, as_json(call.args_as_dict()))
-        answer = await self.host.call(self._calls.ask, approval_id(self._calls.subject(name)), prompt, bool)
+        answer = await self.host.call(self._calls.ask, id_, prompt, bool)
         return is_approval(answer) or ToolDenied(denial_text(answer))
 
     async def denied(self, ctx: RunContext[Any], call: ToolCallPart, denial: ToolDenied) -> None:

@@ -639,6 +639,14 @@ async def test_a_replay_does_not_start_a_call_that_the_model_was_told_had_been_r
     assert (await strict.run(), strict.paid, changed.paid) == ("go, not yet, paid", [5], [])
 
 
+async def test_nobody_is_asked_to_approve_a_call_that_has_its_result(book):
+    shop, careful = Shop("pay"), Shop("pay", tool={"requires_approval": True})
+    with pytest.raises(UsageLimitExceeded):
+        await shop.run(usage_limits=UsageLimits(request_limit=1))
+    async with asyncio.timeout(10):
+        assert (await careful.run(), shop.paid, careful.paid) == ("go, paid", [5], [])
+
+
 async def test_the_model_reads_a_tools_result_by_its_aliases(book):
     class Paid(BaseModel):
         c: int = Field(alias="cents")
