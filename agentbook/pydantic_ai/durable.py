@@ -123,7 +123,7 @@ class Durable(BaseDurabilityCapability[Any]):
         ConfigError: an argument cannot be used.
         RunConflict: from ``agent.run``: the id was used with another prompt or message history, the prompt with
             other deps; a tool that was called is gone, or takes a call that it had refused.
-        RunCancelledError: from ``agent.run``: the run of this id was cancelled meanwhile.
+        RunCancelledError: from ``agent.run``: the run of this id was cancelled before it had its answer.
         ResumeHalt: from ``agent.run``, outside of workflows: a person must say how a call ended.
 
     Example:
@@ -280,7 +280,8 @@ class Durable(BaseDurabilityCapability[Any]):
 
     async def on_run_error(self, ctx: RunContext[Any], *, error: BaseException) -> AgentRunResult[Any]:
         """Whoever waits for a run that was ended from outside gets an ordinary error, as from its handle."""
-        if isinstance(error, CancelSignal) and (steps := self._steps(ctx)) is not None and steps.owns:
+        steps = self._steps(ctx)
+        if steps is not None and steps.owns and (isinstance(error, CancelSignal) or steps.host.calls.ended):
             await cast("CellRun", steps.host.run).handle
         raise error
 

@@ -337,6 +337,21 @@ async def test_a_cancelled_run_is_an_ordinary_error_for_its_caller(book):
         await request
 
 
+async def test_a_run_that_was_cancelled_after_an_error_says_so_and_not_that_error(book):
+    shop = Shop("pay", tool={"metadata": {"agentbook": {"replay": "safe"}}})
+
+    async def paying():
+        raise RuntimeError("the bank is down")
+
+    shop.paying = paying
+    with pytest.raises(RuntimeError, match="down"):
+        await shop.run()
+    book.get("order").cancel("too dear")
+    for call in (lambda: book.get("order"), shop.run):
+        with pytest.raises(RunCancelledError, match="too dear"):
+            await call()
+
+
 async def test_agents_of_a_block_are_known_by_their_prompts_in_any_order(book):
     shop = Shop("pay", capabilities=[Durable()])
     for prompts in ("aab", "baa"):
