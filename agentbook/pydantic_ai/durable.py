@@ -11,6 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
+from functools import cached_property
 from typing import Any, NamedTuple, cast, get_args
 
 from pydantic import TypeAdapter
@@ -88,7 +89,9 @@ _opening = threading.Lock()
 class _Codec:
     """The library's JSON, but a tool's result has its aliases: so the model reads it where nothing is recorded."""
 
-    _results: TypeAdapter[Any] = TypeAdapter(CallToolResult)
+    @cached_property
+    def _results(self) -> TypeAdapter[Any]:
+        return TypeAdapter(CallToolResult)  # not on import: it knows only the classes of events that exist by then
 
     def dump(self, tp: Any, value: Any) -> Any:
         if tp is CallToolResult:

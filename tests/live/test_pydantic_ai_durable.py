@@ -2,6 +2,9 @@
 
 import asyncio
 import json
+import os
+import subprocess
+import sys
 import threading
 from datetime import timedelta
 
@@ -683,3 +686,33 @@ async def test_an_agent_goes_on_as_it_began_with_or_without_a_block_around_it(bo
     with pytest.raises(UsageLimitExceeded):
         await first(usage_limits=UsageLimits(request_limit=1))
     assert (await second(), shop.asked, shop.paid) == ("go, paid", [0, 1], [5])
+
+
+EMITS = """
+from dataclasses import dataclass
+from agentbook import Durable
+from pydantic_ai import Agent, CustomEvent, RunContext
+
+@dataclass(kw_only=True)
+class Progress(CustomEvent):
+    percent: int
+
+async def show(ctx, events):
+    print(*[each.percent async for each in events if isinstance(each, Progress)], end="")
+
+agent = Agent("test")
+
+@agent.tool
+async def work(ctx: RunContext):
+    await ctx.emit(Progress(percent=50))
+
+for _ in range(2):
+    agent.run_sync("go", capabilities=[Durable("order")], event_stream_handler=show)
+"""
+
+
+def test_an_event_whose_class_is_defined_after_the_import_is_replayed(book):
+    given = {"AGENTBOOK_DIR": str(book.settings.dir), "AGENTBOOK_DURABILITY": "process"}
+    given["AGENTBOOK_NAMESPACE"] = book.settings.namespace
+    said = subprocess.check_output([sys.executable, "-c", EMITS], env=os.environ | given, text=True, timeout=60)
+    assert said == "5050"
