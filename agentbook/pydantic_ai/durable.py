@@ -11,12 +11,14 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import lru_cache
 from typing import Any, NamedTuple, cast, get_args
 
-from pydantic import TypeAdapter
+from pydantic import TypeAdapter, ValidationError
 from pydantic_ai import (
     CallToolsNode,
+    CapabilityEvent,
+    CustomEvent,
     DeferredToolRequests,
     DeferredToolResults,
     ModelRequestNode,
@@ -89,17 +91,32 @@ _opening = threading.Lock()
 class _Codec:
     """The library's JSON, but a tool's result has its aliases: so the model reads it where nothing is recorded."""
 
-    @cached_property
-    def _results(self) -> TypeAdapter[Any]:
-        return TypeAdapter(CallToolResult)  # not on import: it knows only the classes of events that exist by then
-
     def dump(self, tp: Any, value: Any) -> Any:
         if tp is CallToolResult:
-            return self._results.dump_python(value, mode="json", by_alias=True)
+            return _results(_below(CustomEvent, CapabilityEvent)).dump_python(value, mode="json", by_alias=True)
         return JSON_CODEC.dump(tp, value)
 
     def load(self, tp: Any, payload: Any) -> Any:
-        return JSON_CODEC.load(tp, payload)
+        if tp is not CallToolResult:
+            return JSON_CODEC.load(tp, payload)
+        try:
+            return _results(_below(CustomEvent, CapabilityEvent)).validate_python(payload)
+        except ValidationError as error:
+            # The library would take this one for a fault of the arguments, and have the model call the tool again.
+            raise UserError(
+                "a tool has run, and what it returned or emitted does not fit its own class. It is not run again: "
+                f"let that class take it, and go on. {error}"
+            ) from error
+
+
+@lru_cache(maxsize=1)
+def _results(_events: frozenset[type]) -> TypeAdapter[Any]:
+    """Make the adapter anew for other classes of events: it knows only those there are, and a cell may add one."""
+    return TypeAdapter(CallToolResult)
+
+
+def _below(*classes: type) -> frozenset[type]:
+    return frozenset(classes).union(*(_below(*each.__subclasses__()) for each in classes))
 
 
 class Durable(BaseDurabilityCapability[Any]):

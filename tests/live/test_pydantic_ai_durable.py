@@ -2,10 +2,8 @@
 
 import asyncio
 import json
-import os
-import subprocess
-import sys
 import threading
+from dataclasses import dataclass
 from datetime import timedelta
 
 import pytest
@@ -15,6 +13,7 @@ from pydantic_ai import (
     ApprovalRequired,
     CallDeferred,
     CombinedToolset,
+    CustomEvent,
     DeferredToolRequests,
     FunctionToolset,
     ModelHTTPError,
@@ -688,31 +687,40 @@ async def test_an_agent_goes_on_as_it_began_with_or_without_a_block_around_it(bo
     assert (await second(), shop.asked, shop.paid) == ("go, paid", [0, 1], [5])
 
 
-EMITS = """
-from dataclasses import dataclass
-from agentbook import Durable
-from pydantic_ai import Agent, CustomEvent, RunContext
+async def test_an_event_whose_class_a_later_cell_defines_is_replayed(book):
+    await Agent("test", tools=[lambda: None]).run("go", capabilities=[Durable("before")])
+    agent, seen = Agent("test"), []
 
-@dataclass(kw_only=True)
-class Progress(CustomEvent):
-    percent: int
+    @dataclass(kw_only=True)
+    class Progress(CustomEvent):
+        percent: int
 
-async def show(ctx, events):
-    print(*[each.percent async for each in events if isinstance(each, Progress)], end="")
+    @agent.tool
+    async def work(ctx: RunContext):
+        await ctx.emit(Progress(percent=50))
 
-agent = Agent("test")
+    async def show(ctx, events):
+        seen.extend([each.percent async for each in events if isinstance(each, CustomEvent)])
 
-@agent.tool
-async def work(ctx: RunContext):
-    await ctx.emit(Progress(percent=50))
-
-for _ in range(2):
-    agent.run_sync("go", capabilities=[Durable("order")], event_stream_handler=show)
-"""
+    for _ in range(2):
+        await agent.run("go", capabilities=[Durable("order")], event_stream_handler=show)
+    assert seen == [50, 50]
 
 
-def test_an_event_whose_class_is_defined_after_the_import_is_replayed(book):
-    given = {"AGENTBOOK_DIR": str(book.settings.dir), "AGENTBOOK_DURABILITY": "process"}
-    given["AGENTBOOK_NAMESPACE"] = book.settings.namespace
-    said = subprocess.check_output([sys.executable, "-c", EMITS], env=os.environ | given, text=True, timeout=60)
-    assert said == "5050"
+@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
+async def test_a_result_that_cannot_be_read_back_is_no_reason_to_call_its_tool_again(book):
+    agent, paid = Agent("test"), []
+
+    @dataclass(kw_only=True)
+    class Paid(CustomEvent):
+        cents: int
+
+    @agent.tool
+    async def pay(ctx: RunContext):
+        paid.append(1)
+        await ctx.emit(Paid(cents="a few"))
+
+    for _ in range(2):
+        with pytest.raises(UserError, match="cents"):
+            await agent.run("go", capabilities=[Durable("order")])
+    assert paid == [1]
