@@ -67,6 +67,8 @@ _RAISED = (
     "Find out before you repeat it, or say so."
 )
 
+_BEGUN = ". But this call had been started before anybody was asked, and may have had its effect."
+
 tool_key: ContextVar[str | None] = ContextVar("tool_key", default=None)
 """The idempotency key of the tool call whose function runs."""
 
@@ -182,7 +184,9 @@ class AgentSteps:
         """Refuse to go on from a replay that has left out an unsafe call: the model would ask for it again."""
         for name, step in list(self._calls.facts.steps.items()):
             call = _CALL.fullmatch(name, len(self._scope)) if name.startswith(self._scope) else None
-            if call and step.marker and not step.error and int(call["round"]) < round_ and not self._names[call[0]]:
+            if not (call and step.marker and step.may_have_begun and int(call["round"]) < round_):
+                continue
+            if not (self._names[call[0]] or self._names[f"{call[0]}/denied"]):
                 raise RunConflict(
                     f"run {self.host.run.id} has made the call {name}, but now the agent lacks that tool or refuses "
                     "its arguments, so the model might have it done again. Offer the tool as before. If that depends "
@@ -335,11 +339,13 @@ class AgentSteps:
         """Ask a person whether a call may run."""
         name = self._name(_call_name(ctx, call.tool_name, call.tool_call_id), take=False)
         facts, id_ = self._calls.facts, approval_id(self._calls.subject(name))
-        if id_ not in facts.questions and name in facts.steps and facts.steps[name].value is not None:
+        step = facts.steps.get(name)
+        if id_ not in facts.questions and step is not None and step.value is not None:
             return True  # it was done before its tool began to ask: a denial could not undo it
         prompt = approval_prompt(call.tool_name, as_json(call.args_as_dict()))
         answer = await self.host.call(self._calls.ask, id_, prompt, bool)
-        return is_approval(answer) or ToolDenied(denial_text(answer))
+        begun = _BEGUN if step is not None and step.marker and step.may_have_begun else ""
+        return is_approval(answer) or ToolDenied(denial_text(answer) + begun)
 
     async def denied(self, ctx: RunContext[Any], call: ToolCallPart, denial: ToolDenied) -> None:
         """Record a call that a person has denied, for views and traces: the library never begins it."""

@@ -664,6 +664,29 @@ async def test_nobody_is_asked_to_approve_a_call_that_has_its_result(book):
         assert (await careful.run(), shop.paid, careful.paid) == ("go, paid", [5], [])
 
 
+@pytest.mark.parametrize("on_unknown", ["tell_model", "halt"])
+async def test_a_call_that_raised_and_whose_tool_is_gone_is_not_passed_over(book, on_unknown):
+    shop, renamed = Shop("pay"), Shop("pay", "charge", tool={"name": "charge"})
+    shop.paying = no_receipt
+    with pytest.raises((KeyError, ResumeHalt)):
+        await shop.run(durable=Durable("order", on_unknown=on_unknown))
+    with pytest.raises(RunConflict, match=r"pay-1\.1"):
+        await renamed.run()
+    assert (shop.paid, renamed.paid) == ([5], [])
+
+
+async def test_a_denial_does_not_hide_that_the_call_had_begun_before_its_tool_asked(book):
+    shop, careful = Shop("pay"), Shop("pay", tool={"requires_approval": True})
+    shop.paying = no_receipt
+    with pytest.raises(KeyError):
+        await shop.run()
+    script = asyncio.create_task(careful.run())
+    (approval,) = await pending(book)
+    book.get("order").deny(approval.subject)
+    assert "may have had its effect" in await script
+    assert careful.paid == []
+
+
 async def test_the_model_reads_a_tools_result_by_its_aliases(book):
     class Paid(BaseModel):
         c: int = Field(alias="cents")
