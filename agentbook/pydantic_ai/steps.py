@@ -59,8 +59,8 @@ _INTERNAL = Role(kind="internal")
 _TIMED_OUT = re.compile(r"Timed out after [\d.]+ seconds")
 """How Pydantic AI asks a model to repeat a call that the tool's `timeout` has cut, though it may have happened."""
 
-_CALL = re.compile(r"[^/]+-(?P<round>\d+)\.\d+")
-"""The name of a tool call's step."""
+_CALL = re.compile(r"[^/]+-(?P<round>\d+)(\.\d+|-[0-9a-f]{8})")
+"""The name of the step of a tool call or an output function."""
 
 _RAISED = (
     "This call raised {error.type}: {error.message}. It was not run again, and may have had its effect before that. "
@@ -223,15 +223,13 @@ class AgentSteps:
         asked = approval_id(self._calls.subject(self._name(what, take=False))) in self._calls.facts.questions
         if asked and not ctx.tool_call_approved:
             raise ApprovalRequired  # the tool no longer asks, but a person was asked, and may have denied this call
-        name = self._name(what)
-        if policy.replay == "unsafe":
-            self._refuse_late(name)
-        return await self._call(name, ctx, tool, args, policy, body)
+        return await self._call(self._name(what), ctx, tool, args, policy, body)
 
     async def output(self, ctx: RunContext[Any], function: str, args: object, policy: ToolPolicy, body: Body) -> object:
         """Return the recorded value of an output function, or run it as a tool is run."""
         # Not by its position: a stream's reply is not yet among the messages.
-        name = f"{self._scope}output-{ctx.run_step}-{codec.digest(ctx.tool_call_id)[:8]}"
+        what = f"output-{ctx.run_step}-{codec.digest(ctx.tool_call_id)[:8]}"
+        name, self._names[what] = self._scope + what, 1
 
         async def call() -> object:
             try:
@@ -260,6 +258,8 @@ class AgentSteps:
     async def _call(
         self, name: str, ctx: RunContext[Any], tool: str, args: object, policy: ToolPolicy, body: Body
     ) -> Any:
+        if policy.replay == "unsafe":
+            self._refuse_late(name)
         given, ran = as_json(args), False
 
         async def call() -> object:

@@ -5,6 +5,7 @@ import json
 import threading
 from dataclasses import dataclass
 from datetime import timedelta
+from typing import Annotated
 
 import pytest
 from pydantic import BaseModel, Field
@@ -685,6 +686,33 @@ async def test_a_denial_does_not_hide_that_the_call_had_begun_before_its_tool_as
     book.get("order").deny(approval.subject)
     assert "may have had its effect" in await script
     assert careful.paid == []
+
+
+@pytest.mark.parametrize("first", [0, 1])
+async def test_an_output_function_does_not_run_twice_if_its_arguments_are_checked_otherwise(book, first):
+    sent = []
+
+    class Dies(AbstractCapability):
+        async def after_run(self, ctx, *, result):
+            raise KeyError("power")
+
+    def sender(least):
+        def send(cents: Annotated[int, Field(ge=least)]):
+            sent.append(cents)
+            return "sent"
+
+        return send
+
+    def reply(messages, info):
+        return ModelResponse([ToolCallPart("final_result", {"cents": len(messages) // 2})])
+
+    shop = Shop(model=FunctionModel(reply), output_type=sender(first), capabilities=[Dies()])
+    with pytest.raises(KeyError):
+        await shop.run()
+    with pytest.raises(RunConflict, match="output-1"):
+        await Shop(model=shop.agent.model, output_type=sender(1 - first)).run()
+    assert await Shop(model=shop.agent.model, output_type=sender(first)).run() == "sent"
+    assert sent == [first]
 
 
 async def test_the_model_reads_a_tools_result_by_its_aliases(book):
