@@ -294,6 +294,8 @@ class Durable(BaseDurabilityCapability[Any]):
                     result = await handler()
             finally:
                 _running.set(outer)
+            if isinstance(result.output, DeferredToolRequests):
+                await steps.other("deferred", None, lambda: asyncio.sleep(0))
             if steps.owns:
                 await _finish(steps, ctx, result)
             return result
@@ -487,7 +489,6 @@ async def _finish(steps: AgentSteps, ctx: RunContext[Any], result: AgentRunResul
     """Complete an agent's own run; or leave it open for the ``agent.run`` that brings what was deferred."""
     run, output = cast("CellRun", steps.host.run), result.output
     if isinstance(output, DeferredToolRequests):
-        await steps.other("deferred", None, lambda: asyncio.sleep(0))
         for message in result.new_messages() if ctx.run_id == run.id else ():
             message.run_id = f"{run.id}:{len(result.all_messages())}"  # no history may hold the id of the next one
     elif not steps.host.calls.ended:

@@ -194,13 +194,14 @@ class AgentSteps:
                 )
 
     def _refuse_late(self, name: str) -> None:
-        """Refuse an unsafe call that only a replay makes: the model went on without it, maybe by asking again."""
-        call = _CALL.fullmatch(name, len(self._scope))
-        if call and int(call["round"]) < self._answered_round and name not in self._calls.facts.steps:
+        """Refuse an unsafe call that only a replay makes: the model went on without it, or the caller was given it."""
+        call, steps = _CALL.fullmatch(name, len(self._scope)), self._calls.facts.steps
+        left = f"{self._scope}deferred" in steps
+        if call and (left or int(call["round"]) < self._answered_round) and name not in steps:
             raise RunConflict(
-                f"run {self.host.run.id} has gone on without the call {name}: the agent lacked that tool or refused "
-                "the call. Now it would be made, though the model may have had it done since. Go on with the tool and "
-                "the deps as they were, or begin a run with another id"
+                f"run {self.host.run.id} has gone on without the call {name}: the agent lacked that tool, refused "
+                "the call or left it to its caller. Now it would be made, though it may have been done or denied "
+                "since. Go on with the tool and the deps as they were, or begin a run with another id"
             )
 
     async def model(self, ctx: RunContext[Any], body: Body) -> object:

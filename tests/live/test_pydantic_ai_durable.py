@@ -3,6 +3,7 @@
 import asyncio
 import json
 import threading
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Annotated
@@ -713,6 +714,21 @@ async def test_an_output_function_does_not_run_twice_if_its_arguments_are_checke
         await Shop(model=shop.agent.model, output_type=sender(1 - first)).run()
     assert await Shop(model=shop.agent.model, output_type=sender(first)).run() == "sent"
     assert sent == [first]
+
+
+@pytest.mark.parametrize("in_block", [False, True])
+@pytest.mark.parametrize("approved", [False, True])
+async def test_a_call_that_was_left_to_the_caller_is_not_started_when_its_tool_no_longer_asks(book, approved, in_block):
+    either = [str, DeferredToolRequests]
+    careful, changed = Shop("pay", "pay", tool={"requires_approval": True}, output_type=either), Shop("pay")
+    async with book.run("order") if in_block else nullcontext():
+        first = await careful.agent.run("go", capabilities=[Durable("order")])
+        said = first.output.build_results(approvals={first.output.approvals[0].tool_call_id: approved})
+        await careful.run(None, message_history=first.all_messages(), deferred_tool_results=said)
+    with pytest.raises(RunConflict, match=r"pay-1\.1"):
+        async with book.run("order") if in_block else nullcontext():
+            await changed.run()
+    assert (careful.paid, changed.paid) == ([5] * approved, [])
 
 
 async def test_the_model_reads_a_tools_result_by_its_aliases(book):
