@@ -206,7 +206,7 @@ class AgentSteps:
 
     async def model(self, ctx: RunContext[Any], body: Body) -> object:
         """Return the recorded reply of this round, or ask the model."""
-        if 0 < self._answered_round == ctx.run_step - 1:
+        if self._answered_round == ctx.run_step - 1:
             self._refuse_passed_over(ctx.run_step)
         role = Role(kind="model", name=ctx.model.model_id, agent=self.agent, form=PYDANTIC_AI)
         return await self._run(self._name(f"model-{ctx.run_step}"), WithRole(body, role, read=_cost_of))

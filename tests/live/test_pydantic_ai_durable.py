@@ -731,6 +731,19 @@ async def test_a_call_that_was_left_to_the_caller_is_not_started_when_its_tool_n
     assert (careful.paid, changed.paid) == ([5] * approved, [])
 
 
+async def test_a_call_that_the_caller_has_approved_is_not_passed_over_when_its_tool_is_gone(book):
+    shop = Shop("pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
+    renamed = Shop("pay", "charge", tool={"name": "charge"})
+    first = await shop.agent.run("go", capabilities=[Durable("order")])
+    said = first.output.build_results(approve_all=True)
+    yes = {"message_history": first.all_messages(), "deferred_tool_results": said}
+    with pytest.raises(UsageLimitExceeded):
+        await shop.run(None, usage_limits=UsageLimits(request_limit=0), **yes)
+    with pytest.raises(RunConflict, match=r"pay-0\.1"):
+        await renamed.run(None, **yes)
+    assert (await shop.run(None, **yes), shop.paid, renamed.paid) == ("go, paid", [5], [])
+
+
 async def test_the_model_reads_a_tools_result_by_its_aliases(book):
     class Paid(BaseModel):
         c: int = Field(alias="cents")
