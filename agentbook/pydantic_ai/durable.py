@@ -93,14 +93,15 @@ class _Codec:
 
     def dump(self, tp: Any, value: Any) -> Any:
         if tp is CallToolResult:
-            return _results(_below(CustomEvent, CapabilityEvent)).dump_python(value, mode="json", by_alias=True)
+            # It would warn of bytes that are no text. What really does not fit is told by `load`.
+            return _results(_events()).dump_python(value, mode="json", by_alias=True, warnings=False)
         return JSON_CODEC.dump(tp, value)
 
     def load(self, tp: Any, payload: Any) -> Any:
         if tp is not CallToolResult:
             return JSON_CODEC.load(tp, payload)
         try:
-            return _results(_below(CustomEvent, CapabilityEvent)).validate_python(payload)
+            return _results(_events()).validate_python(payload)
         except ValidationError as error:
             # The library would take this one for a fault of the arguments, and have the model call the tool again.
             raise UserError(
@@ -110,13 +111,13 @@ class _Codec:
 
 
 @lru_cache(maxsize=1)
-def _results(_events: frozenset[type]) -> TypeAdapter[Any]:
+def _results(_known: frozenset[type]) -> TypeAdapter[Any]:
     """Make the adapter anew for other classes of events: it knows only those there are, and a cell may add one."""
     return TypeAdapter(CallToolResult)
 
 
-def _below(*classes: type) -> frozenset[type]:
-    return frozenset(classes).union(*(_below(*each.__subclasses__()) for each in classes))
+def _events(classes: Sequence[type] = (CustomEvent, CapabilityEvent)) -> frozenset[type]:
+    return frozenset(classes).union(*(_events(each.__subclasses__()) for each in classes))
 
 
 class Durable(BaseDurabilityCapability[Any]):

@@ -744,6 +744,13 @@ async def test_a_call_that_the_caller_has_approved_is_not_passed_over_when_its_t
     assert (await shop.run(None, **yes), shop.paid, renamed.paid) == ("go, paid", [5], [])
 
 
+async def test_bytes_that_are_no_text_reach_the_model_without_a_warning(book, recwarn):
+    shop = Shop("pay")
+    shop.paying = lambda: asyncio.sleep(0, b"\xff\xfe")
+    assert await shop.run() == "go, __4="
+    assert not [each for each in recwarn if "serializer" in str(each.message)]
+
+
 async def test_the_model_reads_a_tools_result_by_its_aliases(book):
     class Paid(BaseModel):
         c: int = Field(alias="cents")
@@ -787,7 +794,6 @@ async def test_an_event_whose_class_a_later_cell_defines_is_replayed(book):
     assert seen == [50, 50]
 
 
-@pytest.mark.filterwarnings("ignore:Pydantic serializer warnings")
 async def test_a_result_that_cannot_be_read_back_is_no_reason_to_call_its_tool_again(book):
     agent, paid = Agent("test"), []
 
