@@ -33,7 +33,7 @@ from agentbook.jetstream.connection import Connection
 from agentbook.journal.check import CheckReport
 from agentbook.journal.error_places import place_in_user_code
 from agentbook.journal.reader import FoldCache, audit, read_fold, read_journal
-from agentbook.journal.records import Record, usage_in
+from agentbook.journal.records import Record, Wait, usage_in
 from agentbook.journal.rollback import RollbackSummary, summarize
 from agentbook.runs import storage
 from agentbook.runs.children import children_in
@@ -46,7 +46,7 @@ from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.storage import Read, output_of, output_of_run
 from agentbook.usage import amounts
 from agentbook.views.untrusted_text import gist
-from agentbook.views.words import FOR_CALLER, left_to_check, status, waiting
+from agentbook.views.words import FOR_CALLER, NEEDS_ANSWER, left_to_check, status, waiting, waits_for
 
 if TYPE_CHECKING:
     from agentbook.views.timeline import Timeline
@@ -151,11 +151,15 @@ def info_of(snapshot: RunSnapshot) -> RunInfo:
 
 
 async def info_now(connection: Connection, snapshot: RunSnapshot) -> RunInfo:
-    """As `info_of`, with what no snapshot tells: that the caller is gone who alone can go on with it."""
+    """As `info_of`, with what no snapshot tells: that a cell's run lacks its caller, or waits for an answer."""
     info = info_of(snapshot)
-    if not await needs_caller(connection, snapshot):
-        return info
-    return replace(info, waits=FOR_CALLER, standing="interrupted" if info.status == "running" else info.standing)
+    if await needs_caller(connection, snapshot):
+        return replace(info, waits=FOR_CALLER, standing="interrupted" if info.status == "running" else info.standing)
+    if snapshot.driver == "cell" and info.status == "running":
+        with storage.unless_unreadable(snapshot.run), suppress(RunEnded):
+            if asked := await questions_of(connection, snapshot):
+                return replace(info, waits=waits_for(Wait(questions=asked)), standing=NEEDS_ANSWER)
+    return info
 
 
 async def outcome_of(connection: Connection, run: str, *, until_pause: bool = False, plain: bool = False) -> object:

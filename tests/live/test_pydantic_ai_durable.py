@@ -751,6 +751,16 @@ async def test_bytes_that_are_no_text_reach_the_model_without_a_warning(book, re
     assert not [each for each in recwarn if "serializer" in str(each.message)]
 
 
+async def test_a_run_whose_caller_waits_for_an_approval_is_listed_with_that(book):
+    script = asyncio.create_task(Shop("pay", tool={"requires_approval": True}).run())
+    (approval,) = await pending(book)
+    (info,) = book.runs()
+    book.get("order").approve(approval.subject)
+    await script
+    assert info.standing == "needs your answer"
+    assert info.waits == "for an answer"
+
+
 async def test_the_model_reads_a_tools_result_by_its_aliases(book):
     class Paid(BaseModel):
         c: int = Field(alias="cents")
