@@ -415,7 +415,7 @@ class DirectClient(Client):
         # loop go together: each system call may hand the interpreter to another thread, and waits to have it back.
         self._unanswered += 1
         if not self._together and self._unanswered <= _ALONE:
-            self._write(writer)
+            self._write(writer.transport)
         elif not self._writing:
             self._writing = True
             asyncio.get_running_loop().call_soon(self._write_together)
@@ -432,10 +432,10 @@ class DirectClient(Client):
             # The callers were told that the connection dropped, and may have published again: none of it may be sent.
             self._pending, self._pending_data_size = [], 0
 
-    def _write(self, to: asyncio.StreamWriter | transport.Transport) -> None:
+    def _write(self, to: asyncio.WriteTransport | transport.Transport) -> None:
         pending, self._pending, self._pending_data_size = self._pending, [], 0
         if pending:
-            to.writelines(pending)
+            to.write(b"".join(pending))
 
     async def _process_err(self, err_msg: str) -> None:
         if self.is_connected and "permissions violation" not in err_msg:

@@ -32,6 +32,7 @@ from agentbook.journal.records import (
     StepValue,
     Timer,
     TimerFired,
+    step_record,
 )
 from agentbook.journal.tool_results import error_info, errors_in
 from agentbook.journal.writer import Writer
@@ -74,7 +75,7 @@ class NamedRecords:
             saga: the saga it belongs to.
         """
         record = await self.writer.append(
-            StepAttempt.model_validate({"name": name, "replay": "unsafe", "after": [], **asked, **_of(saga)})
+            step_record("step.attempt", {"name": name, "replay": "unsafe", "after": [], **asked, **_of(saga)})
         )
         assert isinstance(record, StepAttempt)
         failpoint("after_step_attempt", record.iteration, name)
@@ -94,7 +95,7 @@ class NamedRecords:
             quick: whether it may be stored behind the run (`Writer.append_quick`).
         """
         record = await (self.writer.append_quick if quick else self.writer.append)(
-            StepValue.model_validate({"name": name, "value": value, **(asked or {}), **_of(saga)}),
+            step_record("step.value", {"name": name, "value": value, **(asked or {}), **_of(saga)}),
             what=f"the value of step {name}",
         )
         assert isinstance(record, StepValue)

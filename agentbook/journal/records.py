@@ -6,7 +6,8 @@ its kind. Names of fields are stored in journals, and never change.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import ClassVar, Literal, Self, cast, get_args
 
@@ -37,8 +38,7 @@ def timestamp(instant: datetime) -> str:
     return instant.isoformat(timespec="milliseconds").removesuffix("+00:00") + "Z"
 
 
-def _no_numbers() -> list[int]:
-    return []  # calling `list[int]` takes ten times as long, for each record
+_no_numbers = cast("Callable[[], list[int]]", list)  # calling `list[int]` takes ten times as long, for each record
 
 
 class Part(BaseModel, frozen=True):
@@ -156,9 +156,12 @@ class Envelope(Part, frozen=True):
     @classmethod
     def read_back(cls, data: bytes, seq: int) -> Self:
         """A record of this kind from its bytes in the stream, as `decode` reads it, for who has just written them."""
-        stored = cls.__pydantic_validator__.validate_json(data, strict=True)
-        object.__setattr__(stored, "seq", seq)
-        return stored
+        return cls.__pydantic_validator__.validate_json(data, strict=True).stored_at(seq)
+
+    def stored_at(self, seq: int) -> Self:
+        """Give this record its sequence, before anybody else has it."""
+        object.__setattr__(self, "seq", seq)
+        return self
 
 
 class Claim(Envelope, frozen=True):
@@ -586,6 +589,35 @@ RECORD_KINDS: tuple[str, ...] = tuple(map(str, _MODELS))
 
 FENCING = ("claim", "resolution", "step.ruling", "purged")
 """Kinds that fence: each carries a fresh claim id."""
+
+
+@dataclass(slots=True)
+class Draft:
+    """The fields of a step's record, all plain JSON, which a writer takes in place of the record.
+
+    A writer reads back what it is to store, and that checks it. To build a model first is a twentieth of a step.
+    """
+
+    kind: Literal["step.attempt", "step.value"]
+    fields: dict[str, object]
+
+    def stamped(self, **envelope: object) -> Draft:
+        """As `Envelope.stamped`."""
+        version = 1 if _MODELS[self.kind].of_2.isdisjoint(self.fields) else 2
+        return Draft(self.kind, {"v": version, "kind": self.kind, **envelope, **self.fields})
+
+    def encode(self) -> bytes:
+        """As `Envelope.encode`."""
+        return to_json(self.fields)
+
+    def read_back(self, data: bytes, seq: int) -> Record:
+        """As `Envelope.read_back`."""
+        return _MODELS[self.kind].read_back(data, seq)
+
+
+def step_record(kind: Literal["step.attempt", "step.value"], fields: dict[str, object]) -> Record | Draft:
+    """Return what a writer is to be given for these fields. Only a role among them is no plain JSON."""
+    return _MODELS[kind].model_validate(fields) if "role" in fields else Draft(kind, fields)
 
 
 def ungrouped(*records: Record) -> Iterator[Record]:

@@ -14,6 +14,8 @@ from collections.abc import AsyncIterator, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+from pydantic_core import to_json
+
 from agentbook.errors import (
     AgentbookError,
     Committed,
@@ -46,6 +48,7 @@ from agentbook.journal.payloads import spill, store_value
 from agentbook.journal.records import (
     Claim,
     Commit,
+    Draft,
     Pause,
     Purged,
     Record,
@@ -105,19 +108,19 @@ class _Pending:
     """A record that was sent, and may or may not be stored.
 
     Attributes:
-        record: the record.
+        record: as it was given.
         n: its number within the claim.
         data: what is stored.
-        whole: the same with its large values in place.
+        read: as a replay will read it, with its large values in place.
         what: whose record it is, for errors.
         ttl: for how long it is kept, None for ever.
         queued: how many values it takes from the queue.
     """
 
-    record: Record
+    record: Record | Draft
     n: int
     data: bytes
-    whole: bytes
+    read: Record
     what: str
     ttl: str | None
     queued: int = 0
@@ -168,7 +171,7 @@ class Writer:
         self._stored_at = -math.inf
         self._ended = ""
         self._pending: _Pending | None = None
-        self._left: tuple[tuple[Record, str], ...] = ()
+        self._left: tuple[tuple[Record | Draft, str], ...] = ()
         self._row = 0
         self._queue: tuple[StepValue, ...] = ()
         self._sending: asyncio.Task[None] | None = None
@@ -204,7 +207,7 @@ class Writer:
         self.ended_by = self.ended_by or signal
         return self.ended_by
 
-    async def append(self, record: Record, *, what: str = "a record") -> Record:
+    async def append(self, record: Record | Draft, *, what: str = "a record") -> Record:
         """Store a record after everything this writer saw. A patient task waits for an answer, and for room.
 
         Args:
@@ -237,14 +240,14 @@ class Writer:
         finally:
             self._telling -= tells
 
-    async def append_quick(self, record: StepValue, *, what: str) -> Record:
+    async def append_quick(self, record: Record | Draft, *, what: str) -> Record:
         """Store the value of a quick safe step: behind the run, if it is one of a long row. Raises as `append`.
 
         Returns:
             The record as a replay will read it; its sequence is 0 if it is not stored yet.
         """
-        if (row := self._row) >= GROUP and self._may_queue:
-            data = self.redactor.encoded(record.model_copy(update={"at": timestamp(self.clock.now())}).encode())
+        if (row := self._row) >= GROUP and self._may_queue and isinstance(record, Draft):
+            data = self.redactor.encoded(to_json({"at": timestamp(self.clock.now()), **record.fields}))
             if len(data) <= min(_SMALL, self._connection.max_payload // (2 * GROUP)):
                 value = StepValue.read_back(data, 0)
                 self._queue += (value,)
@@ -276,7 +279,7 @@ class Writer:
         finally:
             self._sending = None
 
-    def _keep(self, record: Record, what: str) -> None:
+    def _keep(self, record: Record | Draft, what: str) -> None:
         """Keep a result whose caller was cancelled before it was sent: the next use of the writer stores it."""
         if record.kind in _RESULTS and (self._pending is None or self._pending.record is not record):
             self._left += ((record, what),)
@@ -449,7 +452,7 @@ class Writer:
             finally:
                 self._left = self._left[1:]
 
-    def _encoded(self, record: Record, at: str) -> bytes:
+    def _encoded(self, record: Record | Draft, at: str) -> bytes:
         place = self.place
         return record.stamped(
             run=place.run, step=place.step, iteration=place.iteration, attempt=place.attempt,
@@ -461,16 +464,17 @@ class Writer:
         record = StepValues(values=values) if len(values) > 1 else values[0]
         data = self._encoded(record, values[-1].at)
         what = f"the value of step {values[0].name}" + (f" and {len(values) - 1} more" if len(values) > 1 else "")
-        self._pending = _Pending(record, self._next, data, data, what, None, len(values))
+        self._pending = _Pending(record, self._next, data, record.read_back(data, 0), what, None, len(values))
         await self._decide(self._pending)
         for value in values:
             failpoint("after_step_value", self.place.iteration, value.name)
 
-    async def _append(self, record: Record, what: str, ttl: str | None = None) -> Record:
+    async def _append(self, record: Record | Draft, what: str, ttl: str | None = None) -> Record:
         self._row = 0
         whole = self.redactor.encoded(self._encoded(record, timestamp(self.clock.now())))
+        read = record.read_back(whole, 0)  # first, so that nothing is stored that cannot be read
         data = await spill(self._connection, self.place.run, whole, what)
-        self._pending = _Pending(record, self._next, data, whole, what, ttl)
+        self._pending = _Pending(record, self._next, data, read, what, ttl)
         return await self._decide(self._pending)
 
     async def _decide(self, pending: _Pending) -> Record:
@@ -482,7 +486,7 @@ class Writer:
         self._pending = None
         self._next = pending.n + 1
         self._queue = self._queue[pending.queued :]
-        stored = pending.record.read_back(pending.whole, seq)
+        stored = pending.read.stored_at(seq)
         self.fold.add(stored, len(pending.data))
         if self._folded is not None:
             self._folded.set()

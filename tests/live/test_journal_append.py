@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 from live.journal_steps import Step, outcome, through_proxy
 from nats_servers import NatsServer
+from pydantic import ValidationError
 
 from agentbook.durable.call_types import ToolCall
 from agentbook.errors import (
@@ -22,7 +23,7 @@ from agentbook.errors import (
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import StreamFull
 from agentbook.journal import writer
-from agentbook.journal.records import Claim, Commit, StepValue
+from agentbook.journal.records import Claim, Commit, Draft, StepValue
 from agentbook.journal.writer import TailMoved
 from agentbook.settings import Settings
 
@@ -40,6 +41,23 @@ def claim(worker):
 
 def value(number):
     return StepValue(name=f"x{number}", value=number)
+
+
+async def test_a_record_that_could_not_be_read_is_not_stored(step):
+    holder = step.writer("a" * 32)
+    await holder.append_claim(claim("w"))
+    with pytest.raises(ValidationError):
+        await holder.append(Draft("step.value", {"name": 7, "value": 1}))
+    assert await step.kinds() == ["claim"]
+
+
+@pytest.mark.parametrize("more", [{}, {"args": "digest", "branch": [1]}])
+async def test_a_draft_is_stored_as_its_record_is(step, more):
+    holder, fields = step.writer("a" * 32), {"name": "x", "value": {"é": [1.5, None]}, **more}
+    await holder.append_claim(claim("w"))
+    both = [await holder.append(each) for each in (Draft("step.value", fields), StepValue(**fields))]
+    drafted, built = (each.model_dump(exclude_unset=True, exclude={"n", "at"}) for each in both)
+    assert drafted == built
 
 
 @pytest.mark.parametrize("connections", [1, 4])
