@@ -453,8 +453,8 @@ _COMPOSITION = (
     Guard(
         "a recorded step is not run again",
         "durable/steps.py",
-        "        if step is not None and step.final_record is not None:\n            return recorded_outcome(",
-        "        if step is not None and False:\n            return recorded_outcome(",
+        "        recorded = self._recorded(call)\n",
+        '        recorded, call = None, call._replace(told={"args": call.digest})\n',
         "live/test_compose_steps.py::test_a_recorded_step_is_returned_and_its_function_is_not_called",
     ),
     Guard(
