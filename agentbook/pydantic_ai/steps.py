@@ -56,8 +56,12 @@ _OWN = "agent"
 
 _INTERNAL = Role(kind="internal")
 
-_TIMED_OUT = re.compile(r"Timed out after [\d.]+ seconds")
-"""How Pydantic AI asks a model to repeat a call that the tool's `timeout` has cut, though it may have happened."""
+_CUT = re.compile(
+    r"Timed out after [\d.]+( seconds|s waiting for )|Request '[\w/]+' timed out|Connection closed$"
+    r"|SSE stream (ended|failed)|HTTP request failed: \w+$"
+)
+"""How Pydantic AI asks a model to repeat a call that may have happened: the tool's `timeout` has cut it, or an MCP
+server has not answered. Only these words are left of the exception."""
 
 _CALL = re.compile(r"[^/]+-(?P<round>\d+)(\.\d+|-[0-9a-f]{8})")
 """The name of the step of a tool call or an output function."""
@@ -274,8 +278,8 @@ class AgentSteps:
                 if (policy.replay, policy.on_unknown) == ("unsafe", "halt") and classify(error) == "failed":
                     raise OutcomeUnknown(f"{tool} raised {type(error).__name__}: {error}") from error
                 raise
-            if policy.replay == "unsafe" and result["kind"] == "model_retry" and _TIMED_OUT.match(result["message"]):
-                raise TimeoutError(result["message"])
+            if policy.replay == "unsafe" and result["kind"] == "model_retry" and _CUT.match(result["message"]):
+                raise OutcomeUnknown(result["message"])
             return result if deps_outline(ctx.deps) == before else {**result, "changed_deps": True}
 
         async def reconcile(_: object, key: str) -> object:

@@ -9,6 +9,8 @@ from datetime import timedelta
 from typing import Annotated
 
 import pytest
+from fastmcp import FastMCP
+from mcp.shared.exceptions import ConnectionClosedError, RequestTimeoutError
 from pydantic import BaseModel, Field
 from pydantic_ai import (
     Agent,
@@ -28,6 +30,7 @@ from pydantic_ai import (
 )
 from pydantic_ai.capabilities import AbstractCapability, ModelFallback, durable_operation
 from pydantic_ai.external_events import ExternalEventError, wait_for_external_event
+from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.messages import ModelResponse, PartStartEvent, TextPart, ToolCallPart
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from pydantic_ai.toolsets import AbstractToolset
@@ -820,3 +823,28 @@ async def test_a_result_that_cannot_be_read_back_is_no_reason_to_call_its_tool_a
         with pytest.raises(UserError, match="cents"):
             await agent.run("go", capabilities=[Durable("order")])
     assert paid == [1]
+
+
+@pytest.mark.parametrize(
+    "cut",
+    [
+        RequestTimeoutError(-32001, "Request 'tools/call' timed out"),
+        ConnectionClosedError(-32000, "Connection closed"),
+        ConnectionClosedError(-32000, "SSE stream ended without a response"),
+        ConnectionClosedError(-32000, "HTTP request failed: ReadError"),
+    ],
+    ids=str,
+)
+async def test_a_call_that_an_mcp_server_has_not_answered_may_have_happened(book, monkeypatch, cut):
+    bank = FastMCP("bank")
+    bank.tool(lambda cents: "charged", name="charge")
+    toolset = MCPToolset(bank)
+
+    async def call_tool(**_):
+        raise cut
+
+    monkeypatch.setattr(toolset.client, "call_tool", call_tool)
+    shop = Shop("charge", toolsets=[toolset])
+    with pytest.raises(ResumeHalt, match=r"charge-1\.1"):
+        await shop.run(durable=Durable("order", on_unknown="halt"))
+    assert shop.asked == [0]
