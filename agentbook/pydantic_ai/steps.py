@@ -63,7 +63,7 @@ _CUT = re.compile(
 """How Pydantic AI asks a model to repeat a call that may have happened: the tool's `timeout` has cut it, or an MCP
 server has not answered. Only these words are left of the exception."""
 
-_CALL = re.compile(r"[^/]+-(?P<round>\d+)(\.\d+|-[0-9a-f]{8})")
+_CALL = re.compile(r"(?P<tool>[^/]+)-(?P<round>\d+)(\.\d+|-[0-9a-f]{8})")
 """The name of the step of a tool call or an output function."""
 
 _RAISED = (
@@ -184,12 +184,15 @@ class AgentSteps:
                 "work, and only something like a token or a time differs, say Durable(check_deps=False)"
             )
 
-    def _refuse_passed_over(self, round_: int) -> None:
+    def _refuse_passed_over(self, ctx: RunContext[Any]) -> None:
         """Refuse to go on from a replay that has left out an unsafe call: the model would ask for it again."""
         for name, step in list(self._calls.facts.steps.items()):
             call = _CALL.fullmatch(name, len(self._scope)) if name.startswith(self._scope) else None
-            if not (call and step.marker and step.may_have_begun and int(call["round"]) < round_):
+            if not (call and step.marker and step.may_have_begun and int(call["round"]) < ctx.run_step):
                 continue
+            left = call["round"] == "0" and f"{self._scope}deferred" in self._calls.facts.steps
+            if left and call["tool"] in ctx.tools:
+                continue  # approved, and then left to the caller again, who brings its result with the same history
             if not (self._names[call[0]] or self._names[f"{call[0]}/denied"]):
                 raise RunConflict(
                     f"run {self.host.run.id} has made the call {name}, but now the agent lacks that tool or refuses "
@@ -200,8 +203,10 @@ class AgentSteps:
     def _refuse_late(self, name: str) -> None:
         """Refuse an unsafe call that only a replay makes: the model went on without it, or the caller was given it."""
         call, steps = _CALL.fullmatch(name, len(self._scope)), self._calls.facts.steps
-        left = f"{self._scope}deferred" in steps
-        if call and (left or int(call["round"]) < self._answered_round) and name not in steps:
+        end = steps.get(f"{self._scope}deferred")
+        # The calls of the newest reply were left to the caller, unless that reply came after it had brought results.
+        left = end is not None and end.value is not None and not 0 < end.value.seq < self._answered_seq
+        if call and int(call["round"]) < self._answered_round + left and name not in steps:
             raise RunConflict(
                 f"run {self.host.run.id} has gone on without the call {name}: the agent lacked that tool, refused "
                 "the call or left it to its caller. Now it would be made, though it may have been done or denied "
@@ -211,7 +216,7 @@ class AgentSteps:
     async def model(self, ctx: RunContext[Any], body: Body) -> object:
         """Return the recorded reply of this round, or ask the model."""
         if self._answered_round == ctx.run_step - 1:
-            self._refuse_passed_over(ctx.run_step)
+            self._refuse_passed_over(ctx)
         role = Role(kind="model", name=ctx.model.model_id, agent=self.agent, form=PYDANTIC_AI)
         return await self._run(self._name(f"model-{ctx.run_step}"), WithRole(body, role, read=_cost_of))
 

@@ -848,3 +848,30 @@ async def test_a_call_that_an_mcp_server_has_not_answered_may_have_happened(book
     with pytest.raises(ResumeHalt, match=r"charge-1\.1"):
         await shop.run(durable=Durable("order", on_unknown="halt"))
     assert shop.asked == [0]
+
+
+@pytest.mark.parametrize("crashed", [False, True])
+async def test_a_call_that_the_caller_has_approved_may_be_left_to_it_once_more(book, crashed):
+    shop = Shop("order", "pay", output_type=[str, DeferredToolRequests])
+    ordered = []
+
+    @shop.agent.tool_plain(requires_approval=True)
+    def order(cents: int):
+        ordered.append(cents)
+        raise CallDeferred
+
+    class Crash(AbstractCapability):
+        async def before_tool_execute(self, ctx, *, call, tool_def, args):
+            raise ZeroDivisionError
+
+    def after(left, **said):
+        return {"message_history": left.all_messages(), "deferred_tool_results": left.output.build_results(**said)}
+
+    first = await shop.agent.run("go", capabilities=[Durable("order")])
+    second = await shop.agent.run(capabilities=[Durable("order")], **after(first, approve_all=True))
+    done = after(second, calls={second.output.calls[0].tool_call_id: "ordered"})
+    if crashed:
+        with pytest.raises(ZeroDivisionError):
+            await shop.agent.run(capabilities=[Durable("order"), Crash()], **done)
+    assert [await shop.run(None, **done) for _ in range(2)] == ["go, ordered, paid"] * 2
+    assert (shop.asked, ordered, shop.paid) == ([0, 1, 2], [5], [5])
