@@ -188,7 +188,8 @@ class AgentSteps:
         """Refuse to go on from a replay that has left out an unsafe call: the model would ask for it again."""
         for name, step in list(self._calls.facts.steps.items()):
             call = _CALL.fullmatch(name, len(self._scope)) if name.startswith(self._scope) else None
-            if not (call and step.marker and step.may_have_begun and int(call["round"]) < ctx.run_step):
+            of_tool = step.marker and step.marker.role and step.marker.role.kind == "tool"
+            if not (call and of_tool and step.may_have_begun and int(call["round"]) < ctx.run_step):
                 continue
             left = call["round"] == "0" and f"{self._scope}deferred" in self._calls.facts.steps
             if left and call["tool"] in ctx.tools:

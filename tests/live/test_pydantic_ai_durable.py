@@ -875,3 +875,13 @@ async def test_a_call_that_the_caller_has_approved_may_be_left_to_it_once_more(b
             await shop.agent.run(capabilities=[Durable("order"), Crash()], **done)
     assert [await shop.run(None, **done) for _ in range(2)] == ["go, ordered, paid"] * 2
     assert (shop.asked, ordered, shop.paid) == ([0, 1, 2], [5], [5])
+
+
+async def test_an_agent_whose_name_is_like_that_of_a_call_is_not_taken_for_one(book):
+    shop, clerk = Shop("pay", tool={"durable": False}), Shop(name="clerk-1.0")
+    shop.paying = lambda: clerk.run(durable=Durable())
+    assert await shop.run(durable=Durable("order")) == "go, go"
+    shop.rounds = ("pay", "pay")
+    with pytest.raises(UsageLimitExceeded):
+        await shop.run(durable=Durable("other"), usage_limits=UsageLimits(request_limit=1))
+    assert await shop.run(durable=Durable("other")) == "go, go, go"
