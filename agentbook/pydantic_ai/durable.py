@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, NamedTuple, cast, get_args
 
 from pydantic import TypeAdapter, ValidationError
@@ -56,7 +56,7 @@ from agentbook.book.book import open_books
 from agentbook.book.cells import CellRun, Host, enclosing_run, visit
 from agentbook.durable.context import WorkflowContext
 from agentbook.durable.held_values import has_stored_form
-from agentbook.errors import CancelSignal, ConfigError, UsageError
+from agentbook.errors import CancelSignal, ConfigError, OutcomeUnknown, UsageError
 from agentbook.ids import check_run_id
 from agentbook.journal.records import OnUnknown, Replay
 from agentbook.models.provider import keys
@@ -332,7 +332,10 @@ class Durable(BaseDurabilityCapability[Any]):
             policy = cast("ToolPolicy", config)
             if (recorded := recorded_tool(steps, params.name, ctx.tool_call_id)) is not None:
                 policy = replace(policy, reconcile=None)
-            return await steps.tool(ctx, params.name, params.tool_args, policy, recorded or body)
+            # A dynamic toolset checks the arguments within the step, and raises the same for those.
+            halts = (policy.replay, policy.on_unknown) == ("unsafe", "halt") and id_.toolset_kind != "dynamic"
+            call = partial(_without_validation_retry, body) if halts else body
+            return await steps.tool(ctx, params.name, params.tool_args, policy, recorded or call)
         what = JournalOperationNamer("").operation_name(id_).strip("_")
         if isinstance(params, CapabilityOperationParams):
             # Several may run at once. Other arguments, such as messages, hold times that differ in each replay.
@@ -455,6 +458,14 @@ class _Waiter(ExternalEventWaiter):
 
     async def wait(self, name: str, **how: Any) -> Any:
         return await _running.get()[-1].steps.wait(name, **how)
+
+
+async def _without_validation_retry(body: Callable[[], Awaitable[Any]]) -> object:
+    """Call a tool. The library would take its `ValidationError` for a fault of the arguments, and ask for it again."""
+    result = await body()
+    if result["kind"] == "validation_error":
+        raise OutcomeUnknown(f"the tool raised a ValidationError for {result['title']}")
+    return result
 
 
 def _durable_in(capability: AbstractCapability[Any]) -> Durable:

@@ -885,3 +885,13 @@ async def test_an_agent_whose_name_is_like_that_of_a_call_is_not_taken_for_one(b
     with pytest.raises(UsageLimitExceeded):
         await shop.run(durable=Durable("other"), usage_limits=UsageLimits(request_limit=1))
     assert await shop.run(durable=Durable("other")) == "go, go, go"
+
+
+async def test_a_validation_error_that_a_tool_raises_halts_and_one_of_its_arguments_does_not(book):
+    def refund(order: str): ...
+
+    shop = Shop("refund", "pay", toolsets=[FunctionToolset([refund])])
+    shop.paying = lambda: asyncio.sleep(0, Receipt.model_validate({}))
+    with pytest.raises(ResumeHalt, match=r"pay-2\.1"):
+        await shop.run(durable=Durable("order", on_unknown="halt"))
+    assert (shop.asked, shop.paid) == ([0, 1], [5])
