@@ -402,13 +402,21 @@ class Connection:
 
     async def fetching(self, stream: str, durable: str) -> int:
         """How many fetches wait for a message of a durable consumer: 0 if there is none."""
+        info = await self._consumer(stream, durable)
+        return 0 if info is None else cast("int", info["num_waiting"])
+
+    async def ack_floor(self, stream: str, durable: str) -> int:
+        """The sequence up to which a durable consumer delivers nothing any more: 0 if there is none."""
+        info = await self._consumer(stream, durable)
+        return 0 if info is None else cast("dict[str, int]", info["ack_floor"])["stream_seq"]
+
+    async def _consumer(self, stream: str, durable: str) -> Json | None:
         try:
-            answer = await self.api.call(f"CONSUMER.INFO.{self.names.stream(stream)}.{self.names.stream(durable)}")
+            return await self.api.call(f"CONSUMER.INFO.{self.names.stream(stream)}.{self.names.stream(durable)}")
         except ApiError as error:
             if error.code != CONSUMER_NOT_FOUND:
                 raise
-            return 0
-        return cast("int", answer["num_waiting"])
+            return None
 
     async def purge(self, stream: str, subject: str, *, keep: int = 0) -> int:
         """Remove the messages of a subject, all but the newest `keep`. Returns how many."""

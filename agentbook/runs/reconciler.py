@@ -27,6 +27,7 @@ from agentbook.runs.consumer import SERVERS_FAULT
 from agentbook.runs.control import end, resume
 from agentbook.runs.effects import ensure, halts_of
 from agentbook.runs.events import StepEvent, end_id, event_of
+from agentbook.runs.liveness import Holder, ask_holder
 from agentbook.runs.retention import is_expired, is_half_purged, purge, remove_values_without_run
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.runs.storage import Versioned
@@ -119,7 +120,7 @@ class Reconciler:
         snapshot = run.snapshot
         if step.status == "running" and age > self.settled:
             task = self.connection.names.task(snapshot.type_of(name), snapshot.run, name, step.dispatch)
-            if await self.connection.last(TASKS, task) is None and await self._still(run):
+            if await self._is_lost(snapshot, name, task) and await self._still(run):
                 await ensure(self.connection, run)
                 self.counts["wedged"] += 1
         elif step.status == "halted" and age > self.settled:
@@ -134,6 +135,21 @@ class Reconciler:
                 self.counts["late"] += 1
             else:
                 await stand_in(self.connection, wake)
+
+    async def _is_lost(self, run: RunSnapshot, name: str, subject: str) -> bool:
+        """True if no worker will be given the task of a step. One that only blocks its subject is removed.
+
+        A server that is killed may forget that a message is not acknowledged: it keeps it, and never delivers it again.
+        """
+        connection = self.connection
+        if (task := await connection.last(TASKS, subject)) is None:
+            return True
+        if task.seq > await connection.ack_floor(TASKS, f"w-{run.type_of(name)}"):
+            return False
+        if isinstance(await ask_holder(connection, run.run, name), Holder):
+            return False  # a new task would fence it
+        await connection.purge(TASKS, subject)
+        return True
 
     def _by_their_clock(self, now: datetime) -> datetime:
         """Return this instant by the clock by which runs wait: the server's, unless the book has one of its own."""

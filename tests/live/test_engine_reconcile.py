@@ -14,7 +14,7 @@ from agentbook.errors import RunHalted
 from agentbook.jetstream.streams import HISTORY, JOURNAL, RUNS, TASKS, TIMERS
 from agentbook.journal.records import Wait, decode
 from agentbook.journal.redaction import Redactor
-from agentbook.runs import control, inputs, reconciler, storage
+from agentbook.runs import control, inputs, liveness, reconciler, storage
 from agentbook.runs.control import start
 from agentbook.runs.effects import ensure
 from agentbook.runs.engine import Engine
@@ -23,6 +23,7 @@ from agentbook.runs.reconciler import Reconciler
 from agentbook.runs.retention import purge
 from agentbook.runs.snapshots import Final, StepSnapshot
 from agentbook.runs.transitions import dispatched, finish
+from agentbook.worker.worker import ensure_queue
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -53,6 +54,29 @@ async def test_a_run_whose_dispatch_never_went_out_is_dispatched(connection):
     assert (await tasks(connection), look.counts) == (1, Counter(wedged=1))
     await look.look(soon(100))
     assert (await tasks(connection), look.counts) == (1, Counter(wedged=1)), "it has its task"
+
+
+async def test_a_task_that_its_consumer_has_forgotten_is_sent_again_once_nobody_holds_it(connection):
+    """A server that was killed has left its consumer so: past a message that nobody has acknowledged."""
+    run = (await start(connection, a_run()))[0].snapshot
+    names, kind, look = connection.names, run.type_of("agent"), a_reconciler(connection)
+    await ensure_queue(connection, kind, 30)
+    await look.look(soon(100))
+    assert look.counts == Counter(), "it waits for a worker"
+    task = await connection.last(TASKS, names.task(kind, "r", "agent", 1))
+    consumer = f"{names.stream(TASKS)}.{names.stream(f'w-{kind}')}"
+    await connection.api.call(f"CONSUMER.RESET.{consumer}", {"seq": task.seq + 1})
+    assert await connection.last(TASKS, task.subject) == task
+
+    alive = liveness.Holder(worker="w", claim="c", position=0, since=text(soon(0))).encode()
+    holder = await connection.subscribe(names.holder("r", "agent"), lambda asked: connection.respond(asked, alive))
+    await look.look(soon(100))
+    assert look.counts == Counter()
+    await holder.close()
+    await look.look(soon(100))
+    puller = await connection.pull(TASKS, f"w-{kind}")
+    assert [each.data for each in await puller.fetch(1, 2)] == [task.data]
+    await puller.close()
 
 
 async def test_a_run_that_moved_on_since_its_page_was_read_is_left_alone(connection):
