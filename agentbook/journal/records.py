@@ -593,22 +593,26 @@ FENCING = ("claim", "resolution", "step.ruling", "purged")
 
 @dataclass(slots=True)
 class Draft:
-    """The fields of a step's record, all plain JSON, which a writer takes in place of the record.
+    """The fields of a step's record as a JSON object, which a writer takes in place of the record.
 
     A writer reads back what it is to store, and that checks it. To build a model first is a twentieth of a step.
     """
 
     kind: Literal["step.attempt", "step.value"]
-    fields: dict[str, object]
+    v: int
+    data: bytes
 
     def stamped(self, **envelope: object) -> Draft:
         """As `Envelope.stamped`."""
-        version = 1 if _MODELS[self.kind].of_2.isdisjoint(self.fields) else 2
-        return Draft(self.kind, {"v": version, "kind": self.kind, **envelope, **self.fields})
+        return Draft(self.kind, self.v, self.after({"v": self.v, "kind": self.kind, **envelope}))
+
+    def after(self, fields: dict[str, object]) -> bytes:
+        """Return one JSON object: some other fields, and then its own."""
+        return b"%b,%b" % (to_json(fields)[:-1], self.data[1:])
 
     def encode(self) -> bytes:
         """As `Envelope.encode`."""
-        return to_json(self.fields)
+        return self.data
 
     def read_back(self, data: bytes, seq: int) -> Record:
         """As `Envelope.read_back`."""
@@ -616,8 +620,11 @@ class Draft:
 
 
 def step_record(kind: Literal["step.attempt", "step.value"], fields: dict[str, object]) -> Record | Draft:
-    """Return what a writer is to be given for these fields. Only a role among them is no plain JSON."""
-    return _MODELS[kind].model_validate(fields) if "role" in fields else Draft(kind, fields)
+    """Return what a writer is to be given for these fields, as they are now. Only a role among them is no JSON."""
+    model = _MODELS[kind]
+    if "role" in fields:
+        return model.model_validate(fields)
+    return Draft(kind, 1 if model.of_2.isdisjoint(fields) else 2, to_json(fields))
 
 
 def ungrouped(*records: Record) -> Iterator[Record]:

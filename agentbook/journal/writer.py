@@ -14,8 +14,6 @@ from collections.abc import AsyncIterator, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from pydantic_core import to_json
-
 from agentbook.errors import (
     AgentbookError,
     Committed,
@@ -247,7 +245,7 @@ class Writer:
             The record as a replay will read it; its sequence is 0 if it is not stored yet.
         """
         if (row := self._row) >= GROUP and self._may_queue and isinstance(record, Draft):
-            data = self.redactor.encoded(to_json({"at": timestamp(self.clock.now()), **record.fields}))
+            data = self.redactor.encoded(record.after({"at": timestamp(self.clock.now())}))
             if len(data) <= min(_SMALL, self._connection.max_payload // (2 * GROUP)):
                 value = StepValue.read_back(data, 0)
                 self._queue += (value,)

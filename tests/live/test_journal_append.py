@@ -23,7 +23,7 @@ from agentbook.errors import (
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import StreamFull
 from agentbook.journal import writer
-from agentbook.journal.records import Claim, Commit, Draft, StepValue
+from agentbook.journal.records import Claim, Commit, StepValue, step_record
 from agentbook.journal.writer import TailMoved
 from agentbook.settings import Settings
 
@@ -47,7 +47,7 @@ async def test_a_record_that_could_not_be_read_is_not_stored(step):
     holder = step.writer("a" * 32)
     await holder.append_claim(claim("w"))
     with pytest.raises(ValidationError):
-        await holder.append(Draft("step.value", {"name": 7, "value": 1}))
+        await holder.append(step_record("step.value", {"name": 7, "value": 1}))
     assert await step.kinds() == ["claim"]
 
 
@@ -55,7 +55,9 @@ async def test_a_record_that_could_not_be_read_is_not_stored(step):
 async def test_a_draft_is_stored_as_its_record_is(step, more):
     holder, fields = step.writer("a" * 32), {"name": "x", "value": {"é": [1.5, None]}, **more}
     await holder.append_claim(claim("w"))
-    both = [await holder.append(each) for each in (Draft("step.value", fields), StepValue(**fields))]
+    made = step_record("step.value", fields), StepValue(**fields)
+    fields["value"]["é"].append("by another task, while the record waits for its turn")
+    both = [await holder.append(each) for each in made]
     drafted, built = (each.model_dump(exclude_unset=True, exclude={"n", "at"}) for each in both)
     assert drafted == built
 
