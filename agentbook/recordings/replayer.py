@@ -31,6 +31,7 @@ from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import (
     Claim,
     Commit,
+    Draft,
     ModelResponse,
     Pause,
     Purged,
@@ -236,7 +237,7 @@ class ReadOnlyWriter(Writer):
         self._end = end
         self._strict = strict
 
-    async def append(self, record: Record, *, what: str = "a record") -> Record:
+    async def append(self, record: Record | Draft, *, what: str = "a record") -> Record:
         """Compare the end of the turn; refuse everything else.
 
         Raises:
@@ -245,6 +246,8 @@ class ReadOnlyWriter(Writer):
         del what
         if self._end is None:
             raise self.end(Unrecorded("the recording ends here"))
+        if isinstance(record, Draft):
+            record = record.read_back(record.encode(), 0)
         if not isinstance(record, Commit):
             raise self._drift("nothing more before the end of the round", _told(record))
         hidden = {"output": self.redactor.value(record.output), "state": self.redactor.value(record.state)}
