@@ -592,7 +592,7 @@ FENCING = ("claim", "resolution", "step.ruling", "purged")
 
 
 @dataclass(slots=True)
-class Draft:
+class StepDraft:
     """The fields of a step's record as a JSON object, which a writer takes in place of the record.
 
     A writer reads back what it is to store, and that checks it. To build a model first is a twentieth of a step.
@@ -602,9 +602,9 @@ class Draft:
     v: int
     data: bytes
 
-    def stamped(self, **envelope: object) -> Draft:
+    def stamped(self, **envelope: object) -> StepDraft:
         """As `Envelope.stamped`."""
-        return Draft(self.kind, self.v, self.after({"v": self.v, "kind": self.kind, **envelope}))
+        return StepDraft(self.kind, self.v, self.after({"v": self.v, "kind": self.kind, **envelope}))
 
     def after(self, fields: dict[str, object]) -> bytes:
         """Return one JSON object: some other fields, and then its own."""
@@ -619,12 +619,12 @@ class Draft:
         return _MODELS[self.kind].read_back(data, seq)
 
 
-def step_record(kind: Literal["step.attempt", "step.value"], fields: dict[str, object]) -> Record | Draft:
+def step_record(kind: Literal["step.attempt", "step.value"], fields: dict[str, object]) -> Record | StepDraft:
     """Return what a writer is to be given for these fields, as they are now. Only a role among them is no JSON."""
     model = _MODELS[kind]
     if "role" in fields:
         return model.model_validate(fields)
-    return Draft(kind, 1 if model.of_2.isdisjoint(fields) else 2, to_json(fields))
+    return StepDraft(kind, 1 if model.of_2.isdisjoint(fields) else 2, to_json(fields))
 
 
 def ungrouped(*records: Record) -> Iterator[Record]:

@@ -46,11 +46,11 @@ from agentbook.journal.payloads import spill, store_value
 from agentbook.journal.records import (
     Claim,
     Commit,
-    Draft,
     Pause,
     Purged,
     Record,
     Resolution,
+    StepDraft,
     StepRuling,
     StepValue,
     StepValues,
@@ -115,7 +115,7 @@ class _Pending:
         queued: how many values it takes from the queue.
     """
 
-    record: Record | Draft
+    record: Record | StepDraft
     n: int
     data: bytes
     read: Record
@@ -169,7 +169,7 @@ class Writer:
         self._stored_at = -math.inf
         self._ended = ""
         self._pending: _Pending | None = None
-        self._left: tuple[tuple[Record | Draft, str], ...] = ()
+        self._left: tuple[tuple[Record | StepDraft, str], ...] = ()
         self._row = 0
         self._queue: tuple[StepValue, ...] = ()
         self._sending: asyncio.Task[None] | None = None
@@ -205,7 +205,7 @@ class Writer:
         self.ended_by = self.ended_by or signal
         return self.ended_by
 
-    async def append(self, record: Record | Draft, *, what: str = "a record") -> Record:
+    async def append(self, record: Record | StepDraft, *, what: str = "a record") -> Record:
         """Store a record after everything this writer saw. A patient task waits for an answer, and for room.
 
         Args:
@@ -238,13 +238,13 @@ class Writer:
         finally:
             self._telling -= tells
 
-    async def append_quick(self, record: Record | Draft, *, what: str) -> Record:
+    async def append_quick(self, record: Record | StepDraft, *, what: str) -> Record:
         """Store the value of a quick safe step: behind the run, if it is one of a long row. Raises as `append`.
 
         Returns:
             The record as a replay will read it; its sequence is 0 if it is not stored yet.
         """
-        if (row := self._row) >= GROUP and self._may_queue and isinstance(record, Draft):
+        if (row := self._row) >= GROUP and self._may_queue and isinstance(record, StepDraft):
             data = self.redactor.encoded(record.after({"at": timestamp(self.clock.now())}))
             if len(data) <= min(_SMALL, self._connection.max_payload // (2 * GROUP)):
                 value = StepValue.read_back(data, 0)
@@ -277,7 +277,7 @@ class Writer:
         finally:
             self._sending = None
 
-    def _keep(self, record: Record | Draft, what: str) -> None:
+    def _keep(self, record: Record | StepDraft, what: str) -> None:
         """Keep a result whose caller was cancelled before it was sent: the next use of the writer stores it."""
         if record.kind in _RESULTS and (self._pending is None or self._pending.record is not record):
             self._left += ((record, what),)
@@ -450,7 +450,7 @@ class Writer:
             finally:
                 self._left = self._left[1:]
 
-    def _encoded(self, record: Record | Draft, at: str) -> bytes:
+    def _encoded(self, record: Record | StepDraft, at: str) -> bytes:
         place = self.place
         return record.stamped(
             run=place.run, step=place.step, iteration=place.iteration, attempt=place.attempt,
@@ -467,7 +467,7 @@ class Writer:
         for value in values:
             failpoint("after_step_value", self.place.iteration, value.name)
 
-    async def _append(self, record: Record | Draft, what: str, ttl: str | None = None) -> Record:
+    async def _append(self, record: Record | StepDraft, what: str, ttl: str | None = None) -> Record:
         self._row = 0
         whole = self.redactor.encoded(self._encoded(record, timestamp(self.clock.now())))
         read = record.read_back(whole, 0)  # first, so that nothing is stored that cannot be read

@@ -31,13 +31,13 @@ from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import (
     Claim,
     Commit,
-    Draft,
     ModelResponse,
     Pause,
     Purged,
     Record,
     Resolution,
     StepAttempt,
+    StepDraft,
     StepRuling,
     StepValue,
     ToolIntent,
@@ -237,7 +237,7 @@ class ReadOnlyWriter(Writer):
         self._end = end
         self._strict = strict
 
-    async def append(self, record: Record | Draft, *, what: str = "a record") -> Record:
+    async def append(self, record: Record | StepDraft, *, what: str = "a record") -> Record:
         """Compare the end of the turn; refuse everything else.
 
         Raises:
@@ -246,7 +246,7 @@ class ReadOnlyWriter(Writer):
         del what
         if self._end is None:
             raise self.end(Unrecorded("the recording ends here"))
-        if isinstance(record, Draft):
+        if isinstance(record, StepDraft):
             record = record.read_back(record.encode(), 0)
         if not isinstance(record, Commit):
             raise self._drift("nothing more before the end of the round", _told(record))

@@ -207,7 +207,7 @@ async def test_cut_between_its_marker_and_its_function_a_step_has_not_started(ru
 
     async def cancels_after(record, **more):
         stored = await append(record, **more)
-        if isinstance(record, StepAttempt):
+        if isinstance(stored, StepAttempt):
             cutting.append(asyncio.create_task(run.cut()))
             await asyncio.sleep(0)
         return stored
