@@ -6,6 +6,7 @@ and whenever, the system keeps the store locked until that server has ended.
 
 **A server that runs can write.** After one failed write nats-server lives on, but takes no more until it is started
 again. So it is killed as soon as its log tells of one. The log is read from a pipe: on a bad day no file takes it.
+It may also hang without a word (2.15.1 does, if a disk fills up within a purge), so it is asked, too (`hangs`).
 
 The supervisor imports it and must start quickly, so it imports the standard library only.
 """
@@ -39,6 +40,11 @@ _GRACEFUL = 10.0
 
 _LEAVING = 3.0
 """Seconds in which a server ends that has lost its supervisor or its folder."""
+
+_ASKED_EVERY = 5.0
+_HUNG = 15.0
+"""Seconds for which JetStream may be silent in a server that runs: half of what a write waits by default."""
+_TICK = 0.25
 
 _NAME = f"nats-server{system.EXE}"
 
@@ -152,6 +158,7 @@ class NatsServer:
                 url = cast("dict[str, list[str]]", json.loads(ports.read_bytes()))["nats"][0]
                 self.login = Login(int(url.rsplit(":", 1)[1]), self.login.password)
                 if self._loaded:
+                    threading.Thread(target=self._probe, args=(self._process, self._watcher), daemon=True).start()
                     return
             if not self._watcher.is_alive():
                 raise self.why()
@@ -194,6 +201,18 @@ class NatsServer:
         process.wait()
         self._ended()
 
+    def _probe(self, process: subprocess.Popen[bytes], watcher: threading.Thread) -> None:
+        """Kill the server if it hangs; return when it has ended."""
+        while True:
+            watcher.join(_ASKED_EVERY)
+            hung = watcher.is_alive() and hangs(self.login, _HUNG)
+            if process.poll() is not None:
+                return
+            if hung:
+                self.failure = f"JetStream did not answer for {_HUNG:g} s"
+                self._folder.append_to_log(f"agentbook: {self.failure}; the server is started anew\n".encode())
+                process.kill()
+
     def _read(self, process: subprocess.Popen[bytes], line: str) -> None:
         if self.failure or " - cid:" in line:  # A line about a client quotes what any stranger has sent.
             return
@@ -232,6 +251,34 @@ ports_file_dir: {quoted(self._folder.path)}
             return ServerError(f"nats-server did not start: {reason}")
         code = self._process.returncode if self._process else None
         return ServerError(f"nats-server ended at once (exit code {code}); see {self._folder.log}")
+
+
+def hangs(login: Login, seconds: float) -> bool:
+    """True if a server greets new clients for so many seconds, and its JetStream answers none of their requests.
+
+    Only the time counts in which it greets: one that is stopped, starved or suspended is waited for, however long.
+    JetStream's answer needs the lock of every stream, so that it does not come if one of them is stuck.
+    """
+    address = ("127.0.0.1", login.port)
+    hello = json.dumps({"user": login.user, "pass": login.password, "verbose": False, "name": "supervisor"})
+    inbox = f"_INBOX.{secrets.token_hex(8)}"
+    heard = b""
+    try:
+        with socket.create_connection(address) as asking:
+            asking.settimeout(_TICK)
+            asking.sendall(f"CONNECT {hello}\r\nSUB {inbox} 1\r\n".encode())
+            for tick in range(round(seconds / _TICK)):
+                if tick % 8 == 0:  # a server under load may drop a request
+                    asking.sendall(f"PUB $JS.API.INFO {inbox} 0\r\n\r\n".encode())
+                with contextlib.suppress(TimeoutError):
+                    while inbox.encode() not in heard and (more := asking.recv(65536)):
+                        heard += more
+                    return False
+                with socket.create_connection(address) as greeted:
+                    greeted.recv(1)
+    except OSError:
+        return False  # It has ended, and its watcher knows.
+    return True
 
 
 def take_store(folder: Folder) -> int:

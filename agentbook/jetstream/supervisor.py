@@ -1,7 +1,7 @@
 """The supervisor: the process that runs the embedded nats-server of one folder, for every book that is opened there.
 
-**What it does.** It starts the server and hands out its address. It restarts a server that died, on the same port.
-While the store is gone or cannot be written to, none runs: it tells each lease why, and starts one as soon as it can.
+**What it does.** It starts the server and hands out its address. It restarts a server that died or hangs, on the same
+port. While the store is gone or cannot be written to, none runs: it tells each lease why, and starts one when it can.
 
 **A lease** is the right of a process to the server: an open connection to the supervisor, on loopback, made with a key
 that only the folder's user can read. It needs no heartbeat and never expires. The system closes the socket when its

@@ -5,9 +5,11 @@ import contextlib
 import os
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 from nats_servers import NatsServer
@@ -21,7 +23,8 @@ from agentbook.errors import RunWaiting, StoreUnavailable
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import Ack, StreamFull, Undecided
-from agentbook.jetstream.server import Folder, users_of
+from agentbook.jetstream.server import Folder, Login, hangs, users_of
+from agentbook.jetstream.streams import JOURNAL
 from agentbook.settings import Settings
 
 pytestmark = pytest.mark.live
@@ -97,6 +100,54 @@ async def test_a_disk_that_fills_up_is_told_and_once_there_is_room_the_journal_g
     finally:
         lease.release()
         wait_until(lambda: not Folder(settings.dir).locked())
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits the files of another process")
+@pytest.mark.anyio
+async def test_a_server_that_hangs_since_a_purge_was_written_in_part_is_replaced(tmp_path):
+    import resource
+
+    settings = Settings(dir=tmp_path, durability="process", server_grace=0.2)
+    lease = embedded.acquire(settings)
+    try:
+        connection = await connect(lease.target, settings, provision=True)
+        old, kept = (connection.names.journal(run, "s") for run in ("old", "kept"))
+        await connection.publish(old, b"1")
+        first = await connection.publish(kept, b"1")
+        stream, hung = connection.names.stream(JOURNAL), embedded.status(settings).server_pid
+        (block,) = tmp_path.glob(f"jetstream/*/streams/{stream}/msgs/*.blk")
+        room = block.stat().st_size + 23  # of the 30 bytes that say that a message is gone
+        resource.prlimit(hung, resource.RLIMIT_FSIZE, (room, room))
+        with pytest.raises(Undecided):
+            await connection.api.once(f"STREAM.PURGE.{stream}", {"filter": old}, 1)
+        wait_until(lambda: embedded.status(settings).server_pid not in (hung, None), 60)
+        second = await connection.publish_decided(kept, b"2", expect=first.seq, msg_id="c.1")
+        assert second.seq == first.seq + 1
+        said = Folder(tmp_path).log.read_text()
+        assert "JetStream did not answer" in said, "this nats-server does not hang there: find another way to hang it"
+        await connection.close()
+    finally:
+        lease.release()
+        wait_until(lambda: not Folder(tmp_path).locked())
+
+
+@pytest.mark.posix
+def test_a_server_that_stands_still_does_not_count_as_hanging(tmp_path):
+    settings = Settings(dir=tmp_path, durability="process", server_grace=0.2)
+    lease = embedded.acquire(settings)
+    try:
+        state = Folder(tmp_path).read_state()
+        with ThreadPoolExecutor() as pool:
+            os.kill(state["server"], signal.SIGSTOP)
+            try:
+                verdict = pool.submit(hangs, Login(state["port"], state["password"]), 1.5)
+                assert not wait([verdict], 3).done
+            finally:
+                os.kill(state["server"], signal.SIGCONT)
+        assert verdict.result() is False
+    finally:
+        lease.release()
+        wait_until(lambda: not Folder(tmp_path).locked())
 
 
 @pytest.mark.anyio
