@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
 from weakref import WeakValueDictionary
 
-from agentbook.book.loop_thread import awaited, detached
+from agentbook.book.loop_thread import awaited, detached, stop_button
 from agentbook.book.origins import here, warn_if_foreign
 from agentbook.book.outcome import outcome_of
 from agentbook.book.run import Run
@@ -492,7 +492,8 @@ async def _in_block(
     entered, outer = CellRun(book, cell, block), _block.get()
     _block.set((entered, _place()))
     try:
-        yield entered
+        with stop_button(_detached(run)):
+            yield entered
     except JournalError:
         raise
     except (RollingBack, Exception):

@@ -210,32 +210,58 @@ def closed() -> UsageError:
     return UsageError("this book is closed: open it again with agentbook.open(). Its runs go on where they are.")
 
 
-@contextmanager
-def stop_button() -> Generator[Callable[[], bool]]:
-    """Watch the stop button while a cell awaits; what is yielded says whether it was pressed.
+class _StopButton:
+    """The handler of SIGINT from a cell's first wait for a book to its end: it notes a press, and tells the kernel.
 
-    A kernel turns SIGINT into a cancellation of the cell's task, which looks just like that of a
-    time-out, or of a task of the user's own. Only the cell's task may raise KeyboardInterrupt
-    instead: from any other one it would end the kernel's loop.
+    A kernel turns SIGINT into a cancellation of the cell's task. That looks just like a time-out, lands at whichever
+    `await` comes next, and spreads to the tasks that the cell waits for.
     """
-    pressed = False
-    if not _in_the_task_of_a_cell():
-        yield lambda: False
-        return
-    before = signal.getsignal(signal.SIGINT)
 
-    def press(number: int, frame: FrameType | None) -> None:
-        nonlocal pressed
-        pressed = True
-        if callable(before):
-            before(number, frame)
+    def __init__(self, cell: asyncio.Task[Any]) -> None:
+        self.cell = cell
+        self.pressed = False
+        self._before = signal.getsignal(signal.SIGINT)
+        signal.signal(signal.SIGINT, self)
+        cell.add_done_callback(self._withdraw)
 
-    signal.signal(signal.SIGINT, press)
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        self.pressed = True
+        if callable(self._before):
+            self._before(number, frame)
+
+    def _withdraw(self, _: object) -> None:
+        if signal.getsignal(signal.SIGINT) is self:
+            signal.signal(signal.SIGINT, self._before)
+
+
+def _stop_button() -> _StopButton | None:
+    """Return the stop button of the cell that awaits now, watched from now on; None if there is no such cell."""
+    if "ipykernel" not in sys.modules or threading.current_thread() is not threading.main_thread():
+        return None
+    if isinstance(handler := signal.getsignal(signal.SIGINT), _StopButton):
+        return handler
+    # IPython runs a cell that awaits as this coroutine; it shows whatever is raised in it.
+    cells = (task for task in asyncio.all_tasks() if getattr(task.get_coro(), "__name__", "") == "run_cell_async")
+    return next(map(_StopButton, cells), None)
+
+
+@contextmanager
+def stop_button(told: str) -> Generator[Callable[[], bool]]:
+    """Watch the stop button while a task awaits; what is yielded says whether it was pressed.
+
+    Raises:
+        KeyboardInterrupt: with `told`, instead of the cancellation that a press has caused. Only in the cell's own
+            task: from any other one it would end the kernel's loop.
+    """
+    button = _stop_button()
     try:
-        yield lambda: pressed
-    finally:
-        if signal.getsignal(signal.SIGINT) is press:
-            signal.signal(signal.SIGINT, before)
+        yield lambda: button is not None and button.pressed
+    except asyncio.CancelledError:
+        if button is None or not button.pressed or button.cell is not asyncio.current_task():
+            raise
+        button.pressed = False
+        button.cell.uncancel()  # the cell may catch this, and go on
+        raise interrupted(told) from None
 
 
 async def awaited(
@@ -253,7 +279,7 @@ async def awaited(
         UsageError: the book was closed meanwhile.
     """
     here, cancelled = asyncio.wrap_future(future), None
-    with stop_button() as pressed:
+    with stop_button(detached) as pressed:
         try:
             while not here.done():
                 # In a kernel an interrupt lands only when its loop next wakes, so it wakes often.
@@ -267,10 +293,6 @@ async def awaited(
             if here.cancelled():
                 raise cancelled or closed()
             return here.result()
-        except asyncio.CancelledError:
-            if not pressed():
-                raise
-            raise interrupted(detached) from None
         except Exception as error:
             fold(error)
             raise
@@ -291,14 +313,6 @@ def detached(run: str) -> str:
         # The process is about to end, and with it the worker that it may be for this very run.
         return f"no longer waiting for run {run}. If this process worked on it: start the script again, and it goes on"
     return f"Run {run} goes on without this cell. End it: %cancel {run}"
-
-
-def _in_the_task_of_a_cell() -> bool:
-    if "ipykernel" not in sys.modules or threading.current_thread() is not threading.main_thread():
-        return False
-    task = asyncio.current_task()
-    # IPython runs a cell that awaits as this coroutine; it shows whatever is raised in it.
-    return task is not None and getattr(task.get_coro(), "__name__", "") == "run_cell_async"
 
 
 def process_kind() -> str:

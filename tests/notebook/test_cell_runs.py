@@ -73,17 +73,48 @@ def test_a_kernel_is_killed_between_two_steps_and_what_had_ended_returns_at_once
     assert "↺ replayed" in kernel.value("book.get('order').timeline")
 
 
-def test_the_stop_button_frees_the_cell_and_the_step_goes_on(kernel, ledger, setup_cell):
-    begin = "async with book.run('other') as run:\n    print(await run.step('wait', wait_for, 'later'))"
+WAYS = {
+    "plain": "await run.step('wait', wait_for, gate)",
+    "in-a-task": "(await asyncio.gather(run.step('wait', wait_for, gate)))[0]",
+    "under-a-time-out": "await asyncio.wait_for(run.step('wait', wait_for, gate), 600)",
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_the_stop_button_frees_the_cell_and_the_step_goes_on(kernel, ledger, way):
+    begin = f"gate = {way!r}\nasync with book.run(gate) as run:\n    print({WAYS[way]})"
     cell = kernel.begin(begin)
-    kernel.until(lambda: any(entry.key == "later" for entry in ledger.entries()))
+    kernel.until(lambda: any(entry.key == way for entry in ledger.entries()))
     kernel.interrupt()
-    cell.wait()
+    freed = cell.finished_within(20) is not None
+    kernel.open_gate(way)
+    assert freed
     assert cell.errors[0].startswith("this cell no longer waits")
     assert "goes on and is recorded" in cell.errors[0]
-    kernel.open_gate("later")
-    assert kernel.execute(begin).text == "later\n"
-    assert [entry.key for entry in ledger.entries()].count("later") == 1
+    assert kernel.execute(begin).text == f"{way}\n"
+    assert [entry.key for entry in ledger.entries()].count(way) == 1
+
+
+def test_the_stop_button_is_not_lost_if_it_is_pressed_just_before_a_step(kernel):
+    cell = kernel.begin(
+        "import signal\nasync with book.run('early') as run:\n"
+        "    signal.raise_signal(signal.SIGINT)\n    await run.step('wait', wait_for, 'early')"
+    )
+    freed = cell.finished_within(20) is not None
+    kernel.open_gate("early")
+    assert freed
+    assert cell.errors[0].startswith("this cell no longer waits")
+
+
+def test_a_time_out_is_not_taken_for_the_stop_button_that_was_pressed_before_it(kernel):
+    cell = kernel.execute(
+        "import signal\nasync with book.run('twice') as run:\n"
+        "    try:\n        signal.raise_signal(signal.SIGINT)\n        await run.sleep('first', 600)\n"
+        "    except KeyboardInterrupt:\n        print('pressed')\n"
+        "    try:\n        async with asyncio.timeout(0.2):\n            await run.sleep('second', 600)\n"
+        "    except TimeoutError:\n        print('timed out')"
+    )
+    assert (cell.errors, cell.text) == ([], "pressed\ntimed out\n")
 
 
 def test_a_cell_that_waits_is_told_nothing_since_the_view_says_it(kernel):
