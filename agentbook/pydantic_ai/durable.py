@@ -24,6 +24,7 @@ from pydantic_ai import (
     ModelRequestNode,
     RunContext,
     UserError,
+    UserPromptNode,
 )
 from pydantic_ai.agent import AbstractAgent, AgentRunResult, WrapperAgent
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, CombinedCapability
@@ -142,8 +143,8 @@ class Durable(BaseDurabilityCapability[Any]):
 
     Raises:
         ConfigError: an argument cannot be used.
-        RunConflict: from ``agent.run``: the id was used with another prompt or message history, the prompt with
-            other deps; a tool that was called is gone, or takes a call that it had refused.
+        RunConflict: from ``agent.run``: the id was used with another prompt, message history or deferred
+            results, the prompt with other deps; a tool that was called is gone, or takes a call that it had refused.
         RunCancelledError: from ``agent.run``: the run of this id was cancelled before it had its answer.
         ResumeHalt: from ``agent.run``, outside of workflows: a person must say how a call ended.
 
@@ -295,8 +296,9 @@ class Durable(BaseDurabilityCapability[Any]):
                     result = await handler()
             finally:
                 _running.set(outer)
-            if isinstance(result.output, DeferredToolRequests):
-                await steps.other("deferred", None, lambda: asyncio.sleep(0))
+            # With no new message its caller goes on from the same history, and so within these very steps.
+            if isinstance(result.output, DeferredToolRequests) and result.new_messages():
+                await steps.left_to_caller()
             if steps.owns:
                 await _finish(steps, ctx, result)
             return result
@@ -401,8 +403,11 @@ class Durable(BaseDurabilityCapability[Any]):
         return await steps.output(ctx, function, output, self._policy, lambda: handler(output))
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
-        if isinstance(node, ModelRequestNode) and (steps := self._steps(ctx)) is not None and _is_steered(steps):
-            await steps.steer(ctx, "steer")
+        if (steps := self._steps(ctx)) is not None:
+            if isinstance(node, UserPromptNode) and node.deferred_tool_results is not None:
+                await steps.brought(node.deferred_tool_results)
+            elif isinstance(node, ModelRequestNode) and _is_steered(steps):
+                await steps.steer(ctx, "steer")
         return await super().before_node_run(ctx, node=cast("Any", node))
 
     async def after_node_run(self, ctx: RunContext[Any], *, node: Any, result: Any) -> Any:

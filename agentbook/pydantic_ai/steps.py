@@ -14,7 +14,15 @@ from typing import TYPE_CHECKING, Any, cast, get_args
 
 import anyio
 from pydantic import JsonValue, ValidationError
-from pydantic_ai import ApprovalRequired, ModelRetry, RunContext, ToolDenied, UserError
+from pydantic_ai import (
+    ApprovalRequired,
+    DeferredToolResults,
+    ModelRetry,
+    RunContext,
+    ToolApproved,
+    ToolDenied,
+    UserError,
+)
 from pydantic_ai.durable_exec import ExternalEventError, durable_unit_scope, record_durable_unit
 from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.messages import (
@@ -53,6 +61,11 @@ Body = Callable[[], Coroutine[Any, Any, Any]]
 
 _OWN = "agent"
 """The first step of an agent that has a run to itself. Not its name, which may be that of a variable."""
+
+_LEFT = "deferred/round-"
+_BROUGHT = "deferred/results"
+
+_DECISIONS = {True: ToolApproved(), False: ToolDenied()}
 
 _INTERNAL = Role(kind="internal")
 
@@ -117,7 +130,8 @@ class AgentSteps:
         self._over = False
         self._outputs: dict[str, Any] = {}
         self._names: Counter[str] = Counter()
-        self._answered_round = self._answered_seq = self._steered_round = 0
+        self._brought: DeferredToolResults | None = None
+        self._round = self._answered_round = self._answered_seq = self._steered_round = 0
 
     @property
     def id(self) -> str:
@@ -168,7 +182,8 @@ class AgentSteps:
         """Refuse another prompt under the same id, unless it goes on from calls that were left to the caller."""
         steps = self._calls.facts.steps
         begun = {step.args: name for name, step in steps.items() if step.asked == _OWN and step.marker is None}
-        left = all(f"{name}/deferred".removeprefix(f"{_OWN}/") in steps for name in begun.values())
+        marks = (f"{name}/{_LEFT}".removeprefix(f"{_OWN}/") for name in begun.values())
+        left = all(any(name.startswith(mark) for name in steps) for mark in marks)
         if begun and given not in begun and not (continues and left):
             raise RunConflict(
                 f"run {self.host.run.id} was begun with another prompt or message history. To go on with it, pass the "
@@ -184,17 +199,39 @@ class AgentSteps:
                 "work, and only something like a token or a time differs, say Durable(check_deps=False)"
             )
 
+    async def brought(self, results: DeferredToolResults) -> None:
+        """Note what the caller says of the calls that were left to it. It stands once the model is asked with it."""
+        self._brought = results
+        if self._scope + _BROUGHT in self._calls.facts.steps:
+            await self._refuse_other_results(results)
+
+    async def _refuse_other_results(self, results: DeferredToolResults) -> None:
+        decisions = {
+            id_: _DECISIONS[said] if isinstance(said, bool) else said for id_, said in results.approvals.items()
+        }
+        given = codec.digest(as_json([decisions, results.calls]))
+        if given != await self.other(_BROUGHT, None, lambda: asyncio.sleep(0, given)):
+            raise RunConflict(
+                f"run {self.host.run.id} has gone on from this history with other deferred_tool_results, and what was "
+                "done then stands. To go on with it, pass the same ones. To decide anew, use a new id: Durable(NEW_ID)"
+            )
+
+    async def left_to_caller(self) -> None:
+        """Record that this ``agent.run`` has ended with calls of its newest round that its caller must settle."""
+        await self.other(f"{_LEFT}{self._round}", None, lambda: asyncio.sleep(0))
+
+    # A replay makes the unsafe calls of a round that is over as they are recorded: none less, and none more.
+
     def _refuse_passed_over(self, ctx: RunContext[Any]) -> None:
         """Refuse to go on from a replay that has left out an unsafe call: the model would ask for it again."""
+        settled = self._brought.calls if self._brought else {}  # in round 0, where the caller's results stand in
         for name, step in list(self._calls.facts.steps.items()):
             call = _CALL.fullmatch(name, len(self._scope)) if name.startswith(self._scope) else None
-            of_tool = step.marker and step.marker.role and step.marker.role.kind == "tool"
-            if not (call and of_tool and step.may_have_begun and int(call["round"]) < ctx.run_step):
+            role = step.marker and step.marker.role
+            if not (call and role and role.kind == "tool" and step.may_have_begun):
                 continue
-            left = call["round"] == "0" and f"{self._scope}deferred" in self._calls.facts.steps
-            if left and call["tool"] in ctx.tools:
-                continue  # approved, and then left to the caller again, who brings its result with the same history
-            if not (self._names[call[0]] or self._names[f"{call[0]}/denied"]):
+            met = self._names[call[0]] or self._names[f"{call[0]}/denied"]
+            if int(call["round"]) < ctx.run_step and not (met or (call["round"] == "0" and role.call_id in settled)):
                 raise RunConflict(
                     f"run {self.host.run.id} has made the call {name}, but now the agent lacks that tool or refuses "
                     "its arguments, so the model might have it done again. Offer the tool as before. If that depends "
@@ -204,10 +241,9 @@ class AgentSteps:
     def _refuse_late(self, name: str) -> None:
         """Refuse an unsafe call that only a replay makes: the model went on without it, or the caller was given it."""
         call, steps = _CALL.fullmatch(name, len(self._scope)), self._calls.facts.steps
-        end = steps.get(f"{self._scope}deferred")
-        # The calls of the newest reply were left to the caller, unless that reply came after it had brought results.
-        left = end is not None and end.value is not None and not 0 < end.value.seq < self._answered_seq
-        if call and int(call["round"]) < self._answered_round + left and name not in steps:
+        if call is None or name in steps:
+            return
+        if int(call["round"]) < self._answered_round or f"{self._scope}{_LEFT}{call['round']}" in steps:
             raise RunConflict(
                 f"run {self.host.run.id} has gone on without the call {name}: the agent lacked that tool, refused "
                 "the call or left it to its caller. Now it would be made, though it may have been done or denied "
@@ -218,6 +254,9 @@ class AgentSteps:
         """Return the recorded reply of this round, or ask the model."""
         if self._answered_round == ctx.run_step - 1:
             self._refuse_passed_over(ctx)
+        if self._brought is not None and not self._names[_BROUGHT]:
+            await self._refuse_other_results(self._brought)
+        self._round = ctx.run_step
         role = Role(kind="model", name=ctx.model.model_id, agent=self.agent, form=PYDANTIC_AI)
         return await self._run(self._name(f"model-{ctx.run_step}"), WithRole(body, role, read=_cost_of))
 

@@ -19,6 +19,7 @@ from pydantic_ai import (
     CombinedToolset,
     CustomEvent,
     DeferredToolRequests,
+    DeferredToolResults,
     FunctionToolset,
     ModelHTTPError,
     ModelMessagesTypeAdapter,
@@ -864,9 +865,6 @@ async def test_a_call_that_the_caller_has_approved_may_be_left_to_it_once_more(b
         async def before_tool_execute(self, ctx, *, call, tool_def, args):
             raise ZeroDivisionError
 
-    def after(left, **said):
-        return {"message_history": left.all_messages(), "deferred_tool_results": left.output.build_results(**said)}
-
     first = await shop.agent.run("go", capabilities=[Durable("order")])
     second = await shop.agent.run(capabilities=[Durable("order")], **after(first, approve_all=True))
     done = after(second, calls={second.output.calls[0].tool_call_id: "ordered"})
@@ -875,6 +873,54 @@ async def test_a_call_that_the_caller_has_approved_may_be_left_to_it_once_more(b
             await shop.agent.run(capabilities=[Durable("order"), Crash()], **done)
     assert [await shop.run(None, **done) for _ in range(2)] == ["go, ordered, paid"] * 2
     assert (shop.asked, ordered, shop.paid) == ([0, 1, 2], [5], [5])
+
+
+def after(left, **said):
+    """Return the arguments of the ``agent.run`` that brings what was left to the caller."""
+    return {"message_history": left.all_messages(), "deferred_tool_results": left.output.build_results(**said)}
+
+
+@pytest.mark.parametrize("in_block", [False, True])
+@pytest.mark.parametrize("approved", [False, True])
+async def test_a_caller_who_changes_its_decision_is_not_given_the_answer_to_the_first(book, approved, in_block):
+    shop = Shop("pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
+
+    async def decide(yes):
+        async with book.run("order") if in_block else nullcontext():
+            left = await shop.agent.run("go", capabilities=[Durable("order")])
+            return await shop.run(None, **after(left, approvals={left.output.approvals[0].tool_call_id: yes}))
+
+    answer = await decide(approved)
+    with pytest.raises(RunConflict, match="other deferred_tool_results"):
+        await decide(not approved)
+    assert (await decide(approved), shop.paid) == (answer, [5] * approved)
+
+
+async def test_results_that_were_forgotten_or_refused_may_be_brought_later(book):
+    shop = Shop("pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
+    left = await shop.agent.run("go", capabilities=[Durable("order")])
+    assert (await shop.run(None, message_history=left.all_messages())).approvals
+    with pytest.raises(UserError):
+        await shop.run(None, message_history=left.all_messages(), deferred_tool_results=DeferredToolResults())
+    assert (await shop.run(None, **after(left, approve_all=True)), shop.paid) == ("go, paid", [5])
+
+
+async def test_a_call_of_the_second_deferral_in_one_continuation_is_not_started_when_its_tool_no_longer_asks(book):
+    async def order(cents: int):
+        raise CallDeferred
+
+    either = [str, DeferredToolRequests]
+    careful = Shop("order", "pay", tool={"requires_approval": True}, output_type=either)
+    changed = Shop("order", "pay", output_type=either)
+    for shop in (careful, changed):
+        shop.agent.tool_plain(requires_approval=True)(order)
+    first = await careful.agent.run("go", capabilities=[Durable("order")])
+    second = await careful.agent.run(capabilities=[Durable("order")], **after(first, approve_all=True))
+    done = after(second, calls={second.output.calls[0].tool_call_id: "ordered"})
+    assert (await careful.run(None, **done)).approvals
+    with pytest.raises(RunConflict, match=r"pay-1\.1"):
+        await changed.run(None, **done)
+    assert changed.paid == []
 
 
 async def test_an_agent_whose_name_is_like_that_of_a_call_is_not_taken_for_one(book):
