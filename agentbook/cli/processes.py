@@ -57,6 +57,16 @@ class Stops:
         self._signals += 1  # and no Event: a signal may come while its lock is held
 
 
+def work_alone(work: Work) -> None:
+    """Work in this process, without children."""
+    stages: list[Stage] = []
+    try:
+        work(Stops(), stages.append)
+    finally:
+        if "working" not in stages:
+            _end_soon()
+
+
 def supervise(work: Work, count: int) -> int:
     """Keep `count` processes at work until this one is asked to stop. Return the exit code of the command."""
     with Stops() as asked:
@@ -211,7 +221,12 @@ def _as_child(work: Work, pipe: Any) -> None:
             signal.signal(number, signal.SIG_IGN)  # While Python ends, it has no handlers: one more would kill it.
         for each in multiprocessing.active_children():
             each.kill()  # Python 3.11 would wait for ever for a ProcessPoolExecutor that a module keeps open.
-        if stage != "working":  # It has no results in hand, and a thread of the module would keep it for ever.
-            last = threading.Timer(_SECONDS_TO_END, os._exit, [NOT_DONE])
-            last.daemon = True
-            last.start()
+        if stage != "working":
+            _end_soon()
+
+
+def _end_soon() -> None:
+    """End a process that has no results in hand, though a thread of the user's module would keep it for ever."""
+    last = threading.Timer(_SECONDS_TO_END, os._exit, [NOT_DONE])
+    last.daemon = True
+    last.start()

@@ -25,7 +25,7 @@ from agentbook.book.book import lingering
 from agentbook.book.code_loading import load_source
 from agentbook.book.starting import Startable
 from agentbook.cli.output import BAD_NEWS, Folder, Url, fail, say, settings_for, url_for
-from agentbook.cli.processes import TICK_SECONDS, Stage, Stops, supervise
+from agentbook.cli.processes import TICK_SECONDS, Stage, Stops, supervise, work_alone
 from agentbook.errors import ConfigError, JournalUnavailable
 from agentbook.worker.registry import startables_in
 
@@ -76,7 +76,7 @@ def worker(
     )
     if (count := processes or system.usable_cores()) > 1:
         raise typer.Exit(supervise(work, count))
-    work(Stops(), lambda _: None)
+    work_alone(work)
 
 
 def _work(

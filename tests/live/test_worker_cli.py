@@ -187,9 +187,10 @@ def test_a_module_that_fails_is_said_once_for_all_processes(book, folder):
     assert (worker.returncode, text.count("ZeroDivisionError"), text.count("threshold 20000")) == (2, 1, 1)
 
 
-def test_a_module_that_fails_ends_the_command_though_it_has_begun_a_thread(book, folder):
+@pytest.mark.parametrize("processes", [1, 2])
+def test_a_module_that_fails_ends_the_command_though_it_has_begun_a_thread(book, folder, processes):
     (folder / "bad.py").write_text("import threading\nthreading.Thread(target=threading.Event().wait).start()\n1 / 0")
-    with a_worker(book, folder, "bad.py", processes=2) as worker:
+    with a_worker(book, folder, "bad.py", processes=processes) as worker:
         text, _ = worker.communicate(timeout=20)
     assert (worker.returncode, text.count("ZeroDivisionError")) == (2, 1)
 
