@@ -64,6 +64,7 @@ def app(
         openapi_tags=[{"name": name, "description": text} for name, text in _TAGS.items()],
     )  # fmt: skip
     served.state.book = book
+    served.state.max_body = max_body
     served.state.shared = {}
     served.state.stopping = asyncio.Event()
     answer_with_problems(served)

@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from agentbook.book import Book
 from agentbook.errors import AgentbookError, ConfigError
 from agentbook.gateway.access import CALLER, no_token, on_service
-from agentbook.gateway.problems import Refused, response_to, stopping
+from agentbook.gateway.problems import Refused, response_to, stopping, too_large
 from agentbook.runs import tokens
 
 LAST_EVENT = "agentbook.last_event"
@@ -132,8 +132,7 @@ class Guard:
     def _check_size(self, headers: Headers) -> None:
         """Refuse a body by its announced length. Starlette counts one that announces none."""
         if int(headers.get("content-length", 0)) > self.max_body:
-            hint = "Send less, or start the gateway with a higher --max-body."
-            raise Refused(413, "payload_too_large", f"A body may have {self.max_body:,} bytes at most.", hint)
+            raise too_large(self.max_body)
 
     async def _caller(self, token: str) -> tokens.Grant:
         connection = self.book.connection

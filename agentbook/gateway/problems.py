@@ -72,6 +72,12 @@ def stopping() -> Refused:
     return Refused(503, "unavailable", "The gateway is stopping, or has lost its book.", "Send the request again.")
 
 
+def too_large(max_body: int) -> Refused:
+    """Return the refusal of a body that has more than so many bytes."""
+    hint = "Send less, or start the gateway with a higher --max-body."
+    return Refused(413, "payload_too_large", f"A body may have {max_body:,} bytes at most.", hint)
+
+
 def problem_of(error: Exception) -> Problem:
     """Return what a caller is told of an exception."""
     match error:
@@ -88,7 +94,7 @@ def problem_of(error: Exception) -> Problem:
             return Refused(422, "invalid_request", faults, "See /docs for what this request takes.").problem
         case HTTPException():
             status = error.status_code
-            code = "payload_too_large" if status == 413 else HTTPStatus(status).name.lower()
+            code = HTTPStatus(status).name.lower()
             return Refused(status, code, error.detail, "See /docs for what can be asked.").problem
         case _:
             return Refused(500, "internal_error", "The gateway has failed.", "Its log says why.").problem
@@ -107,6 +113,8 @@ def answer_with_problems(app: FastAPI) -> None:
     async def handle(_: Request, error: Exception) -> JSONResponse:
         if app.state.book.service.closing:  # a 409 would have a worker drop a task that the next gateway can serve
             error = stopping()
+        elif isinstance(error, HTTPException) and error.status_code == 413:  # Starlette has counted it
+            error = too_large(app.state.max_body)
         return response_to(error)
 
     for kind in (

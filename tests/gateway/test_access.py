@@ -158,7 +158,8 @@ def test_a_body_of_a_gigabyte_is_refused_long_before_its_end(gateway, path, toke
         connection.request("POST", path, headers=headers)
         if chunked and token:
             connection.send(b"%x\r\n" % 2**30 + b" " * 17 * 2**20)
-        assert connection.getresponse().status == status
+        answer = connection.getresponse()
+        assert (answer.status, "16,777,216 bytes at most" in answer.read().decode()) == (status, status == 413)
 
 
 def test_markup_in_a_run_comes_back_as_nothing_that_a_browser_would_run(gateway):
