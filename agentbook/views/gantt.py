@@ -311,7 +311,7 @@ def _holdings(timeline: Timeline, clock: _Clock) -> dict[str, ClaimSpan]:
     """Each claim's time with the run, in order."""
     rows = [(row, block) for block in timeline.blocks for row in block.rows if row.state != "said"]
     rows.sort(key=lambda pair: pair[0].seq)
-    numbers: dict[str, int] = {}
+    numbers = timeline.holder_numbers()
     found: dict[str, ClaimSpan] = {}
     for row, block in rows:
         begin = clock.of(row.seq)
@@ -322,8 +322,7 @@ def _holdings(timeline: Timeline, clock: _Clock) -> dict[str, ClaimSpan]:
         else:
             seen = max((chip.seq or 0 for chip in row.chips if own(chip, row)), default=row.seq)
             end, ended = clock.of(max(seen, row.seq), begin), "lost"
-        number = numbers.setdefault(row.holder, len(numbers) + 1)
-        found[row.claim] = ClaimSpan(number, block.title, row.holder, begin, max(begin, end), ended)
+        found[row.claim] = ClaimSpan(numbers[row.claim], block.title, row.holder, begin, max(begin, end), ended)
     return found
 
 

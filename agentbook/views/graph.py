@@ -274,6 +274,7 @@ class _Drawing:
         self.turn: str | None = None
         self.step: str | None = None
         self.after = dict(timeline.after)
+        self.numbers = timeline.holder_numbers()
         self.ends: dict[str, list[str]] = {}
         self.add("start", " · ".join(part for part in (head.title or head.run, head.agent) if part) or "run")
 
@@ -365,7 +366,7 @@ class _Drawing:
             self._takeover(row, block, number, replayed)
         for group in _concurrent([chip for chip in row.chips if own(chip, row)], row):
             self.fan([self._call(chip, count) for chip, count in group])
-        self._mark(row, number)
+        self._mark(row)
 
     def _takeover(self, row: Row, block: Block, number: int, replayed: Sequence[Chip]) -> None:
         positions = [block.columns[chip.column].position for chip in replayed if chip.state == "replayed"]
@@ -374,7 +375,7 @@ class _Drawing:
         closed = row.fence is None or row.fence.closed
         self.add(
             "holder",
-            f"holder {number + 1} {'goes on' if closed else 'took over'}" if number else "this attempt took over",
+            f"{self._holder(row)} {'goes on' if closed else 'took over'}" if number else "this attempt took over",
             f"{STATES['replayed'].sign} replayed {where}" if numbers else "",
             seq=row.seq,
             edge="next" if closed else "fence",
@@ -396,18 +397,21 @@ class _Drawing:
         lines = tuple(line for line in (name + declared + times, became) if line)
         return Node("", chip.kind, lines, chip.state, self.turn, chip.seq)
 
-    def _mark(self, row: Row, number: int) -> None:
+    def _holder(self, row: Row) -> str:
+        return f"holder {self.numbers[row.claim]}"
+
+    def _mark(self, row: Row) -> None:
         if row.mark is None:
             return
         match row.mark.kind:
             case "died":
-                self.add("lost", f"† holder {number + 1} died here", edge="lost")
+                self.add("lost", f"† {self._holder(row)} died here", edge="lost")
             case "gone":
-                self.add("lost", f"† holder {number + 1} left or died here", edge="lost")
+                self.add("lost", f"† {self._holder(row)} left or died here", edge="lost")
             case "cut":
                 self.add("lost", "✗ this attempt was cut off", edge="lost")
             case "fenced":
-                self.add("lost", f"⊘ holder {number + 1} stalled", edge="lost")
+                self.add("lost", f"⊘ {self._holder(row)} stalled", edge="lost")
             case "paused":
                 why = row.mark.text.partition(" · record ")[0].partition(" · waits ")[0].partition(" until ")[0]
                 why = why.removesuffix(" for an answer")  # the lines below say what is waited for

@@ -15,7 +15,7 @@ _NARROW = (
     f"{_LIST} thead,{_LIST} td:empty{{display:none}}"
     f"{_LIST} tr{{display:flex;flex-wrap:wrap;gap:0 14px;padding:5px 0;border-bottom:1px solid var(--ab-line)}}"
     f"{_LIST} tr>*{{padding:0;border:0;min-width:0}}"
-    f'{_LIST} td:before{{content:attr(title) " ";color:var(--ab-dim)}}}}'
+    f'{_LIST} td[title]:before{{content:attr(title) " ";color:var(--ab-dim)}}}}'
 )
 
 Rows = Sequence[Sequence[str]]
@@ -51,7 +51,8 @@ def table(columns: Sequence[str], rows: Rows, *, numbers: bool = False) -> str:
     kind = "" if numbers else ' class="ab-left"'
 
     def cell(column: str, text: str) -> str:
-        return f'<td{kind} title="{escape(column)}"><bdi>{escape(text)}</bdi></td>' if text else "<td></td>"
+        title = "" if text.startswith(f"{column} ") else f' title="{escape(column)}"'  # not "round round 1"
+        return f"<td{kind}{title}><bdi>{escape(text)}</bdi></td>" if text else "<td></td>"
 
     head = "".join(f'<th scope="col"{kind}>{escape(column)}</th>' for column in columns)
     body = "".join(f"<tr>{''.join(map(cell, columns, row))}</tr>" for row in rows)

@@ -105,6 +105,20 @@ class Timeline:
     blocks: tuple[Block, ...]
     after: tuple[tuple[str, tuple[str, ...]], ...] = ()
 
+    def holder_numbers(self) -> dict[str, int]:
+        """For each claim, which process made it: they are counted from 1, in the order in which they came."""
+        rows = [[row for row in block.rows if row.state != "said"] for block in self.blocks]
+        pairs = (pair for some in rows for pair in zip([None, *some], some, strict=False))
+        numbers: dict[str, int] = {}
+        named: dict[str, int] = {}
+        for before, row in sorted(pairs, key=lambda pair: pair[1].seq):
+            # Who follows one that has died is another, though it has the same name, as in a container.
+            died = numbers.get(before.claim) if before and before.mark and before.mark.kind == "died" else None
+            if named.get(row.holder) in (None, died):
+                named[row.holder] = max(named.values(), default=0) + 1
+            numbers[row.claim] = named[row.holder]
+        return numbers
+
     def to_json(self) -> dict[str, JsonValue]:
         """The whole timeline as JSON: what a widget gets when it opens."""
         return cast("dict[str, JsonValue]", to_json(self))

@@ -27,6 +27,12 @@ def test_tokens_and_money_are_added_up_for_each_model_and_turn():
     assert found.by_turn[0] == RequestCosts("round 1", requests=2, input=200, output=14, cost=1.0)
 
 
+def test_a_narrow_table_does_not_put_the_name_of_a_column_before_a_value_that_begins_with_it():
+    html = spent(stories.many_turns(2), input_tokens=100)._repr_mimebundle_()["text/html"]
+    assert "<td><bdi>round 1<" in html
+    assert '<td title="model"><bdi>m<' in html
+
+
 def test_an_answer_that_was_replayed_is_no_request_and_costs_nothing():
     found = spent(stories.killed_after_the_result(), input_tokens=100)
     assert (found.total.requests, found.total.replayed, found.total.input) == (2, 1, 200)

@@ -111,6 +111,20 @@ def test_two_attempts_show_the_failure_and_the_reuse() -> None:
     ]
 
 
+@pytest.mark.parametrize("third", ["process 3", "process 2"])
+def test_a_holder_is_a_process_and_keeps_its_number_until_it_dies(third: str) -> None:
+    story = stories.Story()
+    story.claim("process 1", "aaaa")
+    story.claim("process 2", "bbbb")
+    story.commit("continue")
+    story.turn(1).claim("process 2", "cccc")
+    story.claim(third, "dddd")
+    story.commit()
+    assert [text for text in shown(graph(story)) if "holder" in text] == [
+        "† holder 1 died here", "holder 2 took over", "† holder 2 died here", "holder 3 took over",
+    ]  # fmt: skip
+
+
 def test_three_holders_are_three_and_a_pause_is_no_loss() -> None:
     assert [text for text in shown(graph(stories.three_holders())) if "holder" in text] == [
         "† holder 1 died here", "holder 2 took over", "† holder 2 died here",
