@@ -223,11 +223,11 @@ def lower(text: str) -> str:
     return text.lower()
 
 
-def charged(first, second):
+def charged(first, second, replay="safe"):
     @agentbook.workflow("order")
     async def order(run, given):
         invoice = await run.step(first, upper, given)
-        return await run.step(second, lower, invoice, replay="safe")
+        return await run.step(second, lower, invoice, replay=replay)
 
     return order
 
@@ -237,5 +237,7 @@ def test_a_golden_run_of_a_workflow_says_which_step_is_new(book, tmp_path):
     assert run.wait(20) == "ada"
     golden = run.export(tmp_path / "order.jsonl")
     assert_replays(golden, charged("invoice", "charge"))
-    with pytest.raises(AssertionError, match=r"recorded:  nothing more before the end.*\n  attempted: .*"):
+    with pytest.raises(AssertionError, match=r"recorded:  nothing more before the end.*\n  attempted: a call that is not"):
         assert_replays(golden, charged("invoice", "refund"))
+    with pytest.raises(AssertionError, match="attempted: step refund"):
+        assert_replays(golden, charged("invoice", "refund", replay="unsafe"))
