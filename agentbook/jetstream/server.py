@@ -26,7 +26,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
@@ -205,7 +205,7 @@ class NatsServer:
         """Kill the server if it hangs; return when it has ended."""
         while True:
             watcher.join(_ASKED_EVERY)
-            hung = watcher.is_alive() and hangs(self.login, _HUNG)
+            hung = watcher.is_alive() and hangs(self.login, self._folder.streams(), _HUNG)
             if process.poll() is not None:
                 return
             if hung:
@@ -253,25 +253,36 @@ ports_file_dir: {quoted(self._folder.path)}
         return ServerError(f"nats-server ended at once (exit code {code}); see {self._folder.log}")
 
 
-def hangs(login: Login, seconds: float) -> bool:
-    """True if a server greets new clients for so many seconds, and its JetStream answers none of their requests.
+def hangs(login: Login, streams: Sequence[str], seconds: float) -> bool:
+    """True if a server greets new clients for so many seconds, and one of its streams answers nothing.
 
     Only the time counts in which it greets: one that is stopped, starved or suspended is waited for, however long.
-    JetStream's answer needs the lock of every stream, so that it does not come if one of them is stuck.
+    The answer to ``INFO`` needs the lock of every stream, and so speaks for all. But a busy server puts that request
+    behind all others; then each stream is asked for a message that it does not have.
     """
     address = ("127.0.0.1", login.port)
     hello = json.dumps({"user": login.user, "pass": login.password, "verbose": False, "name": "supervisor"})
-    inbox = f"_INBOX.{secrets.token_hex(8)}"
+    inbox, wanted = f"_INBOX.{secrets.token_hex(8)}", json.dumps({"seq": 2**62})
+    of_all = f"PUB $JS.API.INFO {inbox}.all 0\r\n\r\n"
+    of_each = "".join(
+        f"PUB $JS.API.STREAM.MSG.GET.{stream} {inbox}.{number} {len(wanted)}\r\n{wanted}\r\n"
+        for number, stream in enumerate(streams)
+    )
     heard = b""
+
+    def answered() -> bool:
+        who = set(re.findall(rf"MSG {inbox}\.(\w+) ", heard.decode("latin-1")))
+        return "all" in who or 0 < len(who) == len(streams)
+
     try:
         with socket.create_connection(address) as asking:
             asking.settimeout(_TICK)
-            asking.sendall(f"CONNECT {hello}\r\nSUB {inbox} 1\r\n".encode())
+            asking.sendall(f"CONNECT {hello}\r\nSUB {inbox}.* 1\r\n{of_all}".encode())
             for tick in range(round(seconds / _TICK)):
-                if tick % 8 == 0:  # a server under load may drop a request
-                    asking.sendall(f"PUB $JS.API.INFO {inbox} 0\r\n\r\n".encode())
+                if tick % 8 == 1:  # again and again: a server under load may drop a request
+                    asking.sendall((of_all + of_each).encode())
                 with contextlib.suppress(TimeoutError):
-                    while inbox.encode() not in heard and (more := asking.recv(65536)):
+                    while not answered() and (more := asking.recv(65536)):
                         heard += more
                     return False
                 with socket.create_connection(address) as greeted:
@@ -476,6 +487,13 @@ class Folder:
         for each in [each for each in consumers if each.name == name] or consumers:
             shutil.rmtree(each)
             self.append_to_log(f"agentbook: removed the damaged {each}; it is made anew\n".encode())
+
+    def streams(self) -> list[str]:
+        """The names of the streams in its store; none if that cannot be read."""
+        try:
+            return [meta.parent.name for meta in self._in_streams("*/meta.inf")]
+        except OSError:
+            return []
 
     def _in_streams(self, pattern: str) -> Iterator[Path]:
         return self.store.glob(f"*/streams/{pattern}")

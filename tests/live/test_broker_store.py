@@ -22,6 +22,7 @@ from agentbook.cli.app import app
 from agentbook.errors import RunWaiting, StoreUnavailable
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
+from agentbook.jetstream.messages import Target
 from agentbook.jetstream.refusals import Ack, StreamFull, Undecided
 from agentbook.jetstream.server import Folder, Login, hangs, users_of
 from agentbook.jetstream.streams import JOURNAL
@@ -140,7 +141,7 @@ def test_a_server_that_stands_still_does_not_count_as_hanging(tmp_path):
         with ThreadPoolExecutor() as pool:
             os.kill(state["server"], signal.SIGSTOP)
             try:
-                verdict = pool.submit(hangs, Login(state["port"], state["password"]), 1.5)
+                verdict = pool.submit(hangs, Login(state["port"], state["password"]), [], 1.5)
                 assert not wait([verdict], 3).done
             finally:
                 os.kill(state["server"], signal.SIGCONT)
@@ -148,6 +149,24 @@ def test_a_server_that_stands_still_does_not_count_as_hanging(tmp_path):
     finally:
         lease.release()
         wait_until(lambda: not Folder(tmp_path).locked())
+
+
+@pytest.mark.anyio
+async def test_a_server_that_does_not_get_to_say_how_it_is_hangs_only_if_a_stream_is_silent_too(tmp_path):
+    """A busy server answers other requests first. Here permissions keep the answers back."""
+    users = """authorization { users: [
+      { user: all, password: p },
+      { user: busy, password: p, permissions: { publish: { deny: ["$JS.API.INFO", "$JS.API.STREAM.MSG.GET.stuck"] } } }
+    ] }"""
+    server = NatsServer(tmp_path, users).start()
+    try:
+        await (await connect(Target(server.target.url, user="all", password="p"), Settings(), provision=True)).close()
+        login, streams = Login(server.port, "p", "busy"), Folder(tmp_path).streams()
+        assert len(streams) > 1
+        assert not hangs(login, streams, 20)
+        assert hangs(login, [*streams, "stuck"], 1)
+    finally:
+        server.kill()
 
 
 @pytest.mark.anyio
