@@ -216,6 +216,9 @@ class _Here:
         return await awaited(self._book.user.submit(self._cell.call(work)), _detached(self._cell.run))
 
     async def _called(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self._make(functools.partial(method, *args, **kwargs), can_detach=True)
+
+    async def _make(self, method: Callable[[], Awaitable[T]], *, can_detach: bool) -> T:
         """Make a call of the block. A time-out or a failing sibling does to it what it does in a workflow."""
         branch, user, mine = self._branch, self._book.user, asyncio.current_task()
         raise_overdue(branch)
@@ -223,7 +226,7 @@ class _Here:
 
         async def call() -> T:
             there.append(asyncio.current_task())
-            return await self._cell.call(_started(branch, method, *args, **kwargs))
+            return await self._cell.call(_started(branch, method))
 
         def cancel() -> None:
             with suppress(RuntimeError):  # the book is closed, and the call with it
@@ -233,7 +236,7 @@ class _Here:
                 )
 
         cancelled = mine.cancelling() if mine else 0
-        value = await awaited(user.submit(call()), _detached(self._cell.run), cancel=cancel)
+        value = await awaited(user.submit(call()), _detached(self._cell.run), cancel=cancel, can_detach=can_detach)
         branch.overdue = mine is not None and mine.cancelling() > cancelled  # it may have come as the call ended
         return value
 
@@ -529,7 +532,9 @@ class Host:
     async def call(self, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Make a call on the loop that the run lives on."""
         if isinstance(self.run, CellRun):
-            return await self.run._called(method, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
+            # An adapter's tools live on what its caller holds open, such as the session of an MCP server.
+            call = functools.partial(method, *args, **kwargs)
+            return await self.run._make(call, can_detach=False)  # pyright: ignore[reportPrivateUsage]
         return await method(*args, **kwargs)
 
     def waiting(self) -> AbstractContextManager[None]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextlib
+import logging
 import math
 import os
 import signal
@@ -25,7 +26,10 @@ from agentbook import system
 from agentbook.durable.context import leave_run
 from agentbook.errors import JournalUnavailable, UsageError
 from agentbook.jetstream.refusals import NotConnected
+from agentbook.notices import tell
 from agentbook.tracebacks import fold
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -34,6 +38,9 @@ _here = threading.local()
 system.after_fork(lambda: vars(_here).clear())  # a child that a tool forks is on no loop
 
 _TICK_SECONDS = 0.1
+
+_TURNS_TO_LAND = 10
+"""Turns of its loop within which a kernel cancels an interrupted cell. ipykernel takes two."""
 
 
 class LoopThread:
@@ -214,12 +221,16 @@ class _StopButton:
     """The handler of SIGINT from a cell's first wait for a book to its end: it notes a press, and tells the kernel.
 
     A kernel turns SIGINT into a cancellation of the cell's task. That looks just like a time-out, lands at whichever
-    `await` comes next, and spreads to the tasks that the cell waits for.
+    `await` comes next, and spreads to the tasks that the cell waits for. It does so once in a cell.
+
+    Attributes:
+        landed: the cancellation is on its way, and does not concern what begins from now on.
+        told: the cell's task has raised KeyboardInterrupt for it.
     """
 
     def __init__(self, cell: asyncio.Task[Any]) -> None:
         self.cell = cell
-        self.pressed = False
+        self.pressed = self.landed = self.told = False
         self._before = signal.getsignal(signal.SIGINT)
         signal.signal(signal.SIGINT, self)
         cell.add_done_callback(self._withdraw)
@@ -228,18 +239,27 @@ class _StopButton:
         self.pressed = True
         if callable(self._before):
             self._before(number, frame)
+        # This also wakes the loop, which the kernel does not.
+        self.cell.get_loop().call_soon_threadsafe(self._see_it_land, self.cell.cancelling(), _TURNS_TO_LAND)
+
+    def _see_it_land(self, cancelled: int, turns: int) -> None:
+        if self.cell.cancelling() > cancelled or not turns:
+            self.landed = True
+        else:
+            self.cell.get_loop().call_soon(self._see_it_land, cancelled, turns - 1)
 
     def _withdraw(self, _: object) -> None:
+        self.pressed = False  # for the tasks that outlive the cell
         if signal.getsignal(signal.SIGINT) is self:
             signal.signal(signal.SIGINT, self._before)
 
 
 def _stop_button() -> _StopButton | None:
-    """Return the stop button of the cell that awaits now, watched from now on; None if there is no such cell."""
+    """Return the stop button of the cell that awaits now, watched from now on; None if none can be pressed."""
     if "ipykernel" not in sys.modules or threading.current_thread() is not threading.main_thread():
         return None
     if isinstance(handler := signal.getsignal(signal.SIGINT), _StopButton):
-        return handler
+        return None if handler.landed else handler
     # IPython runs a cell that awaits as this coroutine; it shows whatever is raised in it.
     cells = (task for task in asyncio.all_tasks() if getattr(task.get_coro(), "__name__", "") == "run_cell_async")
     return next(map(_StopButton, cells), None)
@@ -257,15 +277,19 @@ def stop_button(told: str) -> Generator[Callable[[], bool]]:
     try:
         yield lambda: button is not None and button.pressed
     except asyncio.CancelledError:
-        if button is None or not button.pressed or button.cell is not asyncio.current_task():
+        if button is None or button.told or not button.pressed or button.cell is not asyncio.current_task():
             raise
-        button.pressed = False
+        button.told = True
         button.cell.uncancel()  # the cell may catch this, and go on
         raise interrupted(told) from None
 
 
 async def awaited(
-    future: concurrent.futures.Future[T], detached: str, *, cancel: Callable[[], object] | None = None
+    future: concurrent.futures.Future[T],
+    detached: str,
+    *,
+    cancel: Callable[[], object] | None = None,
+    can_detach: bool = True,
 ) -> T:
     """Wait for work on a book's loop; cancelled with whoever waits.
 
@@ -273,23 +297,30 @@ async def awaited(
         detached: what to tell whoever presses the stop button.
         cancel: hands any other cancellation of the caller on to the work, which is waited for then: it may end with a
             value all the same, as an unsafe step does.
+        can_detach: False if the work cannot go on without its caller: then the stop button is handed on, too.
 
     Raises:
         KeyboardInterrupt: the stop button was pressed.
         UsageError: the book was closed meanwhile.
     """
-    here, cancelled = asyncio.wrap_future(future), None
+    here, cancelled, told = asyncio.wrap_future(future), None, False
     with stop_button(detached) as pressed:
         try:
             while not here.done():
-                # In a kernel an interrupt lands only when its loop next wakes, so it wakes often.
+                # In a kernel a signal that another thread has got is handled only when the loop wakes.
                 try:
                     await asyncio.wait([here], timeout=_TICK_SECONDS if "ipykernel" in sys.modules else None)
                 except asyncio.CancelledError as error:
-                    if pressed() or cancel is None:
+                    if cancel is None or (can_detach and pressed()):
                         raise
                     cancelled = error
                     cancel()
+                    continue
+                if cancelled and pressed() and not (here.done() or told):
+                    if can_detach:
+                        raise cancelled  # a TaskGroup cancels its tasks only once
+                    told = True
+                    tell(log, "the cell ends once the call under way has its result: an unsafe one is not cut")
             if here.cancelled():
                 raise cancelled or closed()
             return here.result()

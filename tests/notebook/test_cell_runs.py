@@ -95,6 +95,43 @@ def test_the_stop_button_frees_the_cell_and_the_step_goes_on(kernel, ledger, way
     assert [entry.key for entry in ledger.entries()].count(way) == 1
 
 
+@pytest.mark.parametrize("beside", ["await run.sleep('long', 600)", "group.create_task(fails())"])
+def test_the_stop_button_frees_a_task_group_that_waits_for_an_unsafe_step(kernel, ledger, beside):
+    gate = f"group-{len(beside)}"
+    cell = kernel.begin(
+        f"async def fails():\n    await wait_for('{gate}-fails')\n"
+        f"    note('tool', 'wait', '{gate}-failed')\n    1 / 0\n"
+        f"async with book.run('{gate}') as run, asyncio.TaskGroup() as group:\n"
+        f"    group.create_task(run.step('wait', wait_for, '{gate}'))\n    {beside}"
+    )
+    kernel.until(lambda: any(entry.key == gate for entry in ledger.entries()))
+    if "fails" in beside:
+        kernel.open_gate(f"{gate}-fails")
+        kernel.until(lambda: any(entry.key == f"{gate}-failed" for entry in ledger.entries()))
+    kernel.interrupt()
+    freed = cell.finished_within(20) is not None
+    kernel.open_gate(gate)
+    assert freed
+
+
+def test_the_stop_button_does_not_cut_an_unsafe_tool_of_pydantic_ai_and_says_so(kernel, ledger):
+    kernel.execute(
+        "import agentbook, pydantic_ai\nshop = pydantic_ai.Agent('test', name='shop')\n"
+        "@shop.tool_plain\nasync def ship():\n    return await wait_for('shipped')",
+        120,
+    )
+    ask = "print((await shop.run('go', capabilities=[agentbook.Durable('shop')])).output)"
+    cell = kernel.begin(ask)
+    kernel.until(lambda: any(entry.key == "shipped" for entry in ledger.entries()))
+    kernel.interrupt()
+    kernel.until(lambda: cell.errors or "an unsafe one is not cut" in str([each.content for each in cell.outputs]))
+    assert not cell.errors
+    kernel.open_gate("shipped")
+    assert cell.wait().errors
+    assert kernel.execute(ask).text == '{"ship":"shipped"}\n'
+    assert [entry.key for entry in ledger.entries()].count("shipped") == 1
+
+
 def test_the_stop_button_is_not_lost_if_it_is_pressed_just_before_a_step(kernel):
     cell = kernel.begin(
         "import signal\nasync with book.run('early') as run:\n"
@@ -106,11 +143,12 @@ def test_the_stop_button_is_not_lost_if_it_is_pressed_just_before_a_step(kernel)
     assert cell.errors[0].startswith("this cell no longer waits")
 
 
-def test_a_time_out_is_not_taken_for_the_stop_button_that_was_pressed_before_it(kernel):
+@pytest.mark.parametrize("waits", ["run.sleep('first', 600)", "asyncio.sleep(600)"])
+def test_a_time_out_is_not_taken_for_the_stop_button_that_was_pressed_before_it(kernel, waits):
     cell = kernel.execute(
-        "import signal\nasync with book.run('twice') as run:\n"
-        "    try:\n        signal.raise_signal(signal.SIGINT)\n        await run.sleep('first', 600)\n"
-        "    except KeyboardInterrupt:\n        print('pressed')\n"
+        f"import signal\nasync with book.run('twice-{len(waits)}') as run:\n"
+        f"    try:\n        signal.raise_signal(signal.SIGINT)\n        await {waits}\n"
+        "    except (KeyboardInterrupt, asyncio.CancelledError):\n        print('pressed')\n"
         "    try:\n        async with asyncio.timeout(0.2):\n            await run.sleep('second', 600)\n"
         "    except TimeoutError:\n        print('timed out')"
     )
