@@ -143,8 +143,8 @@ class Durable(BaseDurabilityCapability[Any]):
 
     Raises:
         ConfigError: an argument cannot be used.
-        RunConflict: from ``agent.run``: the id was used with another prompt, message history or deferred
-            results, the prompt with other deps; a tool that was called is gone, or takes a call that it had refused.
+        RunConflict: from ``agent.run``: the id was used with another prompt, message history or decision about a
+            call, the prompt with other deps; a tool that was called is gone, or takes a call that it had refused.
         RunCancelledError: from ``agent.run``: the run of this id was cancelled before it had its answer.
         ResumeHalt: from ``agent.run``, outside of workflows: a person must say how a call ended.
 
@@ -296,9 +296,8 @@ class Durable(BaseDurabilityCapability[Any]):
                     result = await handler()
             finally:
                 _running.set(outer)
-            # With no new message its caller goes on from the same history, and so within these very steps.
-            if isinstance(result.output, DeferredToolRequests) and result.new_messages():
-                await steps.left_to_caller()
+            if isinstance(result.output, DeferredToolRequests):
+                await steps.leave(result.output, went_on=bool(result.new_messages()))
             if steps.owns:
                 await _finish(steps, ctx, result)
             return result
@@ -405,7 +404,7 @@ class Durable(BaseDurabilityCapability[Any]):
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         if (steps := self._steps(ctx)) is not None:
             if isinstance(node, UserPromptNode) and node.deferred_tool_results is not None:
-                await steps.brought(node.deferred_tool_results)
+                steps.bring(node.deferred_tool_results)
             elif isinstance(node, ModelRequestNode) and _is_steered(steps):
                 await steps.steer(ctx, "steer")
         return await super().before_node_run(ctx, node=cast("Any", node))

@@ -3,19 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import warnings
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from datetime import timedelta
+from functools import partial
 from typing import TYPE_CHECKING, Any, cast, get_args
 
 import anyio
 from pydantic import JsonValue, ValidationError
 from pydantic_ai import (
     ApprovalRequired,
+    DeferredToolRequests,
     DeferredToolResults,
     ModelRetry,
     RunContext,
@@ -26,6 +29,7 @@ from pydantic_ai import (
 from pydantic_ai.durable_exec import ExternalEventError, durable_unit_scope, record_durable_unit
 from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.messages import (
+    ModelMessage,
     ModelMessagesTypeAdapter,
     ModelResponse,
     TextPart,
@@ -62,10 +66,8 @@ Body = Callable[[], Coroutine[Any, Any, Any]]
 _OWN = "agent"
 """The first step of an agent that has a run to itself. Not its name, which may be that of a variable."""
 
-_LEFT = "deferred/round-"
-_BROUGHT = "deferred/results"
-
-_DECISIONS = {True: ToolApproved(), False: ToolDenied()}
+_DEFERRED = "deferred/"
+_LEFT = f"{_DEFERRED}round-"
 
 _INTERNAL = Role(kind="internal")
 
@@ -130,7 +132,7 @@ class AgentSteps:
         self._over = False
         self._outputs: dict[str, Any] = {}
         self._names: Counter[str] = Counter()
-        self._brought: DeferredToolResults | None = None
+        self._brought = DeferredToolResults()
         self._round = self._answered_round = self._answered_seq = self._steered_round = 0
 
     @property
@@ -163,7 +165,7 @@ class AgentSteps:
                 begun = {step.args for step in calls.facts.steps.values()}
                 self.owns = given in begun or (self.owns and digest not in begun)
             if self.owns:
-                self._refuse_other(given, continues=bool(ctx.messages))
+                self._refuse_other(given, ctx.messages)
                 return _step(calls.prefix + _OWN, given, WithRole(prompt, role))
             # Unsafe, as what follows may be: so changed code cannot have it all done again under another prompt.
             call = _step(calls.prefix + self.agent[:64], digest, WithRole(prompt, role))
@@ -178,17 +180,28 @@ class AgentSteps:
                 self._answered_round = max(self._answered_round, int(round_))
                 self._answered_seq = max(self._answered_seq, step.value.seq)
 
-    def _refuse_other(self, given: str, *, continues: bool) -> None:
-        """Refuse another prompt under the same id, unless it goes on from calls that were left to the caller."""
+    def _refuse_other(self, given: str, history: Sequence[ModelMessage]) -> None:
+        """Refuse another prompt under the same id, unless it goes on from the calls that the run has stopped at."""
         steps = self._calls.facts.steps
-        begun = {step.args: name for name, step in steps.items() if step.asked == _OWN and step.marker is None}
-        marks = (f"{name}/{_LEFT}".removeprefix(f"{_OWN}/") for name in begun.values())
-        left = all(any(name.startswith(mark) for name in steps) for mark in marks)
-        if begun and given not in begun and not (continues and left):
+        begun = {step.args for step in steps.values() if step.asked == _OWN and step.marker is None}
+        if not begun or given in begun:
+            return
+        parts = [part for message in history for part in message.parts]
+        calls = {part.tool_call_id for part in parts if isinstance(part, ToolCallPart)}
+        settled = {part.tool_call_id for part in parts if isinstance(part, ToolReturnPart)}
+        if not ((left := self._left_calls()) and set(_newest_calls(history)) - settled <= left <= calls):
             raise RunConflict(
                 f"run {self.host.run.id} was begun with another prompt or message history. To go on with it, pass the "
                 "same ones. For a new message, also in the same conversation, use a new id: Durable(NEW_ID)"
             )
+
+    def _left_calls(self) -> set[str]:
+        """The ids of the calls that were left to the caller last; none once anybody has gone on from them."""
+        newest, left = 0, set[str]()
+        for name, step in self._calls.facts.steps.items():
+            if step.value and step.value.seq > newest and (step.asked == _OWN or _DEFERRED in name):
+                newest, left = step.value.seq, set(cast("list[str]", step.value.value) if _LEFT in name else ())
+        return left
 
     async def check_deps(self, deps: object) -> None:
         """Refuse what was recorded for other deps. To ask anew would repeat its effects, if only a token differs."""
@@ -199,32 +212,57 @@ class AgentSteps:
                 "work, and only something like a token or a time differs, say Durable(check_deps=False)"
             )
 
-    async def brought(self, results: DeferredToolResults) -> None:
-        """Note what the caller says of the calls that were left to it. It stands once the model is asked with it."""
-        self._brought = results
-        if self._scope + _BROUGHT in self._calls.facts.steps:
-            await self._refuse_other_results(results)
+    def bring(self, results: DeferredToolResults) -> None:
+        """Take what the caller says of the calls that were left to it.
 
-    async def _refuse_other_results(self, results: DeferredToolResults) -> None:
-        decisions = {
-            id_: _DECISIONS[said] if isinstance(said, bool) else said for id_, said in results.approvals.items()
-        }
-        given = codec.digest(as_json([decisions, results.calls]))
-        if given != await self.other(_BROUGHT, None, lambda: asyncio.sleep(0, given)):
-            raise RunConflict(
-                f"run {self.host.run.id} has gone on from this history with other deferred_tool_results, and what was "
-                "done then stands. To go on with it, pass the same ones. To decide anew, use a new id: Durable(NEW_ID)"
+        Raises:
+            RunConflict: the run has acted on another decision about one of them.
+        """
+        self._brought = results
+        for id_ in (*results.approvals, *results.calls):
+            name, said = _said_of(results, id_)
+            step = self._calls.facts.steps.get(self._scope + name)
+            if step is None or step.value is None or step.value.value == said:
+                continue
+            if id_ in results.approvals:
+                raise RunConflict(
+                    f"run {self.host.run.id} has gone on with other deferred_tool_results for the call {id_}, and "
+                    "that decision stands. Pass the same one, or decide anew under a new id: Durable(NEW_ID)"
+                )
+            # No error: the same result may look different, as a set does in another process.
+            warnings.warn(
+                f"run {self.host.run.id} has gone on with another result for the call {id_}. What the model has "
+                "answered to that is replayed. To ask it anew, use a new id: Durable(NEW_ID)",
+                AgentbookWarning,
+                stacklevel=1,
             )
 
-    async def left_to_caller(self) -> None:
-        """Record that this ``agent.run`` has ended with calls of its newest round that its caller must settle."""
-        await self.other(f"{_LEFT}{self._round}", None, lambda: asyncio.sleep(0))
+    async def _act_on(self, only: str | None = None) -> None:
+        """Record what the caller has said of one call, or of all, before it has any effect."""
+        ids = {*self._brought.approvals, *self._brought.calls}
+        for id_ in sorted(ids if only is None else ids & {only}):
+            name, said = _said_of(self._brought, id_)
+            if not self._names[name]:
+                await self.other(name, None, partial(asyncio.sleep, 0, said))
+
+    async def leave(self, requests: DeferredToolRequests, *, went_on: bool) -> None:
+        """Record that this ``agent.run`` has ended with calls that its caller must settle.
+
+        Args:
+            went_on: whether the history has grown. If not, the caller goes on within these very steps.
+        """
+        if went_on:
+            await self._act_on()
+        ids = sorted(call.tool_call_id for call in (*requests.approvals, *requests.calls))
+        # Round 0 is not over by that: it may be left again and again, each time after other decisions.
+        again = "" if self._round else f"-{_digest([ids, self._brought.approvals])[:8]}"
+        await self.other(f"{_LEFT}{self._round}{again}", None, partial(asyncio.sleep, 0, ids))
 
     # A replay makes the unsafe calls of a round that is over as they are recorded: none less, and none more.
 
     def _refuse_passed_over(self, ctx: RunContext[Any]) -> None:
         """Refuse to go on from a replay that has left out an unsafe call: the model would ask for it again."""
-        settled = self._brought.calls if self._brought else {}  # in round 0, where the caller's results stand in
+        settled = self._brought.calls  # in round 0, where the caller's results stand in
         for name, step in list(self._calls.facts.steps.items()):
             call = _CALL.fullmatch(name, len(self._scope)) if name.startswith(self._scope) else None
             role = step.marker and step.marker.role
@@ -254,8 +292,8 @@ class AgentSteps:
         """Return the recorded reply of this round, or ask the model."""
         if self._answered_round == ctx.run_step - 1:
             self._refuse_passed_over(ctx)
-        if self._brought is not None and not self._names[_BROUGHT]:
-            await self._refuse_other_results(self._brought)
+        if not self._round:
+            await self._act_on()
         self._round = ctx.run_step
         role = Role(kind="model", name=ctx.model.model_id, agent=self.agent, form=PYDANTIC_AI)
         return await self._run(self._name(f"model-{ctx.run_step}"), WithRole(body, role, read=_cost_of))
@@ -273,6 +311,8 @@ class AgentSteps:
         asked = approval_id(self._calls.subject(self._name(what, take=False))) in self._calls.facts.questions
         if asked and not ctx.tool_call_approved:
             raise ApprovalRequired  # the tool no longer asks, but a person was asked, and may have denied this call
+        if not self._round and ctx.tool_call_id is not None:
+            await self._act_on(ctx.tool_call_id)
         return await self._call(self._name(what), ctx, tool, args, policy, body)
 
     async def output(self, ctx: RunContext[Any], function: str, args: object, policy: ToolPolicy, body: Body) -> object:
@@ -495,6 +535,21 @@ def _step(name: str, digest: str, work: WithRole[[], Awaitable[object]]) -> Step
     return StepCall(name, name, work.function, (), {}, "safe", digest, digest, None, attached=True, described=work)
 
 
+def _said_of(results: DeferredToolResults, call_id: str) -> tuple[str, str]:
+    """Return the name of the step that keeps a caller's decision about a call, or its result; and a digest of that."""
+    if (said := results.approvals.get(call_id)) is None:
+        result = results.calls[call_id]
+        plain = [type(result).__name__, str(result)] if isinstance(result, Exception) else result
+        return f"{_DEFERRED}result-{_digest(call_id)[:8]}", _digest(plain)
+    approved = (said.override_args or True) if isinstance(said, ToolApproved) else said is True
+    return f"{_DEFERRED}decision-{_digest(call_id)[:8]}", _digest(approved)
+
+
+def _digest(value: object) -> str:
+    """Return a digest of any value, also of one with NaN in it."""
+    return codec.digest(json.dumps(as_json(value), sort_keys=True))
+
+
 def response_in(stored: Any) -> ModelResponse:
     """Return the response in the value of a model's step; that of a stream may have more beside it."""
     return cast("ModelResponse", ModelMessagesTypeAdapter.validate_python([stored.get("response", stored)])[0])
@@ -532,9 +587,14 @@ def _place_of(ctx: RunContext[Any], call_id: str | None) -> str:
     """Return the round, and which call of its reply is meant: ``2.1``."""
     if call_id is None:
         return str(ctx.run_step)
-    reply = next((each for each in reversed(ctx.messages) if isinstance(each, ModelResponse)), None)
-    ids = [] if reply is None else [call.tool_call_id for call in reply.tool_calls]
+    ids = _newest_calls(ctx.messages)
     return f"{ctx.run_step}.{ids.index(call_id) + 1 if call_id in ids else call_id[-40:]}"
+
+
+def _newest_calls(history: Sequence[ModelMessage]) -> list[str]:
+    """Return the ids of the calls in the newest reply."""
+    reply = next((each for each in reversed(history) if isinstance(each, ModelResponse)), None)
+    return [] if reply is None else [call.tool_call_id for call in reply.tool_calls]
 
 
 def as_json(value: object) -> JsonValue:

@@ -25,6 +25,7 @@ from pydantic_ai import (
     ModelMessagesTypeAdapter,
     ModelRetry,
     RunContext,
+    ToolApproved,
     UsageLimitExceeded,
     UsageLimits,
     UserError,
@@ -894,6 +895,43 @@ async def test_a_caller_who_changes_its_decision_is_not_given_the_answer_to_the_
     with pytest.raises(RunConflict, match="other deferred_tool_results"):
         await decide(not approved)
     assert (await decide(approved), shop.paid) == (answer, [5] * approved)
+
+
+async def test_a_decision_stands_as_soon_as_its_call_has_begun(book):
+    shop = Shop("pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
+    left = await shop.agent.run("go", capabilities=[Durable("order")])
+    with pytest.raises(UsageLimitExceeded):
+        await shop.run(None, usage_limits=UsageLimits(request_limit=0), **after(left, approve_all=True))
+    more = {left.output.approvals[0].tool_call_id: ToolApproved(override_args={"cents": 99})}
+    with pytest.raises(RunConflict, match="that decision stands"):
+        await shop.run(None, **after(left, approvals=more))
+    assert (await shop.run(None, **after(left, approve_all=True)), shop.paid) == ("go, paid", [5])
+
+
+@pytest.mark.parametrize("approved", [False, True])
+async def test_calls_that_were_left_to_the_caller_are_gone_on_from_once(book, approved):
+    shop = Shop("pay", "pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
+    first = await shop.agent.run("go", capabilities=[Durable("order")])
+    said = after(first, approvals={first.output.approvals[0].tool_call_id: approved})
+    second = await shop.agent.run(capabilities=[Durable("order")], **said)
+    with pytest.raises(RunConflict, match="another prompt or message history"):
+        await shop.run("please", **after(first, approve_all=True))
+    assert shop.paid == [5] * approved
+    assert (await shop.run("thanks", **after(second, approve_all=True))).endswith("paid, thanks")
+
+
+async def test_another_result_of_a_deferred_call_is_warned_of(book):
+    shop = Shop("size", output_type=[str, DeferredToolRequests])
+
+    @shop.agent.tool_plain
+    def size(cents: int):
+        raise CallDeferred
+
+    left = await shop.agent.run("go", capabilities=[Durable("order")])
+    id_ = left.output.calls[0].tool_call_id
+    assert await shop.run(None, **after(left, calls={id_: float("nan")})) == "go, nan"
+    with pytest.warns(AgentbookWarning, match="another result for the call"):
+        assert await shop.run(None, **after(left, calls={id_: 7})) == "go, nan"
 
 
 async def test_results_that_were_forgotten_or_refused_may_be_brought_later(book):

@@ -237,7 +237,7 @@ def test_a_golden_run_of_a_workflow_says_which_step_is_new(book, tmp_path):
     assert run.wait(20) == "ada"
     golden = run.export(tmp_path / "order.jsonl")
     assert_replays(golden, charged("invoice", "charge"))
-    with pytest.raises(AssertionError, match=r"recorded:  nothing more before the end.*\n  attempted: a call that is not"):
+    with pytest.raises(AssertionError, match=r"recorded:  nothing more before the end.*\n  attempted: a call"):
         assert_replays(golden, charged("invoice", "refund"))
     with pytest.raises(AssertionError, match="attempted: step refund"):
         assert_replays(golden, charged("invoice", "refund", replay="unsafe"))
