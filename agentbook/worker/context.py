@@ -93,6 +93,11 @@ class TaskContext(Turn):
         # The steps of a workflow are cut where they are; its own code is left, as if its process had died.
         await self.code.until_left(self._ends_code)
 
+    def hold_code(self) -> None:
+        """Keep a workflow's code from learning by its next call that the turn is cancelled: `_ends_code` decides."""
+        if self._workflow is not None and self.code is not None:
+            self.code.hold()
+
     def _execution_context(self) -> ExecutionContext:
         return replace(super()._execution_context(), agents=self._agents, turn=self)
 

@@ -509,6 +509,7 @@ class Execution:
         def on_user_loop() -> None:
             if self._context is not None:
                 self._context.stop(signal)
+                self._context.hold_code()
             if self._work is not None:
                 self._work.cancel()
 

@@ -25,6 +25,7 @@ class UserCode:
 
     __slots__ = (
         "__weakref__",
+        "_awaited",
         "_early",
         "_error",
         "_left",
@@ -42,7 +43,7 @@ class UserCode:
         Args:
             on_early: called if the code has something to do while the run waits.
         """
-        self.gone = self.over = False
+        self.gone = self.over = self._awaited = False
         self._on_early = on_early
         self._early: object = None
         self._error: BaseException | None = None
@@ -66,8 +67,10 @@ class UserCode:
             BaseException: why the turn has ended, or whatever the code raised.
         """
         assert self._left is not None, "the code goes on"
+        self._awaited = True
         try:
             await asyncio.wait({self._left})
+            self._awaited = False
         except asyncio.CancelledError:
             self.leave()
             if await cancelled():
@@ -82,7 +85,7 @@ class UserCode:
 
     async def stay(self, signal: BaseException, *, early: bool = False) -> None:
         """As `Journal.stay`."""
-        if self._left is not None and not self._left.done():
+        if self._left is not None and not self._left.done() and not self.gone:
             self._left.set_result(signal)
         del signal
         if early:
@@ -103,8 +106,13 @@ class UserCode:
 
     def leave(self) -> None:
         """Leave the code where it is for good: another process may have the run."""
-        self.gone = True
+        self.gone, self._awaited = True, False
         self._pin(True)
+
+    def hold(self) -> None:
+        """Let no call return to the code from now on: `until_left` is being cancelled, which takes a moment."""
+        if self._awaited and self._left is not None and not self._left.done():
+            self.leave()
 
     async def cancel(self) -> None:
         """Cancel the code, because its run was cancelled: its `finally` runs."""

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+import time
 from contextlib import suppress
 from pathlib import Path
 
-from agentbook import Agent, RetryPolicy, ScriptedModel, StepSpec, ToolCall, Workflow, handler, tool, workflow
+from agentbook import Agent, RetryPolicy, ScriptedModel, StepSpec, ToolCall, Workflow, handler, system, tool, workflow
 
 PAUSE = 1.5
 """Seconds that the waits of the crash tests take."""
@@ -160,9 +161,23 @@ async def seller(run, _) -> str:
     note("hold", run.id)
     try:
         with suppress(TimeoutError):
-            async with asyncio.timeout(0.3):
+            async with asyncio.timeout(PAUSE):  # long enough for a pause, on a busy machine too
                 await run.ask("gift", "Is it a gift?")
         await run.ask("agreed", "Take it?", bool)
+        return await run.step("sell", sell, run.id)
+    finally:
+        note("release", run.id)
+
+
+@workflow("dozer")
+async def dozer(run, _) -> str:
+    """Its first holder stands still, and makes its next call just as it has heard that the run has ended."""
+    try:
+        if not Path(os.environ["FLEET_LEDGER"]).read_text():  # noqa: ASYNC240
+            note("doze", run.id)
+            system.stand_still()
+            time.sleep(1.5)  # noqa: ASYNC251 - the news is to wait for this loop
+            await asyncio.sleep(0)
         return await run.step("sell", sell, run.id)
     finally:
         note("release", run.id)

@@ -158,6 +158,27 @@ def test_what_stands_around_waits_is_left_once_though_a_worker_stops_before_with
 
 
 @cell
+@pytest.mark.parametrize("ended", ["completed", "cancelled"])
+def test_a_holder_that_wakes_up_in_an_ended_run_leaves_its_code_unless_nobody_else_has_had_it(place, ended):
+    with place.fleet(("agents.fleet:dozer",)) as (reader, member, ledger):
+        member("engine")
+        victim = member("worker")
+        reader.service.call(reader._start, first_snapshot(fleet.dozer, "r", "r", book=reader.id))
+        run = reader.get("r")
+        wait_until(lambda: victim.state == "stalled", 30)
+        if ended == "completed":
+            member("worker")
+        else:
+            run.cancel()
+        wait_until(lambda: run.status == ended, 40)
+        victim.wake()
+        wait_until(lambda: "release r" in ledger.read_text(), 30)
+        victim.process.stdin.close()
+        assert victim.wait() == 0
+        assert ledger.read_text().splitlines() == ["doze r", *["do r/sell"] * (ended == "completed"), "release r"]
+
+
+@cell
 @pytest.mark.parametrize("kind", ["crash", "stall"])
 def test_a_worker_that_stops_within_a_group_loses_no_more_and_no_effect_stands_on_what_is_lost(place, kind):
     with place.fleet(stormy.SERVED) as (reader, member, ledger):
