@@ -26,7 +26,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
@@ -45,6 +45,8 @@ _ASKED_EVERY = 5.0
 _HUNG = 15.0
 """Seconds for which JetStream may be silent in a server that runs: half of what a write waits by default."""
 _TICK = 0.25
+_ASKED_AT_ONCE = 200
+"""Streams. A folder may have thousands, and a server drops everybody's requests if 10,000 wait."""
 
 _NAME = f"nats-server{system.EXE}"
 
@@ -205,7 +207,7 @@ class NatsServer:
         """Kill the server if it hangs; return when it has ended."""
         while True:
             watcher.join(_ASKED_EVERY)
-            hung = watcher.is_alive() and hangs(self.login, self._folder.streams(), _HUNG)
+            hung = watcher.is_alive() and hangs(self.login, self._folder.streams, _HUNG)
             if process.poll() is not None:
                 return
             if hung:
@@ -253,37 +255,37 @@ ports_file_dir: {quoted(self._folder.path)}
         return ServerError(f"nats-server ended at once (exit code {code}); see {self._folder.log}")
 
 
-def hangs(login: Login, streams: Sequence[str], seconds: float) -> bool:
+def hangs(login: Login, streams: Callable[[], list[str]], seconds: float) -> bool:
     """True if a server greets new clients for so many seconds, and one of its streams answers nothing.
 
     Only the time counts in which it greets: one that is stopped, starved or suspended is waited for, however long.
     The answer to ``INFO`` needs the lock of every stream, and so speaks for all. But a busy server puts that request
-    behind all others; then each stream is asked for a message that it does not have.
+    behind all others; so after a quarter of the time each stream is asked for a message that it lacks.
     """
     address = ("127.0.0.1", login.port)
     hello = json.dumps({"user": login.user, "pass": login.password, "verbose": False, "name": "supervisor"})
     inbox, wanted = f"_INBOX.{secrets.token_hex(8)}", json.dumps({"seq": 2**62})
-    of_all = f"PUB $JS.API.INFO {inbox}.all 0\r\n\r\n"
-    of_each = "".join(
-        f"PUB $JS.API.STREAM.MSG.GET.{stream} {inbox}.{number} {len(wanted)}\r\n{wanted}\r\n"
-        for number, stream in enumerate(streams)
-    )
+    silent: dict[str, str] | None = None
     heard = b""
-
-    def answered() -> bool:
-        who = set(re.findall(rf"MSG {inbox}\.(\w+) ", heard.decode("latin-1")))
-        return "all" in who or 0 < len(who) == len(streams)
-
     try:
         with socket.create_connection(address) as asking:
             asking.settimeout(_TICK)
-            asking.sendall(f"CONNECT {hello}\r\nSUB {inbox}.* 1\r\n{of_all}".encode())
-            for tick in range(round(seconds / _TICK)):
-                if tick % 8 == 1:  # again and again: a server under load may drop a request
-                    asking.sendall((of_all + of_each).encode())
+            asking.sendall(f"CONNECT {hello}\r\nSUB {inbox}.* 1\r\n".encode())
+            for tick in range(ticks := round(seconds / _TICK)):
+                if tick % 8 == 0:  # again and again: a server under load may drop a request
+                    asking.sendall(f"PUB $JS.API.INFO {inbox}.all 0\r\n\r\n".encode())
+                if tick == ticks // 4:
+                    silent = {str(number): name for number, name in enumerate(streams())} or None
+                for number, name in list((silent or {}).items())[:_ASKED_AT_ONCE]:
+                    asked = f"PUB $JS.API.STREAM.MSG.GET.{name} {inbox}.{number} {len(wanted)}\r\n{wanted}\r\n"
+                    asking.sendall(asked.encode())
                 with contextlib.suppress(TimeoutError):
-                    while not answered() and (more := asking.recv(65536)):
-                        heard += more
+                    while more := asking.recv(65536):
+                        lines, _, heard = (heard + more).rpartition(b"\n")
+                        who = set(re.findall(rf"MSG {inbox}\.(\w+) ", lines.decode("latin-1")))
+                        silent = silent and {number: name for number, name in silent.items() if number not in who}
+                        if "all" in who or silent == {}:
+                            break
                     return False
                 with socket.create_connection(address) as greeted:
                     greeted.recv(1)

@@ -141,7 +141,7 @@ def test_a_server_that_stands_still_does_not_count_as_hanging(tmp_path):
         with ThreadPoolExecutor() as pool:
             os.kill(state["server"], signal.SIGSTOP)
             try:
-                verdict = pool.submit(hangs, Login(state["port"], state["password"]), [], 1.5)
+                verdict = pool.submit(hangs, Login(state["port"], state["password"]), list, 1.5)
                 assert not wait([verdict], 3).done
             finally:
                 os.kill(state["server"], signal.SIGCONT)
@@ -161,10 +161,10 @@ async def test_a_server_that_does_not_get_to_say_how_it_is_hangs_only_if_a_strea
     server = NatsServer(tmp_path, users).start()
     try:
         await (await connect(Target(server.target.url, user="all", password="p"), Settings(), provision=True)).close()
-        login, streams = Login(server.port, "p", "busy"), Folder(tmp_path).streams()
-        assert len(streams) > 1
-        assert not hangs(login, streams, 20)
-        assert hangs(login, [*streams, "stuck"], 1)
+        login, streams = Login(server.port, "p", "busy"), Folder(tmp_path).streams
+        assert len(streams()) > 1
+        assert not hangs(login, streams, 8)
+        assert hangs(login, lambda: [*streams(), "stuck"], 1)
     finally:
         server.kill()
 
