@@ -69,6 +69,10 @@ _OWN = "agent"
 _DEFERRED = "deferred/"
 _LEFT = f"{_DEFERRED}round-"
 
+_FROM_THE_NEWEST = (
+    "Or go on from all_messages() of its newest result. Under a new id, approved calls would be made once more"
+)
+
 _INTERNAL = Role(kind="internal")
 
 _CUT = re.compile(
@@ -189,10 +193,12 @@ class AgentSteps:
         parts = [part for message in history for part in message.parts]
         calls = {part.tool_call_id for part in parts if isinstance(part, ToolCallPart)}
         settled = {part.tool_call_id for part in parts if isinstance(part, ToolReturnPart)}
-        if not ((left := self._left_calls()) and set(_newest_calls(history)) - settled <= left <= calls):
+        left, open_ = self._left_calls(), set(_newest_calls(history)) - settled
+        if not (left and open_ <= left <= calls):
+            anew = "For a new message, also in the same conversation, use a new id: Durable(NEW_ID)"
             raise RunConflict(
                 f"run {self.host.run.id} was begun with another prompt or message history. To go on with it, pass the "
-                "same ones. For a new message, also in the same conversation, use a new id: Durable(NEW_ID)"
+                f"same ones. {_FROM_THE_NEWEST if open_ else anew}"
             )
 
     def _left_calls(self) -> set[str]:
@@ -216,12 +222,15 @@ class AgentSteps:
         """Take what the caller says of the calls that were left to it.
 
         Raises:
-            RunConflict: the run has acted on another decision about one of them.
+            RunConflict: the run has acted on another decision about one of them, or on this one in another
+                ``agent.run``.
         """
         self._brought = results
         for id_ in (*results.approvals, *results.calls):
             name, said = _said_of(results, id_)
             step = self._calls.facts.steps.get(self._scope + name)
+            if step is None and id_ in results.approvals:
+                self._refuse_decided(id_, name)
             if step is None or step.value is None or step.value.value == said:
                 continue
             if id_ in results.approvals:
@@ -235,6 +244,17 @@ class AgentSteps:
                 "answered to that is replayed. To ask it anew, use a new id: Durable(NEW_ID)",
                 AgentbookWarning,
                 stacklevel=1,
+            )
+
+    def _refuse_decided(self, call_id: str, decision: str) -> None:
+        """Refuse more decisions about a call than the times that this run has left it: some models reuse their ids."""
+        steps = self._calls.facts.steps
+        marks = (step.value for name, step in steps.items() if _LEFT in name and f"{_LEFT}0-" not in name)
+        left = sum(call_id in cast("list[str]", mark.value) for mark in marks if mark)
+        if 0 < left <= sum(name.endswith(decision) for name in steps):
+            raise RunConflict(
+                f"run {self.host.run.id} has gone on from the call {call_id} already, with another prompt or message "
+                f"history. Pass the same ones. {_FROM_THE_NEWEST}"
             )
 
     async def _act_on(self, only: str | None = None) -> None:
@@ -546,8 +566,8 @@ def _said_of(results: DeferredToolResults, call_id: str) -> tuple[str, str]:
 
 
 def _digest(value: object) -> str:
-    """Return a digest of any value, also of one with NaN in it."""
-    return codec.digest(json.dumps(as_json(value), sort_keys=True))
+    """Return a digest of any value. NaN and infinity, which JSON lacks, count as their names."""
+    return codec.digest(json.loads(json.dumps(as_json(value)), parse_constant=str))
 
 
 def response_in(stored: Any) -> ModelResponse:
@@ -613,7 +633,7 @@ def input_digest(ctx: RunContext[Any]) -> str:
         if isinstance(part, UserPromptPart | TextPart | ToolCallPart)
         or (isinstance(part, ToolReturnPart) and part.outcome == "success")
     ]
-    return codec.digest(as_json([said, ctx.prompt]))
+    return _digest([said, ctx.prompt])
 
 
 def _prompt_of(ctx: RunContext[Any]) -> str:

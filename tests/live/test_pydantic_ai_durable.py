@@ -914,10 +914,40 @@ async def test_calls_that_were_left_to_the_caller_are_gone_on_from_once(book, ap
     first = await shop.agent.run("go", capabilities=[Durable("order")])
     said = after(first, approvals={first.output.approvals[0].tool_call_id: approved})
     second = await shop.agent.run(capabilities=[Durable("order")], **said)
-    with pytest.raises(RunConflict, match="another prompt or message history"):
+    with pytest.raises(RunConflict, match=r"another prompt or message history.*all_messages"):
         await shop.run("please", **after(first, approve_all=True))
     assert shop.paid == [5] * approved
     assert (await shop.run("thanks", **after(second, approve_all=True))).endswith("paid, thanks")
+
+
+async def test_in_a_block_too_a_call_is_decided_once_for_each_time_that_it_was_left(book):
+    shop = Shop("pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
+
+    async def order(prompt):
+        left = await shop.agent.run("go", model="test", capabilities=[Durable()])  # its calls all have one id
+        await shop.agent.run(prompt, model="test", capabilities=[Durable()], **after(left, approve_all=True))
+
+    for _ in range(2):
+        async with book.run("order"):
+            await order(None)
+            await order(None)
+    with pytest.raises(RunConflict, match="has gone on from the call"):
+        async with book.run("order"):
+            await order("please")
+    assert len(shop.paid) == 2
+
+
+async def test_a_history_with_nan_in_it_is_gone_on_from(book):
+    shop = Shop("size", "pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
+
+    @shop.agent.tool_plain
+    def size(cents: int):
+        raise CallDeferred
+
+    first = await shop.agent.run("go", capabilities=[Durable("order")])
+    said = after(first, calls={first.output.calls[0].tool_call_id: float("nan")})
+    second = await shop.agent.run(capabilities=[Durable("order")], **said)
+    assert await shop.run(None, **after(second, approve_all=True)) == "go, nan, paid"
 
 
 async def test_another_result_of_a_deferred_call_is_warned_of(book):
