@@ -225,12 +225,12 @@ class _StopButton:
 
     Attributes:
         landed: the cancellation is on its way, and does not concern what begins from now on.
-        told: the cell's task has raised KeyboardInterrupt for it.
+        raised: the cell's task has raised KeyboardInterrupt for it.
     """
 
     def __init__(self, cell: asyncio.Task[Any]) -> None:
         self.cell = cell
-        self.pressed = self.landed = self.told = False
+        self.pressed = self.landed = self.raised = False
         self._before = signal.getsignal(signal.SIGINT)
         signal.signal(signal.SIGINT, self)
         cell.add_done_callback(self._withdraw)
@@ -254,7 +254,7 @@ class _StopButton:
             signal.signal(signal.SIGINT, self._before)
 
 
-def _stop_button() -> _StopButton | None:
+def _button_of_the_cell() -> _StopButton | None:
     """Return the stop button of the cell that awaits now, watched from now on; None if none can be pressed."""
     if "ipykernel" not in sys.modules or threading.current_thread() is not threading.main_thread():
         return None
@@ -273,13 +273,13 @@ def stop_button(told: str) -> Generator[Callable[[], bool]]:
         KeyboardInterrupt: with `told`, instead of the cancellation that a press has caused. Only in the cell's own
             task: from any other one it would end the kernel's loop.
     """
-    button = _stop_button()
+    button = _button_of_the_cell()
     try:
         yield lambda: button is not None and button.pressed
     except asyncio.CancelledError:
-        if button is None or button.told or not button.pressed or button.cell is not asyncio.current_task():
+        if button is None or button.raised or not button.pressed or button.cell is not asyncio.current_task():
             raise
-        button.told = True
+        button.raised = True
         button.cell.uncancel()  # the cell may catch this, and go on
         raise interrupted(told) from None
 
@@ -303,7 +303,7 @@ async def awaited(
         KeyboardInterrupt: the stop button was pressed.
         UsageError: the book was closed meanwhile.
     """
-    here, cancelled, told = asyncio.wrap_future(future), None, False
+    here, cancelled, said = asyncio.wrap_future(future), None, False
     with stop_button(detached) as pressed:
         try:
             while not here.done():
@@ -316,10 +316,10 @@ async def awaited(
                     cancelled = error
                     cancel()
                     continue
-                if cancelled and pressed() and not (here.done() or told):
+                if cancelled and pressed() and not (here.done() or said):
                     if can_detach:
                         raise cancelled  # a TaskGroup cancels its tasks only once
-                    told = True
+                    said = True
                     tell(log, "the cell ends once the call under way has its result: an unsafe one is not cut")
             if here.cancelled():
                 raise cancelled or closed()

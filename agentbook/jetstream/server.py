@@ -265,26 +265,29 @@ def hangs(login: Login, streams: Callable[[], list[str]], seconds: float) -> boo
     address = ("127.0.0.1", login.port)
     hello = json.dumps({"user": login.user, "pass": login.password, "verbose": False, "name": "supervisor"})
     inbox, wanted = f"_INBOX.{secrets.token_hex(8)}", json.dumps({"seq": 2**62})
-    silent: dict[str, str] | None = None
-    heard = b""
+    every, heard = "every.stream", b""  # no stream has a dot in its name
+    names: list[str] = []
+    answered: set[str] = set()
     try:
         with socket.create_connection(address) as asking:
             asking.settimeout(_TICK)
-            asking.sendall(f"CONNECT {hello}\r\nSUB {inbox}.* 1\r\n".encode())
+            asking.sendall(f"CONNECT {hello}\r\nSUB {inbox}.> 1\r\n".encode())
+
+            def ask(operation: str, of: str, body: str = "") -> None:
+                asking.sendall(f"PUB $JS.API.{operation} {inbox}.{of} {len(body)}\r\n{body}\r\n".encode())
+
             for tick in range(ticks := round(seconds / _TICK)):
                 if tick % 8 == 0:  # again and again: a server under load may drop a request
-                    asking.sendall(f"PUB $JS.API.INFO {inbox}.all 0\r\n\r\n".encode())
+                    ask("INFO", every)
                 if tick == ticks // 4:
-                    silent = {str(number): name for number, name in enumerate(streams())} or None
-                for number, name in list((silent or {}).items())[:_ASKED_AT_ONCE]:
-                    asked = f"PUB $JS.API.STREAM.MSG.GET.{name} {inbox}.{number} {len(wanted)}\r\n{wanted}\r\n"
-                    asking.sendall(asked.encode())
+                    names = streams()
+                for name in [name for name in names if name not in answered][:_ASKED_AT_ONCE]:
+                    ask(f"STREAM.MSG.GET.{name}", name, wanted)
                 with contextlib.suppress(TimeoutError):
                     while more := asking.recv(65536):
                         lines, _, heard = (heard + more).rpartition(b"\n")
-                        who = set(re.findall(rf"MSG {inbox}\.(\w+) ", lines.decode("latin-1")))
-                        silent = silent and {number: name for number, name in silent.items() if number not in who}
-                        if "all" in who or silent == {}:
+                        answered.update(re.findall(rf"MSG {inbox}\.(\S+) ", lines.decode("utf-8", "replace")))
+                        if every in answered or (names and answered.issuperset(names)):
                             break
                     return False
                 with socket.create_connection(address) as greeted:

@@ -169,15 +169,20 @@ async def seller(run, _) -> str:
         note("release", run.id)
 
 
+def doze(run: str) -> None:
+    """Stand still, if nobody has yet; once woken, block the loop until the news of the run's end waits for it."""
+    if not Path(os.environ["FLEET_LEDGER"]).read_text():
+        note("doze", run)
+        system.stand_still()
+        time.sleep(PAUSE)  # nothing public shows what waits for a loop
+
+
 @workflow("dozer")
 async def dozer(run, _) -> str:
     """Its first holder stands still, and makes its next call just as it has heard that the run has ended."""
     try:
-        if not Path(os.environ["FLEET_LEDGER"]).read_text():  # noqa: ASYNC240
-            note("doze", run.id)
-            system.stand_still()
-            time.sleep(1.5)  # noqa: ASYNC251 - the news is to wait for this loop
-            await asyncio.sleep(0)
+        doze(run.id)
+        await asyncio.sleep(0)
         return await run.step("sell", sell, run.id)
     finally:
         note("release", run.id)

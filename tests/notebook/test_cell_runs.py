@@ -155,6 +155,19 @@ def test_a_time_out_is_not_taken_for_the_stop_button_that_was_pressed_before_it(
     assert (cell.errors, cell.text) == ([], "pressed\ntimed out\n")
 
 
+def test_a_task_that_outlives_a_stopped_cell_still_waits_for_its_unsafe_step_when_it_is_cancelled(kernel, ledger):
+    cell = kernel.begin(
+        "async def behind():\n    async with book.run('behind') as run:\n"
+        "        return await run.step('wait', wait_for, 'behind')\n"
+        "task = asyncio.create_task(behind())\nawait asyncio.sleep(600)"
+    )
+    kernel.until(lambda: any(entry.key == "behind" for entry in ledger.entries()))
+    kernel.interrupt()
+    assert cell.finished_within(20) is not None
+    ended = kernel.execute("task.cancel()\n(gates / 'behind').touch()\nprint(await task)")
+    assert (ended.errors, ended.text) == ([], "behind\n")
+
+
 def test_a_cell_that_waits_is_told_nothing_since_the_view_says_it(kernel):
     kernel.execute("from agentbook.book.waiting_reasons import watch")
     # In a script this goes on for as long as somebody waits.
