@@ -937,6 +937,21 @@ async def test_in_a_block_too_a_call_is_decided_once_for_each_time_that_it_was_l
     assert len(shop.paid) == 2
 
 
+async def test_a_denial_stands_once_the_caller_was_given_a_history_with_it(book):
+    shop = Shop("order pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
+
+    @shop.agent.tool_plain(requires_approval=True)
+    def order(cents: int):
+        raise CallDeferred
+
+    first = await shop.agent.run("go", capabilities=[Durable("order")])
+    said = {call.tool_call_id: call.tool_name == "order" for call in first.output.approvals}
+    assert (await shop.run(None, **after(first, approvals=said))).calls
+    with pytest.raises(RunConflict, match="that decision stands"):
+        await shop.run(None, **after(first, approve_all=True))
+    assert shop.paid == []
+
+
 async def test_a_history_with_nan_in_it_is_gone_on_from(book):
     shop = Shop("size", "pay", tool={"requires_approval": True}, output_type=[str, DeferredToolRequests])
 
