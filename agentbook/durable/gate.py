@@ -1,0 +1,95 @@
+"""The gate: the one decision whether a call is executed.
+
+Every call for which the journal has no outcome passes `admit` before it starts: a model request, a tool call, a step,
+an adapter's call, and a remote worker's call. Matching comes first and is not done here: `journal/replay_rules.py`
+matches calls by position, and `step_matching.py` matches steps by name.
+
+**The gate fails closed.** If it cannot tell that an unsafe call is new, the call does not start.
+
+Pure: no clock, no network, no writing. The caller collects the `GateState` and acts on the `Decision`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from agentbook.journal.records import Replay
+
+CallKind = Literal["model", "tool", "step", "agent"]
+
+
+class NewCall(NamedTuple):
+    """A call for which the journal has no outcome.
+
+    Attributes:
+        kind: what is called. A step with a role has the kind of its role.
+        name: the name of the model, tool, step or agent, as the code uses it.
+        replay: ``unsafe`` if executing it twice is harmful.
+        input: its request or arguments.
+    """
+
+    kind: CallKind
+    name: str
+    replay: Replay
+    input: object = None
+
+
+@dataclass(frozen=True, slots=True)
+class Execute:
+    """The call is new: start it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Use:
+    """Do not start the call: record `value`, or `error` if there is one, as its outcome."""
+
+    value: object = None
+    error: BaseException | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class AskApproval:
+    """Start the call only after the user has approved it. `reason` is shown with the request."""
+
+    reason: str
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Do not start the call yet: the replay may still catch up. Ask again when the state has changed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Halt:
+    """Do not start the call. `reason` explains why and what the user can do."""
+
+    reason: BaseException
+
+
+Decision = Execute | Use | AskApproval | Wait | Halt
+
+Interceptor = Callable[[NewCall], Decision | None]
+"""Decides about a call before the gate's own rules do, or returns None to leave the decision to them."""
+
+
+class GateState(NamedTuple):
+    """What the gate needs to know about the run of a call.
+
+    Attributes:
+        interceptors: consulted first, in order.
+    """
+
+    interceptors: tuple[Interceptor, ...] = ()
+
+
+EXECUTE = Execute()
+
+
+def admit(call: NewCall, state: GateState) -> Decision:
+    """Decide whether a call for which the journal has no outcome is executed."""
+    for interceptor in state.interceptors:
+        if (decision := interceptor(call)) is not None:
+            return decision
+    return EXECUTE
