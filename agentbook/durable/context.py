@@ -20,12 +20,13 @@ from agentbook.durable.agent_calls import TheirAgent
 from agentbook.durable.code_timers import CodeTimer
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.functions import AgentLike, Reconcile, StepCall, Task, check_name, check_unique, step_call
+from agentbook.durable.in_flight import running_steps
 from agentbook.durable.journal import Journal
 from agentbook.durable.parallel import Completed
 from agentbook.durable.passes import Branch, Pass, TimeMark, asking, code_of, library
 from agentbook.durable.questions_and_sleeps import QuestionsAndSleeps
 from agentbook.durable.saga import Saga, SagaHost, Sagas
-from agentbook.durable.steps import StepOutcome, Steps, running_steps
+from agentbook.durable.steps import StepOutcome, Steps
 from agentbook.durable.waits import PauseCoordinator, UsageChecks
 from agentbook.errors import (
     ConfigError,

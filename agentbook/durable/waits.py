@@ -30,9 +30,9 @@ from agentbook.codec.annotations import holds_secret
 from agentbook.durable.call_types import Blocked
 from agentbook.durable.code_timers import CodeTimers
 from agentbook.durable.execution_context import ExecutionContext
+from agentbook.durable.in_flight import running_steps
 from agentbook.durable.journal import Journal
 from agentbook.durable.passes import Branch, asking
-from agentbook.durable.steps import running_steps
 from agentbook.durable.tool_calls import running_tool
 from agentbook.errors import ConfigError, JournalError, Parked, Paused, ResumeHalt, RollingBack, RunEnded, Sleeping
 from agentbook.journal.halts import Halted, unpaused_halt
