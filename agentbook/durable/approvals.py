@@ -1,6 +1,9 @@
-"""Approvals: a person must say first that a tool call may run, and says so for exactly that call.
+"""The gate for tool calls, and the approvals that it asks for.
 
-Where a tool wants an approval, the run waits with a question that shows the call's name and input. The call starts only
+Every tool call that is about to start, or to start again, passes `Approvals.settle`: in an agent, in a handler and for
+a remote worker. The runner only starts what comes out of it as `Admitted`.
+
+If the gate wants an approval, the run waits with a question that shows the call's name and input. The call starts only
 once a person has approved it. If the person says no, it does not run, and the model is told. An approval holds a digest
 of the call's name and input, which `journal/replay_rules.py` compares: a yes to one call is never a yes to another.
 """
@@ -8,79 +11,122 @@ of the call's name and input, which `journal/replay_rules.py` compares: a yes to
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 
 from pydantic import JsonValue
 
-from agentbook.durable.call_types import Answers, Approve, Blocked, PreparedCall
-from agentbook.errors import QuestionPending
+from agentbook.durable.call_types import Answers, Blocked, PreparedCall
+from agentbook.durable.gate import Admission, AskApproval, NewCall, Use
+from agentbook.errors import JournalError, QuestionPending
 from agentbook.journal import replay_rules
 from agentbook.journal.named_records import NamedRecords
 from agentbook.journal.records import Answer
+from agentbook.journal.replay_rules import (
+    DeniedCall,
+    Interrupted,
+    Recorded,
+    Resolved,
+    Reuse,
+    RunAgain,
+    RunNow,
+    Unresolved,
+)
 from agentbook.journal.writer import Writer
+
+
+@dataclass(frozen=True, slots=True)
+class Admitted:
+    """A tool call that has passed the gate.
+
+    Attributes:
+        key: its idempotency key.
+        intent: the intent that its result belongs to; None if one is to be written first.
+        use: the outcome to record without running the tool, if an interceptor supplied one.
+    """
+
+    key: str
+    intent: int | None
+    use: Use | None
+
+
+Settled = Admitted | Recorded | Interrupted | Unresolved | Resolved | Reuse | DeniedCall
+"""What becomes of a tool call after matching and the gate."""
 
 
 class Approvals:
     """The approvals of one claim."""
 
     def __init__(
-        self, writer: Writer, answers: Callable[[], Answers], recorded: Callable[[PreparedCall], JsonValue]
+        self,
+        writer: Writer,
+        answers: Callable[[], Answers],
+        recorded: Callable[[PreparedCall], JsonValue],
+        admit: Callable[[NewCall], Awaitable[Admission]],
     ) -> None:
         """Of a claim.
 
         Args:
             answers: tells where answers come from.
             recorded: a call's input as its intent holds it.
+            admit: `Journal.admit`.
         """
-        self._writer = writer
         self._named = NamedRecords(writer)
         self._answers = answers
         self._recorded = recorded
+        self._admit = admit
 
     async def settle(
-        self, places: Sequence[tuple[int, PreparedCall]], answers: Sequence[replay_rules.ToolDecision]
-    ) -> list[replay_rules.ToolDecision] | Blocked:
-        """Decide on the calls that need an approval; `Blocked` while a person has not answered for all of them.
-
-        Only calls that have not started are asked about: an intent proves that its call was approved.
-        """
-        settled, pending = list(answers), list[QuestionPending]()
-        unasked: list[tuple[PreparedCall, str]] = []
-        for at, ((_, execution), answer) in enumerate(zip(places, answers, strict=True)):
-            if not isinstance(answer, replay_rules.RunNow):
-                continue
-            if not await self._is_asked(execution, answer.key):
-                unasked.append((execution, answer.key))
-                continue
-            said = await self._said(answer.key)
-            if said is None:
-                question = self._named.facts.questions[replay_rules.approval_id(answer.key)]
-                pending.append(QuestionPending(question.run, question.id, question.prompt))
-            elif not replay_rules.is_approval(said):
-                settled[at] = replay_rules.DeniedCall(answer.key, said, None)
+        self, places: Sequence[tuple[int, PreparedCall]], matches: Sequence[replay_rules.ToolDecision]
+    ) -> list[Settled] | Blocked:
+        """Pass the calls that would start through the gate. Return `Blocked` while any approval is pending."""
+        results = [
+            await self._pass_gate(execution, match) if isinstance(match, RunNow | RunAgain) else match
+            for (_, execution), match in zip(places, matches, strict=True)
+        ]
+        pending = tuple(result for result in results if isinstance(result, QuestionPending))
         if not pending:
-            return settled
-        for execution, key in unasked:
-            if callable(execution.approve):
+            return [result for result in results if not isinstance(result, QuestionPending)]
+        for (_, execution), match in zip(places, matches, strict=True):
+            if isinstance(match, RunNow) and callable(execution.approve) and not self._is_asked(execution, match.key):
                 # The rule is asked once: what it said must outlive the pause.
-                await self._ask(execution, key)
-                await self._named.store_answer(replay_rules.approval_id(key), True, replay_rules.BY_RULE)
-        return Blocked(tuple(pending))
+                await self._ask(execution, match.key)
+                await self._named.store_answer(replay_rules.approval_id(match.key), True, replay_rules.BY_RULE)
+        return Blocked(pending)
 
-    async def _is_asked(self, execution: PreparedCall, key: str) -> bool:
-        """True if a person is asked whether a call may run, now or before."""
-        name = execution.call.name
-        if replay_rules.approval_question(self._named.facts, key, name, self._recorded(execution)) is not None:
-            return True
-        needed, doubt = await _needed(execution.approve, execution)
-        if needed:
-            await self._ask(execution, key, doubt)
-        return needed
+    async def _pass_gate(self, execution: PreparedCall, match: RunNow | RunAgain) -> Settled | QuestionPending:
+        key, intent = match.key, match.intent if isinstance(match, RunAgain) else None
+        kind, name = "agent" if execution.child else "tool", execution.call.name
+        call = NewCall(kind, name, execution.replay or "unsafe", execution.call.input, key)
+        asked = self._is_asked(execution, key)
+        if asked:
+            if (answer := await self._said(key)) is None:
+                question = self._named.facts.questions[replay_rules.approval_id(key)]
+                return QuestionPending(question.run, question.id, question.prompt)
+            if not replay_rules.is_approval(answer):
+                return DeniedCall(key, answer, intent)
+            call = call._replace(approved=answer.by != replay_rules.BY_RULE)
+        elif isinstance(match, RunNow):  # an intent proves that the tool's own rule has let its call pass
+            call = call._replace(approval=await _required_approval(execution))
+        decision = await self._admit(call)
+        if not isinstance(decision, AskApproval):
+            return Admitted(key, intent, decision if isinstance(decision, Use) else None)
+        if asked:
+            raise JournalError(
+                f"Call {key} of {name} needs an approval ({decision.reason}), but the tool's own rule has already "
+                "answered that question. The call was not started. Use run.retry() to start the turn again."
+            )
+        await self._ask(execution, key, decision.reason)
+        return await self._pass_gate(execution, match)
 
-    async def _ask(self, execution: PreparedCall, key: str, rule_error: str = "") -> None:
+    def _is_asked(self, execution: PreparedCall, key: str) -> bool:
+        name, value = execution.call.name, self._recorded(execution)
+        return replay_rules.approval_question(self._named.facts, key, name, value) is not None
+
+    async def _ask(self, execution: PreparedCall, key: str, reason: str = "") -> None:
         name, value = execution.call.name, self._recorded(execution)
         await self._named.put_question(
-            replay_rules.approval_id(key), replay_rules.approval_prompt(name, value, rule_error),
+            replay_rules.approval_id(key), replay_rules.approval_prompt(name, value, reason),
             replay_rules.APPROVAL_SCHEMA, digest=replay_rules.approval_digest(name, value),
         )  # fmt: skip
 
@@ -94,13 +140,13 @@ class Approvals:
         return await self._named.store_answer(id_, given.value, given.by, given.reason)
 
 
-async def _needed(approve: Approve, execution: PreparedCall) -> tuple[bool, str]:
-    """Whether a person must be asked, and why the rule cannot tell: then one must."""
-    if isinstance(approve, bool):
-        return approve, ""
+async def _required_approval(execution: PreparedCall) -> str | None:
+    """Evaluate a tool's `approve=`, for `NewCall.approval`. A rule that cannot decide requires an approval."""
     try:
-        said = approve(execution.call.input)
-        said = await said if inspect.isawaitable(said) else said
+        required = execution.approve(execution.call.input) if callable(execution.approve) else execution.approve
+        required = await required if inspect.isawaitable(required) else required
     except Exception as error:  # noqa: BLE001 - user code
-        return True, f"{type(error).__name__}: {error}"
-    return (said, "") if isinstance(said, bool) else (True, f"it gave {said!r:.200}, which is neither True nor False")
+        return f"Its rule cannot tell: {type(error).__name__}: {error}"
+    if not isinstance(required, bool):
+        return f"Its rule cannot tell: it gave {required!r:.200}, which is neither True nor False"
+    return "" if required else None

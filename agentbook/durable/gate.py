@@ -6,7 +6,7 @@ matches calls by position, and `step_matching.py` matches steps by name.
 
 **The gate fails closed.** If it cannot tell that an unsafe call is new, the call does not start.
 
-Pure: no clock, no network, no writing. The caller collects the `GateState` and acts on the `Decision`.
+Pure: no clock, no network, no writing. `Journal.admit` is the one caller, and `Journal.gate_state` collects the facts.
 """
 
 from __future__ import annotations
@@ -28,12 +28,18 @@ class NewCall(NamedTuple):
         name: the name of the model, tool, step or agent, as the code uses it.
         replay: ``unsafe`` if executing it twice is harmful.
         input: its request or arguments.
+        key: the idempotency key of a tool call, without the book's id.
+        approval: set if the tool itself requires an approval: a note for the user, which may be empty.
+        approved: True if the user has approved exactly this call.
     """
 
     kind: CallKind
     name: str
     replay: Replay
     input: object = None
+    key: str = ""
+    approval: str | None = None
+    approved: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +54,12 @@ class Use:
     value: object = None
     error: BaseException | None = None
 
+    async def outcome(self, *_: object, **__: object) -> object:
+        """Return `value` or raise `error`, in place of the call's function."""
+        if self.error is not None:
+            raise self.error
+        return self.value
+
 
 @dataclass(frozen=True, slots=True)
 class AskApproval:
@@ -57,18 +69,24 @@ class AskApproval:
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class WaitForReplay:
     """Do not start the call yet: the replay may still catch up. Ask again when the state has changed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Halt:
-    """Do not start the call. `reason` explains why and what the user can do."""
+    """Do not start the call: raise `reason`, which explains why and what the user can do.
+
+    A `JournalError` halts the run even if the calling code catches it, as a `ReplayMismatch` does.
+    """
 
     reason: BaseException
 
 
-Decision = Execute | Use | AskApproval | Wait | Halt
+Decision = Execute | Use | AskApproval | WaitForReplay | Halt
+
+Admission = Execute | Use | AskApproval
+"""The decisions that are left for the caller of `Journal.admit`, which waits and halts by itself."""
 
 Interceptor = Callable[[NewCall], Decision | None]
 """Decides about a call before the gate's own rules do, or returns None to leave the decision to them."""
@@ -90,6 +108,9 @@ EXECUTE = Execute()
 def admit(call: NewCall, state: GateState) -> Decision:
     """Decide whether a call for which the journal has no outcome is executed."""
     for interceptor in state.interceptors:
-        if (decision := interceptor(call)) is not None:
+        decision = interceptor(call)
+        if decision is not None and not (call.approved and isinstance(decision, AskApproval)):
             return decision
+    if call.approval is not None and not call.approved:
+        return AskApproval(call.approval)
     return EXECUTE

@@ -18,7 +18,8 @@ from pydantic import JsonValue
 
 from agentbook import codec, tracing
 from agentbook.codec.exceptions import error_from_stored, error_to_stored
-from agentbook.durable.approvals import Approvals
+from agentbook.durable import gate
+from agentbook.durable.approvals import Settled
 from agentbook.durable.call_types import (
     Answers,
     Approve,
@@ -72,6 +73,9 @@ if TYPE_CHECKING:
 
 Response = TypeVar("Response")
 
+_GATE_POLL = 0.02
+"""Seconds after which a call that waits for the replay asks the gate again."""
+
 _NOTHING = Fold()
 """In place of what a journal holds, while its code waits."""
 
@@ -116,6 +120,8 @@ class Journal:
         """Pauses for named steps and tool calls together, where a handler has both."""
         self.keeper: CodeKeeper | None = None
         """Keeps the code where it stands while the run waits; None where signals are raised through it."""
+        self.interceptors: tuple[gate.Interceptor, ...] = ()
+        """Decide about this run's new calls before the gate's own rules do."""
         self._max_calls = max_calls
         self._position = 0
         self._busy = False
@@ -132,12 +138,10 @@ class Journal:
     @cached_property
     def runner(self) -> ToolRunner:
         """Runs the tool calls. Made at the first: a workflow has none."""
-        return ToolRunner(self.writer, self._tell, lambda: self.inside, self._admitted, self._unknown_errors)
-
-    @cached_property
-    def approvals(self) -> Approvals:
-        """Asks people whether calls may run."""
-        return Approvals(self.writer, lambda: self.answers, lambda execution: self.runner.recorded(execution.call))
+        return ToolRunner(
+            self.writer, self._tell, lambda: self.inside, self._admitted, self._unknown_errors,
+            lambda: self.answers, self.admit,
+        )  # fmt: skip
 
     @property
     def position(self) -> int:
@@ -158,6 +162,28 @@ class Journal:
     def state(self) -> JsonValue:
         """A copy of the state that the last commit of the step left; None before the first."""
         return copied(self.writer.fold.state)
+
+    async def gate_state(self, call: gate.NewCall) -> gate.GateState:
+        """Collect what the gate needs to know about this run to decide about `call`."""
+        return gate.GateState(interceptors=self.interceptors)
+
+    async def admit(self, call: gate.NewCall) -> gate.Admission:
+        """Pass a call through the gate: wait while the gate says so, and raise the reason of a `Halt`."""
+        while isinstance(decision := gate.admit(call, await self.gate_state(call)), gate.WaitForReplay):
+            await asyncio.sleep(_GATE_POLL)
+            self.check()
+        if not isinstance(decision, gate.Halt):
+            return decision
+        if isinstance(decision.reason, JournalError):
+            self._drifted = self._drifted or decision.reason
+        raise decision.reason
+
+    async def admit_request(self, name: str, request: object) -> gate.Use | None:
+        """Pass a model request through the gate. Return the outcome to use, or None if the model is to be asked."""
+        decision = await self.admit(gate.NewCall("model", name, "safe", request))
+        if isinstance(decision, gate.AskApproval):
+            raise JournalError(f"A request to model {name} cannot wait for an approval: {decision.reason}")
+        return decision if isinstance(decision, gate.Use) else None
 
     @library
     async def model(
@@ -199,11 +225,16 @@ class Journal:
                 self._position = position
                 raise error_from_stored(past.record.raised)
             await self.writer.confirm_held()
+            try:
+                use = await self.admit_request(name, preamble)
+            except BaseException:
+                self._position = position
+                raise
             self._tell(CallProgress(position, "model", name, "started"))
             begun = time.perf_counter()
             with tracing.model_span(name, {"agentbook.position": position}, self.writer.redactor.text) as opened:
                 try:
-                    answer = await request()
+                    answer = await request() if use is None else cast("Response", await use.outcome())
                 except BaseException as error:
                     self._position = position  # nothing is recorded there, so the next call takes its place
                     self._unanswered = FailedRequest(
@@ -300,7 +331,7 @@ class Journal:
             if self._unanswered is not None and places and self._unanswered.position == places[0][0]:
                 await self.writer.append(self._unanswered, what="a request whose error the code has seen")
             self._unanswered = None
-            while isinstance(answers := await self.approvals.settle(places, self.runner.ask(places)), Blocked):
+            while isinstance(answers := await self.runner.decide(places), Blocked):
                 await self._wait_for(answers)
             if len(places) == 1:
                 return [await self._outcome(*places[0], answers[0], asyncio.Semaphore())]
@@ -318,7 +349,7 @@ class Journal:
             return [task.result() for task in running]
 
     async def _outcome(
-        self, position: int, execution: PreparedCall, answer: replay_rules.ToolDecision, slots: asyncio.Semaphore
+        self, position: int, execution: PreparedCall, answer: Settled, slots: asyncio.Semaphore
     ) -> ToolOutcome:
         """Run a call to its end, through all that it waits for."""
         self._working += 1
@@ -328,12 +359,14 @@ class Journal:
                     ended = await self.runner.run(position, execution, answer, slots)
                 if not isinstance(ended, Blocked):
                     return ended
-                self._working -= 1
-                try:
-                    await self._wait_for(ended)
-                finally:
-                    self._working += 1
-                (answer,) = self.runner.ask([(position, execution)])
+                while isinstance(ended, Blocked):
+                    self._working -= 1
+                    try:
+                        await self._wait_for(ended)
+                    finally:
+                        self._working += 1
+                    ended = await self.runner.decide([(position, execution)])
+                (answer,) = ended
         finally:
             self._working -= 1
             if self.shared is not None:

@@ -1,8 +1,8 @@
 """Runs the tool calls of a turn: an intent is recorded before a tool starts, its result after it.
 
 `journal/replay_rules.py` decides for each call whether it runs. **An unsafe call that was started and has no result is
-not started again**: its reconciler is asked, then the model is told or the run halts. Where a tool wants a person's
-approval first, `approvals.py` asks for it before the call comes here.
+not started again**: its reconciler is asked, then the model is told or the run halts. A call that is to start
+passes the gate first, in `approvals.py`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from dataclasses import replace
 from pydantic import JsonValue
 
 from agentbook import codec, tracing
+from agentbook.durable.approvals import Admitted, Approvals, Settled
 from agentbook.durable.call_types import (
+    Answers,
     Binding,
     Blocked,
     CallProgress,
@@ -29,6 +31,7 @@ from agentbook.durable.call_types import (
     is_unpaused,
     outcome_of,
 )
+from agentbook.durable.gate import Admission, NewCall
 from agentbook.durable.reconciling import reconciled
 from agentbook.errors import (
     JournalError,
@@ -63,18 +66,22 @@ class ToolRunner:
         inside: Callable[[], MakeToolContext | None],
         admitted: Callable[[], Awaitable[None]],
         unknown_errors: Collection[str],
+        answers: Callable[[], Answers],
+        admit: Callable[[NewCall], Awaitable[Admission]],
     ) -> None:
         """Make the runner of a claim.
 
         Args:
             inside: gives what makes the durable part of a tool, if there is one.
             admitted: returns once the run is not paused: nothing is written before.
+            answers: as for `Approvals`, like `admit`.
         """
         self._writer = writer
         self._unknown_errors = unknown_errors
         self._tell = tell
         self._inside = inside
         self._admitted = admitted
+        self.approvals = Approvals(writer, answers, lambda execution: self.recorded(execution.call), admit)
         self.begun: set[int] = set()
         """The intents of the calls that this holder has started."""
         self._running: set[ToolContextPort] = set()
@@ -95,6 +102,10 @@ class ToolRunner:
                 replay_rules.decide_tool_call(fold, attempt, position, name, value, declared, wish, batch=answers)
             )
         return answers
+
+    async def decide(self, places: Sequence[tuple[int, PreparedCall]]) -> list[Settled] | Blocked:
+        """Match the calls with the journal, and pass those that would start through the gate."""
+        return await self.approvals.settle(places, self.ask(places))
 
     async def close_cut_calls(self, by: str = "") -> None:
         """Record the outcome of the calls a cancellation cut.
@@ -140,9 +151,8 @@ class ToolRunner:
         return next((each for each in earlier if codec.same(writer.redactor.value(each), value)), value)
 
     async def run(
-        self, position: int, execution: PreparedCall, answer: replay_rules.ToolDecision,
-        slots: asyncio.Semaphore | None = None,
-    ) -> ToolOutcome | Blocked:  # fmt: skip
+        self, position: int, execution: PreparedCall, answer: Settled, slots: asyncio.Semaphore | None = None
+    ) -> ToolOutcome | Blocked:
         """Give a call its outcome: the recorded one, or that of its tool, which runs now.
 
         Args:
@@ -160,27 +170,28 @@ class ToolRunner:
             case replay_rules.Interrupted(intent, _):
                 cause = f"{DIED}: it may have happened, it was not run again"
                 return await self._unknown(execution, self._writer.fold.intents[intent], cause)
-            case replay_rules.Halt(past):
+            case replay_rules.Unresolved(past):
                 return await self._unknown(execution, past, DIED)
             case replay_rules.DeniedCall(key, said, intent):
                 seq = intent if intent is not None else await self._intend(position, execution, key)
                 return await self._store(name, denied_result(position, seq, said), "resolved")
             case replay_rules.Resolved(past):
                 return await self._store(name, resolved_result(past), "resolved")
-            case replay_rules.RunAgain(key, intent) if intent is not None:
-                # No record comes before the tool starts, whose refusal would tell that a newer claim took over.
-                await self._writer.confirm_held()
-                return await self._run(position, execution, key, intent, "re-ran", slots)
-            case replay_rules.RunAgain(key, _) | replay_rules.RunNow(key):
-                intent = await self._intend(position, execution, key)
-                return await self._run(position, execution, key, intent, "ran", slots)
+            case Admitted(key, intent, use):
+                if use is not None:
+                    execution = replace(execution, run=use.outcome, reconcile=None, child=False, durable=False)
+                how = "ran" if intent is None else "re-ran"
+                if intent is not None:
+                    # No record comes before the tool starts, whose refusal would tell that a newer claim took over.
+                    await self._writer.confirm_held()
+                intent = await self.begin(position, execution, answer)
+                return await self._run(position, execution, key, intent, how, slots)
 
-    async def begin(
-        self, position: int, execution: PreparedCall, answer: replay_rules.RunNow | replay_rules.RunAgain
-    ) -> None:
-        """Give a call its intent, if it needs one, and leave it to a remote worker to run it."""
-        intent = answer.intent if isinstance(answer, replay_rules.RunAgain) else None
-        self.begun.add(intent or await self._intend(position, execution, answer.key))
+    async def begin(self, position: int, execution: PreparedCall, admitted: Admitted) -> int:
+        """Record the intent of a call, unless it has one, and return its sequence. The caller runs the tool."""
+        intent = admitted.intent or await self._intend(position, execution, admitted.key)
+        self.begun.add(intent)
+        return intent
 
     async def _intend(self, position: int, execution: PreparedCall, key: str) -> int:
         """Write that a call is about to start; the record's sequence."""
@@ -210,7 +221,8 @@ class ToolRunner:
         name, value = execution.call.name, execution.call.input
         said = await reconciled(self._writer, call, execution.reconcile, value, live=live is not None)
         if isinstance(said, Resolution) and said.outcome == "did_not_happen":
-            return await self.run(call.position, execution, replay_rules.RunAgain(call.intent.key, None))
+            again = await self.decide([(call.position, execution)])
+            return again if isinstance(again, Blocked) else await self.run(call.position, execution, again[0])
         if isinstance(said, Resolution):
             return await self._store(name, resolved_result(call), "resolved")
         why = f"{why}; {said}" if said else why
@@ -224,7 +236,6 @@ class ToolRunner:
         self, position: int, execution: PreparedCall, key: str, intent: int, how: How, slots: asyncio.Semaphore | None
     ) -> ToolOutcome | Blocked:
         name, place = execution.call.name, self._writer.place
-        self.begun.add(intent)
         ended = False
 
         async def emit(chunk: object) -> None:

@@ -10,12 +10,12 @@ their position in the turn:
 | an intent, of a call that a person denied | `DeniedCall` |
 | an intent, and a person or a reconciler said how it ended | `Resolved`; `RunAgain` if it did not happen |
 | an intent, of a call that was safe when it started and is safe now | `RunAgain` |
-| an intent, of any other call | `Interrupted`, or `Halt` if the tool leaves that to a person |
+| an intent, of any other call | `Interrupted`, or `Unresolved` if the tool leaves that to a person |
 | nothing | `RunNow` |
 
 **An unsafe call that was started and has no result is not started again**, because its effect may have happened: that
-is the row of `Interrupted` and `Halt`. A new attempt runs all calls afresh, but each unsafe call of an earlier attempt
-counts once: an equal call gets its result (`Reuse`).
+is the row of `Interrupted` and `Unresolved`. A new attempt runs all calls afresh, but each unsafe call of an earlier
+attempt counts once: an equal call gets its result (`Reuse`).
 
 Approvals are decided here too: whether a person was asked about a call, and said that it may run. An approval is a
 question with the id ``approve:{key}`` and a digest of the tool and the exact arguments, so that a yes to one call is
@@ -93,7 +93,7 @@ class Interrupted:
 
 
 @dataclass(frozen=True, slots=True)
-class Halt:
+class Unresolved:
     """The same, for a tool declared ``on_unknown="halt"``: the run halts until a person says how the call ended."""
 
     call: PastCall
@@ -132,7 +132,7 @@ class DeniedCall:
 
 
 ModelDecision = RunNow | Recorded | FailedBefore
-ToolDecision = RunNow | Recorded | RunAgain | Interrupted | Halt | Resolved | Reuse | DeniedCall
+ToolDecision = RunNow | Recorded | RunAgain | Interrupted | Unresolved | Resolved | Reuse | DeniedCall
 
 
 def decide_model_call(past: Fold, attempt: int, position: int) -> ModelDecision:
@@ -198,7 +198,7 @@ def decide_tool_call(
         return RunAgain(recorded.intent.key, recorded.intent.seq)
     # It may have happened, so it is not started again.
     if on_unknown == "halt":
-        return Halt(recorded)
+        return Unresolved(recorded)
     return Interrupted(recorded.intent.seq, tuple(recorded.partial))
 
 
@@ -398,14 +398,14 @@ def approvals_under(facts: Facts, prefix: str) -> Iterator[tuple[str, str | None
             yield key, question.digest
 
 
-def approval_prompt(name: str, value: JsonValue, rule_error: str = "") -> str:
+def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
     """Return what a person is asked.
 
     Args:
-        rule_error: why the tool's own rule could not decide.
+        reason: why the approval is needed, if the tool's declaration does not explain it.
     """
     arguments = value if isinstance(value, dict) else {"input": value}
     shown = ", ".join(f"{each}={codec.canonical(of).decode('utf-8', 'replace')}" for each, of in arguments.items())
     if len(shown) > _SHOWN:
         shown = f"{shown[:_SHOWN]} … ({len(shown) - _SHOWN:,} more characters)"
-    return f"May {name}({shown}) run?" + (f" (Its rule cannot tell: {rule_error})" if rule_error else "")
+    return f"May {name}({shown}) run?" + (f" ({reason})" if reason else "")

@@ -16,6 +16,7 @@ from typing import Annotated, Literal, Self, cast
 from pydantic import AwareDatetime, BaseModel, Field, JsonValue, ValidationError, model_validator
 
 from agentbook import codec
+from agentbook.durable.approvals import Admitted
 from agentbook.durable.call_types import Blocked, PreparedCall, ToolCall
 from agentbook.durable.journal import Journal
 from agentbook.durable.tool_calls import ms_since
@@ -39,7 +40,7 @@ from agentbook.journal.records import (
     ToolPartial,
     ToolResult,
 )
-from agentbook.journal.replay_rules import Halt, Interrupted, RunAgain, RunNow, ToolDecision
+from agentbook.journal.replay_rules import Interrupted, RunAgain, ToolDecision, Unresolved
 from agentbook.journal.tool_results import append_result, error_info
 from agentbook.models.messages import CutReply, ModelReply, uncut
 from agentbook.runs.inputs import Placement
@@ -229,13 +230,19 @@ class RemoteTurn:
         if isinstance(past, replay_rules.Recorded):
             reply = codec.plain(cast("ModelResponse", past.record).response)
             return Instruction(do="use", why="replayed", result=CallResult(output=reply))
+        use = await self._journal.admit_request(name, request)
         try:
             with (await self._context.tally(None)).request():
                 self._asked[position] = name, codec.digest(codec.encode(request, "request"))
         except Parked as used_up:
             raise await self._journal.block([used_up]) from None
         self._begun[position] = time.perf_counter()
-        return Instruction(do="run")
+        if use is None:
+            return Instruction(do="run")
+        error = None if use.error is None else _remote(error_info(use.error))
+        result = CallResult(output=cast("JsonValue", use.value), error=error)
+        await self._reply(position, result)
+        return Instruction(do="use", why="replayed", result=result)
 
     async def tools(self, first: int, calls: Sequence[RemoteCall], *, beside: bool = False) -> list[Instruction]:
         """Decide which of some calls run, and record their intents. While one waits for a person, none begins.
@@ -245,14 +252,14 @@ class RemoteTurn:
         """
         self._come_to(first, len(calls), beside=beside)
         runner, places = self._journal.runner, list(enumerate(map(_prepared, calls), first))
-        decisions = await self._journal.approvals.settle(places, [self._unless_own(d) for d in runner.ask(places)])
+        decisions = await runner.approvals.settle(places, [self._unless_own(d) for d in runner.ask(places)])
         if isinstance(decisions, Blocked):
             raise await self._journal.block(decisions.signals)
         decided = [(*place, decision) for place, decision in zip(places, decisions, strict=True)]
-        if halts := [cast("Blocked", await runner.run(*each)) for each in decided if isinstance(each[2], Halt)]:
+        if halts := [cast("Blocked", await runner.run(*each)) for each in decided if isinstance(each[2], Unresolved)]:
             raise await self._journal.block([signal for halt in halts for signal in halt.signals])
         for position, call, decision in decided:
-            if isinstance(decision, RunNow | RunAgain):
+            if isinstance(decision, Admitted) and decision.use is None:
                 await runner.begin(position, call, decision)
                 self._begun[position] = time.perf_counter()
             elif not isinstance(decision, replay_rules.Recorded):
@@ -261,9 +268,9 @@ class RemoteTurn:
 
     def _unless_own(self, decision: ToolDecision) -> ToolDecision:
         """A worker that asks again about its own open call has not got the answer, and so has not started it."""
-        if not isinstance(decision, Halt | Interrupted):
+        if not isinstance(decision, Unresolved | Interrupted):
             return decision
-        intent = (decision.call if isinstance(decision, Halt) else self._fold.intents[decision.intent]).intent
+        intent = (decision.call if isinstance(decision, Unresolved) else self._fold.intents[decision.intent]).intent
         return RunAgain(intent.key, intent.seq) if intent is not None and intent.seq > self._since else decision
 
     def _instruction(self, call: PastCall) -> Instruction:

@@ -144,8 +144,8 @@ _JOURNAL = (
     Guard(
         "the tail is read before a safe call runs again",
         "durable/tool_calls.py",
-        "                await self._writer.confirm_held()\n",
-        "",
+        "                    await self._writer.confirm_held()\n",
+        "                    pass\n",
         "live/test_journal_handle.py::test_a_fenced_holder_runs_no_safe_call_again",
     ),
     Guard(
