@@ -24,7 +24,7 @@ from agentbook.errors import *
 
 TYPE_CHECKING = False  # type checkers know the name; `typing` alone would take most of the time of this import
 if TYPE_CHECKING:
-    from agentbook.authoring import Agent, Handler, StepSpec, Tool, Workflow, handler, sub_agent, tool, workflow
+    from agentbook.authoring import Agent, Handler, Tool, handler, sub_agent, tool, workflow
     from agentbook.book import Book, Input, Run, current, load
     from agentbook.book import open as open  # noqa: A004 - said as `agentbook.open`, like `gzip.open`
     from agentbook.clock import Clock, SettableClock
@@ -121,7 +121,6 @@ __all__ = [
     "Signal",
     "Sleeping",
     "StepMismatch",
-    "StepSpec",
     "StoreUnavailable",
     "StreamEvent",
     "Task",
@@ -134,7 +133,6 @@ __all__ = [
     "UsageError",
     "ValueNotJournalable",
     "Waker",
-    "Workflow",
     "WorkflowContext",
     "WrongAnswer",
     "__version__",
@@ -178,7 +176,6 @@ _HOME = {
     "ScriptedModel": "agentbook.models",
     "SettableClock": "agentbook.clock",
     "Settings": "agentbook.settings",
-    "StepSpec": "agentbook.authoring",
     "StreamEvent": "agentbook.views.events",
     "Task": "agentbook.durable.functions",
     "TaskContext": "agentbook.worker.context",
@@ -187,7 +184,6 @@ _HOME = {
     "ToolCall": "agentbook.durable.call_types",
     "ToolOutcome": "agentbook.durable.call_types",
     "Waker": "agentbook.runs.timers",
-    "Workflow": "agentbook.authoring",
     "WorkflowContext": "agentbook.durable.context",
     "current": "agentbook.book",
     "did_not_happen": "agentbook.durable.call_types",

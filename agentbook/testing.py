@@ -19,7 +19,7 @@ from pathlib import Path
 
 import pytest
 
-from agentbook.authoring import Runnable, Workflow
+from agentbook.authoring import Runnable
 from agentbook.book import Book, LoadedRun, Run, RunInfo, load
 from agentbook.book import open as open_book
 from agentbook.durable.agent_calls import TheirAgent, as_declared
@@ -69,7 +69,7 @@ def book(agentbook_settings: Settings) -> Generator[Book]:
 
 
 def assert_replays(
-    run: str | PathLike[str] | Run | LoadedRun, what: Runnable | Workflow | TheirAgent, *, strict: bool = True
+    run: str | PathLike[str] | Run | LoadedRun, what: Runnable | TheirAgent, *, strict: bool = True
 ) -> None:
     """Fail unless today's code goes the way of a recorded run: a golden run, for a test suite.
 

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from agentbook.authoring.agents import Agent, BaseAgent, SubAgent, sub_agent
-from agentbook.authoring.steps import Runnable, StepSpec, Workflow
+from agentbook.authoring.runnables import Runnable
 from agentbook.authoring.tools import Tool, tool
 from agentbook.authoring.workflows import Handler, WorkflowFunction, handler, workflow
 
 __all__ = [
-    "Agent", "BaseAgent", "Handler", "Runnable", "StepSpec", "SubAgent", "Tool", "Workflow", "WorkflowFunction",
+    "Agent", "BaseAgent", "Handler", "Runnable", "SubAgent", "Tool", "WorkflowFunction",
     "handler", "sub_agent", "tool", "workflow",
 ]  # fmt: skip

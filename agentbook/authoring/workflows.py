@@ -60,7 +60,7 @@ def handler(
     timeout: float | None = None,
     loop: LoopBounds | None = None,
 ) -> Callable[[Callable[[Context], Awaitable[None]]], Handler[Context]]:
-    """Declare an async function as the handler of a type of step.
+    """Declare an async function as the handler of a type of run.
 
     It is called once for each iteration, with a `TaskContext`. With ``await ctx.journal()`` its calls are
     journaled and survive a crash one by one; without, a crash repeats the whole turn. It ends a turn with

@@ -13,9 +13,9 @@ from weakref import WeakKeyDictionary
 from pydantic import JsonValue
 
 from agentbook import codec, tracing
-from agentbook.authoring import Agent, BaseAgent, Handler, Runnable, StepSpec, Workflow, WorkflowFunction
+from agentbook.authoring import Agent, BaseAgent, Handler, Runnable, WorkflowFunction
 from agentbook.authoring.agents import RemoteAgent
-from agentbook.authoring.steps import declared_in, prepare
+from agentbook.authoring.runnables import declared_in, prepare
 from agentbook.book.loop_thread import refuse_on_our_loops
 from agentbook.book.origins import here, name_now, warn_if_foreign, whose
 from agentbook.book.run import Run
@@ -33,29 +33,26 @@ from agentbook.runs.inputs import as_it_stands
 from agentbook.runs.limits_and_retries import Budget
 from agentbook.runs.snapshots import AGENT_STEP, Origin, RunSnapshot, StepSnapshot, WhatKind
 from agentbook.runs.timers import now_of
-from agentbook.worker.ownership import Started, ask_owner, tasks_of
+from agentbook.worker.ownership import Started, ask_owner
 from agentbook.worker.turn import within_run
 
 if TYPE_CHECKING:
     from agentbook.book.book import Book
 
-Startable = Runnable | Workflow
-"""What can be started."""
-
 
 class Serving:
     """What a book has for serving agents, handlers and workflows."""
 
-    _started: WeakKeyDictionary[Startable, str | None]
+    _started: WeakKeyDictionary[Runnable, str | None]
     """What this book has started runs with, and the variable of the notebook or script that held it."""
 
-    _named: dict[str, Startable]
+    _named: dict[str, Runnable]
     """What is registered, by the name with which it can be started."""
 
     last_run: str | None = None
     """The id of the run that a notebook's cell has started or entered last in this book."""
 
-    def register(self, *what: Startable | TheirAgent) -> None:
+    def register(self, *what: Runnable | TheirAgent) -> None:
         """Work on the runs that any process has started with the same code, when that process is gone or busy.
 
         Register what is made once for all runs, not an agent that is made for one customer.
@@ -68,24 +65,23 @@ class Serving:
         self._origin()
         for each in map(check_startable, what):
             prepare(each, book.redactor)
-            for task in tasks_of(each).values():
-                _ = task.pin  # read now: its files may change
-                book.service.call(book.worker.register, task)
+            _ = each.pin  # read now: its files may change
+            book.service.call(book.worker.register, each)
             self._named[each.name] = each
 
     def agents(self) -> dict[str, WhatKind]:
         """The names that `start` takes, each with its kind: what is registered, and the agents of remote workers.
 
-        A kind is ``agent``, ``handler``, ``workflow``, or ``steps`` for a `Workflow`.
+        A kind is ``agent``, ``handler`` or ``workflow``.
         """
         found = self._open_book().service.call(self._by_names)
         return {name: first_snapshot(found[name], "", None, book="").what for name in sorted(found)}
 
-    async def _by_names(self) -> dict[str, Startable]:
+    async def _by_names(self) -> dict[str, Runnable]:
         remote = await storage.remote_agents(self._open_book().connection)
         return {name: RemoteAgent(name) for name in remote} | self._named
 
-    async def _by_name(self, name: str) -> Startable:
+    async def _by_name(self, name: str) -> Runnable:
         found = self._named if name in self._named else await self._by_names()
         if name not in found:
             raise NotFound(
@@ -129,7 +125,7 @@ class Serving:
         if book.service.call(ask_owner, book.connection, run) == "gone" and (what := self._defined(run, True)):
             self._adopt(run_id, what)
 
-    def _mended(self, started: Started, resumed: bool) -> Startable | None:
+    def _mended(self, started: Started, resumed: bool) -> Runnable | None:
         """Return what has taken the place of an object. One that was made for another run has not."""
         old, registered = started.what, self._open_book().worker.known.registered
         for new in (_variables(old.name).get(started.variable or ""), registered.get(old.name)):
@@ -139,7 +135,7 @@ class Serving:
                 return new
         return None
 
-    def _defined(self, run: RunSnapshot, begin: bool) -> Startable | None:
+    def _defined(self, run: RunSnapshot, begin: bool) -> Runnable | None:
         """Return what is defined or registered here for a run of another process, if it is plain which one."""
         worker = self._open_book().worker
         only = worker.known.only(run.type)
@@ -152,7 +148,7 @@ class Serving:
         serves = begin or any(run.type_of(step) in worker.types for step in run.steps)
         return found.pop() if serves and len(found) == 1 else None
 
-    def _adopt(self, run: str, what: Startable, *, force: bool = False) -> None:
+    def _adopt(self, run: str, what: Runnable, *, force: bool = False) -> None:
         """Have a run that exists go on with an object, in this book. Raises as `register`.
 
         Args:
@@ -163,7 +159,7 @@ class Serving:
         book.service.call(self._take_up, run, self._as_started(what), force)
 
     async def _take_up(self, run: str, started: Started, force: bool = False) -> None:
-        book, tasks = self._open_book(), tasks_of(started.what)
+        book, tasks = self._open_book(), {started.what.name: started.what}
         current = await storage.load(book.connection, run)
         if current is None or (now := current.snapshot).ended:
             book.worker.known.runs.pop(run, None)
@@ -181,13 +177,12 @@ class Serving:
             noted = {"book": book.id, **_changed_hands(now, started)}
             await storage.change(book.connection, run, lambda there: there.with_code(pins).model_copy(update=noted))
 
-    async def _work_on(self, what: Startable) -> None:
+    async def _work_on(self, what: Runnable) -> None:
         worker = self._open_book().worker
-        for name, task in tasks_of(what).items():
-            worker.known.note(task)
-            await worker.pull(name)
+        worker.known.note(what)
+        await worker.pull(what.name)
 
-    def _as_started(self, what: Startable) -> Started:
+    def _as_started(self, what: Runnable) -> Started:
         if what not in self._started:
             self._started[what] = next((name for name, each in _variables(what.name).items() if each is what), None)
         beside = self._open_book().worker.known.registered.get(what.name)
@@ -199,7 +194,7 @@ class Serving:
             self._open_book().worker.known.notebook = origin.notebook
         return origin
 
-    def unregister(self, *what: Startable | TheirAgent) -> None:
+    def unregister(self, *what: Runnable | TheirAgent) -> None:
         """Leave their runs to other processes from now on. What is in hand goes on; `register` takes them up again.
 
         Raises:
@@ -208,8 +203,7 @@ class Serving:
         book = self._open_book()
         for each in map(check_startable, what):
             self._named.pop(each.name, None)
-            for name in tasks_of(each):
-                book.service.call(book.worker.unregister, name)
+            book.service.call(book.worker.unregister, each.name)
 
     def _open_book(self) -> Book:
         book = cast("Book", self)
@@ -217,7 +211,7 @@ class Serving:
         return book
 
 
-def _variables(name: str) -> dict[str, Startable]:
+def _variables(name: str) -> dict[str, Runnable]:
     """Return the variables of the notebook or script that hold an agent, a handler or a workflow of a name."""
     return {
         variable: value
@@ -233,16 +227,15 @@ def _changed_hands(run: RunSnapshot, started: Started) -> dict[str, object]:
         return {}
     if whose(began, now) != "other":
         return {"origin": began.model_copy(update={"notebook": now.notebook, "host": now.host, "inode": now.inode})}
-    taken = run.taken_by | {task.code: now.name for task in tasks_of(what).values()}
+    taken = run.taken_by | {what.code: now.name}
     if taken != run.taken_by:
         told = f"Run {run.run} was begun by {name_now(began, now)}. It goes on with this notebook's `{what.name}`."
         warnings.warn_explicit(told, AgentbookWarning, now.name, 0)
     return {"taken_by": taken}
 
 
-def _code(what: Startable, run: RunSnapshot, step: str) -> str | None:
-    task = tasks_of(what).get(run.type_of(step))
-    return None if task is None else task.code
+def _code(what: Runnable, run: RunSnapshot, step: str) -> str | None:
+    return what.code if what.name == run.type_of(step) else None
 
 
 def _for_any_code(run: RunSnapshot) -> RunSnapshot:
@@ -254,7 +247,7 @@ class Starting(Serving):
 
     def start(
         self,
-        what: Startable | TheirAgent | str,
+        what: Runnable | TheirAgent | str,
         input: object = None,  # noqa: A002 - the field's word for it
         *,
         run_id: str | None = None,
@@ -305,7 +298,7 @@ class Starting(Serving):
 
     async def astart(
         self,
-        what: Startable | TheirAgent | str,
+        what: Runnable | TheirAgent | str,
         input: object = None,  # noqa: A002 - as in `start`
         *,
         run_id: str | None = None,
@@ -343,7 +336,7 @@ class Starting(Serving):
     @contextmanager
     def _first(
         self,
-        what: Startable,
+        what: Runnable,
         given: object,
         run_id: str | None,
         conversation: bool,
@@ -430,16 +423,16 @@ class Starting(Serving):
 
 def check_startable(
     what: object, *, conversation: bool = False, saga: bool = False, budget: Budget | None = None
-) -> Startable:
+) -> Runnable:
     """Return what is to be started. Refuse what cannot be, or not in this way, with what to write.
 
     Raises:
         ConfigError: it is neither an agent, a handler nor a workflow; or is asked for what only agents are.
     """
     what = as_declared(what)
-    if not isinstance(what, BaseAgent | Handler | Workflow | WorkflowFunction):
+    if not isinstance(what, BaseAgent | Handler | WorkflowFunction):
         raise ConfigError(
-            f"{what!r} is neither an Agent, a handler nor a Workflow: write Agent('name', model=…, tools=[…]), "
+            f"{what!r} is neither an Agent, a handler nor a workflow: write Agent('name', model=…, tools=[…]), "
             "or decorate an async function with @handler('name') or @workflow()"
         )
     if conversation and not isinstance(what, BaseAgent):
@@ -460,11 +453,11 @@ def check_startable(
             "saga=True undoes tools by their compensate=, which the tools of Pydantic AI do not have. Ask the agent in "
             "a workflow, and put what is to be undone into `async with run.saga() as saga:`"
         )
-    return cast("Startable", what)
+    return cast("Runnable", what)
 
 
 def first_snapshot(
-    what: Startable,
+    what: Runnable,
     run: str,
     given: JsonValue,
     *,
@@ -492,9 +485,6 @@ def first_snapshot(
             kind, steps = "handler", {"main": _step(what)}
         case WorkflowFunction():
             kind, steps = "workflow", {"main": _step(what)}
-        case Workflow():
-            kind = "steps"
-            steps = {spec.name: _planned(spec) for spec in what.steps}
     return RunSnapshot(
         run=run, title=title, labels=labels or {}, what=kind, type=what.name, code=what.pin, input=given,
         created=created or timestamp(SystemClock().now()), steps=steps, book=book, trace=trace,
@@ -506,15 +496,6 @@ def _step(task: Runnable) -> StepSnapshot:
     return StepSnapshot(
         retry=task.retry, timeout=task.timeout, loop=task.loop, self_timed=not isinstance(task, Handler)
     )
-
-
-def _planned(spec: StepSpec) -> StepSnapshot:
-    later = bool(spec.after)
-    return StepSnapshot(
-        status="pending" if later else "running", dispatch=0 if later else 1, task=spec.task.name, code=spec.task.pin,
-        after=list(spec.after), retry=spec.retry, timeout=spec.timeout, loop=spec.loop,
-        self_timed=not isinstance(spec.task, Handler),
-    )  # fmt: skip
 
 
 async def has_ended(connection: Connection, run: str) -> bool:

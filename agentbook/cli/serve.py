@@ -12,9 +12,9 @@ from typing import Annotated
 import typer
 
 from agentbook import views
+from agentbook.authoring import Runnable
 from agentbook.book import Book
 from agentbook.book.answers import person
-from agentbook.book.starting import Startable
 from agentbook.cli import worker
 from agentbook.cli.output import AsJson, Folder, Url, as_json, opened, say, say_lines
 from agentbook.cli.processes import Stops
@@ -96,8 +96,8 @@ def serve(
         worker.close(book, asked)
 
 
-def _agents_in(sources: list[str]) -> dict[str, Startable]:
-    everything: dict[str, Startable] = {}
+def _agents_in(sources: list[str]) -> dict[str, Runnable]:
+    everything: dict[str, Runnable] = {}
     for source in sources:
         found, lacking = worker.defined_in(source)
         for each in lacking:

@@ -17,13 +17,13 @@ from typing import Annotated
 import typer
 
 from agentbook import system
+from agentbook.authoring import Runnable
 from agentbook.authoring.agents import WrappedAgent
-from agentbook.authoring.steps import declared_in
+from agentbook.authoring.runnables import declared_in
 from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.book.book import lingering
 from agentbook.book.code_loading import load_source
-from agentbook.book.starting import Startable
 from agentbook.cli.output import BAD_NEWS, Folder, Url, fail, say, settings_for, url_for
 from agentbook.cli.processes import TICK_SECONDS, Stage, Stops, supervise, work_alone
 from agentbook.errors import ConfigError, JournalUnavailable
@@ -127,7 +127,7 @@ def _work(
     tell(f"worker {os.getpid()} stopped")
 
 
-def defined_in(source: str) -> tuple[dict[str, Startable], list[str]]:
+def defined_in(source: str) -> tuple[dict[str, Runnable], list[str]]:
     """Return what a source has to work on, and why others of its agents cannot be. Raises ConfigError for nothing."""
     namespace = load_source(source)
     found = startables_in(namespace)
@@ -137,7 +137,7 @@ def defined_in(source: str) -> tuple[dict[str, Startable], list[str]]:
         if isinstance(each, WrappedAgent) and each.lacks and each.name not in found
     ]
     if not found:
-        why = "\n".join(lacking) or "no Agent, no @handler and no Workflow at its top level."
+        why = "\n".join(lacking) or "no Agent, no @handler and no @workflow at its top level."
         raise ConfigError(f"{source} defines nothing to work on: {why}")
     return found, lacking
 

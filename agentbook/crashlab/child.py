@@ -14,9 +14,10 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from agentbook import system
+from agentbook.authoring import Runnable
 from agentbook.book import open as open_book
 from agentbook.book.origins import acting_for
-from agentbook.book.starting import Startable, check_startable
+from agentbook.book.starting import check_startable
 from agentbook.crashlab.faults import Fault, install
 from agentbook.runs.snapshots import Origin
 from agentbook.settings import Settings
@@ -54,7 +55,7 @@ def _work(order: dict[str, Any]) -> None:
         os.read(parent, 1)
 
 
-def _found(given: dict[str, str]) -> Startable:
+def _found(given: dict[str, str]) -> Runnable:
     if "place" in given:
         module, _, name = given["place"].partition(":")
         found = getattr(importlib.import_module(module), name)

@@ -27,10 +27,11 @@ from urllib.parse import quote
 import psutil
 
 from agentbook import system
+from agentbook.authoring import Runnable
 from agentbook.book import Book, Run, current
 from agentbook.book import open as open_book
 from agentbook.book.origins import here
-from agentbook.book.starting import Startable, check_startable
+from agentbook.book.starting import check_startable
 from agentbook.clock import Clock
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import Forked, fork, tell
@@ -176,7 +177,7 @@ class HolderProcess:
 
 
 def holder(
-    *serves: Startable | TheirAgent | str,
+    *serves: Runnable | TheirAgent | str,
     engine: bool = True,
     settings: Settings | None = None,
     url: str | None = None,
@@ -272,7 +273,7 @@ def _written(target: Target) -> str:
     return ",".join(each.replace("://", f"://{login}@", 1) if login else each for each in target.servers)
 
 
-def portable(what: Startable | TheirAgent | str) -> dict[str, str]:
+def portable(what: Runnable | TheirAgent | str) -> dict[str, str]:
     """How a child finds what it works on: by its place, or by value with what its cells defined."""
     if isinstance(what, str):
         if ":" not in what:
@@ -306,7 +307,7 @@ class TwoHolders:
     """
 
     def __init__(
-        self, run: Run, first: HolderProcess, what: Startable, settings: Settings, url: str | None = None
+        self, run: Run, first: HolderProcess, what: Runnable, settings: Settings, url: str | None = None
     ) -> None:
         self.run = run
         self.first = first
@@ -372,7 +373,7 @@ class TwoHolders:
 
 
 def two_holders(
-    what: Startable | TheirAgent,
+    what: Runnable | TheirAgent,
     input: object = None,  # noqa: A002 - the field's word for it
     *,
     at: Fault | str = "inside_tool",
@@ -413,7 +414,7 @@ def two_holders(
     return pair
 
 
-def begin(what: Startable | TheirAgent, given: object, fault: Fault, run_id: str, book: Book) -> TwoHolders:
+def begin(what: Runnable | TheirAgent, given: object, fault: Fault, run_id: str, book: Book) -> TwoHolders:
     """Begin a run in a child process to which something happens, and do not wait for it."""
     what = check_startable(what)
     check_run_id(run_id)

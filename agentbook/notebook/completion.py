@@ -17,7 +17,7 @@ from IPython.core import completer as ipython
 
 import agentbook
 from agentbook.authoring import BaseAgent
-from agentbook.authoring.steps import declared_in
+from agentbook.authoring.runnables import declared_in
 from agentbook.book import Book, Run
 from agentbook.book.book import STATUSES, listed
 from agentbook.crashlab import failpoints

@@ -22,7 +22,7 @@ from IPython.core.magic import Magics, cell_magic, line_magic, magics_class, no_
 
 import agentbook
 from agentbook.authoring import BaseAgent
-from agentbook.authoring.steps import declared_in
+from agentbook.authoring.runnables import declared_in
 from agentbook.book import Book, Input, Run
 from agentbook.book.answers import answer_in_words, json_or_text, left_to_caller, what_next
 from agentbook.book.loop_thread import detached, interrupted

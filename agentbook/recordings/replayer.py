@@ -16,7 +16,7 @@ from typing import Any, cast
 from pydantic import JsonValue
 
 from agentbook import codec
-from agentbook.authoring import Agent, BaseAgent, Runnable, SubAgent, Workflow
+from agentbook.authoring import Agent, BaseAgent, Runnable, SubAgent
 from agentbook.book import LoadedRun
 from agentbook.clock import SystemClock
 from agentbook.durable.execution_context import ExecutionContext
@@ -53,7 +53,7 @@ from agentbook.runs.limits_and_retries import Budget
 from agentbook.settings import Settings
 from agentbook.worker.budget import Tally
 from agentbook.worker.context import TaskContext
-from agentbook.worker.registry import Registration, registrations_of
+from agentbook.worker.registry import Registration, registration_of
 from agentbook.worker.turn import TurnTask
 
 _SHOWN = 300
@@ -114,7 +114,7 @@ async def _no_holder() -> bool:
     return False
 
 
-async def differences(run: LoadedRun, what: Runnable | Workflow, *, strict: bool) -> list[str]:
+async def differences(run: LoadedRun, what: Runnable, *, strict: bool) -> list[str]:
     """Go through each turn of a run, and of its sub-agents, with the code there is now.
 
     Args:
@@ -136,21 +136,18 @@ async def differences(run: LoadedRun, what: Runnable | Workflow, *, strict: bool
     ]
 
 
-async def _drifts(run: LoadedRun, what: Runnable | Workflow, model: Model | None, strict: bool) -> AsyncIterator[Drift]:
+async def _drifts(run: LoadedRun, what: Runnable, model: Model | None, strict: bool) -> AsyncIterator[Drift]:
     compared = _with_model(what, model) if isinstance(what, Agent) and model is not None else what
-    known = {each.type: each for each in registrations_of(compared)}
-    for name in run.snapshot.steps:
-        registration = known.get(run.snapshot.type_of(name))
-        if registration is None:
-            raise ConfigError(
-                f"run {run.id} is one of {run.snapshot.type_of(name)!r}, which is not what it is compared with: "
-                f"{', '.join(known)}"
-            )
-        for place, fold, end in _turns([record for record in run.filled() if record.step == name]):
-            writer = ReadOnlyWriter(place, fold, end, strict=strict)
-            journal = ReadOnlyJournal(writer, compare=model is not None)
-            if (drift := await _drift_of(Replayer(run, place, journal), registration)) is not None:
-                yield drift
+    registration = registration_of(compared)
+    if what.name != run.snapshot.type:
+        raise ConfigError(
+            f"run {run.id} is one of {run.snapshot.type!r}, which is not what it is compared with: {what.name}"
+        )
+    for place, fold, end in _turns(run.filled()):
+        writer = ReadOnlyWriter(place, fold, end, strict=strict)
+        journal = ReadOnlyJournal(writer, compare=model is not None)
+        if (drift := await _drift_of(Replayer(run, place, journal), registration)) is not None:
+            yield drift
     if isinstance(what, Agent):
         for child, agent in _below(run, what):
             async for drift in _drifts(child, agent, model, strict):

@@ -53,7 +53,7 @@ from agentbook.settings import Settings
 from agentbook.worker.attempt import attempt, end_raised, is_cancelled
 from agentbook.worker.context import TaskContext
 from agentbook.worker.ownership import KnownCode, ask_owner, find_heir
-from agentbook.worker.registry import Registration, registrations_of
+from agentbook.worker.registry import Registration, registration_of
 from agentbook.worker.time_limits import Stopwatch, end_if_overdue
 from agentbook.worker.turn import Loops, TurnTask, enter_run, superseded
 
@@ -175,7 +175,7 @@ class Execution:
         task = await self._code_for(versioned, handed)
         if isinstance(task, Settlement):
             return task
-        (self._registration,) = registrations_of(task)
+        self._registration = registration_of(task)
         if versioned.snapshot.pin_of(step := self.dispatch.step) is None and not versioned.snapshot.by_name:
             await storage.change(
                 self._loops.service, self.run, lambda run: run.with_code({step: run.pin_of(step) or task.pin})

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Literal, cast
 from weakref import WeakValueDictionary
 
-from agentbook.authoring import Runnable, Workflow
+from agentbook.authoring import Runnable
 from agentbook.authoring.agents import WrappedAgent
 from agentbook.durable.agent_calls import as_declared
 from agentbook.jetstream.connection import Connection
@@ -36,7 +36,7 @@ class Started:
         origin: the notebook that has started it so.
     """
 
-    what: Runnable | Workflow
+    what: Runnable
     variable: str | None
     beside: Runnable | None
     origin: Origin | None
@@ -77,7 +77,7 @@ class KnownCode:
     def own(self, run: RunSnapshot, step: str) -> Runnable | None:
         """Return what this book has started a step with, unless another one has since, with other code."""
         started = self.runs.get(run.run)
-        task = None if started is None else tasks_of(started.what).get(run.type_of(step))
+        task = started.what if started is not None and started.what.name == run.type else None
         return task if task is not None and (run.book == self._book or self._is_same(task, run, step)) else None
 
     def serving(self, run: RunSnapshot, step: str) -> Runnable | None:
@@ -133,11 +133,6 @@ class KnownCode:
             current = await storage.load(connection, run)
             if current is not None and current.snapshot.ended:
                 self.runs.pop(run, None)
-
-
-def tasks_of(what: Runnable | Workflow) -> dict[str, Runnable]:
-    """Return what the steps of a run of something execute, by name."""
-    return {spec.task.name: spec.task for spec in what.steps} if isinstance(what, Workflow) else {what.name: what}
 
 
 async def ask_owner(connection: Connection, run: RunSnapshot) -> Owner:

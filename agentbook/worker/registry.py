@@ -7,15 +7,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import cast
 
-from agentbook.authoring import Agent, BaseAgent, Handler, Runnable, Workflow, WorkflowFunction
+from agentbook.authoring import Agent, BaseAgent, Handler, Runnable, WorkflowFunction
 from agentbook.authoring.agents import WrappedAgent
-from agentbook.authoring.steps import declared_in
+from agentbook.authoring.runnables import declared_in
 from agentbook.durable.call_types import Reconcile
 from agentbook.errors import ConfigError, SagaAborted
 from agentbook.journal.tool_results import error_info
 from agentbook.worker.agent_loop import agent_turn
 from agentbook.worker.context import TaskContext
-from agentbook.worker.ownership import tasks_of
 from agentbook.worker.rollback import agent_undone, handler_undone, undone
 from agentbook.worker.sub_agents import AgentTurn, AgentTurns, SubAgents
 
@@ -48,28 +47,26 @@ class Registration:
     undo: HandlerFunction = TaskContext.abort
 
 
-def registrations_of(what: Runnable | Workflow) -> list[Registration]:
-    """Return how a worker runs something: an agent with its loop, a workflow step by step."""
+def registration_of(what: Runnable) -> Registration:
+    """Return how a worker runs an agent, a handler or a workflow."""
     match what:
         case BaseAgent():
-            return [_of_agent(what)]
+            return _of_agent(what)
         case Handler():
             undo = partial(handler_undone, handler=what)
-            return [Registration(what.name, what.function, what.code, task=what, undo=undo)]
+            return Registration(what.name, what.function, what.code, task=what, undo=undo)
         case WorkflowFunction():
             turn, undo = partial(workflow_turn, flow=what), partial(workflow_undone, flow=what)
-            return [Registration(what.name, turn, what.code, task=what, undo=undo)]
-        case Workflow():
-            return [registration for task in tasks_of(what).values() for registration in registrations_of(task)]
+            return Registration(what.name, turn, what.code, task=what, undo=undo)
 
 
-def startables_in(namespace: Mapping[str, object]) -> dict[str, Runnable | Workflow]:
+def startables_in(namespace: Mapping[str, object]) -> dict[str, Runnable]:
     """Return the agents, handlers and workflows among the values of a module, by their own names.
 
     Raises:
         ConfigError: two different ones have one name.
     """
-    found: dict[str, Runnable | Workflow] = {}
+    found: dict[str, Runnable] = {}
     theirs: dict[str, Runnable] = {}
     for variable, startable in declared_in(namespace).items():
         if isinstance(startable, WrappedAgent) and startable is not namespace[variable]:

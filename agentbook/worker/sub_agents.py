@@ -16,7 +16,7 @@ from typing import cast
 
 from agentbook import codec, tracing
 from agentbook.authoring import BaseAgent, SubAgent
-from agentbook.authoring.steps import prepare
+from agentbook.authoring.runnables import prepare
 from agentbook.durable.call_types import ToolCall, ToolFunction
 from agentbook.durable.functions import AgentLike
 from agentbook.durable.journal import Journal

@@ -28,7 +28,7 @@ from agentbook.runs.events import Dispatch
 from agentbook.runs.liveness import Superseded
 from agentbook.settings import Settings
 from agentbook.worker.execution import Execution, end_waiting
-from agentbook.worker.ownership import KnownCode, Owner, tasks_of
+from agentbook.worker.ownership import KnownCode, Owner
 from agentbook.worker.turn import Loops, Within
 
 log = logging.getLogger(__name__)
@@ -114,7 +114,7 @@ class Worker:
     async def _answer_as_owner(self, question: Message) -> None:
         started = self.known.runs.get(question.data.decode())
         answer: Owner = "gone"
-        if started is not None and all(map(self._pulls, tasks_of(started.what))):
+        if started is not None and self._pulls(started.what.name):
             answer = "free" if not self._slots.locked() and await self._user_loop_is_free() else "busy"
         await self._loops.service.respond(question, answer.encode())
 

@@ -8,7 +8,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from agentbook import Agent, RetryPolicy, ScriptedModel, StepSpec, ToolCall, Workflow, handler, system, tool, workflow
+from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, system, tool, workflow
 
 PAUSE = 1.5
 """Seconds that the waits of the crash tests take."""
@@ -195,13 +195,12 @@ async def echo(request):
 
 listener = Agent("listener", model=echo)
 
-flow = Workflow("flow", steps=[StepSpec("first", waiter), StepSpec("second", flaky, after=["first"])])
 
 EXPECTED = {
-    "payer": "paid", "waiter": "waited 2 times", "flaky": "charged", "flow": "charged",
+    "payer": "paid", "waiter": "waited 2 times", "flaky": "charged",
     "pauser": ["receipt", "timer"], "sleeper": "timer", "late": "late", "hurried": 1,
 }  # fmt: skip
-KINDS = {"payer": payer, "waiter": waiter, "flaky": flaky, "flow": flow}
+KINDS = {"payer": payer, "waiter": waiter, "flaky": flaky}
 WAITS = {"pauser": pauser, "sleeper": sleeper}
 TIMED = {"late": late, "hurried": hurried}
 INPUTS = {"reader": reader, "listener": listener}

@@ -66,7 +66,6 @@ CELLS = [
     ("late", "after_save", 1, Standing("running", 0, 1, False, False), "an attempt timed out"),
     ("late", "after_timers", 1, Standing("running", 1, 1, False, False), "the clock of the next attempt runs"),
     ("late", "after_wake", 1, None, "the time-out was seen to"),
-    ("flow", "after_save", 5, Standing("running", 0, 0, False, False), "one step led to the next"),
 ]
 
 NAMES = [f"{each[0]} {each[4]}" for each in CELLS]

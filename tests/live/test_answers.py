@@ -13,11 +13,8 @@ from agentbook import (
     AlreadyAnswered,
     RunEnded,
     RunWaiting,
-    StepSpec,
     UsageError,
-    Workflow,
     WrongAnswer,
-    handler,
     workflow,
 )
 from agentbook.cli.app import app
@@ -99,22 +96,6 @@ def test_an_answer_to_a_run_that_has_ended_is_refused(book):
     run.cancel()
     with pytest.raises(RunEnded, match="run r is cancelled: nobody reads an answer any more"):
         run.answer("colour", "blue")
-
-
-def test_of_several_steps_the_one_that_asks_is_found(book):
-    @handler("quiet")
-    async def quiet(ctx):
-        await ctx.continue_(until_input=True)
-
-    @handler("curious")
-    async def curious(ctx):
-        await ctx.complete(await (await ctx.plain_run()).ask("colour", "Which colour?", str))
-
-    run = book.start(Workflow("both", steps=[StepSpec("one", quiet), StepSpec("two", curious)]), run_id="r")
-    wait_until(book.pending)
-    assert run.answer("colour", "blue").step == "two"
-    wait_until(lambda: [each.state for each in run.inputs()] == ["done"])
-    run.cancel()
 
 
 def test_show_tells_how_to_answer_and_what_it_tells_works(book):

@@ -8,8 +8,10 @@ import pytest
 from handler_runs import counting, snapshot
 from processes import wait_until
 
+import agentbook
 from agentbook import RetryPolicy, ToolCall, handler
 from agentbook.errors import ConfigError, RunFailed, RunHalted
+from agentbook.live.followers import LiveRun, LiveTimeline
 
 pytestmark = pytest.mark.live
 
@@ -285,3 +287,39 @@ def test_a_call_that_a_handler_cuts_has_its_outcome_once_the_turn_ends(book):
     safe, unsafe = [record for record in run.journal() if record.kind == "tool.result"]
     assert (safe.error.type, safe.error.message) == ("Cancelled", "its handler cancelled it")
     assert unsafe.interrupted.cause == "cancelled by its handler"
+
+
+@pytest.mark.parametrize("journaled", [True, False])
+def test_an_exported_run_matches_the_run_without_a_server(book, tmp_path, journaled):
+    run = book.start(counting(journaled), run_id="r")
+    run.wait(20)
+    loaded = agentbook.load(run.export(tmp_path / "r.jsonl"))
+    assert loaded.output() == run.wait(20)
+    assert loaded.check(), loaded.check()
+    assert loaded.check().records == run.check().records
+    assert str(loaded.timeline) == str(run.timeline)
+    assert run.result().turns == run.info.turns == 3
+
+
+def test_a_live_view_shows_the_holder_of_a_handler_as_alive(book):
+    held, gate = threading.Event(), threading.Event()
+
+    @handler("holds")
+    async def holds(ctx):
+        await ctx.journal()
+        held.set()
+        await asyncio.to_thread(gate.wait, 20)
+        await ctx.complete()
+
+    run = book.start(holds, run_id="r")
+    assert held.wait(10)
+    view = LiveTimeline(LiveRun(book, "r"))
+
+    async def look():
+        return await view.snapshot()
+
+    wait_until(lambda: book.service.call(look).blocks[-1].rows)
+    row = book.service.call(look).blocks[-1].rows[0]
+    assert (row.state, row.mark) == ("live", None)
+    gate.set()
+    assert run.wait(20) is None

@@ -8,7 +8,7 @@ import pytest
 from engine_driver import AT, a_run, eventually, serving, tasks_of
 from processes import wait_until
 
-from agentbook import StepSpec, Workflow, handler, workflow
+from agentbook import handler, workflow
 from agentbook.errors import (
     ConfigError,
     Failure,
@@ -83,32 +83,6 @@ def test_a_withdrawal_of_an_unknown_id_names_those_there_are(book):
     run.steer("hello", request_id="m1")
     with pytest.raises(UsageError, match="run r has no input 'x': its inputs are m1"):
         run.withdraw("x")
-    run.cancel()
-
-
-def test_a_step_that_has_ended_leaves_nothing_queued_though_its_run_goes_on(book):
-    gate, began = threading.Event(), threading.Event()
-
-    @handler("held")
-    async def held(ctx):
-        await ctx.journal()
-        began.set()
-        await asyncio.to_thread(gate.wait, 20)
-        await ctx.complete("held")
-
-    @handler("other")
-    async def other(ctx):
-        await ctx.journal()
-        await ctx.continue_(until_input=True)
-
-    run = book.start(Workflow("both", steps=[StepSpec("first", held), StepSpec("second", other)]), run_id="r")
-    assert began.wait(10)
-    given = run.steer("never read", step="first")
-    gate.set()
-    assert given.wait(10).state == "unanswered"
-    assert run.status in ("running", "waiting")
-    with pytest.raises(RunEnded):
-        run.steer("late", step="first")
     run.cancel()
 
 

@@ -26,8 +26,6 @@ from agentbook import (
     PydanticAgent,
     RetryPolicy,
     RunHalted,
-    StepSpec,
-    Workflow,
     crashlab,
     sub_agent,
     workflow,
@@ -109,9 +107,8 @@ async def delegates(request):
     [
         asks,
         agentbook.Agent("boss", model=delegates, tools=[sub_agent("ask", "Ask.", careful)]),
-        Workflow(steps=[StepSpec("ask", careful)]),
     ],
-    ids=["run.agent", "sub_agent", "step"],
+    ids=["run.agent", "sub_agent"],
 )
 def test_below_another_run_it_is_approved_on_that_ones_handle(new_book, ledger, above, replayed):
     run = new_book(replay_waits=replayed).start(above, "go")

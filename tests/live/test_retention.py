@@ -8,7 +8,7 @@ import pytest
 from handler_runs import counting, timers
 from processes import wait_until
 
-from agentbook import LoopBounds, RetryPolicy, StepSpec, Workflow, handler
+from agentbook import LoopBounds, RetryPolicy, handler
 from agentbook.errors import RunEnded, UsageError
 from agentbook.jetstream.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, RUNS, TASKS, TIMERS
 from agentbook.runs import storage
@@ -55,7 +55,6 @@ KINDS = {
     "a wait": waits,
     "a pause before a retry": fails,
     "a pause with bounds, without a journal": paused,
-    "several steps": Workflow(steps=[StepSpec("a", waits), StepSpec("b", fails), StepSpec("c", paused, after=["a"])]),
 }
 
 

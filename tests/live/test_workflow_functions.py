@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 from processes import wait_until
 
-from agentbook import RetryPolicy, StepSpec, Task, Workflow, WorkflowContext, handler, workflow
+from agentbook import RetryPolicy, Task, WorkflowContext, workflow
 from agentbook.errors import AlreadyAnswered, ConfigError, Failure, RunCancelledError, RunFailed, RunHalted
 from agentbook.journal.records import Claim
 
@@ -130,19 +130,6 @@ def test_a_cancelled_workflow_is_cut(book):
     with pytest.raises(RunCancelledError):
         run.wait(10)
     assert cut.wait(10)
-
-
-def test_a_workflow_function_is_a_step_of_a_workflow_too(book):
-    @workflow("first")
-    async def first(run: WorkflowContext, given):
-        return await run.step("add", lambda: given + 1, replay="safe")
-
-    @handler("second")
-    async def second(ctx):
-        await ctx.complete(ctx.results["a"] * 10)
-
-    flow = Workflow(steps=[StepSpec("a", first), StepSpec("b", second, after=["a"])])
-    assert book.start(flow, 4).wait(20) == 50
 
 
 def test_what_a_workflow_raises_fails_the_run_if_it_says_so(book):

@@ -18,7 +18,7 @@ EXPORTED = {
     "authoring": [
         "Agent", "Budget", "Handler", "Image", "LoopBounds", "ModelReply", "ModelRequest", "ProviderModel",
         "RecordedModel", "RetryPolicy", "Saga", "ScriptedModel",
-        "StepSpec", "Task", "TaskContext", "Tool", "ToolCall", "Workflow", "WorkflowContext", "did_not_happen",
+        "Task", "TaskContext", "Tool", "ToolCall", "WorkflowContext", "did_not_happen",
         "TasksFailed", "handler", "happened", "mcp_tools", "record", "sub_agent", "tool", "unknown", "workflow",
         "model_step", "tool_step",
     ],
