@@ -393,7 +393,7 @@ _INPUTS = (
         "runs/inputs.py",
         "    if snapshot.ended or snapshot.steps[step].status in TERMINAL:\n",
         "    if False:\n",
-        "live/test_inputs_ends.py::test_a_step_that_has_ended_leaves_nothing_queued_though_its_run_goes_on",
+        "live/test_inputs_ends.py::test_an_input_for_an_ended_run_is_refused_and_not_stored",
     ),
     Guard(
         "what a commit named is done before the next dispatch",

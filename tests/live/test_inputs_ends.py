@@ -86,6 +86,14 @@ def test_a_withdrawal_of_an_unknown_id_names_those_there_are(book):
     run.cancel()
 
 
+def test_an_input_for_an_ended_run_is_refused_and_not_stored(book):
+    run = book.start(quick, run_id="r")
+    run.wait(20)
+    with pytest.raises(RunEnded):
+        run.steer("late")
+    assert run.inputs() == []
+
+
 def test_a_submission_that_races_the_end_of_its_run_is_never_left_queued(book):
     """On a fixed seed. Each client speaks until it is refused, so some submissions meet the end; whoever comes last
     settles them."""
