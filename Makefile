@@ -50,7 +50,7 @@ test: setup lint types arrows
 
 # Where systems differ: processes, locks, files, sockets, kernels. The demo keeps the system's own text encoding.
 PORTABLE := $(wildcard tests/unit/test_codec_*.py) tests/unit/test_places.py \
-	$(patsubst %,tests/live/test_%.py,broker_embedded broker_store demo left_by_0_1 run) \
+	$(patsubst %,tests/live/test_%.py,broker_embedded broker_store demo run) \
 	tests/crash/test_holders.py tests/notebook/test_kernel_killed.py tests/notebook/test_crashes.py
 portable: demo
 	PYTHONUTF8=1 $(PYTEST) $(ARGS) $(PORTABLE)

@@ -72,8 +72,7 @@ class QuestionsAndSleeps:
     def _timers(self) -> Times:
         # Made for the runs that sleep.
         self._made_timers = self._made_timers or Times(
-            (each.name, each.asked or each.name, str(each.branch) if each.v > 1 else None)
-            for each in self._named.facts.timers.values()
+            (each.name, each.asked or each.name, str(each.branch)) for each in self._named.facts.timers.values()
         )
         return self._made_timers
 
@@ -188,7 +187,7 @@ class QuestionsAndSleeps:
                         return
                     self._checks.not_ended()
                     self._checks.not_rolling_back("sleep", name)
-                    told = {**told_of(timer_name, asked, branch), "branch": list(branch.path)}
+                    told = told_of(timer_name, asked, branch)
                     timer = await self._named.set_timer(timer_name, timestamp(until), told)
                 try:
                     await self.give_up_again(timer_name)

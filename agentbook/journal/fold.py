@@ -68,7 +68,7 @@ class Fold:
         upto: the sequence of the last record folded; 0 for none.
         head: the sequence of the journal's first record.
         began: when that was written.
-        book: the id with which the keys of its calls begin for other services; empty if 0.1 began it.
+        book: the id with which the keys of its calls begin for other services.
         holder: the newest claim.
         fence: the claim id under which records are valid now: that of the newest fencing record.
         closed_by: the pause or commit that ended the newest claim, if one did.
@@ -460,7 +460,7 @@ class Facts:
         """Fold one more record. The first one of a name counts; records without a name are ignored."""
         match record:
             case StepAttempt():
-                self._stand(record)
+                self.stood_on.update(record.after)
                 step = self._step(record.name)
                 step.marker, step.error, step.resolution = record, None, None
             case StepValue():
@@ -484,7 +484,7 @@ class Facts:
                 else:
                     self.fired[record.code or ""] = record
             case Question():
-                self._stand(record)
+                self.stood_on.update(record.after)
                 self.questions.setdefault(record.id, record)
             case Answer():
                 self.answers.setdefault(record.id, record)
@@ -541,14 +541,12 @@ class Facts:
         """
         step = self.steps.get(name)
         error = step.error if step is not None and step.final_record is None else None
-        if error is None or error.outcome == "unknown" or error.seq in self.retried:
+        if step is None or error is None or error.outcome == "unknown" or error.seq in self.retried:
             return None
-        if error.seq in self.stood_on or (error.seq < went_on and error.raised is not None):
-            return error
-        if step is not None and step.saga is not None and (error.raised is not None or error.v == 1):
-            return error
-        # Version 1 gave no other error again, and some are never given: those of steps that were cut.
-        return error if error.raised is not None and error.seq > max(tried, self.tried) else None
+        if error.raised is None:
+            return None  # the step was interrupted, so the code never received this error
+        is_pinned = error.seq in self.stood_on or error.seq < went_on or step.saga is not None
+        return error if is_pinned or error.seq > max(tried, self.tried) else None
 
     def stands(self, record: TimerFired | QuestionClosed, iteration: int) -> bool:
         """True if the code of a turn sees a time-out again, or that it gave a question up; as for `seen_error`."""
@@ -560,13 +558,6 @@ class Facts:
             self._step(record.was).renamed = record.name
         if record.ruling == "retried" and (error := self._step(record.name).error) is not None:
             self.retried.add(error.seq)
-
-    def _stand(self, record: StepAttempt | Question) -> None:
-        if record.v > 1:
-            self.stood_on.update(record.after)
-        elif not isinstance(record, Question) or record.digest is None:
-            # Version 1 did not say which errors its branch could know of.
-            self.stood_on.update(step.error.seq for step in self.steps.values() if step.error is not None)
 
     def _step(self, name: str) -> NamedStep:
         step = self.steps.get(name)

@@ -7,14 +7,13 @@ once: whoever asks for it again gets the record that is there. Steps themselves 
 from __future__ import annotations
 
 import asyncio
-import builtins
 from collections.abc import AsyncGenerator, Mapping
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 
 from pydantic import JsonValue
 
 from agentbook.codec.exceptions import error_from_stored
-from agentbook.errors import JournalError, ToolError
+from agentbook.errors import JournalError
 from agentbook.failpoints import failpoint
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import (
@@ -75,7 +74,7 @@ class NamedRecords:
             saga: the saga it belongs to.
         """
         record = await self.writer.append(
-            step_record("step.attempt", {"name": name, "replay": "unsafe", "after": [], **asked, **_of(saga)})
+            step_record("step.attempt", {"name": name, "replay": "unsafe", **asked, **_of(saga)})
         )
         assert isinstance(record, StepAttempt)
         failpoint("after_step_attempt", record.iteration, name)
@@ -247,25 +246,17 @@ class NamedRecords:
 
 
 def _of(saga: str | None) -> dict[str, str]:
-    """Return the field that names a saga; none outside of a saga, as in the journals of older versions."""
+    """Return the field that names a saga; none outside of a saga."""
     return {} if saga is None else {"saga": saga}
 
 
 def recorded_error(record: StepError) -> BaseException:
     """Return the exception of a record, as the code was given it.
 
-    Version 1 stored only the name of its class: a built-in one is found, anything else is given as a `ToolError`.
-
     Raises:
         JournalError: its class is not known here.
     """
-    if record.raised is not None:
-        return error_from_stored(record.raised)
-    builtin = getattr(builtins, record.error.type, None)
-    if isinstance(builtin, type) and issubclass(builtin, Exception):
-        with suppress(TypeError):
-            return builtin(record.error.message)
-    return ToolError(record.error.type, record.error.message)
+    return error_from_stored(record.raised)
 
 
 def as_recorded(error: BaseException, record: StepError) -> BaseException:

@@ -18,9 +18,8 @@ from agentbook.codec.scalars import spelled_out
 from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
 from agentbook.usage import Spent
 
-VERSION = 2
-"""The newest format. A record that says no more than version 1 could is written as such, so that older workers can go
-on with its run."""
+VERSION = 3
+"""The format of every record. A record of another version is refused (journal/README.md, Versions)."""
 
 Replay = Literal["safe", "unsafe"]
 OnUnknown = Literal["tell_model", "halt"]
@@ -101,15 +100,9 @@ class Role(Part, frozen=True):
 
 
 class Envelope(Part, frozen=True):
-    """The fields every record has. `seq` is where the stream keeps it, not part of the record.
+    """The fields every record has. `seq` is where the stream keeps it, not part of the record."""
 
-    Attributes:
-        of_2: fields that version 1 did not know.
-    """
-
-    of_2: ClassVar[frozenset[str]] = frozenset()
-
-    v: int = 1
+    v: int = VERSION
     kind: str
     run: str = ""
     step: str = ""
@@ -124,14 +117,13 @@ class Envelope(Part, frozen=True):
         self, *, run: str, step: str, iteration: int, attempt: int, claim: str, n: int, at: str, seq: int = 0
     ) -> Self:
         """This record with its envelope."""
-        given = self.model_fields_set
         envelope = {
-            "v": 1 if self.of_2.isdisjoint(given) else 2, "kind": self.kind, "run": run, "step": step,
+            "v": VERSION, "kind": self.kind, "run": run, "step": step,
             "iteration": iteration, "attempt": attempt, "claim": claim, "n": n, "at": at, "seq": seq,
         }  # fmt: skip
         # As pickle makes a copy: `model_copy` takes twice as long, for each record.
         stamped = object.__new__(type(self))
-        state = {"__dict__": self.__dict__ | envelope, "__pydantic_fields_set__": given.union(envelope)}
+        state = {"__dict__": self.__dict__ | envelope, "__pydantic_fields_set__": self.model_fields_set.union(envelope)}
         stamped.__setstate__({**state, "__pydantic_extra__": None, "__pydantic_private__": None})
         return stamped
 
@@ -171,8 +163,6 @@ class Claim(Envelope, frozen=True):
         book: in the journal's first claim, the id with which its calls' keys begin.
         in_place: True if the code goes on where it stands, after a wait or in a remote worker: nothing is replayed.
     """
-
-    of_2: ClassVar[frozenset[str]] = frozenset({"book", "in_place"})
 
     kind: Literal["claim"] = "claim"
     worker: str
@@ -218,8 +208,6 @@ class FailedRequest(Envelope, frozen=True):
         usage: what that reply cost.
     """
 
-    of_2: ClassVar[frozenset[str]] = frozenset({"raised", "response", "usage"})
-
     kind: Literal["model.failed"] = "model.failed"
     position: int
     model: str
@@ -234,8 +222,6 @@ class FailedRequest(Envelope, frozen=True):
 
 
 class ToolIntent(Envelope, frozen=True):
-    of_2: ClassVar[frozenset[str]] = frozenset({"on_unknown"})
-
     kind: Literal["tool.intent"] = "tool.intent"
     position: int
     name: str
@@ -285,8 +271,6 @@ class ToolResult(_Outcome, frozen=True):
 class InputPlaced(Envelope, frozen=True):
     """An input joins the conversation: at a `position`, or `before` the named step that reads it."""
 
-    of_2: ClassVar[frozenset[str]] = frozenset({"before"})
-
     kind: Literal["input.placed"] = "input.placed"
     request_id: str
     mode: str
@@ -304,8 +288,6 @@ class _Named(Envelope, frozen=True):
         branch: which task of the code asked for it; none for its first one.
         classes: of a step's arguments, each with its fields: the step is known again when they have gained one.
     """
-
-    of_2: ClassVar[frozenset[str]] = frozenset({"asked", "branch", "after", "raised", "classes", "role"})
 
     asked: str | None = None
     branch: list[int] = Field(default_factory=_no_numbers)
@@ -338,8 +320,6 @@ class StepAttempt(_Named, frozen=True):
 class StepStarted(Envelope, frozen=True):
     """A safe step starts now that is a tool call. For people only: it is no marker, and replay does not read it."""
 
-    of_2: ClassVar[frozenset[str]] = frozenset({"role"})
-
     kind: Literal["step.started"] = "step.started"
     name: str
     role: Role
@@ -352,8 +332,6 @@ class StepValue(_Named, frozen=True):
     Attributes:
         args: a digest of what it was asked for with, if it is safe: it has no `StepAttempt` that says so.
     """
-
-    of_2: ClassVar[frozenset[str]] = _Named.of_2 | {"args"}
 
     kind: Literal["step.value"] = "step.value"
     name: str
@@ -370,8 +348,6 @@ class StepValues(Envelope, frozen=True):
         values: in their order. Of the envelope, each has only its own `at`.
     """
 
-    of_2: ClassVar[frozenset[str]] = frozenset({"values"})
-
     kind: Literal["step.values"] = "step.values"
     values: list[StepValue] = Field(min_length=1)
 
@@ -384,8 +360,6 @@ class StepError(_Named, frozen=True):
         raised: the exception in stored form, if the code was given it: it is given it again.
     """
 
-    of_2: ClassVar[frozenset[str]] = _Named.of_2 | {"args"}
-
     kind: Literal["step.error"] = "step.error"
     name: str
     error: ErrorInfo
@@ -397,8 +371,6 @@ class StepError(_Named, frozen=True):
 
 class Timer(_Named, frozen=True):
     """A durable sleep; or a `limit`, the end of a block that may take so long."""
-
-    of_2: ClassVar[frozenset[str]] = _Named.of_2 | {"limit"}
 
     kind: Literal["timer"] = "timer"
     name: str
@@ -416,8 +388,6 @@ class TimerFired(Envelope, frozen=True):
         waited: of a cell, for how many seconds its block had run by then.
     """
 
-    of_2: ClassVar[frozenset[str]] = frozenset({"name", "code", "waited"})
-
     kind: Literal["timer.fired"] = "timer.fired"
     name: str | None = None
     code: str | None = None
@@ -426,8 +396,6 @@ class TimerFired(Envelope, frozen=True):
 
 class Question(_Named, frozen=True):
     """A person is asked; `after` as for a `StepAttempt`, `digest` of the call whose approval it is."""
-
-    of_2: ClassVar[frozenset[str]] = _Named.of_2 | {"until"}
 
     kind: Literal["question"] = "question"
     id: str
@@ -448,8 +416,6 @@ class Answer(Envelope, frozen=True):
 
 class QuestionClosed(Envelope, frozen=True):
     """The code has given up waiting for an answer: none is taken any more."""
-
-    of_2: ClassVar[frozenset[str]] = frozenset({"id"})
 
     kind: Literal["question.closed"] = "question.closed"
     id: str
@@ -530,8 +496,6 @@ class StepRuling(Envelope, frozen=True):
             failed, and is asked for again whatever stands on that. ``undone``: a person has undone it by hand.
     """
 
-    of_2: ClassVar[frozenset[str]] = frozenset({"ruling"})
-
     kind: Literal["step.ruling"] = "step.ruling"
     name: str
     ruling: Literal["renamed", "added", "retried", "undone"]
@@ -581,8 +545,8 @@ Record = (
 
 _MODELS: dict[object, type[Record]] = {model.model_fields["kind"].default: model for model in get_args(Record)}
 
-_BEGINNING = tuple(f'{{"v":{version},"kind":"'.encode() for version in range(1, VERSION + 1))
-_KIND_AT = len(_BEGINNING[0])
+_BEGINNING = f'{{"v":{VERSION},"kind":"'.encode()
+_KIND_AT = len(_BEGINNING)
 _SPELLED = {str(kind).encode(): model for kind, model in _MODELS.items()}
 
 RECORD_KINDS: tuple[str, ...] = tuple(map(str, _MODELS))
@@ -599,12 +563,11 @@ class StepDraft:
     """
 
     kind: Literal["step.attempt", "step.value"]
-    v: int
     data: bytes
 
     def stamped(self, **envelope: object) -> StepDraft:
         """As `Envelope.stamped`."""
-        return StepDraft(self.kind, self.v, self.after({"v": self.v, "kind": self.kind, **envelope}))
+        return StepDraft(self.kind, self.after({"v": VERSION, "kind": self.kind, **envelope}))
 
     def after(self, fields: dict[str, object]) -> bytes:
         """Return one JSON object: some other fields, and then its own."""
@@ -621,10 +584,7 @@ class StepDraft:
 
 def step_record(kind: Literal["step.attempt", "step.value"], fields: dict[str, object]) -> Record | StepDraft:
     """Return what a writer is to be given for these fields, as they are now. Only a role among them is no JSON."""
-    model = _MODELS[kind]
-    if "role" in fields:
-        return model.model_validate(fields)
-    return StepDraft(kind, 1 if model.of_2.isdisjoint(fields) else 2, to_json(fields))
+    return _MODELS[kind].model_validate(fields) if "role" in fields else StepDraft(kind, to_json(fields))
 
 
 def ungrouped(*records: Record) -> Iterator[Record]:
@@ -680,10 +640,10 @@ def _read(data: bytes, seq: int) -> Record:
     fields = cast("dict[str, object]", parsed) if isinstance(parsed, dict) else {}
     if "v" not in fields:
         raise JournalError(f"record {seq} is not a journal record: it has no version")
-    if fields["v"] not in range(1, VERSION + 1) or isinstance(fields["v"], bool):
+    if fields["v"] != VERSION:
         raise FormatVersion(
-            f"record {seq} has format version {fields['v']!r}, this agentbook reads versions up to {VERSION}: "
-            "resume the run with the version that wrote it, or upgrade."
+            f"record {seq} has format version {fields['v']!r}, but this agentbook reads only version {VERSION}. "
+            "Use the version of agentbook that wrote it."
         )
     if fields.get("kind") not in RECORD_KINDS:
         raise FormatVersion(

@@ -176,8 +176,6 @@ class Slots:
 
         No record says whether a timer is a sleep or the time-out of a block, nor that a sleep was cut.
         """
-        if asked.v == 1:
-            return  # nothing says whose it is
         for name, timer in list(self._timers.items()):
             if asked.at >= timer.wake_at:
                 del self._timers[name]

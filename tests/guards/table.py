@@ -481,8 +481,8 @@ _COMPOSITION = (
     Guard(
         "a saga's step that has failed is not tried again by a successor",
         "journal/fold.py",
-        "        if step is not None and step.saga is not None and (",
-        "        if False and step is not None and step.saga is not None and (",
+        " or step.saga is not None\n",
+        "\n",
         "live/test_sagas.py::test_a_step_that_failed_is_not_tried_again_though_its_holder_died_before_it_failed_the_saga",
     ),
     Guard(

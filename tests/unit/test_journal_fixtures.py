@@ -1,4 +1,8 @@
-"""A journal that version 1 wrote is read as long as there is a version 1. The files are never rewritten."""
+"""Samples of the stored format, in `fixtures/journal`: a change that would misread them needs a new format version.
+
+The samples are written by hand. A new optional field needs no change to them; a new kind needs a line in `added.jsonl`.
+Only `memos.jsonl` is generated: after changing the fold, run ``python tests/unit/test_journal_fixtures.py``.
+"""
 
 import copy
 import json
@@ -11,21 +15,22 @@ from agentbook.journal import memo
 from agentbook.journal.check import check
 from agentbook.journal.fold import fold
 from agentbook.journal.payloads import references
-from agentbook.journal.records import RECORD_KINDS, Purged, decode
+from agentbook.journal.records import RECORD_KINDS, VERSION, Purged, decode
 from agentbook.runs.events import StepEvent, event_of
 from agentbook.runs.events import decode as decode_event
 from agentbook.runs.snapshots import RunSnapshot
 
-FOLDER = Path(__file__).parent / "fixtures" / "journal_v1"
+FOLDER = Path(__file__).parent / "fixtures" / "journal"
 LINES = [json.loads(line) for line in (FOLDER / "records.jsonl").read_text("utf-8").splitlines()]
 ADDED = [json.loads(line) for line in (FOLDER / "added.jsonl").read_text("utf-8").splitlines()]
-"""Records of kinds that version 1 got later: one of each."""
+"""One record of each kind that the sample journal lacks."""
 MAY_BE_LEFT_OUT = {
     "model.failed": ("retry_after", "again"),
     "model": ("usage",),
     "tool.intent": ("call_id",),
     "tool.result": ("ms",),
     "input.placed": ("by",),
+    "timer.fired": ("name",),
     "question": ("digest",),
     "answer": ("by",),
     "saga.compensated": ("error",),
@@ -45,21 +50,20 @@ def records():
 
 
 def test_the_fixtures_hold_every_kind_and_every_outcome():
-    kinds_of_version_2 = {"step.started", "step.values", "step.ruling", "timer.fired", "question.closed"}
-    assert {line["record"]["kind"] for line in [*LINES, *ADDED]} == set(RECORD_KINDS) - kinds_of_version_2
+    assert {line["record"]["kind"] for line in [*LINES, *ADDED]} == set(RECORD_KINDS)
     results = [line["record"] for line in LINES if line["record"]["kind"] == "tool.result"]
     outcomes = {name for result in results for name in ("output", "error", "interrupted", "reused") if name in result}
     assert outcomes == {"output", "error", "interrupted", "reused"}
 
 
 @pytest.mark.parametrize("line", [*LINES, *ADDED], ids=lambda line: f"{line['seq']}-{line['record']['kind']}")
-def test_each_record_of_version_1_is_read_and_written_back_byte_for_byte(line):
+def test_each_record_is_read_and_written_back_byte_for_byte(line):
     record = decode(stored(line["record"]), line["seq"])
     assert json.loads(record.encode()) == line["record"]
     assert record.encode() == stored(line["record"])
 
 
-def test_a_journal_of_version_1_folds_and_is_clean(records):
+def test_the_sample_journal_folds_and_is_clean(records):
     journal = [record for record in records if not isinstance(record, Purged)]
     assert check(journal, turns=2), check(journal, turns=2)
     found = fold(journal)
@@ -69,20 +73,23 @@ def test_a_journal_of_version_1_folds_and_is_clean(records):
     assert references(journal[-1]) == {"0" * 64: "output"}
 
 
-def test_at_each_record_the_fold_of_version_1_is_what_it_was():
-    """What replay and open decide on, as version 1's memo of each prefix says it."""
+def memo_of_first(count):
+    records = [decode(stored(line["record"]), line["seq"]) for line in LINES[:count]]
+    last = records[-1]
+    return memo.Memo(last.seq, last.claim, last.n, fold(records)).encode()
+
+
+def test_the_fold_at_each_record_matches_its_stored_memo():
     wanted = [json.loads(line) for line in (FOLDER / "memos.jsonl").read_text("utf-8").splitlines()]
     assert len(wanted) == len(LINES)
     for end, kept in enumerate(wanted, start=1):
-        records = [decode(stored(line["record"]), line["seq"]) for line in LINES[:end]]
-        last = records[-1]
-        written = json.loads(memo.Memo(last.seq, last.claim, last.n, fold(records)).encode())
+        written = json.loads(memo_of_first(end))
         # A fold may come to know more; what it knew, it still says the same of.
         known = {name: value for name, value in written["fold"].items() if name in kept["fold"]}
-        assert known == kept["fold"], f"record {last.seq}"
+        assert known == kept["fold"], f"record {kept['upto']}"
 
 
-def test_events_and_snapshots_of_version_1_are_read(records):
+def test_events_and_snapshots_are_read(records):
     events = [json.loads(line) for line in (FOLDER / "events.jsonl").read_text("utf-8").splitlines()]
     by_seq = {record.seq: record for record in records}
     assert {event["type"] for event in events if event["type"].startswith("step")} == {
@@ -104,7 +111,7 @@ def test_events_and_snapshots_of_version_1_are_read(records):
 @pytest.mark.parametrize("line", [*LINES, *ADDED], ids=lambda line: f"{line['seq']}-{line['record']['kind']}")
 def test_whatever_is_changed_in_a_record_is_refused_by_name(line):
     fields = line["record"]
-    for version in (0, 3, "1", None):
+    for version in (0, 1, 2, VERSION + 1, str(VERSION), None):
         with pytest.raises(FormatVersion, match=f"record {line['seq']} has format version"):
             decode(stored({**fields, "v": version}), line["seq"])
     with pytest.raises(FormatVersion, match=r"'tool\.newer'.*upgrade"):
@@ -119,3 +126,7 @@ def test_whatever_is_changed_in_a_record_is_refused_by_name(line):
             continue
         with pytest.raises(AgentbookError, match=f"record {line['seq']}"):
             decode(stored(rest), line["seq"])
+
+
+if __name__ == "__main__":
+    (FOLDER / "memos.jsonl").write_bytes(b"".join(memo_of_first(end + 1) + b"\n" for end in range(len(LINES))))

@@ -12,6 +12,7 @@ from agentbook.errors import FormatVersion, JournalError
 from agentbook.journal.records import (
     FENCING,
     RECORD_KINDS,
+    VERSION,
     Answer,
     Claim,
     Commit,
@@ -132,7 +133,8 @@ def stamp(record, n=3):
 def raw(kind="tool.result", **changed):
     """A record as another writer might have stored it; None leaves the field out."""
     fields = {
-        "v": 1, "kind": kind, "run": "r", "step": "s", "iteration": 0, "attempt": 1, "claim": "c", "n": 0, "at": "t",
+        "v": VERSION, "kind": kind, "run": "r", "step": "s", "iteration": 0, "attempt": 1, "claim": "c", "n": 0,
+        "at": "t",
     }  # fmt: skip
     fields |= changed
     return json.dumps({name: value for name, value in fields.items() if value is not None}).encode()
@@ -165,33 +167,10 @@ def test_a_record_is_one_json_object_that_begins_with_the_envelope(kind):
     def holds(record):
         fields = json.loads(stamp(record).encode().decode("utf-8"))
         assert set(ENVELOPE) <= set(fields)
-        assert (fields["kind"], fields["iteration"], fields["attempt"]) == (kind, 2, 4)
+        assert (fields["v"], fields["kind"], fields["iteration"], fields["attempt"]) == (VERSION, kind, 2, 4)
         assert "seq" not in fields
 
     holds()
-
-
-ERROR = ErrorInfo(type="Declined", message="no")
-
-
-@pytest.mark.parametrize(
-    ("record", "version"),
-    [
-        (StepAttempt(name="pay", replay="unsafe", args="d"), 1),
-        (StepAttempt(name="pay", replay="unsafe", args="d", after=[]), 2),
-        (StepAttempt(name="pay·2", replay="unsafe", args="d", asked="pay"), 2),
-        (StepValue(name="pay", value=1), 1),
-        (StepValue(name="look", value=1, args="d"), 2),
-        (StepError(name="pay", error=ERROR, outcome="unknown"), 1),
-        (StepError(name="pay", error=ERROR, outcome="failed", raised={}), 2),
-        (Timer(name="nap", wake_at="2026-01-01T00:00:00Z"), 1),
-        (Timer(name="nap", wake_at="2026-01-01T00:00:00Z", branch=[1]), 2),
-        (StepRuling(name="pay", ruling="added", by="ada"), 2),
-    ],
-    ids=lambda value: getattr(value, "kind", value),
-)
-def test_a_record_is_of_version_2_only_if_version_1_could_not_say_it(record, version):
-    assert json.loads(stamp(record).encode())["v"] == version
 
 
 def test_the_first_claim_says_that_it_has_no_head_and_no_commit_before_it():
@@ -206,7 +185,7 @@ def test_a_question_keeps_the_name_schema():
     assert json.loads(stamp(asked).encode())["schema"] == {"type": "string"}
 
 
-@pytest.mark.parametrize("version", [0, 3, "1", 1.5, True])
+@pytest.mark.parametrize("version", [0, 1, 2, VERSION + 1, str(VERSION), 1.5, True])
 def test_another_version_is_refused_by_name(version):
     with pytest.raises(FormatVersion, match=r"record 7 .*version") as refusal:
         decode(raw(v=version, position=0, intent=1, output=1), 7)
@@ -221,8 +200,8 @@ def test_an_unknown_kind_is_refused_by_name(kind):
 
 
 def test_a_newer_version_is_named_before_anything_else_of_it_is_read():
-    with pytest.raises(FormatVersion, match="version 3"):
-        decode(b'{"v": 3, "what": "is this"}', 1)
+    with pytest.raises(FormatVersion, match="version 99"):
+        decode(b'{"v": 99, "what": "is this"}', 1)
 
 
 @pytest.mark.parametrize("field", ENVELOPE)

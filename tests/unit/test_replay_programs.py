@@ -2,7 +2,6 @@
 
 import asyncio
 import gc
-import json
 import os
 import random
 import weakref
@@ -13,7 +12,6 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from made_up_programs import a_program, perform
 
-from agentbook import codec
 from agentbook.book.loop_thread import LoopThread
 from agentbook.durable.call_types import GivenAnswer, did_not_happen, happened
 from agentbook.durable.context import WorkflowContext
@@ -457,24 +455,3 @@ def test_code_that_has_changed_goes_on_only_if_it_comes_by_all_that_was_done(loo
                 assert len(set(world.effects)) == len(world.effects)
 
     loop.call(all_kills)
-
-
-@pytest.mark.parametrize("attempt", [1, 2], ids=["replayed", "tried again"])
-def test_in_records_of_version_1_any_later_step_stands_on_an_error(loop, attempt):
-    """They name no module of an error's class, and compare arguments by the digest of those alone."""
-    first, second = ["step", "first", False, 0, 0], ["step", "second", False, 0, 0]
-    error = {"type": "ValueError", "message": "first failed"}
-    kinds = [
-        {"kind": "claim", "worker": "w", "dispatch": 1, "delivery": 1, "code": "c", "prev": None, "head": None},
-        {"kind": "step.attempt", "name": "first", "replay": "unsafe", "args": codec.digest([first[1:], {}])},
-        {"kind": "step.error", "name": "first", "error": error, "outcome": "failed"},
-        {"kind": "step.attempt", "name": "second", "replay": "unsafe", "args": codec.digest([second[1:], {}])},
-        {"kind": "step.value", "name": "second", "value": "second done"},
-    ]
-    world, at = World(), "2026-01-01T00:00:00.000Z"
-    for n, fields in enumerate(kinds):
-        envelope = {"v": 1, "run": "r", "step": "main", "iteration": 0, "attempt": 1, "claim": "c1", "n": n, "at": at}
-        world.stored.append(Stored(n + 1, "", json.dumps(envelope | fields).encode()))
-    world.attempt = attempt
-    assert loop.call(play, ["try", first, second], world) == ("second done", ["first failed", "second done"])
-    assert world.effects == []

@@ -408,8 +408,8 @@ def test_named_steps_sleeps_and_questions_have_chips_of_their_own() -> None:
     story.add(StepAttempt(name="charge", replay="unsafe", args="d"))
     story.add(StepValue(name="charge", value=1))
     story.add(StepValue(name="look up", value=1))
-    story.add(Timer(name="cooldown", wake_at="2030-01-01T00:00:00Z"))
-    story.pause("sleep", wait={"until": "2030-01-01T00:00:00Z"})
+    story.add(Timer(name="cooldown", wake_at="2026-01-01T00:00:00Z"))
+    story.pause("sleep", wait={"until": "2026-01-01T00:00:00Z"})
     story.claim("cell 2", "bbbb")
     story.add(Question.model_validate({"id": "q", "prompt": "Ship it?", "schema": {}}))
     story.add(Answer(id="q", value=True, by="anna"))
@@ -423,7 +423,7 @@ def test_named_steps_sleeps_and_questions_have_chips_of_their_own() -> None:
     assert shown(first) == ["charge ran", "look up ran", "sleep cooldown waiting"]
     assert [chip.declared for chip in first.chips] == ["unsafe", "safe", None]
     assert first.mark is not None
-    assert first.mark.text == "‖ sleeps until 2030-01-01 00:00:00 UTC · record 6"
+    assert first.mark.text == "‖ sleeps until 2026-01-01 00:00:00 UTC · record 6"
     assert shown(second) == [
         "charge replayed", "look up replayed", "sleep cooldown replayed", "“Ship it?” recorded", "mail unknown",
     ]  # fmt: skip
@@ -474,7 +474,6 @@ def test_a_timer_is_no_sleep_if_its_branch_went_on_before_it_was_due() -> None:
     [
         Timer(name="beside", wake_at="2026-01-02T00:00:00Z", branch=[1]),
         Timer(branch=[], name="order-42.agent.0.1/nap", wake_at="2026-01-02T00:00:00Z"),
-        Timer(name="of version 1", wake_at="2026-01-02T00:00:00Z"),
     ],
 )
 def test_what_another_branch_or_call_does_makes_no_sleep_a_timer(other) -> None:
