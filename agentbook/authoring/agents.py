@@ -25,7 +25,7 @@ from agentbook.journal.records import Replay
 from agentbook.journal.redaction import Redactor
 from agentbook.models import Model, ScriptedModel, ToolSpec, as_model
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.models.model import FunctionModel, ModelLike, RemoteModel, answering, answers_are, function_name
+from agentbook.models.model import FunctionModel, ModelLike, RemoteModel, answering, function_name
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
 
 _DESCRIPTION = "Give the final answer. Call it alone, once you know all that the answer needs."
@@ -83,8 +83,7 @@ class BaseAgent(Declared):
     @property
     def reconcilers(self) -> dict[str, Reconcile]:
         """What finds out how a call ended, for the tools that have such a thing."""
-        live = [entry for entry in self.tools if entry.name not in answers_are().tools]
-        return {entry.name: entry.reconciled for entry in live if entry.reconcile is not None}
+        return {entry.name: entry.reconciled for entry in self.tools if entry.reconcile is not None}
 
 
 class WrappedAgent(BaseAgent):

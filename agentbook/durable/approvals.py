@@ -97,7 +97,7 @@ class Approvals:
     async def _pass_gate(self, execution: PreparedCall, match: RunNow | RunAgain) -> Settled | QuestionPending:
         key, intent = match.key, match.intent if isinstance(match, RunAgain) else None
         kind, name = "agent" if execution.child else "tool", execution.call.name
-        call = NewCall(kind, name, execution.replay or "unsafe", execution.call.input, key)
+        call = NewCall(kind, name, execution.replay or "unsafe", execution.call.input, key, origin=execution.origin)
         asked = self._is_asked(execution, key)
         if asked:
             if (answer := await self._said(key)) is None:

@@ -256,6 +256,7 @@ class PreparedCall:
         reconcile: finds out how it ended if its outcome is unknown.
         transactional: in a saga, where it matters of a safe call, too, whether it happened.
         durable: whether the tool is handed its call, and so may ask, sleep and run steps.
+        origin: as `NewCall.origin`.
     """
 
     call: ToolCall
@@ -267,6 +268,7 @@ class PreparedCall:
     reconcile: Reconcile | None = None
     transactional: bool = False
     durable: bool = True
+    origin: object = None
 
 
 @dataclass(frozen=True, slots=True)

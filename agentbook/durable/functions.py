@@ -25,6 +25,7 @@ from pydantic_core import to_json
 
 from agentbook import codec
 from agentbook.codec.annotations import fault_of_result
+from agentbook.durable.gate import NewCall
 from agentbook.durable.held_values import has_stored_form, held_by
 from agentbook.durable.step_roles import WithRole
 from agentbook.errors import ConfigError, ValueNotJournalable
@@ -136,6 +137,13 @@ class StepCall(NamedTuple):
     def role(self) -> str | None:
         """The kind of its role, if it has one."""
         return None if self.described is None else self.described.role.kind
+
+    def for_gate(self, prefix: str) -> NewCall:
+        """Describe the call to the gate; a step with a role as the model request or tool call that it is."""
+        if (described := self.described) is not None and (kind := described.role.kind) in ("model", "tool"):
+            return NewCall(kind, described.role.name, self.replay, described.input, origin=described.origin)
+        kind = "step" if self.agent is None else "agent"
+        return NewCall(kind, self.asked.removeprefix(prefix), self.replay, self.input)
 
     @property
     def what(self) -> tuple[str, str]:

@@ -27,10 +27,11 @@ class NewCall(NamedTuple):
         kind: what is called. A step with a role has the kind of its role.
         name: the name of the model, tool, step or agent, as the code uses it.
         replay: ``unsafe`` if executing it twice is harmful.
-        input: its request or arguments.
+        input: its arguments; of a model request that is no step, the digest of the request.
         key: the idempotency key of a tool call, without the book's id.
         approval: set if the tool itself requires an approval: a note for the user, which may be empty.
         approved: True if the user has approved exactly this call.
+        origin: the model request whose reply asked for a tool call, if an agent's loop knows it (`ToolOrigin`).
     """
 
     kind: CallKind
@@ -40,6 +41,7 @@ class NewCall(NamedTuple):
     key: str = ""
     approval: str | None = None
     approved: bool = False
+    origin: object = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,10 +51,14 @@ class Execute:
 
 @dataclass(frozen=True, slots=True)
 class Use:
-    """Do not start the call: record `value`, or `error` if there is one, as its outcome."""
+    """Do not start the call: record `value`, or `error` if there is one, as its outcome.
+
+    `source` names the interceptor in the record that starts the call: nothing ran, so there is nothing to reconcile.
+    """
 
     value: object = None
     error: BaseException | None = None
+    source: str = "interceptor"
 
     async def outcome(self, *_: object, **__: object) -> object:
         """Return `value` or raise `error`, in place of the call's function."""

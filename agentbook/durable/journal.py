@@ -178,11 +178,11 @@ class Journal:
             self._drifted = self._drifted or decision.reason
         raise decision.reason
 
-    async def admit_request(self, name: str, request: object) -> gate.Use | None:
-        """Pass a model request through the gate. Return the outcome to use, or None if the model is to be asked."""
-        decision = await self.admit(gate.NewCall("model", name, "safe", request))
+    async def admit_without_approval(self, call: gate.NewCall) -> gate.Use | None:
+        """Admit a call that cannot wait for an approval. Return the outcome to use, or None to execute the call."""
+        decision = await self.admit(call)
         if isinstance(decision, gate.AskApproval):
-            raise JournalError(f"A request to model {name} cannot wait for an approval: {decision.reason}")
+            raise JournalError(f"{call.name!r} was not started: it cannot wait for an approval ({decision.reason}).")
         return decision if isinstance(decision, gate.Use) else None
 
     @library
@@ -226,7 +226,7 @@ class Journal:
                 raise error_from_stored(past.record.raised)
             await self.writer.confirm_held()
             try:
-                use = await self.admit_request(name, preamble)
+                use = await self.admit_without_approval(gate.NewCall("model", name, "safe", digest))
             except BaseException:
                 self._position = position
                 raise

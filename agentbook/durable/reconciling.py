@@ -62,9 +62,9 @@ async def reconciled(
     Returns:
         The recorded verdict; or why the outcome is still unknown, empty if the tool has no reconciler.
     """
-    if reconcile is None:
-        return ""
     assert call.intent is not None, "a call that was started has an intent"
+    if reconcile is None or call.intent.source is not None:
+        return ""
     await writer.confirm_tail()
     verdict = await _verdict(reconcile, value, outside_key(writer.book, call.intent.key))
     return await record_verdict(NamedRecords(writer), call.intent.seq, call.intent.name, verdict, live=live)

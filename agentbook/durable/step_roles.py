@@ -15,6 +15,7 @@ from pydantic import JsonValue
 from pydantic_core import to_jsonable_python
 
 from agentbook import codec, tracing
+from agentbook.durable.gate import Use
 from agentbook.errors import ConfigError
 from agentbook.journal.records import Replay, Role
 from agentbook.usage import amounts
@@ -45,12 +46,16 @@ class WithRole(Generic[P, T_co]):
     Attributes:
         input: of a tool, what it is called with, in stored form.
         read: of a model, reads from the function's value the fields of the role that only a reply tells.
+        origin: as `NewCall.origin`.
+        convert: turns an outcome that an interceptor supplies into one that the function could have had.
     """
 
     function: Callable[P, T_co]
     role: Role
     input: JsonValue = None
     read: Callable[[Any], Mapping[str, object]] = lambda _: {}
+    origin: object = None
+    convert: Callable[[Use], Use] = lambda use: use
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T_co:
         return self.function(*args, **kwargs)

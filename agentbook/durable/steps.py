@@ -358,10 +358,14 @@ class Steps:
                 return known
             if step.final_record is not None:
                 return recorded_outcome(step.final_record)
-        stopped, described = self._why_stopped(running), call.described
+        described, source = call.described, dict[str, str]()
+        if (use := await self._journal.admit_without_approval(call.for_gate(self._context.prefix))) is not None:
+            use = use if described is None else described.convert(use)
+            call, source = call._replace(function=use.outcome), {"source": use.source}
+        stopped = self._why_stopped(running)
         if stopped is None and call.replay == "unsafe":
             told = call.told if described is None else {**call.told, **described.start}
-            await self._named.mark_started(call.name, told, call.saga)
+            await self._named.mark_started(call.name, {**told, **source}, call.saga)
             stopped = self._why_stopped(running)
             if stopped is not None:
                 await self._named.store_error(call.name, stopped, "not_started")
@@ -434,13 +438,15 @@ class Steps:
         assert self._context.agents is not None, "whoever holds a run gives it them"
         agents, place, step = self._context.agents(), self._named.writer.place, self.facts.steps.get(call.name)
         child = named_child_id(place.run, place.step, call.name)
+        use = await self._journal.admit_without_approval(call.for_gate(self._context.prefix))
         agents.prepare(call.agent)
         if step is None or step.open_child is None:
             if step is not None:
                 await agents.try_again(child)
-            await self._named.mark_started(call.name, {**call.told, "replay": "safe", "child": child})
+            runs = {"child": child} if use is None else {"source": use.source}
+            await self._named.mark_started(call.name, {**call.told, "replay": "safe", **runs})
         self._report(call.name, "started")
-        result = await running.call(agents.run, (child, call.agent, call.args[1]), {})
+        result = await running.call(agents.run if use is None else use.outcome, (child, call.agent, call.args[1]), {})
         if result.error is None:
             return await self._store_value(call, result.value)
         if isinstance(result.error, RunFailed):
@@ -528,12 +534,12 @@ class Steps:
         Returns:
             Its outcome: what the reconciler says, or a halt. None if it did not happen, so that it may run now.
         """
-        if call.reconcile is None:
+        assert step.marker is not None, "an unknown outcome is that of a marker"
+        if call.reconcile is None or step.marker.source is not None:
             return StepOutcome(halted=self.halted(call, step))
         result = await running.call(call.reconcile, (call.input, self.key(call.name)), {})
         if running.is_cut:
             return StepOutcome(error=asyncio.CancelledError(f"step {call.name} was cancelled"))
-        assert step.marker is not None, "an unknown outcome is that of a marker"
         verdict = verdict_of(result.value, result.error)
         said = await record_verdict(self._named, step.marker.seq, f"step {call.name}", verdict, live=live)
         if isinstance(said, str):

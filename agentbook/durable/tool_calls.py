@@ -31,7 +31,7 @@ from agentbook.durable.call_types import (
     is_unpaused,
     outcome_of,
 )
-from agentbook.durable.gate import Admission, NewCall
+from agentbook.durable.gate import Admission, NewCall, Use
 from agentbook.durable.reconciling import reconciled
 from agentbook.errors import (
     JournalError,
@@ -179,7 +179,7 @@ class ToolRunner:
                 return await self._store(name, resolved_result(past), "resolved")
             case Admitted(key, intent, use):
                 if use is not None:
-                    execution = replace(execution, run=use.outcome, reconcile=None, child=False, durable=False)
+                    execution = replace(execution, run=use.outcome, child=False, durable=False)
                 how = "ran" if intent is None else "re-ran"
                 if intent is not None:
                     # No record comes before the tool starts, whose refusal would tell that a newer claim took over.
@@ -189,17 +189,19 @@ class ToolRunner:
 
     async def begin(self, position: int, execution: PreparedCall, admitted: Admitted) -> int:
         """Record the intent of a call, unless it has one, and return its sequence. The caller runs the tool."""
-        intent = admitted.intent or await self._intend(position, execution, admitted.key)
+        intent = admitted.intent or await self._intend(position, execution, admitted.key, admitted.use)
         self.begun.add(intent)
         return intent
 
-    async def _intend(self, position: int, execution: PreparedCall, key: str) -> int:
+    async def _intend(self, position: int, execution: PreparedCall, key: str, use: Use | None = None) -> int:
         """Write that a call is about to start; the record's sequence."""
         call = execution.call
         intended = ToolIntent(
             position=position, name=call.name, input=self.recorded(call),
             replay=execution.replay or "unsafe", key=key, call_id=call.id,
         )  # fmt: skip
+        if use is not None:
+            intended = intended.model_copy(update={"source": use.source})
         if execution.child:
             intended = intended.model_copy(update={"child": child_id(key)})
         if execution.on_unknown == "halt" and intended.replay == "unsafe":

@@ -230,6 +230,7 @@ class ToolIntent(Envelope, frozen=True):
     key: str
     call_id: str | None = None
     child: str | None = None
+    source: str | None = None
     on_unknown: OnUnknown = "tell_model"
 
 
@@ -303,6 +304,7 @@ class StepAttempt(_Named, frozen=True):
         function: what it calls, in a cell, where steps come in any order: a renamed one is known by that.
         child: the run of the agent that this step is. Its journal says what has happened, so it is `safe` to go on.
         input: what it is called with, if its `role` is that of a tool.
+        source: the interceptor that supplies its outcome; its function is not called.
     """
 
     kind: Literal["step.attempt"] = "step.attempt"
@@ -312,6 +314,7 @@ class StepAttempt(_Named, frozen=True):
     after: list[int] = Field(default_factory=_no_numbers)
     function: str | None = None
     child: str | None = None
+    source: str | None = None
     saga: str | None = None
     role: Role | None = None
     input: JsonValue = None

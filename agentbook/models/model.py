@@ -13,12 +13,13 @@ from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
 from agentbook.durable.call_types import ToolCall
+from agentbook.durable.gate import Interceptor
 from agentbook.errors import ConfigError
 from agentbook.journal.redaction import Redactor
-from agentbook.models.messages import ModelReply, ModelRequest, ToolMessage, ToolRequest, uncut, well_formed
+from agentbook.models.messages import ModelReply, ModelRequest, ToolRequest, uncut, well_formed
 from agentbook.models.provider import ProviderModel, is_provided
 from agentbook.models.readable import as_read
 
@@ -296,17 +297,29 @@ class Answering:
         heard: told of each reply: the run, the model that answered, the request and the reply, both without the secrets
             of the book that asked. It must not raise.
         said: how this is, for people.
-        tools: the names of tools that do not run, nor do their undos and reconcilers: `results` answers for them.
-        results: gives what became of each call in the reply to a request; raises `NotRecorded`.
+        interceptor: decides about the new calls of every run before the gate's rules do.
         set_up: has another process answer in the same way; it can be pickled.
     """
 
     instead: Callable[[Model], Model] = _itself
     heard: Heard | None = None
     said: str = "live"
-    tools: frozenset[str] = frozenset()
-    results: Callable[[ModelRequest], Sequence[ToolMessage]] = lambda _: ()
+    interceptor: Interceptor = lambda _: None
     set_up: Callable[[], object] | None = None
+
+
+class ToolOrigin(NamedTuple):
+    """Where a tool call of an agent comes from, in the same terms for every agent loop.
+
+    Attributes:
+        request: returns the request whose reply asked for the call; None if this agent run has made none.
+        call: which call of that reply it is: its index, or the model's id for it.
+    """
+
+    run: str
+    redactor: Redactor
+    request: Callable[[], ModelRequest | None]
+    call: int | str | None
 
 
 _now = Answering()

@@ -63,7 +63,7 @@ from agentbook.journal.records import OnUnknown, Replay
 from agentbook.models.provider import keys
 from agentbook.models.provider_client import own_key
 from agentbook.notices import AgentbookWarning
-from agentbook.pydantic_ai.recording import RecordableRequest, recorded_tool
+from agentbook.pydantic_ai.recording import RecordableRequest
 from agentbook.pydantic_ai.steps import AgentSteps, ResultNotStorable, ToolPolicy, as_json, input_digest, tool_key
 from agentbook.pydantic_ai.streaming import Relayed, Tapped
 from agentbook.worker.turn import within_run
@@ -331,12 +331,10 @@ class Durable(BaseDurabilityCapability[Any]):
                 request.answered(cast("Model", ctx.model), reply)
                 return reply
             policy = cast("ToolPolicy", config)
-            if (recorded := recorded_tool(steps, params.name, ctx.tool_call_id)) is not None:
-                policy = replace(policy, reconcile=None)
             # A dynamic toolset checks the arguments within the step, and raises the same for those.
             halts = (policy.replay, policy.on_unknown) == ("unsafe", "halt") and id_.toolset_kind != "dynamic"
             call = partial(_without_validation_retry, body) if halts else body
-            return await steps.tool(ctx, params.name, params.tool_args, policy, recorded or call)
+            return await steps.tool(ctx, params.name, params.tool_args, policy, call)
         what = JournalOperationNamer("").operation_name(id_).strip("_")
         if isinstance(params, CapabilityOperationParams):
             # Several may run at once. Other arguments, such as messages, hold times that differ in each replay.

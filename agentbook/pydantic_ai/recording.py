@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import fields, replace
 from functools import cached_property
-from typing import Any, cast
+from typing import Any
 
 from pydantic_ai import RequestUsage
 from pydantic_ai import messages as theirs
@@ -14,15 +14,12 @@ from pydantic_ai.models import CompletedStreamedResponse, Model, ModelRequestPar
 from pydantic_ai.models.wrapper import WrapperModel
 
 from agentbook import codec, models
-from agentbook.errors import NotRecorded
 from agentbook.journal.records import ErrorInfo
 from agentbook.models.messages import ToolSpec
 from agentbook.models.model import answering, answers_are, ask, asking, heard
 from agentbook.models.provider_messages import message_of, response_of
-from agentbook.pydantic_ai.steps import AgentSteps, Body, as_json, response_in
+from agentbook.pydantic_ai.steps import RETRY, AgentSteps, as_json, response_in
 from agentbook.usage import amounts, usage_of
-
-_RETRY = "ModelRetry"
 
 
 class RecordableRequest:
@@ -35,7 +32,8 @@ class RecordableRequest:
         self._messages, self.parameters = list(messages), parameters
 
     @cached_property
-    def _request(self) -> models.ModelRequest:
+    def request(self) -> models.ModelRequest:
+        """The request in agentbook's own terms."""
         given = self.parameters
         parts = (part for message in self._messages for part in message.parts)
         system = [
@@ -63,7 +61,7 @@ class RecordableRequest:
     async def response(self, recording: models.Model) -> theirs.ModelResponse:
         """Return the recorded response. Raises `NotRecorded`."""
         with asking(self._run, self._redactor):
-            reply = await ask(recording, self._request, lambda _: None)
+            reply = await ask(recording, self.request, lambda _: None)
         counted = {each.name for each in fields(RequestUsage) if each.name.endswith("_tokens")}
         usage: dict[str, Any] = {name: amount for name, amount in amounts(reply.usage).items() if name in counted}
         return replace(response_of(reply.message()), usage=RequestUsage(**usage), metadata={"agentbook": "recorded"})
@@ -73,36 +71,7 @@ class RecordableRequest:
         if answers_are().heard is not None:
             response = response_in(stored)
             reply = models.ModelReply(**_said(response).model_dump(exclude={"role"}), usage=usage_of(response))
-            heard(self._run, self._redactor, _as_ours(model), self._request, reply)
-
-    def results(self) -> Sequence[models.ToolMessage]:
-        """Return what became of the calls in the recorded response. Raises `NotRecorded`."""
-        with asking(self._run, self._redactor):
-            return answers_are().results(self._request)
-
-
-def recorded_tool(steps: AgentSteps, tool: str, call_id: str | None) -> Body | None:
-    """Return what answers for a tool that `agentbook.record` has named; None for a tool that is to run.
-
-    Raises:
-        NotRecorded: the recording has no result of this call.
-    """
-    if tool not in answers_are().tools:
-        return None
-    results = steps.request.results() if steps.request is not None else ()
-    told = next((each for each in results if each.role == "tool" and each.call_id == call_id), None)
-    if told is None:
-        raise NotRecorded(
-            f"the recording cannot answer for this call of {tool}: the model did not ask for it in this agent.run. "
-            "Take the tool out of the recording's tools, and it runs"
-        )
-
-    async def result() -> object:
-        if told.error is None:
-            return {"kind": "tool_return", "result": codec.decode(cast("Any", told.output))}
-        return {"kind": "model_retry" if told.error.type == _RETRY else "tool_failed", "message": told.error.message}
-
-    return result
+            heard(self._run, self._redactor, _as_ours(model), self.request, reply)
 
 
 class _Recorded(WrapperModel):
@@ -141,7 +110,7 @@ def _translated(message: theirs.ModelMessage) -> Iterator[models.Message]:
                 output = codec.encode(as_json(part.content), "result")
                 yield models.ToolMessage(call_id=part.tool_call_id, name=part.tool_name, output=output)
             case theirs.ToolReturnPart():
-                kind = _RETRY if part.outcome == "retried" else "ToolFailed"
+                kind = RETRY if part.outcome == "retried" else "ToolFailed"
                 error = ErrorInfo(type=kind, message=str(as_json(part.content)))
                 yield models.ToolMessage(call_id=part.tool_call_id, name=part.tool_name, error=error)
             case theirs.UserPromptPart() | theirs.RetryFeedbackPart():

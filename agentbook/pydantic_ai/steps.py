@@ -44,6 +44,7 @@ from agentbook.book.cells import CellRun, Host
 from agentbook.durable.call_types import did_not_happen
 from agentbook.durable.functions import Reconcile, StepCall
 from agentbook.durable.functions import call as call_function
+from agentbook.durable.gate import Use
 from agentbook.durable.held_values import has_stored_form
 from agentbook.durable.step_roles import WithRole
 from agentbook.errors import ConfigError, JournalError, OutcomeUnknown, RunConflict, ToolError
@@ -52,7 +53,7 @@ from agentbook.journal.records import OnUnknown, Replay, Resolution, Role, StepE
 from agentbook.journal.replay_rules import approval_id, approval_prompt, is_approval
 from agentbook.journal.tool_results import denial_text
 from agentbook.models.messages import PYDANTIC_AI
-from agentbook.models.model import RECORDED
+from agentbook.models.model import RECORDED, ToolOrigin
 from agentbook.models.provider_messages import UNKNOWN_CALL, content_of
 from agentbook.notices import AgentbookWarning
 from agentbook.pydantic_ai.deps import deps_digest, deps_outline
@@ -72,6 +73,9 @@ _LEFT = f"{_DEFERRED}round-"
 _FROM_THE_NEWEST = (
     "Or go on from all_messages() of its newest result. Under a new id, approved calls would be made once more"
 )
+
+RETRY = "ModelRetry"
+"""The type of the error by which a recording knows a result that asks the model to try again."""
 
 _INTERNAL = Role(kind="internal")
 
@@ -333,7 +337,9 @@ class AgentSteps:
             raise ApprovalRequired  # the tool no longer asks, but a person was asked, and may have denied this call
         if not self._round and ctx.tool_call_id is not None:
             await self._act_on(ctx.tool_call_id)
-        return await self._call(self._name(what), ctx, tool, args, policy, body)
+        asked_in = self.request
+        origin = ToolOrigin(self.id, self._calls.redactor, lambda: asked_in and asked_in.request, ctx.tool_call_id)
+        return await self._call(self._name(what), ctx, tool, args, policy, body, origin)
 
     async def output(self, ctx: RunContext[Any], function: str, args: object, policy: ToolPolicy, body: Body) -> object:
         """Return the recorded value of an output function, or run it as a tool is run."""
@@ -366,8 +372,9 @@ class AgentSteps:
         return self._outputs[name]
 
     async def _call(
-        self, name: str, ctx: RunContext[Any], tool: str, args: object, policy: ToolPolicy, body: Body
-    ) -> Any:
+        self, name: str, ctx: RunContext[Any], tool: str, args: object, policy: ToolPolicy, body: Body,
+        origin: ToolOrigin | None = None,
+    ) -> Any:  # fmt: skip
         if policy.replay == "unsafe":
             self._refuse_late(name)
         given, ran = as_json(args), False
@@ -392,7 +399,8 @@ class AgentSteps:
             return await call_function(policy.reconcile, (given, key), {})
 
         role = Role(kind="tool", name=tool, call_id=ctx.tool_call_id, form=PYDANTIC_AI)
-        shown = WithRole(call, role, codec.encode(given, f"the input of {tool}"))
+        stored = codec.encode(given, f"the input of {tool}")
+        shown = WithRole(call, role, stored, origin=origin, convert=_as_tool_result)
         if (failure := self._calls.failure(name)) is not None and (
             f"{name}/told" in self._calls.facts.steps
             or (policy.replay == "unsafe" and await self.host.call(self._calls.is_new_try, name, self._answered_seq))
@@ -553,6 +561,14 @@ class AgentSteps:
 def _step(name: str, digest: str, work: WithRole[[], Awaitable[object]]) -> StepCall:
     """Return a safe step that is known by a name and a digest alone, whatever its function holds."""
     return StepCall(name, name, work.function, (), {}, "safe", digest, digest, None, attached=True, described=work)
+
+
+def _as_tool_result(use: Use) -> Use:
+    """Convert the outcome that an interceptor supplies for a tool into the stored form of a `CallToolResult`."""
+    if not isinstance(error := use.error, ToolError):
+        return replace(use, value={"kind": "tool_return", "result": use.value})
+    kind = "model_retry" if error.type == RETRY else "tool_failed"
+    return Use({"kind": kind, "message": error.message}, source=use.source)
 
 
 def _said_of(results: DeferredToolResults, call_id: str) -> tuple[str, str]:

@@ -25,7 +25,7 @@ from agentbook.book import LoadedRun, Run
 from agentbook.book.export import load
 from agentbook.errors import ConfigError, NotRecorded
 from agentbook.ids import BOOK_PREFIX, root_of
-from agentbook.models import ModelReply, ModelRequest, ToolMessage
+from agentbook.models import Message, ModelReply, ModelRequest, ToolMessage
 from agentbook.models.model import RECORDED, as_recorded, asking_run
 from agentbook.models.readable import as_read
 from agentbook.models.scripted import words
@@ -151,19 +151,28 @@ class Replies:
         exchange = self._found(request, run)
         return _renamed(exchange.reply, exchange.run, run, _book_in(request, run))
 
-    def results(self, request: ModelRequest) -> list[ToolMessage]:
-        """What became of each call in the reply to a request: the next recorded request tells it to the model.
+    def result(self, request: ModelRequest | None, call: int | str | None, tool: str) -> ToolMessage:
+        """Return the recorded result of a call of `tool`; `request` and `call` as in `ToolOrigin`.
 
         Raises:
-            NotRecorded: this request is not recorded, or none after it.
+            NotRecorded: the request is not recorded, nor one after it, or its reply has no such call.
         """
+        for index, result in enumerate(() if request is None else self._results(request)):
+            if result.role == "tool" and call in (index, result.call_id):
+                return result
+        raise NotRecorded(
+            f"the recording cannot answer for this call of {tool}: the model did not ask for it in this agent.run. "
+            "Take the tool out of the recording's tools, and it runs"
+        )
+
+    def _results(self, request: ModelRequest) -> Sequence[Message]:
         request, run = as_recorded(as_read(request)), asking_run()
         exchange = self._found(request, run)
         calls, begin = exchange.reply.tool_calls, len(exchange.after)
         for later, stored in zip(self._exchanges, self._stored, strict=True):
             if later.run == exchange.run and _begins(exchange, later.request):
                 told = _renamed(stored.request, stored.run, run, _book_in(request, run)).messages
-                return cast("list[ToolMessage]", told[begin : begin + len(calls)])
+                return told[begin : begin + len(calls)]
         names = ", ".join(call.name for call in calls)
         raise NotRecorded(f"{self._source} ends before a model was told the result of {names}. {self._again}")
 

@@ -1,6 +1,7 @@
 """`agentbook.record`: the answers of live models are written to a file, or given from it in place of the models.
 
-The recording lies beside the notebook or the test that asks the models. `exchanges.py` reads and writes it.
+The recording lies beside the notebook or the test that asks the models. `exchanges.py` reads and writes it. For tools
+it is an interceptor of the gate; for a model it is another model (durable/README.md, The gate).
 """
 
 from __future__ import annotations
@@ -11,12 +12,19 @@ from dataclasses import dataclass, replace
 from functools import partial
 from os import PathLike
 from pathlib import Path
+from typing import cast
 
-from agentbook.errors import ConfigError
+from pydantic import JsonValue
+
+from agentbook import codec
+from agentbook.durable.gate import Halt, NewCall, Use
+from agentbook.errors import ConfigError, NotRecorded, OutcomeUnknown, ToolError
 from agentbook.models import Model, ModelReply, ModelRequest, ScriptedModel
-from agentbook.models.model import FORCED, RECORDED, Answering, answer_by, asking_run
+from agentbook.models.model import FORCED, RECORDED, Answering, ToolOrigin, answer_by, asking, asking_run
 from agentbook.recordings.exchanges import Exchange, Recording
 from agentbook.recordings.recorded_model import RecordedModel, Replies
+
+_SOURCE = "recording"
 
 
 def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: Iterable[str] = ()) -> Models:
@@ -88,7 +96,24 @@ def _recorded(file: Path, tools: frozenset[str]) -> Answering:
     said = f"recorded · {_answers(len(found))} from {file.name}, no key and no network"
     if tools:
         said += f" · tools from the recording: {_names(tools)} · tools that run: {_names(offered - tools) or 'none'}"
-    return Answering(instead, said=said, tools=tools, results=replies.results)
+    return Answering(instead, said=said, interceptor=partial(_recorded_result, replies, tools))
+
+
+def _recorded_result(replies: Replies, tools: frozenset[str], call: NewCall) -> Use | Halt | None:
+    """Answer a call of one of `tools` with the result that the model was given when the recording was made."""
+    origin = call.origin
+    if call.name not in tools or not isinstance(origin, ToolOrigin) or call.approval is not None:
+        return None  # a call that needs an approval passes the gate again once it has one
+    try:
+        with asking(origin.run, origin.redactor):
+            result = replies.result(origin.request(), origin.call, call.name)
+    except NotRecorded as error:
+        return Halt(error)
+    if result.error is not None:
+        return Use(error=ToolError(result.error.type, result.error.message), source=_SOURCE)
+    if result.interrupted is not None:
+        return Use(error=OutcomeUnknown(result.interrupted.cause), source=_SOURCE)
+    return Use(codec.decode(cast("JsonValue", result.output)), source=_SOURCE)
 
 
 class _FromRecording:

@@ -44,7 +44,7 @@ from agentbook.journal.replay_rules import denial_of
 from agentbook.journal.tool_results import as_written
 from agentbook.models import AssistantMessage, Message, Model, ModelReply, ModelRequest, ToolMessage, UserMessage
 from agentbook.models.messages import FINAL_ANSWER, CutReply, ToolRequest, restored, stored
-from agentbook.models.model import answering, answers_are, asking, heard
+from agentbook.models.model import ToolOrigin, answering, asking, heard
 from agentbook.models.model import ask as ask_model
 from agentbook.models.retries_and_fallbacks import following, given_up
 from agentbook.worker.budget import Tally
@@ -78,8 +78,12 @@ async def agent_turn(ctx: TaskContext, agent: Agent, sub_agents: SubAgents) -> N
         return
     await _halt_for_missing_tools(ctx, agent, journal, request, calls)
     alone = len(calls) == 1
-    prepared = [_prepared(ctx, agent, sub_agents, wanted, alone=alone) for wanted in calls]
-    outcomes = await journal.tools(_with_recorded_results(ctx, request, prepared), limit=agent.max_concurrency)
+    origin = partial(ToolOrigin, ctx.run, ctx.redactor, lambda: request)
+    prepared = [
+        replace(_prepared(ctx, agent, sub_agents, wanted, alone=alone), origin=origin(index))
+        for index, wanted in enumerate(calls)
+    ]
+    outcomes = await journal.tools(prepared, limit=agent.max_concurrency)
     if ctx.saga and (cause := _failure_of_saga(agent, journal.writer.fold, ctx.attempt)) is not None:
         await NamedRecords(journal.writer).fail_saga(cause)
         await _fail_saga(ctx, cause)
@@ -219,29 +223,6 @@ def _prepared(
         call, wanted.replay, _contained(wanted), "halt" if in_saga else wanted.on_unknown,
         approve=wanted.approve, reconcile=reconcile, transactional=in_saga, durable=wanted.wants_call,
     )  # fmt: skip
-
-
-def _with_recorded_results(ctx: TaskContext, request: ModelRequest, calls: list[PreparedCall]) -> list[PreparedCall]:
-    """Have the recording answer the calls of those tools that `agentbook.record` has named."""
-    now = answers_are()
-    if now.tools.isdisjoint(each.call.name for each in calls):
-        return calls
-    with asking(ctx.run, ctx.redactor):
-        results = now.results(request)
-    return [
-        replace(each, run=partial(_as_recorded, result), reconcile=None, child=False)
-        if each.call.name in now.tools
-        else each
-        for each, result in zip(calls, results, strict=True)
-    ]
-
-
-async def _as_recorded(result: ToolMessage, _: ToolCall) -> object:
-    if result.error is not None:
-        raise ToolError(result.error.type, result.error.message)
-    if result.interrupted is not None:
-        raise OutcomeUnknown(result.interrupted.cause)
-    return codec.decode(cast("JsonValue", result.output))
 
 
 def _contained(wanted: Tool[..., object]) -> ToolFunction:

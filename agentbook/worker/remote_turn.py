@@ -18,6 +18,7 @@ from pydantic import AwareDatetime, BaseModel, Field, JsonValue, ValidationError
 from agentbook import codec
 from agentbook.durable.approvals import Admitted
 from agentbook.durable.call_types import Blocked, PreparedCall, ToolCall
+from agentbook.durable.gate import NewCall
 from agentbook.durable.journal import Journal
 from agentbook.durable.tool_calls import ms_since
 from agentbook.errors import ConfigError, InputsQueued, MovedOn, Parked, ToolError, UsageError
@@ -230,10 +231,11 @@ class RemoteTurn:
         if isinstance(past, replay_rules.Recorded):
             reply = codec.plain(cast("ModelResponse", past.record).response)
             return Instruction(do="use", why="replayed", result=CallResult(output=reply))
-        use = await self._journal.admit_request(name, request)
+        digest = codec.digest(codec.encode(request, "request"))
+        use = await self._journal.admit_without_approval(NewCall("model", name, "safe", digest))
         try:
             with (await self._context.tally(None)).request():
-                self._asked[position] = name, codec.digest(codec.encode(request, "request"))
+                self._asked[position] = name, digest
         except Parked as used_up:
             raise await self._journal.block([used_up]) from None
         self._begun[position] = time.perf_counter()

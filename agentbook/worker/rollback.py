@@ -23,7 +23,6 @@ from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Record, Resolution, ToolIntent
 from agentbook.journal.rollback import CallToUndo
 from agentbook.journal.writer import Writer
-from agentbook.models.model import answers_are
 from agentbook.worker.context import TaskContext
 from agentbook.worker.sub_agents import SubAgents
 
@@ -81,8 +80,8 @@ async def agent_undone(ctx: TaskContext, agent: BaseAgent, sub_agents: SubAgents
             assert ctx.undoing is not None, "it is rolled back"
             await sub_agents.undo(intent, ctx.undoing)
             return
-        if intent.name in answers_are().tools:
-            return  # a recording answered for it: nothing was done
+        if intent.source is not None:
+            return  # an interceptor supplied its result: nothing was done
         call = ToolCall(intent.name, intent.input, intent.call_id, binding=_binding(intent, journal.writer))
         await agent.toolbox[intent.name].undo(intent.input, await _value(ctx, made), call)
 

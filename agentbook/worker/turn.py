@@ -40,6 +40,7 @@ from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import Commit, ErrorInfo, Pause, Replay, decode
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.writer import Writer
+from agentbook.models.model import answers_are
 from agentbook.runs import storage
 from agentbook.runs.answers import AnswersFromInputs
 from agentbook.runs.events import StepEvent, StepEventType, event_of
@@ -311,6 +312,7 @@ class Turn:
         self._durable = self._execution_context()
         journal.answers = self._durable.answers
         journal.inside = self._within_tool
+        journal.interceptors = (lambda call: answers_are().interceptor(call),)  # a recording may be named mid-run
 
     def _within_tool(self, key: str, name: str, declared: Replay) -> ToolContext:
         assert self._journal is not None, "a tool runs"
