@@ -804,6 +804,19 @@ def test_a_failing_sibling_cuts_no_unsafe_step(book):
     assert (run.wait(20), bank.charged) == (RECEIPTS[:2], ["ada", "ben"])
 
 
+def test_an_error_that_the_retry_policy_retries_interrupts_no_unsafe_step(book):
+    bank = Bank("ben")
+
+    @workflow(retry=RetryPolicy(delay=0))
+    async def bill(run, _):
+        slow, declined = run.step("charge ada", bank.charge, "ada", 0.5), run.step("charge ben", bank.charge, "ben")
+        return await asyncio.gather(slow, declined)
+
+    run = book.start(bill)
+    wait_until(lambda: run.status in ("completed", "halted"))
+    assert (run.status, sorted(bank.charged)) == ("completed", ["ada", "ben"])
+
+
 def test_a_run_that_is_cancelled_while_it_waits_cleans_up_and_begins_nothing(book):
     bank, released = Bank(), []
 
