@@ -301,7 +301,7 @@ class SubAgents:
         if child.status == "halted":
             raise _parked(child)
         context = self._open.get(child.run)
-        if context is None or context.ended:
+        if context is None or context.ended or context.claim is None:  # unclaimed: it halted while it was claiming
             anew = await self._context(journal, child, agent)
             if context is None or not await context.go_on(anew.task, lambda _: None):
                 context = self._open[child.run] = anew

@@ -198,6 +198,26 @@ def test_a_halt_deep_in_a_tree_halts_the_root_and_is_resolved_by_the_childs_key(
         run.resolve(f"{deep}.agent.0.9", value=1)
 
 
+def test_a_sub_agent_that_halts_at_the_start_of_a_new_attempt_continues_once_resolved(book):
+    @tool(replay="unsafe", on_unknown="halt")
+    async def charge() -> str:
+        raise OutcomeUnknown("no response")
+
+    @tool(replay="safe")
+    async def stall() -> None:
+        await asyncio.sleep(60)
+
+    replies = iter([[ToolCall("charge"), ToolCall("stall")]])
+    model = ScriptedModel([lambda _: next(replies, "clerk done")])
+    clerk = Agent("clerk", model=model, tools=[charge, stall], retry=RetryPolicy(delay=0), timeout=1)
+    run = book.start(boss(ScriptedModel([calls("file", "x"), "done"]), sub_agent("file", "-", clerk)), "go", run_id="r")
+    with pytest.raises(RunHalted) as halted:
+        run.wait(20)
+    run.resolve(halted.value.halt.subject, value="charged")
+    wait_until(lambda: run.status in ("completed", "halted"))
+    assert run.status == "completed"
+
+
 def test_cancelling_a_root_ends_every_run_below_it(book):
     inside = threading.Event()
 
