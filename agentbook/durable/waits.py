@@ -303,12 +303,16 @@ class PauseCoordinator:
         if self._closed:
             raise asyncio.CancelledError("the turn has ended")
         while True:
-            while self._pausing is not None or any(isinstance(each, ResumeHalt) for each in self._signals()):
+            while self._pausing is not None or self._halted:
                 await self._change()
             if self._signal is None:
                 return
             # The code has something to do, although the run waits.
             await self.journal.stay(self._signal, early=True)
+
+    @property
+    def _halted(self) -> bool:
+        return any(isinstance(each, ResumeHalt) for each in self._signals())
 
     def _signals(self) -> list[Paused]:
         return [signal for blocked in self._blocked for signal in blocked.signals]
@@ -317,7 +321,7 @@ class PauseCoordinator:
         """Wait for a timer of the code's own that is due in a moment: a pause would take longer."""
         due = self._next_timer()
         left = None if due is None else (due - self.journal.writer.clock.now()).total_seconds()
-        if left is None or left > _SOON:
+        if left is None or left > _SOON or self._halted:  # no timer is recorded while a call is halted
             return False
         if left < -_SOON:
             for timers in self._timers:
