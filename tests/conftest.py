@@ -115,6 +115,27 @@ def provider(_provider, monkeypatch):
     return _provider
 
 
+@pytest.fixture
+def intercept():
+    """Return a function that sets the gate's decisions for the calls of one name, in order; the last repeats."""
+    from agentbook.models.model import Answering, answer_by
+
+    def install(name, *decisions):
+        asked = []
+
+        def interceptor(call):
+            if call.name != name:
+                return None
+            asked.append(call)
+            return decisions[min(len(asked), len(decisions)) - 1]
+
+        answer_by(Answering(interceptor=interceptor))
+        return asked
+
+    yield install
+    answer_by(Answering())
+
+
 def pytest_runtest_setup(item):
     if sys.platform == "win32" and item.get_closest_marker("posix"):
         pytest.skip("not on Windows")

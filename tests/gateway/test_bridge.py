@@ -14,7 +14,8 @@ from processes import wait_until
 
 import agentbook
 from agentbook import codec
-from agentbook.errors import BudgetExceeded, RunFailed, RunHalted
+from agentbook.durable.gate import Halt, Use
+from agentbook.errors import BudgetExceeded, JournalError, RunFailed, RunHalted
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.runs.storage import note_remote_agent
 from agentbook.settings import Settings
@@ -190,6 +191,23 @@ def test_each_request_of_a_turn_is_recorded_once_and_the_next_turn_has_its_state
     assert task.post("complete", output="done") == 204
     assert worker.run.wait(20) == "done"
     assert task.post("complete", output="done") == 204
+
+
+def test_the_calls_of_a_remote_worker_pass_the_gate(alone, intercept):
+    task = alone.start()
+    intercept("model", Use(REPLY["output"]))
+    for _ in range(2):
+        told = task.once("PUT", "calls/0/model", ASK)
+        assert (told["do"], told["result"]["output"]["text"]) == ("use", "at once")
+    intercept("pay", Use("supplied"))
+    found, paid = task.put("calls/1/tools", [FIND, PAY])
+    assert (found["do"], paid["do"], paid["result"]["output"]) == ("run", "use", "supplied")
+    assert task.put("calls/1/result", {"output": 1}) == 204
+    intercept("pay", Halt(JournalError("not this one")))
+    task.once("PUT", "calls/3/tools", [PAY])
+    with pytest.raises(RunHalted, match="not this one"):
+        alone.run.wait(20)
+    assert alone.kinds().count("tool.intent") == 2
 
 
 def test_requests_that_meet_their_own_repeats_are_recorded_once(worker):

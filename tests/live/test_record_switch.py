@@ -162,6 +162,24 @@ def test_what_a_recording_answered_for_is_not_undone(book, ledger):
     assert ledger.read_text() == "look "
 
 
+def test_a_tool_that_the_recording_answers_for_still_needs_its_approval(book, tmp_path):
+    ran = []
+
+    @tool(replay="unsafe", approve=True)
+    def pay():
+        ran.append("pay")
+        return "paid"
+
+    agent = Agent("payer", model=ScriptedModel([ToolCall("pay", {}), lambda r: r.messages[-1].output]), tools=[pay])
+    for recorded in (False, True):
+        agentbook.record(tmp_path / "pay.jsonl", recorded=recorded, tools=["pay"])
+        run = book.start(agent, "pay")
+        assert len(run.pending(20)) == 1
+        run.approve(f"{run.id}.agent.0.1")
+        assert run.wait(20) == "paid"
+    assert ran == ["pay"]
+
+
 def test_a_tool_does_not_run_because_its_call_is_not_recorded_or_its_name_misspelt(book, ledger, tmp_path):
     with pytest.raises(RunHalted, match="NotRecorded"):
         book.start(shop(ledger), "sell").wait(20)
