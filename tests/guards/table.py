@@ -234,6 +234,51 @@ _JOURNAL = (
     ),
 )
 
+_GATE = (
+    Guard(
+        "gate: a tool that requires an approval does not start without one",
+        "durable/gate.py",
+        "    if call.approval is not None and not call.approved:\n",
+        "    if False:\n",
+        "unit/test_gate.py::test_a_tool_that_requires_an_approval_is_executed_only_with_one",
+    ),
+    Guard(
+        "gate: a halt holds although the code catches it",
+        "durable/journal.py",
+        "        if isinstance(decision.reason, JournalError):\n",
+        "        if False:\n",
+        "live/test_gate.py::test_a_halt_holds_although_the_code_catches_it",
+    ),
+    Guard(
+        "gate: a call that cannot wait for its approval does not start",
+        "durable/journal.py",
+        "        if isinstance(decision, gate.AskApproval):\n",
+        "        if False:\n",
+        "live/test_gate.py::test_a_model_request_that_would_need_an_approval_is_not_sent",
+    ),
+    Guard(
+        "gate: an intercepted tool call is not reconciled",
+        "durable/reconciling.py",
+        " or call.intent.source is not None",
+        "",
+        "live/test_gate.py::test_no_reconciler_is_asked_about_a_tool_call_that_an_interceptor_answered",
+    ),
+    Guard(
+        "gate: an intercepted step is not reconciled",
+        "durable/steps.py",
+        " or step.marker.source is not None",
+        "",
+        "live/test_gate.py::test_no_reconciler_is_asked_about_a_step_that_an_interceptor_answered",
+    ),
+    Guard(
+        "gate: an intercepted tool call is not compensated",
+        "worker/rollback.py",
+        "        if intent.source is not None:\n",
+        "        if False:\n",
+        "live/test_record_switch.py::test_what_a_recording_answered_for_is_not_undone",
+    ),
+)
+
 _KEPT = (
     Guard(
         "an approval holds for the very call that was asked about",
@@ -842,7 +887,7 @@ _GROUPS = (
     ),
 )
 
-GUARDS = (*_CELLS, *_JOURNAL, *_KEPT, *_ENGINE, *_INPUTS, *_WORKER, *_COMPOSITION, *_WAITS, *_OUTAGES, *_GROUPS)
+GUARDS = (*_CELLS, *_JOURNAL, *_GATE, *_KEPT, *_ENGINE, *_INPUTS, *_WORKER, *_COMPOSITION, *_WAITS, *_OUTAGES, *_GROUPS)
 
 
 def rows() -> str:

@@ -46,7 +46,7 @@ class Target:
 
     def in_workflow(self, call):
         @workflow()
-        async def host(run):
+        async def host(run, _):
             return await call(run)
 
         return self.book.start(host)
