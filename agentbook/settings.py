@@ -101,6 +101,11 @@ class Settings:
         """Seconds between two heartbeats."""
         return self.heartbeat if self.heartbeat is not None else self.ack_wait / 3
 
+    @property
+    def grace_period(self) -> float:
+        """Seconds that unsafe calls in flight get to finish at `close()`, a time limit or a rollback: at most 10."""
+        return min(10.0, self.ack_wait)
+
     @classmethod
     def from_environment(cls, environ: Mapping[str, str] | None = None) -> Settings:
         """Read ``AGENTBOOK_*`` variables over the defaults. One that is empty counts as not set.

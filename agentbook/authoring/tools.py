@@ -232,7 +232,8 @@ class Tool(Declared, Generic[P, R]):
                 if is_async(start):
                     result = start(*positional, **keywords)
                 else:
-                    result = await in_thread(start, positional, keywords)
+                    on_late = call.binding.on_late if call.binding and call.name == self.name else None
+                    result = await in_thread(start, positional, keywords, on_late)
                 # A plain function around an async one, such as a lambda, gives something to await as well.
                 return await result if inspect.isawaitable(result) else result
         except TimeoutError as error:

@@ -61,6 +61,7 @@ from agentbook.settings import Durability, Settings, url_from_environment
 from agentbook.views.untrusted_text import gist, visible
 from agentbook.views.words import instant, still_waits
 from agentbook.worker.execution import TAKEN
+from agentbook.worker.time_limits import has_unsafe_call
 from agentbook.worker.turn import Loops
 from agentbook.worker.worker import Worker, wait_for_stop
 
@@ -370,6 +371,7 @@ class Book(InCells, Starting, Showing):
     def close(self) -> None:
         """Stop working, give back what is held, and let go of the server.
 
+        Unsafe calls in flight get up to 10 seconds (`ack_wait`, if that is shorter) to finish and be recorded.
         Results that the server cannot take now are stored in the background, once it can.
 
         Raises:
@@ -385,9 +387,10 @@ class Book(InCells, Starting, Showing):
             if self in open_books:
                 open_books.remove(self)
             self._last_writers = self._writers()
+            grace = self.worker.grace if has_unsafe_call(self._last_writers) else 0
             stopping = self.service.submit(self._stop())
             # Bounded: a server that does not answer must not keep the caller either.
-            if concurrent.futures.wait([stopping], _STOP_SECONDS).done or not (runs := self.unrecorded):
+            if concurrent.futures.wait([stopping], grace + _STOP_SECONDS).done or not (runs := self.unrecorded):
                 self._shut(stopping, 0)
                 return
             tell(log, f"the book is closed, but goes on trying to store what it knows of {_named(runs)}.")
@@ -424,7 +427,7 @@ class Book(InCells, Starting, Showing):
             await self.worker.stop()
             if leaving:
                 # Bounded: user code may block that loop, and the rest must be closed all the same.
-                for refusing in await wait_for_stop(leaving, self._last_writers):
+                for refusing in await wait_for_stop(leaving, self._last_writers, self.worker.grace):
                     refusing.cancel()
         if hasattr(self, "_engine_task"):
             await self._service_api.close()

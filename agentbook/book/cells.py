@@ -97,6 +97,8 @@ class Cells:
             held = self.held.get(run)
             if held is not None and not held.lost and not held.turn.ended:
                 return held
+            if held is not None:
+                await held.stopped()
             self.held.pop(run, None)
             return await self._entered(run, title, takeover, origin, agent)
 

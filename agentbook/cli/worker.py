@@ -175,6 +175,7 @@ def finish_turns(book: Book, asked: Stops, seconds: float, tell: Callable[[str],
 
 def close(book: Book, asked: Stops) -> None:
     """Close the book, and wait until its results are stored, unless the process is asked to stop again."""
+    book.worker.grace = 0  # `finish_turns` was the grace period
     book.close()
     if book in lingering and asked.times < 2:
         say("waiting until the server has stored the results in hand; stop again to give them up")

@@ -87,6 +87,7 @@ class Binding:
         inside: what it may do durably; None where no worker runs the tool.
         book: the id that comes before its key for other services.
         fence: gives the sequence of the claim that it runs under, which is another one after a wait.
+        on_late: receives what the tool returns after its timeout or cancellation; None if the call is safe.
     """
 
     run: str
@@ -98,6 +99,7 @@ class Binding:
     inside: ToolContextPort | None = None
     book: str = ""
     fence: Callable[[], int] = int
+    on_late: Callable[[object], None] | None = None
 
 
 @dataclass(frozen=True, slots=True)

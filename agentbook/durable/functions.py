@@ -17,6 +17,7 @@ import threading
 import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from types import MappingProxyType
 from typing import NamedTuple, Protocol, cast, get_args, runtime_checkable
 
@@ -44,6 +45,9 @@ Reconcile = Callable[..., object]
 """
 
 Function = Callable[..., object]
+
+OnLate = Callable[[object], None]
+"""Receives a value that a function returned after its caller had stopped waiting. Called from any thread."""
 
 _SCALARS = (str, int, float, bytes, types.NoneType)
 
@@ -327,12 +331,17 @@ def identity(function: Callable[..., object]) -> str:
     return f"{name} {hashlib.sha256(repr((code.co_code, code.co_names, constants)).encode()).hexdigest()[:8]}"
 
 
-async def call(function: Function, args: Sequence[object], kwargs: Mapping[str, object]) -> object:
+async def call(
+    function: Function, args: Sequence[object], kwargs: Mapping[str, object], on_late: OnLate | None = None
+) -> object:
     """Call a function: an async one on this loop, a plain one in a thread of its own.
 
     A plain function around an async one, such as a lambda, gives something to await as well.
+
+    Args:
+        on_late: as for `in_thread`.
     """
-    result = function(*args, **kwargs) if _is_async(function) else await in_thread(function, args, kwargs)
+    result = function(*args, **kwargs) if _is_async(function) else await in_thread(function, args, kwargs, on_late)
     return await result if inspect.isawaitable(result) else result
 
 
@@ -376,21 +385,20 @@ def _plain(function: object) -> object:
 
 
 async def in_thread(
-    function: Callable[..., object], positional: Sequence[object], keywords: Mapping[str, object]
+    function: Function, positional: Sequence[object], keywords: Mapping[str, object], on_late: OnLate | None = None
 ) -> object:
     """Run a function in a new daemon thread, with this task's context variables.
 
     Not in asyncio's own pool: it is small, so tools that wait would keep others from starting, and its threads
     keep the process from ending.
-    """
-    loop = asyncio.get_running_loop()
-    # An error is handed over as a value: thrown into a coroutine by a future, a GeneratorExit would close its callers.
-    future: asyncio.Future[tuple[object, BaseException | None]] = loop.create_future()
-    context = contextvars.copy_context()
 
-    def settle(result: object, error: BaseException | None) -> None:
-        if not future.done():  # else the caller was cancelled
-            future.set_result((result, error))
+    Args:
+        on_late: receives the function's value if the caller is cancelled before it has that value.
+    """
+    # An error is handed over as a value: thrown into a coroutine by a future, a GeneratorExit would close its callers.
+    outcome: Future[tuple[object, BaseException | None]] = Future()
+    outcome.set_running_or_notify_cancel()  # so that cancelling the caller does not discard the outcome
+    context = contextvars.copy_context()
 
     def work() -> None:
         result: object = None
@@ -403,13 +411,19 @@ async def in_thread(
             failure.__cause__ = error
         except BaseException as error:  # noqa: BLE001 - it is raised again where the result is awaited
             failure = error
-        try:
-            loop.call_soon_threadsafe(settle, result, failure)
-        except RuntimeError:
-            return  # the loop is closed, and the caller with it
+        outcome.set_result((result, failure))
+
+    def deliver_late(_: object) -> None:
+        result, error = outcome.result()
+        if on_late is not None and error is None and not inspect.isawaitable(result):
+            on_late(result)
 
     threading.Thread(target=work, name=f"user {getattr(function, '__name__', '')}", daemon=True).start()
-    result, error = await future
+    try:
+        result, error = await asyncio.wrap_future(outcome)
+    except asyncio.CancelledError:
+        outcome.add_done_callback(deliver_late)
+        raise
     if error is not None:
         raise error
     return result

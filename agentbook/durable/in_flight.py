@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from contextvars import ContextVar
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
-from agentbook.durable.functions import Function, call
+from agentbook.durable.functions import Function, OnLate, call
 
 if TYPE_CHECKING:
     from agentbook.durable.steps import StepOutcome
@@ -144,8 +145,9 @@ class InFlightStep:
             self._calling = None
 
     async def call(
-        self, function: Function, args: Sequence[object], kwargs: Mapping[str, object], timeout: float | None = None
-    ) -> FunctionResult:
+        self, function: Function, args: Sequence[object], kwargs: Mapping[str, object], timeout: float | None = None,
+        on_late: OnLate | None = None,
+    ) -> FunctionResult:  # fmt: skip
         """Call a function, which `cut` can stop. Whatever it raises is returned."""
         if self.is_cut:
             return FunctionResult(error=asyncio.CancelledError(f"step {self.name} was cancelled"), began=False)
@@ -155,7 +157,7 @@ class InFlightStep:
         running = _running.set((*_running.get(), (self._journal, self.name)))
         self._calling = task
         try:
-            result = await self._called(function, args, kwargs, timeout)
+            result = await self._called(partial(call, function, args, kwargs, on_late), timeout)
         finally:
             self._calling = None
             _running.reset(running)
@@ -170,18 +172,16 @@ class InFlightStep:
                 await asyncio.sleep(0)
         return result
 
-    async def _called(
-        self, function: Function, args: Sequence[object], kwargs: Mapping[str, object], timeout: float | None
-    ) -> FunctionResult:
+    async def _called(self, work: Callable[[], Awaitable[object]], timeout: float | None) -> FunctionResult:
         if timeout is None:
             try:
-                return FunctionResult(await call(function, args, kwargs))
+                return FunctionResult(await work())
             except BaseException as error:  # noqa: BLE001 - user code: SystemExit and KeyboardInterrupt would end the loop
                 return FunctionResult(error=error)
         limit = asyncio.timeout(timeout)
         try:
             async with limit:
-                return FunctionResult(await call(function, args, kwargs))
+                return FunctionResult(await work())
         except TimeoutError as error:
             if not limit.expired():
                 return FunctionResult(error=error)

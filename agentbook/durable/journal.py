@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from functools import cached_property
-from typing import TYPE_CHECKING, Literal, TypeVar, cast
+from typing import TYPE_CHECKING, Literal, NamedTuple, TypeVar, cast
 
 from pydantic import JsonValue
 
@@ -62,6 +62,8 @@ from agentbook.journal.records import (
     OnUnknown,
     Pause,
     Replay,
+    StepAttempt,
+    ToolIntent,
     Wait,
 )
 from agentbook.journal.tool_results import error_info
@@ -87,6 +89,21 @@ _TAKEN = (Fenced, Stale, Committed, RestartLimit, JournalError)
 
 _DRIFT = (ReplayMismatch, CallLimit)
 """Errors of changed code: the run is parked until the code fits its journal again."""
+
+
+class LateResult(NamedTuple):
+    """The value of an unsafe call that its turn could not record.
+
+    Attributes:
+        start: the intent of the call.
+        writer: the writer of the turn that made the call.
+        in_flight: tells whether that turn is still recording how the call ended.
+    """
+
+    start: ToolIntent | StepAttempt
+    value: object
+    writer: Writer
+    in_flight: Callable[[], bool]
 
 
 class Journal:
@@ -122,6 +139,8 @@ class Journal:
         """Keeps the code where it stands while the run waits; None where signals are raised through it."""
         self.interceptors: tuple[gate.Interceptor, ...] = ()
         """Decide about this run's new calls before the gate's own rules do."""
+        self.record_late: Callable[[LateResult], None] | None = None
+        """Records a late result in the background; None where there is no worker to do so."""
         self._max_calls = max_calls
         self._position = 0
         self._busy = False
@@ -140,7 +159,7 @@ class Journal:
         """Runs the tool calls. Made at the first: a workflow has none."""
         return ToolRunner(
             self.writer, self._tell, lambda: self.inside, self._admitted, self._unknown_errors,
-            lambda: self.answers, self.admit,
+            lambda: self.answers, self.admit, self.late_result,
         )  # fmt: skip
 
     @property
@@ -482,6 +501,14 @@ class Journal:
         """
         self.stopped = True
         self._stopped = self._stopped or signal
+
+    def late_result(self, start: ToolIntent | StepAttempt, value: object, in_flight: Callable[[], bool] = bool) -> None:
+        """Hand over the value of a call that this turn can no longer record. Safe to call from any thread.
+
+        A worker that was fenced by a takeover writes nothing: only the successor decides about its calls.
+        """
+        if self.record_late is not None and not isinstance(self._stopped or self.writer.ended_by, Fenced):
+            self.record_late(LateResult(start, value, self.writer, in_flight))
 
     async def close_cut_calls(self) -> None:
         """Record the outcome of the calls that a cancellation cut.

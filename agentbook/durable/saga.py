@@ -301,6 +301,7 @@ class Sagas:
             return
         if error is None and not back:
             await within.named.writer.held_back()  # a saga whose last step outlasts the time-out can still be undone
+            within.journal.check()
             await within.named.store_value_once(saga, None, saga)
             await self._over(saga)
             return

@@ -22,6 +22,7 @@ from agentbook.codec.exceptions import error_to_stored
 from agentbook.durable.call_types import verdict_of
 from agentbook.durable.execution_context import ExecutionContext, StepProgress, StepProgressKind
 from agentbook.durable.functions import (
+    OnLate,
     StepCall,
     arguments_digest,
     check_returns,
@@ -382,11 +383,12 @@ class Steps:
         self._report(call.name, "started")
         if described is not None:
             self._reach(described.role, tool="after_intent")
+        on_late = self._late_result_handler(call)
         before = call.plain or arguments_digest(call)
         redact = self._named.writer.redactor.text
         with step_span(call.name, described, call.replay, redact) as opened:
             begun = perf_counter()
-            result = await running.call(call.function, call.args, call.kwargs, call.timeout)
+            result = await running.call(call.function, call.args, call.kwargs, call.timeout, on_late)
             if described is not None and call.role != "tool":
                 role = described.ended(result.value, result.error, ms_since(begun))
                 call = call._replace(told={**call.told, "role": role})
@@ -401,7 +403,12 @@ class Steps:
             return await self._store_error(call, running, result, result.error)
         filled = has_filled(call, before, result.value)
         quick = running.in_row and not running.is_cut and perf_counter() - begun <= _QUICK
-        outcome = await self._store_value(call, result.value, quick=quick)
+        try:
+            outcome = await self._store_value(call, result.value, quick=quick)
+        except Signal:
+            if on_late is not None:
+                on_late(result.value)
+            raise
         if described is not None:
             self._reach(described.role, tool="after_result", model="after_model")
         if filled:
@@ -413,6 +420,12 @@ class Steps:
                 stacklevel=1,
             )
         return outcome
+
+    def _late_result_handler(self, call: StepCall) -> OnLate | None:
+        """Return the callback for a value that arrives after an unsafe step was interrupted; None for a safe step."""
+        if call.replay == "safe" or (marker := self.facts.steps[call.name].marker) is None:
+            return None
+        return lambda value: self._journal.late_result(marker, value, lambda: call.name in self.in_flight)
 
     def _reach(self, role: Role, **by_kind: str) -> None:
         """Reach the failpoint that the same call has in an `Agent`."""

@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
+from functools import partial
 
 from pydantic import JsonValue
 
@@ -68,6 +69,7 @@ class ToolRunner:
         unknown_errors: Collection[str],
         answers: Callable[[], Answers],
         admit: Callable[[NewCall], Awaitable[Admission]],
+        late_result: Callable[[ToolIntent, object], None],
     ) -> None:
         """Make the runner of a claim.
 
@@ -75,12 +77,14 @@ class ToolRunner:
             inside: gives what makes the durable part of a tool, if there is one.
             admitted: returns once the run is not paused: nothing is written before.
             answers: as for `Approvals`, like `admit`.
+            late_result: as `Journal.late_result`.
         """
         self._writer = writer
         self._unknown_errors = unknown_errors
         self._tell = tell
         self._inside = inside
         self._admitted = admitted
+        self._late_result = late_result
         self.approvals = Approvals(writer, answers, lambda execution: self.recorded(execution.call), admit)
         self.begun: set[int] = set()
         """The intents of the calls that this holder has started."""
@@ -251,6 +255,8 @@ class ToolRunner:
         make, declared = self._inside(), execution.replay or "unsafe"
         may_not_repeat = declared == "unsafe" or execution.transactional
         inside = make(key, name, declared) if make is not None else None
+        start = self._writer.fold.intents[intent].intent
+        on_late = partial(self._late_result, start) if start and may_not_repeat else None
         binding = Binding(
             place.run,
             place.iteration,
@@ -261,6 +267,7 @@ class ToolRunner:
             inside,
             self._writer.book,
             lambda: self._writer.claimed_at,
+            on_late,
         )
         self._tell(CallProgress(position, "tool", name, "started"))
         begun = time.perf_counter()
@@ -295,7 +302,12 @@ class ToolRunner:
         await self._admitted()
         failpoint("inside_tool", place.iteration, name)
         record = ToolResult.model_validate({"position": position, "intent": intent, "ms": ms_since(begun), **ending})
-        return await self._store(name, record, how)
+        try:
+            return await self._store(name, record, how)
+        except Signal:
+            if on_late is not None and "output" in ending:
+                on_late(codec.decode(record.output))
+            raise
 
     async def _called(self, execution: PreparedCall, binding: Binding, slots: asyncio.Semaphore | None) -> object:
         """Return what a tool returns, once everything that it began has ended."""

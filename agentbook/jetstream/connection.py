@@ -90,6 +90,7 @@ class Connection:
     Attributes:
         names: every name under this book's namespace.
         settings: the book's settings.
+        target: the server and its credentials.
         url: where it is connected, without credentials, for messages.
         clock: the clock of the book; the server's, but for tests.
         server_clock: the server's clock; the connections of a book share one.
@@ -103,6 +104,7 @@ class Connection:
         self.api = Api(transport, requests, settings.append_deadline, outages)
         self.names = Names(settings.namespace)
         self.settings = settings
+        self.target = target
         self.url = target.url
         self.server_clock = outages.clock
         self.clock: Clock = outages.clock

@@ -128,10 +128,10 @@ class Fold:
                 yield from self.attempts[number].tool_calls()
 
     def unsafe_under_way(self) -> bool:
-        """Return whether the newest claim has started an unsafe call whose end is not recorded."""
+        """Return whether the newest claim has started an unsafe call whose end is not recorded. Thread-safe."""
         starts = [
-            *(call.intent for call in self.intents.values() if call.open),
-            *(step.marker for step in self.facts.steps.values() if step.outcome_unknown and step.error is None),
+            *(call.intent for call in list(self.intents.values()) if call.open),
+            *(step.marker for step in list(self.facts.steps.values()) if step.outcome_unknown and step.error is None),
         ]
         return any(start and start.replay == "unsafe" and start.claim == self.fence for start in starts)
 

@@ -214,10 +214,15 @@ async def resolve(
         min_age=min_age,
         ended=snapshot.status if snapshot.ended else None,
     )
-    if record is not None:
-        await _publish(connection, snapshot, record)
-    if snapshot.parent is not None:
-        await _resume_root(connection, root_of(run))
+    await resume_resolved(connection, snapshot, record)
+
+
+async def resume_resolved(connection: Connection, run: RunSnapshot, last: Resolution | None) -> None:
+    """Resume a run after a resolution. `last` is that record if it resolved the run's last halted call."""
+    if last is not None:
+        await _publish(connection, run, last)
+    if run.parent is not None:
+        await _resume_root(connection, root_of(run.run))
 
 
 async def rule(connection: Connection, run: str, ruling: StepRuling, *, redactor: Redactor) -> None:

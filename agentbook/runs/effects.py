@@ -78,7 +78,7 @@ async def ensure(connection: Connection, versioned: Versioned, *, new: bool = Fa
 
 async def _announce_superseded(connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot) -> None:
     """Tell a holder that may still be at it. At most once: it learns the same by its next heartbeat, or its fence."""
-    told = Superseded(step=name, iteration=step.iteration, attempt=step.attempt)
+    told = Superseded(step=name, iteration=step.iteration, attempt=step.attempt, rolling_back=run.rolling_back)
     await connection.send(connection.names.cancel(run.run), told.encode())
 
 

@@ -82,6 +82,7 @@ class Superseded(BaseModel):
     step: str
     iteration: int
     attempt: int
+    rolling_back: bool = False
 
     def encode(self) -> bytes:
         return self.model_dump_json().encode()

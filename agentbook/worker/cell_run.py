@@ -16,7 +16,7 @@ from agentbook.durable.context import WorkflowContext
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.journal import Journal
 from agentbook.durable.opening import JournalRequest, Limits
-from agentbook.errors import CancelSignal, JournalUnavailable, RunEnded, Signal
+from agentbook.errors import CancelSignal, JournalUnavailable, RunEnded, Signal, Stale
 from agentbook.ids import new_claim_id
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
@@ -32,6 +32,7 @@ from agentbook.runs.liveness import Holder
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.settings import Settings
 from agentbook.worker.context import TaskContext
+from agentbook.worker.time_limits import grace_period, has_unsafe_call
 from agentbook.worker.turn import Loops, TurnTask, enter_run, superseded
 
 T = TypeVar("T")
@@ -157,15 +158,26 @@ class HeldCell:
         Returns:
             The sequence of that pause; None if there is nothing to give back.
         """
-        await self._watched()
-        if self.lost or self.turn.ended:
-            return None
         be_patient()
-        await self.plain.cut()
+        async with self._finishing_unsafe_calls():
+            await self._watched()
+            if self.lost or self.turn.ended:
+                return None
+            cutting = asyncio.create_task(self.plain.cut())
+        await cutting
         await self.turn.record_known()
         pause = await self._journal.pause("left")
         self.turn.cache.keep(self.run, STEP, self._journal.writer.fold)
         return pause.seq
+
+    async def stopped(self) -> None:
+        """Wait until a claim that was ended from outside has recorded its calls in flight."""
+        if self.signal is not None:
+            await asyncio.wait([self._watching], timeout=self.turn.connection.settings.grace_period)
+
+    def _finishing_unsafe_calls(self) -> contextlib.AbstractAsyncContextManager[None]:
+        writers, seconds = self.turn.writers(), self.turn.connection.settings.grace_period
+        return grace_period(writers, seconds) if has_unsafe_call(writers) else contextlib.nullcontext()
 
     async def _watched(self) -> None:
         self._watching.cancel()
@@ -209,7 +221,9 @@ class HeldCell:
     async def _end(self, signal: Signal) -> None:
         """Give the run up: nothing new begins, what is under way is cut, and recorded if it still can be."""
         self.signal = signal
-        self.turn.stop(signal)
+        # For a cell, `Stale` means that a rollback begins.
+        async with self._finishing_unsafe_calls() if isinstance(signal, Stale) else contextlib.nullcontext():
+            self.turn.stop(signal)
         await self.plain.cut()
         for task in list(self._calls):
             task.cancel()

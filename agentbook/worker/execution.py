@@ -45,7 +45,7 @@ from agentbook.notices import tell
 from agentbook.runs import storage
 from agentbook.runs.consumer import SERVERS_FAULT
 from agentbook.runs.events import Dispatch
-from agentbook.runs.liveness import ASK_AGAIN, FencedNotice, Holder, ask_holder, open_claim
+from agentbook.runs.liveness import ASK_AGAIN, FencedNotice, Holder, Superseded, ask_holder, open_claim
 from agentbook.runs.snapshots import OTHER_CODE, RunSnapshot
 from agentbook.runs.storage import Versioned, input_of, results_before
 from agentbook.runs.timers import now_of
@@ -54,7 +54,7 @@ from agentbook.worker.attempt import attempt, end_raised, is_cancelled
 from agentbook.worker.context import TaskContext
 from agentbook.worker.ownership import KnownCode, ask_owner, find_heir
 from agentbook.worker.registry import Registration, registration_of
-from agentbook.worker.time_limits import Stopwatch, end_if_overdue
+from agentbook.worker.time_limits import Stopwatch, end_if_overdue, grace_period, has_unsafe_call
 from agentbook.worker.turn import Loops, TurnTask, enter_run, superseded
 
 log = logging.getLogger(__name__)
@@ -67,6 +67,9 @@ _PATIENCE = 5
 
 _HAND_OVER = 0.5
 """Seconds within which the process that keeps a run's code takes its task; else the code is replayed here."""
+
+_UNWIND = 0.05
+"""Seconds that a cancelled turn takes to unwind."""
 
 TAKEN = b"taken"
 """What it answers then."""
@@ -117,6 +120,7 @@ class Execution:
         self._position = 0
         self._context: TaskContext | None = None
         self._work: asyncio.Task[None] | None = None
+        self._graceful: asyncio.Task[None] | None = None
         self._signal: Signal | None = None
         self._stopping = False
         self._asking = False
@@ -146,20 +150,21 @@ class Execution:
                 await self._answering.close()
         return await self._settle(settlement)
 
-    def stop(self) -> None:
-        """Give the task back: the handler is cancelled, another worker goes on."""
+    def stop(self, grace: float = 0) -> None:
+        """Release the task to another worker: cancel the handler, after up to `grace` seconds for its unsafe calls."""
         self._stopping = True
-        self._interrupt(None)
+        self._interrupt(None, grace)
 
     def cancel(self) -> None:
         """End the handler, because its run has ended."""
         self._interrupt(CancelSignal(f"run {self.run} was cancelled, or has ended otherwise"))
 
-    def supersede(self, step: str, iteration: int, attempt: int) -> None:
+    def supersede(self, later: Superseded) -> None:
         """End the handler, if a later attempt of its step is under way."""
         mine = (self.dispatch.iteration, self.dispatch.attempt)
-        if step == self.dispatch.step and (iteration, attempt) > mine:
-            self._interrupt(Stale(f"run {self.run}: round {iteration + 1}, attempt {attempt} is under way"))
+        if later.step == self.dispatch.step and (later.iteration, later.attempt) > mine:
+            stale = Stale(f"run {self.run}: round {later.iteration + 1}, attempt {later.attempt} is under way")
+            self._interrupt(stale, self._settings.grace_period if later.rolling_back else 0)
 
     async def _outcome(self, heartbeat: float, handed: bool) -> Settlement:
         """Execute the turn, unless the task is for nobody or for another worker."""
@@ -185,6 +190,8 @@ class Execution:
                 # A worker that stops has not waited for the answer: the next one asks again.
                 return Settlement.NAK if self._stopping else Settlement.LEAVE
             await self._answer_questions(wait=True)
+        elif versioned.snapshot.rolling_back:
+            await self._wait_for_previous_holder()
         beating = asyncio.create_task(self._heartbeats(heartbeat), name=f"heartbeat {self.run}")
         try:
             return await self._run_turn(versioned.snapshot)
@@ -271,6 +278,17 @@ class Execution:
         if snapshot.ended or snapshot.suspended or step is None:
             return True
         return step.status != "running" or step.dispatch > self.dispatch.dispatch
+
+    async def _wait_for_previous_holder(self) -> None:
+        """Delay a rollback's claim during the grace period, so that the previous attempt can record its calls."""
+        assert self._answering is not None, "a first delivery answers from the start"
+        await self._answering.close()  # our own silence would look like a stalled holder
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._settings.grace_period):
+                while isinstance(await ask_holder(self._loops.service, self.run, self.dispatch.step), Holder):
+                    await self._delivery.in_progress()
+                    await asyncio.sleep(_UNWIND)
+        await self._answer_questions(wait=True)
 
     async def _held_elsewhere(self, connection: Connection) -> bool:
         """Ask whether a living holder has the step: then this delivery came late, and a claim would fence that holder.
@@ -464,7 +482,7 @@ class Execution:
         if versioned is not None and (
             signal := superseded(versioned.snapshot, self.dispatch.step, self._journal_request(), journaled=journaled)
         ):
-            self._interrupt(signal)
+            self._interrupt(signal, self._settings.grace_period if versioned.snapshot.rolling_back else 0)
             return
         if self._context is None:
             return  # the user loop is blocked and has not begun: let the ack wait give the task to another
@@ -502,16 +520,27 @@ class Execution:
         answer = Holder(worker=self._worker, claim=self._claim() or "", position=self._position, since=self._since)
         await self._loops.service.respond(question, answer.encode())
 
-    def _interrupt(self, signal: Signal | None) -> None:
-        """End the user's coroutine from the service loop."""
+    def _interrupt(self, signal: Signal | None, grace: float = 0) -> None:
+        """Cancel the user's coroutine from the service loop, after up to `grace` seconds for its unsafe calls."""
         self._signal = self._signal or signal
 
-        def on_user_loop() -> None:
+        def cancel() -> None:
             if self._context is not None:
                 self._context.stop(signal)
                 self._context.hold_code()
             if self._work is not None:
                 self._work.cancel()
+
+        async def cancel_gracefully() -> None:
+            async with grace_period(self.writers(), grace):
+                cancel()
+                await asyncio.sleep(_UNWIND)  # a call that was held back must not start before it is cancelled
+
+        def on_user_loop() -> None:
+            if grace and has_unsafe_call(self.writers()):
+                self._graceful = self._graceful or asyncio.create_task(cancel_gracefully())
+            else:
+                cancel()
 
         self._loops.user_loop.call_soon_threadsafe(on_user_loop)
 

@@ -8,13 +8,14 @@ does one whose process is stopped, or whose server is away.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 
 from agentbook.errors import Parked
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.records import Commit, Pause
+from agentbook.journal.writer import Writer
 from agentbook.runs import control, storage
 from agentbook.runs.events import Dispatch
 from agentbook.runs.snapshots import RunSnapshot
@@ -22,9 +23,6 @@ from agentbook.runs.timers import now_of
 from agentbook.runs.transitions import Moment, out_of_time, overrun_of, timeout_error
 from agentbook.runs.waking import later, time_limit
 from agentbook.worker.context import TaskContext
-
-_GRACE = 10.0
-"""Seconds that unsafe calls are given to end once the time is over: cut, their outcome would be unknown."""
 
 _LOOK = 0.02
 
@@ -106,13 +104,7 @@ async def _end_turn(context: TaskContext, now: Moment, bound: str) -> None:
     else:
         # A pause uses up no attempt: once the bound is raised, what is recorded is not paid for again.
         last = Pause(reason="parked", cause=cause, over=over, head=head)
-    with writers[0].closing():
-        for writer in writers:
-            await writer.settled()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_grace(context.connection)):
-                for writer in writers:
-                    await writer.unsafe_calls_ended()
+    async with grace_period(writers, context.connection.settings.grace_period):
         ended = await context.end_with(last)
     if ended is not None:
         if isinstance(last, Pause):
@@ -126,7 +118,7 @@ async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dis
     limit = time_limit(run, dispatch.step, claimed)
     if limit is None:
         return
-    overdue = limit[0] + timedelta(seconds=2 * _grace(connection))
+    overdue = limit[0] + timedelta(seconds=2 * connection.settings.grace_period)
     if connection.clock.now() < connection.server_clock.put_off(overdue, since=limit[0]):
         return
 
@@ -143,5 +135,23 @@ async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dis
     await control.change(connection, run.run, timed_out)
 
 
-def _grace(connection: Connection) -> float:
-    return min(_GRACE, connection.settings.ack_wait)
+@asynccontextmanager
+async def grace_period(writers: Sequence[Writer], seconds: float) -> AsyncGenerator[None]:
+    """Wait up to `seconds` for a turn's unsafe calls in flight. No other call starts until the block is left.
+
+    Args:
+        writers: the writers of the turn and of its sub-agents, the turn's first.
+    """
+    with writers[0].closing():
+        for writer in writers:
+            await writer.settled()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                for writer in writers:
+                    await writer.unsafe_calls_ended()
+        yield
+
+
+def has_unsafe_call(writers: Sequence[Writer]) -> bool:
+    """Return True if one of the writers has an unsafe call in flight. Thread-safe."""
+    return any(writer.ended_by is None and writer.fold.unsafe_under_way() for writer in writers)

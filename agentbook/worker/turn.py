@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from agentbook import tracing
@@ -48,6 +49,7 @@ from agentbook.runs.previews import Preview, PreviewSender
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.storage import store
 from agentbook.runs.timers import clock_of
+from agentbook.worker.late_results import record_late_result
 from agentbook.worker.user_code import UserCode
 
 if TYPE_CHECKING:
@@ -312,6 +314,7 @@ class Turn:
         self._durable = self._execution_context()
         journal.answers = self._durable.answers
         journal.inside = self._within_tool
+        journal.record_late = partial(record_late_result, self._connection, asyncio.get_running_loop())
         journal.interceptors = (lambda call: answers_are().interceptor(call),)  # a recording may be named mid-run
 
     def _within_tool(self, key: str, name: str, declared: Replay) -> ToolContext:

@@ -29,6 +29,7 @@ from agentbook.runs.liveness import Superseded
 from agentbook.settings import Settings
 from agentbook.worker.execution import Execution, end_waiting
 from agentbook.worker.ownership import KnownCode, Owner
+from agentbook.worker.time_limits import has_unsafe_call
 from agentbook.worker.turn import Loops, Within
 
 log = logging.getLogger(__name__)
@@ -51,11 +52,13 @@ class Worker:
 
     Attributes:
         name: who it is, for people: ``kernel 4188``.
+        grace: seconds that `stop` gives unsafe calls in flight.
         known: the agents, handlers and workflows that it has.
     """
 
     def __init__(self, loops: Loops, settings: Settings, name: str) -> None:
         self.name = name
+        self.grace = settings.grace_period
         self._loops = loops
         self._settings = settings
         self._slots = asyncio.Semaphore(settings.concurrency)
@@ -185,9 +188,9 @@ class Worker:
             await self._announcements.close()
         await self._stop_pulling()
         for execution in list(self._executions):
-            execution.stop()
+            execution.stop(0 if execution.remote else self.grace)
         if tasks := list(self._executions.values()):
-            refusing = await wait_for_stop(tasks, self.writers())
+            refusing = await wait_for_stop(tasks, self.writers(), self.grace)
             for task in refusing:
                 # Its tool does not end. Without heartbeats the task goes to another worker after the ack wait.
                 task.cancel()
@@ -288,13 +291,17 @@ class Worker:
             if execution.run != run:
                 continue
             if superseded is not None:
-                execution.supersede(superseded.step, superseded.iteration, superseded.attempt)
+                execution.supersede(superseded)
             else:
                 execution.cancel()
 
 
-async def wait_for_stop(tasks: Collection[asyncio.Future[None]], writers: list[Writer]) -> set[asyncio.Future[None]]:
-    """Wait for work that was told to stop: briefly, unless it has results to store. Returns what has not ended."""
+async def wait_for_stop(
+    tasks: Collection[asyncio.Future[None]], writers: list[Writer], grace: float
+) -> set[asyncio.Future[None]]:
+    """Wait briefly for stopping tasks, longer if they have unsafe calls or results to store. Return those left."""
+    if has_unsafe_call(writers):
+        await asyncio.wait(tasks, timeout=grace)
     stored = True
     while True:
         _, left = await asyncio.wait(tasks, timeout=_STOP_SECONDS)

@@ -205,11 +205,11 @@ def test_a_call_under_way_when_the_run_is_cancelled_is_asked_about_before_anythi
     wait_until(lambda: "hotel" in world.done)
     run.cancel()
     stopped = halt(run)
-    world.gates["hotel"].set()
     assert (stopped.subject, world.undone, run.status) == (key(1, turn=1), [], "halted")
     assert run.resume() == "dispatched"
     assert halt(run).subject == stopped.subject
     run.resolve(stopped.subject, value="room 7")
+    world.gates["hotel"].set()
     with pytest.raises(RunCancelledError):
         run.wait(20)
     assert [(entry[0], entry[3]) for entry in world.undone] == [("hotel", "room 7"), ("flight", "flight Oslo")]
