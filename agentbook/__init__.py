@@ -203,29 +203,8 @@ _HOME = {
     "workflow": "agentbook.authoring",
 }
 
-_RENAMED = {"LoopBound": "BoundReached", "PlainRun": "WorkflowContext", "RunCancelled": "CancelSignal"}
-"""What names of 0.1 are called now. They work for one more version."""
-
-_WITHDRAWN = {
-    "CallLimit": "JournalError", "Committed": "Signal", "ConcurrentUse": "JournalError",
-    "JetStreamDisabled": "ServerError", "Parked": "Paused", "RestartLimit": "Signal", "RollingBack": "Signal",
-    "Settled": "Signal", "Stale": "Signal",
-}  # fmt: skip
-"""Exceptions that were public in 0.1, and what to catch in their place. They work for one more version."""
-
 
 def __getattr__(name: str) -> object:
-    if name in _RENAMED:
-        import warnings
-
-        warnings.warn(f"agentbook.{name} is called {_RENAMED[name]} now", DeprecationWarning, stacklevel=2)
-        return getattr(import_module("agentbook"), _RENAMED[name])
-    if name in _WITHDRAWN:
-        import warnings
-
-        text = f"agentbook.{name} will not be public any more: catch agentbook.{_WITHDRAWN[name]}"
-        warnings.warn(text, DeprecationWarning, stacklevel=2)
-        return getattr(import_module("agentbook.errors"), name)
     if name == "__version__":
         from importlib.metadata import version
 

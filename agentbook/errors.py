@@ -349,7 +349,7 @@ class JournalFull(JournalError):
 
 
 class FormatVersion(JournalError):
-    """A record or snapshot was written in a format this version does not read."""
+    """A book, a file, a record or a snapshot was written in a format that this version does not read."""
 
 
 class ConcurrentUse(JournalError):

@@ -8,14 +8,25 @@ import re
 import time
 import uuid
 
-from agentbook.errors import ConfigError
+from agentbook.errors import ConfigError, FormatVersion
 
 _ROOT = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 _ANY_RUN = re.compile(r"[A-Za-z0-9_~-]{1,512}\Z")
 _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 
+FORMAT_VERSION = 3
+"""The version of the stored format: of a book, its records and inputs, a backup and an exported run."""
+
 BOOK_PREFIX = r"[0-9a-f]{16}\."
 """The pattern of what `outside_key` puts before a key."""
+
+
+def other_format(what: str, found: object, advice: str = "") -> FormatVersion:
+    """Build the error for something that is stored in the format version `found`."""
+    return FormatVersion(
+        f"{what} has format version {found}, but this agentbook reads only version {FORMAT_VERSION}. "
+        f"Use the version of agentbook that wrote it{advice}. Nothing was changed."
+    )
 
 
 def check_run_id(run: object) -> str:
@@ -129,7 +140,7 @@ def outside_key(book: str, key: str) -> str:
     """The idempotency key that other services are given: two books may each have a run ``order-1``.
 
     Args:
-        book: the id in the journal's first record. One that 0.1 began has none, and keeps the keys that it gave out.
+        book: the id in the journal's first record. Without one, the key is returned as it is.
     """
     return f"{book}.{key}" if book else key
 

@@ -12,7 +12,6 @@ import math
 import os
 import select
 import signal
-import socket
 import subprocess
 import sys
 import threading
@@ -137,15 +136,6 @@ def birth(path: Path) -> int | None:
     if statx is None or statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, found) or not found[0] & _STATX_BTIME:
         return None
     return ctypes.c_int64.from_buffer(found, 80).value * 10**9 + found[22] or None
-
-
-def listens(unix_socket: str) -> bool:
-    """Tell whether a process listens at a Unix socket."""
-    if sys.platform == "win32":
-        return False
-    with socket.socket(socket.AF_UNIX) as probe:
-        probe.settimeout(1.0)
-        return probe.connect_ex(unix_socket) == 0
 
 
 def after_fork(in_child: Callable[[], object]) -> None:

@@ -15,7 +15,6 @@ import os
 import sys
 import threading
 import time
-import warnings
 from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable
@@ -291,11 +290,6 @@ class Book(InCells, Starting, Showing):
         """
         self._check_open()
         return WaitingList(self.service.call(waiting_for_people, self.connection))
-
-    def halts(self) -> WaitingList:
-        """The name that `pending` had in version 0.1. It works for one more version."""
-        warnings.warn("book.halts() is called book.pending() now", DeprecationWarning, stacklevel=2)
-        return self.pending()
 
     def purge(self, run_id: str) -> None:
         """Remove an ended run for good: its records, values, memos, events and tasks.

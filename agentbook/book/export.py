@@ -19,7 +19,8 @@ from pydantic_core import from_json, to_json
 from agentbook import codec, system, views
 from agentbook.book.outcome import RunInfo, info_of
 from agentbook.clock import Clock, SystemClock
-from agentbook.errors import FormatVersion, JournalError, MissingExtra
+from agentbook.errors import JournalError, MissingExtra
+from agentbook.ids import FORMAT_VERSION, other_format
 from agentbook.journal.check import CheckReport, check
 from agentbook.journal.payloads import filled_from, references
 from agentbook.journal.records import (
@@ -48,8 +49,6 @@ if TYPE_CHECKING:
     from agentbook.views.graph import RunGraph
     from agentbook.views.run_facts import RunFacts
     from agentbook.views.timeline import Timeline
-
-VERSION = 1
 
 Json = dict[str, object]
 
@@ -90,7 +89,7 @@ def exported(tree: Iterable[Whole]) -> bytes:
     """
     lines: list[object] = []
     for snapshot, records, blobs in tree:
-        lines.append({"agentbook": VERSION, "run": snapshot.run, "snapshot": snapshot.model_dump(mode="json")})
+        lines.append({"agentbook": FORMAT_VERSION, "run": snapshot.run, "snapshot": snapshot.model_dump(mode="json")})
         lines += [{"blob": digest, "data": base64.b64encode(data).decode()} for digest, data in blobs.items()]
         lines += [{"seq": record.seq, "record": from_json(record.encode())} for record in records]
     return b"".join(to_json(line) + b"\n" for line in lines)
@@ -297,10 +296,8 @@ def load(path: str | Path) -> LoadedRun:
     runs: list[Whole] = []
     for number, line in _lines(Path(path)):
         if "agentbook" in line:
-            if line["agentbook"] != VERSION:
-                raise FormatVersion(
-                    f"{path} has version {line['agentbook']!r}, this agentbook reads {VERSION}: upgrade it"
-                )
+            if line["agentbook"] != FORMAT_VERSION:
+                raise other_format(str(path), repr(line["agentbook"]))
             runs.append(Whole(RunSnapshot.model_validate(line["snapshot"]), [], {}))
         elif not runs:
             break

@@ -499,7 +499,6 @@ def add_people(app: typer.Typer) -> None:
     """Add the commands about what waits for a person."""
     for command in (pending, answer, approve, deny):
         app.command(cls=TakesValues)(command)
-    app.command(hidden=True)(halts)
 
 
 def pending(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
@@ -519,12 +518,6 @@ def pending(folder: Folder = None, url: Url = None, json: AsJson = False) -> Non
         if each.until:
             say(f"    {still_waits(each.until)}")
         say(f"    {each.command}", "dim")
-
-
-def halts(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
-    """The name that `pending` had in version 0.1. It works for one more version."""
-    typer.echo("`agentbook halts` is called `agentbook pending` now", err=True)
-    pending(folder, url, json)
 
 
 def answer(

@@ -251,7 +251,7 @@ def _model_from_stored(stored: Fields, whole: Whole) -> BaseModel:
 
 def _with_types(cls: type, fields: Fields) -> Fields:
     if cls.__module__.startswith("agentbook."):
-        return {"fields": fields}  # ours read what any earlier version wrote
+        return {"fields": fields}  # a change to our own classes needs a new format version instead
     return {"fields": fields, TYPES: checksums(cls, tuple(fields))}
 
 
@@ -274,7 +274,6 @@ def _completed(
     """What was stored, in the class's order, with the defaults of fields that the class has gained since."""
     unknown = sorted(set(given) - set(declared))
     missing = sorted(field for field, default in declared.items() if default is None and field not in given)
-    # Version 0.1 stored no types.
     changes = misfits(cls, given, cast(Fields, stored["fields"]), str(stored[TYPES])) if TYPES in stored else []
     if unknown or missing or changes:
         changes += [f"no field {field} any more" for field in unknown]

@@ -39,36 +39,6 @@ Part = Callable[[object, str], JsonValue]
 Whole = Callable[[JsonValue], Any]
 """Decodes a part of a stored form."""
 
-STORED_AS = {
-    "agentbook.book.outcome:RunInfo": "agentbook.book.info:RunInfo",
-    "agentbook.book.outcome:RunResult": "agentbook.book.info:RunResult",
-    "agentbook.durable.call_types:GivenAnswer": "agentbook.journal.answers:Answered",
-    "agentbook.durable.call_types:ToolCall": "agentbook.journal.calls:ToolCall",
-    "agentbook.durable.call_types:ToolOutcome": "agentbook.journal.outcome:ToolOutcome",
-    "agentbook.durable.call_types:Verdict": "agentbook.journal.verdict:Verdict",
-    "agentbook.durable.parallel:Completed": "agentbook.compose.parallel:Completed",
-    "agentbook.journal.check:Violation": "agentbook.journal.violation:Violation",
-    "agentbook.journal.records:ErrorInfo": "agentbook.journal.parts:ErrorInfo",
-    "agentbook.journal.records:Interruption": "agentbook.journal.parts:Interruption",
-    "agentbook.journal.records:Overrun": "agentbook.journal.spending:Overrun",
-    "agentbook.journal.records:Part": "agentbook.journal.parts:Part",
-    "agentbook.usage:Spent": "agentbook.journal.spending:Spent",
-    "agentbook.journal.records:Wait": "agentbook.journal.parts:Wait",
-    "agentbook.runs.inputs:StoredInput": "agentbook.inputs.record:Input",
-    "agentbook.runs.consumer:DeadLetter": "agentbook.engine.dead:DeadLetter",
-    "agentbook.runs.pending:Waiting": "agentbook.engine.worklist:Waiting",
-    "agentbook.runs.limits_and_retries:Budget": "agentbook.protocol.policies:Budget",
-    "agentbook.runs.limits_and_retries:LoopBounds": "agentbook.protocol.policies:LoopBounds",
-    "agentbook.runs.limits_and_retries:RetryPolicy": "agentbook.protocol.policies:RetryPolicy",
-    "agentbook.runs.snapshots:Final": "agentbook.protocol.snapshot:Final",
-    "agentbook.runs.snapshots:RunSnapshot": "agentbook.protocol.snapshot:RunSnapshot",
-    "agentbook.runs.snapshots:StepSnapshot": "agentbook.protocol.snapshot:StepSnapshot",
-    "agentbook.runs.snapshots:Timeout": "agentbook.protocol.snapshot:Timeout",
-}
-"""Classes of our own that have moved: journals know them by their first names, for ever."""
-
-_PRESENT = {stored: present for present, stored in STORED_AS.items()}
-
 TYPES = "types"
 """Where the stored form of an object says which types its fields were declared with. It is no part of the value."""
 
@@ -109,7 +79,7 @@ def class_name(cls: type) -> str:
             if found is not None
             else f"{name} cannot be found again under this name"
         )
-    return STORED_AS.get(name, name)
+    return name
 
 
 def find_class(name: JsonValue, kind: Callable[[type], bool]) -> type:
@@ -118,7 +88,7 @@ def find_class(name: JsonValue, kind: Callable[[type], bool]) -> type:
     Raises:
         JournalError: there is none, or it is not of the kind.
     """
-    name = _PRESENT.get(str(name), str(name))
+    name = str(name)
     found = known_class(name)
     if isinstance(found, type) and kind(found):
         return found
@@ -139,7 +109,6 @@ def known_class(name: str) -> object:
 
     One file is ``__main__`` where it runs as a script, and a module where a worker loads it or a notebook imports it.
     """
-    name = _PRESENT.get(name, name)
     for here in (name, _found_in.get(name, "")):
         if (found := _look_up(here)) is not None:
             return found

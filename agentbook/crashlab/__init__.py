@@ -28,12 +28,3 @@ __all__ = [
     "Fault", "HolderProcess", "TwoHolders", "crash", "empty_book", "failpoints", "holder", "parse_fault", "stall",
     "two_holders",
 ]  # fmt: skip
-
-
-def __getattr__(name: str) -> object:
-    if name == "seams":
-        import warnings
-
-        warnings.warn("crashlab.seams is called failpoints now", DeprecationWarning, stacklevel=2)
-        return failpoints
-    raise AttributeError(f"module 'agentbook.crashlab' has no attribute {name!r}")

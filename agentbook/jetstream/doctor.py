@@ -16,7 +16,7 @@ from typing import Literal, cast
 
 from agentbook import system
 from agentbook.clock import SystemClock
-from agentbook.errors import AgentbookError, StoreUnavailable
+from agentbook.errors import AgentbookError, FormatVersion, StoreUnavailable
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, check_version, connect, parse
 from agentbook.jetstream.messages import Target
@@ -31,7 +31,7 @@ from agentbook.jetstream.refusals import (
     Undecided,
 )
 from agentbook.jetstream.server import LEAST_FREE, Folder, explain, find_server, server_version
-from agentbook.jetstream.streams import TASKS, layout, mismatches, not_served, stream_name
+from agentbook.jetstream.streams import JOURNAL, TASKS, check_format, layout, mismatches, not_served, stream_name
 from agentbook.settings import Settings
 
 Verdict = Literal["ok", "warn", "fail"]
@@ -245,6 +245,10 @@ async def _streams(connection: Connection) -> tuple[list[Check], bool]:
         stream = stream_name(connection.names, base)
         try:
             answer = await connection.api.once(f"STREAM.INFO.{stream}")
+            if base == JOURNAL:
+                await check_format(connection, answer)
+        except FormatVersion as error:
+            return [_failed("streams", error)], False
         except ApiError as error:
             if error.code != STREAM_NOT_FOUND:
                 return [_failed("streams", not_served(stream, error))], False

@@ -204,7 +204,6 @@ def examine(settings: Settings) -> tuple[Status, Target] | None:
         ServerError: a supervisor has the folder, and does not answer within a few seconds.
     """
     folder = Folder(settings.dir)
-    folder.refuse_old_supervisor()
     end = time.monotonic() + _LOOK
     while (found := _ask(folder, {"op": "status"}, _LOOK)) is None:
         if not folder.locked():
@@ -229,14 +228,13 @@ def down(settings: Settings, *, force: bool = False) -> bool:
 
     Raises:
         UsageError: others use it.
-        StoreUnavailable: it is a server of version 0.1, or does not end.
+        StoreUnavailable: it does not end.
     """
     folder = Folder(settings.dir)
     end = time.monotonic() + _START
     ran = False
     # One that starts or ends does not answer, but has the folder.
     while (found := _ask(folder, {"op": "down", "force": force})) is None:
-        folder.refuse_old_supervisor()
         if not (folder.locked() or system.locked(folder.store_lock_file)) or time.monotonic() > end:
             return ran
         ran = True
@@ -290,7 +288,6 @@ def _hold(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer]:
         if (found := _lease(settings, folder)) is not None:
             return found
         if not prepared:
-            folder.refuse_old_supervisor()
             folder.prepare()
             prepared = True
         if folder.locked():

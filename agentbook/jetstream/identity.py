@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import re
 import secrets
 import socket
 import time
@@ -20,7 +19,6 @@ from agentbook import system
 from agentbook.jetstream.server import Folder
 
 _FILE = "identity.json"
-_STORE_DIR = re.compile(r'store_dir: ("(?:[^"\\]|\\.)*")')
 
 
 class Copy(NamedTuple):
@@ -70,8 +68,7 @@ def _recognise(folder: Folder) -> None:
         draft.touch(mode=0o600)
         if last is not None and folder.store.exists() and (what := _copied(folder, last, draft)):
             copy = Copy(secrets.token_hex(8), what)
-            for lock in (folder.lock_file, folder.store_lock_file):
-                lock.with_suffix(".json").unlink(missing_ok=True)
+            folder.state_file.unlink(missing_ok=True)
         now = _Identity(
             path=str(folder.path.resolve()), host=socket.gethostname(), birth=system.birth(draft), copy=copy
         )
@@ -89,7 +86,7 @@ def _copied(folder: Folder, last: _Identity, draft: Path) -> str | None:
     """Say what kind of copy a folder is; None if it is the original, wherever that is now."""
     file, old = folder.path / _FILE, Folder(Path(last["path"]))
     same_file = last["birth"] is not None and last["birth"] == system.birth(file)
-    made = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime((file if file.exists() else folder.config).stat().st_ctime))
+    made = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(file.stat().st_ctime))
     copy = f"a copy made on {made} of {old.path}"
     try:
         # Whatever links and mounts lie between: the old path leads here if the new draft is found there.
@@ -108,11 +105,8 @@ def _copied(folder: Folder, last: _Identity, draft: Path) -> str | None:
 
 
 def _read(folder: Folder) -> _Identity | None:
-    """Where a folder was served last. Of version 0.1 only the server's configuration tells."""
+    """Return where a folder was served last."""
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         noted = json.loads((folder.path / _FILE).read_bytes())
         return _Identity(path=noted["path"], host=noted["host"], birth=noted["birth"], copy=noted["copy"])
-    with contextlib.suppress(OSError, ValueError):
-        if found := _STORE_DIR.search(folder.config.read_text("utf-8")):
-            return _Identity(path=json.loads(found[1]), host=socket.gethostname(), birth=None, copy=None)
     return None

@@ -322,7 +322,6 @@ def end_orphan(folder: Folder) -> int:
     """
     began = time.monotonic()
     while (lock := system.lock(folder.store_lock_file)) is None:
-        folder.refuse_old_supervisor()
         waited = time.monotonic() - began
         # The server itself writes its number there, as soon as it listens: its supervisor may not have lived so long.
         orphans = {int(file.stem.rpartition("_")[2]) for file in folder.path.glob("*_[0-9]*.ports")}
@@ -435,7 +434,6 @@ class Folder:
         self.state_file = self.path / "supervisor.json"
         self.store = self.path / "jetstream"
         self._store_mark = self.store / ".keep"
-        # The name of the supervisor's lock in version 0.1, so that no process of that version starts a second server.
         self.store_lock_file = self.path / "keeper.lock"
 
     def prepare(self) -> None:
@@ -520,16 +518,6 @@ class Folder:
         """True while a supervisor has the folder."""
         return system.locked(self.lock_file)
 
-    def refuse_old_supervisor(self) -> None:
-        """Raise StoreUnavailable if a supervisor of version 0.1 has the folder: it listens at a Unix socket."""
-        for lock in (self.store_lock_file, self.lock_file):
-            state = _read_state(lock.with_suffix(".json"))
-            if "socket" in state and system.locked(lock) and system.listens(str(state["socket"])):
-                raise StoreUnavailable(
-                    f"{self.path} is still served by agentbook 0.1: close the notebooks and programs that use it, "
-                    f"stop its server with `kill {state['keeper']}`, and try again. All runs are kept"
-                )
-
     def owns(self, handle: int) -> bool:
         """False once the lock file we hold was deleted, so that another supervisor could start."""
         try:
@@ -539,7 +527,11 @@ class Folder:
 
     def read_state(self) -> State:
         """What the last supervisor wrote, empty if nothing."""
-        return _read_state(self.state_file)
+        try:
+            state: object = json.loads(self.state_file.read_bytes())
+        except (OSError, ValueError):
+            return {}
+        return cast("State", state) if isinstance(state, dict) else {}
 
     def write_state(self, state: State) -> None:
         self.write_private(self.state_file, json.dumps(state))
@@ -550,14 +542,6 @@ class Folder:
         with os.fdopen(system.create_private(draft), "w", encoding="utf-8") as file:
             file.write(text)
         system.replace(draft, path)
-
-
-def _read_state(path: Path) -> State:
-    try:
-        state: object = json.loads(path.read_bytes())
-    except (OSError, ValueError):
-        return {}
-    return cast("State", state) if isinstance(state, dict) else {}
 
 
 def explain(path: Path, error: OSError) -> str:

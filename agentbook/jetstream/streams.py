@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
 from agentbook.errors import ConfigError, ServerError, StoreUnavailable
-from agentbook.ids import text_token
+from agentbook.ids import FORMAT_VERSION, other_format, text_token
 from agentbook.jetstream.refusals import MORE_SERVERS, NO_PEERS, STREAM_EXISTS, STREAM_NOT_FOUND, ApiError, Json, Stored
 
 if TYPE_CHECKING:
@@ -42,6 +42,10 @@ BOOK_ID = "agentbook.id"
 
 RESTORING = "agentbook.restoring"
 """The note of a book whose restore has not come to its end."""
+
+_FORMAT = "agentbook.format"
+FORMAT_NOTE = {_FORMAT: str(FORMAT_VERSION)}
+"""The note with the version of the format in which a book is stored."""
 
 _DAY = 86_400 * 10**9
 
@@ -208,14 +212,32 @@ async def provision(connection: Connection) -> None:
     A stream that exists keeps its limits and replicas, which are its operator's to choose.
 
     Raises:
+        FormatVersion: the book is stored in another format. No stream was created.
         ConfigError: one exists with a property that agentbook cannot work with.
         ServerError: a cluster had fewer servers than the book has replicas, until the append deadline.
         JournalUnavailable: JetStream did not answer before the append deadline.
     """
+    journal = await _info(connection, connection.names.stream(JOURNAL))
+    if journal is not None:
+        await check_format(connection, journal)
     tasks = [ensure(connection, base) for base in layout(connection.names)]
     for outcome in await asyncio.gather(*tasks, return_exceptions=True):
         if outcome is not None:
             raise outcome
+    if journal is not None and _FORMAT not in _notes_in(cast("Json", journal["config"])):
+        await note(connection, FORMAT_NOTE)  # an operator has created the streams, and they are empty
+
+
+async def check_format(connection: Connection, journal: Json) -> None:
+    """Raise `FormatVersion` if a book has another format. `journal` is the info of its journal's stream."""
+    found = _notes_in(cast("Json", journal["config"])).get(_FORMAT)
+    if found is None:
+        infos = (journal, await _info(connection, connection.names.stream(RUNS)))
+        if any(info is not None and cast("Json", info["state"])["messages"] for info in infos):
+            found = "2 or earlier"
+    if found not in (None, FORMAT_NOTE[_FORMAT]):
+        advice = ", or start a new book in another folder (dir=…) or namespace (AGENTBOOK_NAMESPACE)"
+        raise other_format("this book", found, advice)
 
 
 def configuration(connection: Connection, base: str) -> Json:
@@ -226,6 +248,7 @@ def configuration(connection: Connection, base: str) -> Json:
         "storage": "file",
         "compression": "s2",
         "num_replicas": connection.settings.replicas,
+        "metadata": FORMAT_NOTE if base == JOURNAL else {},
         **_properties(connection.names, base),
     }
 
@@ -294,13 +317,17 @@ async def exists(connection: Connection, base: str) -> bool:
 
 
 async def _config(connection: Connection, stream: str) -> Json | None:
+    info = await _info(connection, stream)
+    return None if info is None else cast("Json", info["config"])
+
+
+async def _info(connection: Connection, stream: str) -> Json | None:
     try:
-        answer = await connection.api.call(f"STREAM.INFO.{stream}")
+        return await connection.api.call(f"STREAM.INFO.{stream}")
     except ApiError as error:
         if error.code == STREAM_NOT_FOUND:
             return None
         raise not_served(stream, error) from None
-    return cast("Json", answer["config"])
 
 
 def not_served(stream: str, error: ApiError) -> StoreUnavailable:

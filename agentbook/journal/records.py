@@ -16,10 +16,8 @@ from pydantic_core import PydanticSerializationError, from_json, to_json
 
 from agentbook.codec.scalars import spelled_out
 from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
+from agentbook.ids import FORMAT_VERSION, other_format
 from agentbook.usage import Spent
-
-VERSION = 3
-"""The format of every record. A record of another version is refused (journal/README.md, Versions)."""
 
 Replay = Literal["safe", "unsafe"]
 OnUnknown = Literal["tell_model", "halt"]
@@ -102,7 +100,7 @@ class Role(Part, frozen=True):
 class Envelope(Part, frozen=True):
     """The fields every record has. `seq` is where the stream keeps it, not part of the record."""
 
-    v: int = VERSION
+    v: int = FORMAT_VERSION
     kind: str
     run: str = ""
     step: str = ""
@@ -118,7 +116,7 @@ class Envelope(Part, frozen=True):
     ) -> Self:
         """This record with its envelope."""
         envelope = {
-            "v": VERSION, "kind": self.kind, "run": run, "step": step,
+            "v": FORMAT_VERSION, "kind": self.kind, "run": run, "step": step,
             "iteration": iteration, "attempt": attempt, "claim": claim, "n": n, "at": at, "seq": seq,
         }  # fmt: skip
         # As pickle makes a copy: `model_copy` takes twice as long, for each record.
@@ -548,7 +546,7 @@ Record = (
 
 _MODELS: dict[object, type[Record]] = {model.model_fields["kind"].default: model for model in get_args(Record)}
 
-_BEGINNING = f'{{"v":{VERSION},"kind":"'.encode()
+_BEGINNING = f'{{"v":{FORMAT_VERSION},"kind":"'.encode()
 _KIND_AT = len(_BEGINNING)
 _SPELLED = {str(kind).encode(): model for kind, model in _MODELS.items()}
 
@@ -570,7 +568,7 @@ class StepDraft:
 
     def stamped(self, **envelope: object) -> StepDraft:
         """As `Envelope.stamped`."""
-        return StepDraft(self.kind, self.after({"v": VERSION, "kind": self.kind, **envelope}))
+        return StepDraft(self.kind, self.after({"v": FORMAT_VERSION, "kind": self.kind, **envelope}))
 
     def after(self, fields: dict[str, object]) -> bytes:
         """Return one JSON object: some other fields, and then its own."""
@@ -643,11 +641,8 @@ def _read(data: bytes, seq: int) -> Record:
     fields = cast("dict[str, object]", parsed) if isinstance(parsed, dict) else {}
     if "v" not in fields:
         raise JournalError(f"record {seq} is not a journal record: it has no version")
-    if fields["v"] != VERSION:
-        raise FormatVersion(
-            f"record {seq} has format version {fields['v']!r}, but this agentbook reads only version {VERSION}. "
-            "Use the version of agentbook that wrote it."
-        )
+    if fields["v"] != FORMAT_VERSION:
+        raise other_format(f"record {seq}", repr(fields["v"]))
     if fields.get("kind") not in RECORD_KINDS:
         raise FormatVersion(
             f"record {seq} is of kind {fields.get('kind')!r}, which this agentbook does not know: upgrade it."

@@ -1,9 +1,4 @@
-"""What a model is told and what it replies, in no provider's own words.
-
-This is version 1 of the format, which a stored message does not name. A later version that this one cannot read names
-itself in a field `v`; what is only added is left out where it is not there, so that older journals, and the digests
-of requests in them, stay what they are.
-"""
+"""What a model is told and what it replies, in no provider's own words."""
 
 from __future__ import annotations
 
@@ -22,7 +17,6 @@ from pydantic import (
     JsonValue,
     SerializerFunctionWrapHandler,
     TypeAdapter,
-    ValidationError,
     field_validator,
     model_serializer,
     model_validator,
@@ -30,12 +24,11 @@ from pydantic import (
 from pydantic_core import from_json
 
 from agentbook import codec
-from agentbook.errors import ConfigError, FormatVersion, ModelError
+from agentbook.errors import ConfigError, ModelError
 from agentbook.journal.records import ErrorInfo, Interruption
 
 T = TypeVar("T")
 
-VERSION = 1
 
 FINAL_ANSWER = "final_answer"
 """The tool by which a model gives a final answer that must have a form."""
@@ -187,16 +180,16 @@ class _Said(_Message):
     provider: ProviderData | None = None
 
     @model_serializer(mode="wrap")
-    def _as_before(self, fields: SerializerFunctionWrapHandler) -> dict[str, Any]:
+    def _without_nulls(self, fields: SerializerFunctionWrapHandler) -> dict[str, Any]:
         stored = cast("dict[str, Any]", fields(self))
-        for name in _ADDED:
+        for name in _OPTIONAL:
             if stored.get(name, ...) is None:
                 del stored[name]
         return stored
 
 
-_ADDED = ("provider", "finish")
-"""Fields that version 1 did not have from the beginning."""
+_OPTIONAL = ("provider", "finish")
+"""Fields that are not stored when they are None."""
 
 
 class UserMessage(_Message):
@@ -266,21 +259,8 @@ def stored(messages: Sequence[Message]) -> list[JsonValue]:
 
 
 def restored(messages: object) -> list[Message]:
-    """A conversation from its stored form.
-
-    Raises:
-        FormatVersion: a later version of agentbook wrote it.
-    """
-    try:
-        return _conversation().validate_python(messages)
-    except ValidationError:
-        for each in cast("list[dict[str, object]]", messages) if isinstance(messages, list) else []:
-            if each.get("v", VERSION) != VERSION:
-                raise FormatVersion(
-                    f"a message of this conversation has format version {each['v']!r}, this agentbook reads {VERSION}: "
-                    "resume the run with the version that wrote it, or upgrade."
-                ) from None
-        raise
+    """A conversation from its stored form."""
+    return _conversation().validate_python(messages)
 
 
 class ModelReply(_Said):

@@ -9,7 +9,6 @@ import asyncio
 import functools
 import re
 import shlex
-import sys
 from argparse import Namespace
 from collections.abc import Callable
 from difflib import get_close_matches
@@ -406,17 +405,7 @@ class PeopleMagics(AgentbookMagics):
     @errors_in_one_line
     def pending(self, line: str) -> object:
         """What waits for a person, the oldest first: ``%pending [-o NAME]``, ``agentbook.current().pending()``."""
-        return self._pending("%pending", line)
-
-    @line_magic
-    @errors_in_one_line
-    def halts(self, line: str) -> object:
-        """The name that ``%pending`` had in version 0.1. It works for one more version."""
-        print("%halts is called %pending now", file=sys.stderr)  # noqa: T201 - no warning: IPython hides those
-        return self._pending("%halts", line)
-
-    def _pending(self, magic: str, line: str) -> object:
-        given = Arguments(magic, keeps=True).read(line)
+        given = Arguments("%pending", keeps=True).read(line)
         return self.kept(LivePending(agentbook.current()), given.name)
 
     @line_magic

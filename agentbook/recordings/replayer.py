@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import copy
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import suppress
 from datetime import timedelta
 from typing import Any, cast
 
@@ -46,7 +45,6 @@ from agentbook.journal.records import (
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.writer import Place, Writer
 from agentbook.models import Model
-from agentbook.models.messages import CutReply
 from agentbook.recordings.recorded_model import RecordedModel
 from agentbook.runs.inputs import Placement, StoredInput
 from agentbook.runs.limits_and_retries import Budget
@@ -300,8 +298,7 @@ class ReadOnlyJournal(Journal):
         recorded = self.writer.fold.attempt(place.attempt).calls.get(self.position)
         if self._compare and isinstance(recorded, ModelResponse):
             try:
-                with suppress(CutReply):  # version 0.1 took it for an answer, and its run went on with it
-                    await request()
+                await request()
             except NotRecorded as error:
                 changed = f": the model's request has changed (- recorded, + now):\n{error.changed or error}"
                 raise self.writer.end(Drift(where(place, self.position), changed)) from None

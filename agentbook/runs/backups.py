@@ -20,7 +20,7 @@ from collections import defaultdict
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import IO, Literal, cast
+from typing import IO, cast
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile
 from zlib import error as zlib_error
 
@@ -28,7 +28,7 @@ from pydantic import BaseModel, ConfigDict
 
 from agentbook import system
 from agentbook.errors import JournalError, ServerError, UsageError
-from agentbook.ids import root_of
+from agentbook.ids import FORMAT_VERSION, other_format, root_of
 from agentbook.jetstream import streams, transfer
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import MORE_SERVERS, NO_PEERS, STREAM_NOT_FOUND, ApiError, Json, PublishError, Stored
@@ -90,7 +90,7 @@ class Contents(_Part):
         states: what the server said of each stream that it made a snapshot of.
     """
 
-    v: Literal[1] = 1
+    v: int = FORMAT_VERSION
     made: str
     place: str
     namespace: str | None
@@ -196,13 +196,16 @@ def contents_of(file: Path) -> Contents:
     """Check all of a backup, and return its contents.
 
     Raises:
-        UsageError: it is no backup of this version, or is damaged.
+        UsageError: it is no backup, or is damaged.
+        FormatVersion: it has another format version.
     """
     try:
         with ZipFile(file) as archive:
             if (damaged := archive.testzip()) is not None:
                 raise BadZipFile(damaged)
             contents = Contents.model_validate_json(archive.read(_CONTENTS))
+            if contents.v != FORMAT_VERSION:
+                raise other_format(f"the backup {file}", contents.v)
             if not _is_a_book(contents) or contents.states.keys() - archive.namelist():
                 raise BadZipFile(_CONTENTS)
             return contents
@@ -241,7 +244,7 @@ async def restore(connection: Connection, file: Path | IO[bytes], contents: Cont
         for base, state in contents.states.items():
             config = streams.configuration(connection, base)
             if base == JOURNAL:
-                config |= {"deny_delete": False, "metadata": {RESTORING: "yes"}}
+                config |= {"deny_delete": False, "metadata": streams.FORMAT_NOTE | {RESTORING: "yes"}}
             with archive.open(base) as member:
                 await transfer.upload(connection, config, state, member)
         await _delete(connection, MEMO)  # now the journal has the note

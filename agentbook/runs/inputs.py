@@ -23,7 +23,6 @@ from pydantic_core import from_json
 from agentbook import codec
 from agentbook.errors import (
     ConfigError,
-    FormatVersion,
     InputsFull,
     JournalError,
     JournalUnavailable,
@@ -34,7 +33,7 @@ from agentbook.errors import (
     ValueNotJournalable,
 )
 from agentbook.failpoints import failpoint
-from agentbook.ids import check_any_run_id, run_of
+from agentbook.ids import FORMAT_VERSION, check_any_run_id, other_format, run_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import Stored
@@ -51,9 +50,6 @@ from agentbook.runs import storage
 from agentbook.runs.snapshots import AGENT_STEP, TERMINAL, RunSnapshot
 from agentbook.runs.storage import compare_and_swap
 from agentbook.runs.waking import MODES, Arrival, message_wakes
-
-VERSION = 2
-"""Version 1 did not know the state ``closed``, and the only messages of version 2 are those."""
 
 Mode = Literal["steer", "follow_up", "answer"]
 State = Literal["queued", "claimed", "placed", "done", "withdrawn", "unanswered", "closed"]
@@ -108,7 +104,7 @@ class StoredInput(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
 
-    v: int = 1
+    v: int = FORMAT_VERSION
     run: str
     step: str
     request_id: str
@@ -155,10 +151,8 @@ class StoredInput(BaseModel):
         fields = cast("dict[str, object]", parsed) if isinstance(parsed, dict) else {}
         if "v" not in fields:
             raise JournalError(f"message {seq} is not an input: it has no version")
-        if fields["v"] not in range(1, VERSION + 1) or isinstance(fields["v"], bool):
-            raise FormatVersion(
-                f"input {seq} has format version {fields['v']!r}, this agentbook reads up to {VERSION}: upgrade it."
-            )
+        if fields["v"] != FORMAT_VERSION:
+            raise other_format(f"input {seq}", repr(fields["v"]))
         try:
             return cls.model_validate({**fields, "seq": seq}, strict=True)
         except ValidationError as error:
@@ -313,7 +307,7 @@ async def close_question(connection: Connection, run: str, step: str, question: 
         The answer that came first, if there is one: that one stands.
     """
     closed = StoredInput(
-        v=2, run=run, step=step, request_id=f"{ANSWER}{question}", mode="answer", state="closed",
+        run=run, step=step, request_id=f"{ANSWER}{question}", mode="answer", state="closed",
         at=timestamp(connection.clock.now()),
     )  # fmt: skip
     while True:

@@ -328,7 +328,7 @@ class RunSnapshot(_SnapshotPart):
         return (self.steps[step].code or self.code or "").partition("@")[0] or None
 
     def pin_of(self, step: str) -> str | None:
-        """That digest with its origin; None if any code may go on: a person has said so, or version 0.1 began it."""
+        """That digest with its origin; None if any code may go on, because a person has said so."""
         code = self.steps[step].code or self.code or ""
         return code if "@" in code else None
 

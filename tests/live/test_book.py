@@ -228,8 +228,7 @@ def test_the_table_of_calls_is_complete(book):
     calls = Calls(book, book.start(greeter(), "hi"))
     # They tell what this process knows, and wait for nothing.
     immediate = {"status", "embedded", "redact", "last_run", "unrecorded"}
-    old_names = {"halts"}
-    assert public(Book) - immediate - old_names - {"astart", "run", "once"} == set(calls.book), "those are awaited"
+    assert public(Book) - immediate - {"astart", "run", "once"} == set(calls.book), "those are awaited"
     assert public(Run) - {"stream", "selected"} == set(calls.run), "a stream is iterated by whoever awaits"
 
 

@@ -1,7 +1,6 @@
 """The embedded server's life: one per folder, for as long as someone has a lease on it."""
 
 import asyncio
-import json
 import os
 import shutil
 import signal
@@ -9,7 +8,6 @@ import socket
 import stat
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 
@@ -18,7 +16,7 @@ import pytest
 from processes import alive, naming, python, wait_until
 
 from agentbook import system
-from agentbook.errors import ConfigError, ServerNotFound, StoreUnavailable, UsageError
+from agentbook.errors import ConfigError, ServerNotFound, UsageError
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.server import Folder, find_server
@@ -229,21 +227,6 @@ def test_down_ends_the_server_of_a_killed_supervisor_even_if_it_stands_still(set
     psutil.Process(orphan).suspend()
     assert embedded.down(settings)
     wait_until(lambda: not alive(orphan))
-
-
-@pytest.mark.posix
-def test_a_supervisor_of_0_1_that_still_runs_is_told_at_once(settings, acquire):
-    settings.dir.mkdir()
-    with (
-        os.fdopen(system.lock(settings.dir / "keeper.lock")),
-        tempfile.TemporaryDirectory() as short,
-        socket.create_server(f"{short}/s", family=socket.AF_UNIX),
-    ):
-        (settings.dir / "keeper.json").write_text(json.dumps({"keeper": 4711, "socket": f"{short}/s"}))
-        for use in (acquire, lambda: embedded.down(settings)):
-            with pytest.raises(StoreUnavailable, match=r"still served by agentbook 0\.1.*`kill 4711`"):
-                use()
-    assert acquire().server_pid()
 
 
 @pytest.mark.crash

@@ -128,11 +128,8 @@ def original(tmp_path):
     return tmp_path / "one"
 
 
-@pytest.mark.parametrize("of_0_1", [False, True])
 @pytest.mark.parametrize("how", [shutil.copytree, os.rename, to_another_disk, linked])
-def test_a_folder_is_a_copy_only_if_its_original_is_left(original, tmp_path, how, of_0_1):
-    if of_0_1:
-        (original / "identity.json").unlink()
+def test_a_folder_is_a_copy_only_if_its_original_is_left(original, tmp_path, how):
     how(original, tmp_path / "two")
     found = served(tmp_path / "two")
     assert (found is not None) == (how is shutil.copytree)

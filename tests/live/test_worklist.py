@@ -182,14 +182,6 @@ def test_the_command_line_lists_approves_and_denies_with_the_commands_it_names(b
     assert "not him" in str(other.journal())
 
 
-def test_the_names_of_0_1_still_work_and_say_the_new_ones(book):
-    with pytest.warns(DeprecationWarning, match=r"book\.pending\(\)"):
-        assert book.halts() == []
-    said = invoked(book, "halts")
-    assert said.stdout == "nothing waits for a person\n"
-    assert said.stderr == "`agentbook halts` is called `agentbook pending` now\n"
-
-
 def test_the_command_line_answers_a_question_with_the_command_it_names(book):
     run = book.start(asks, run_id="q")
     wait_until(book.pending)

@@ -8,7 +8,6 @@ import re
 
 import pytest
 
-import agentbook
 from agentbook import errors
 
 
@@ -38,7 +37,11 @@ def test_the_tree_in_the_docstring_is_the_tree_of_the_classes() -> None:
 
 
 def test_all_holds_every_class_in_order_but_those_that_no_caller_needs() -> None:
-    assert errors.__all__ == sorted(defined().keys() - agentbook._WITHDRAWN.keys())
+    internal = {
+        "CallLimit", "Committed", "ConcurrentUse", "JetStreamDisabled", "Parked", "RestartLimit", "RollingBack",
+        "Settled", "Stale",
+    }  # fmt: skip
+    assert errors.__all__ == sorted(defined().keys() - internal)
 
 
 @pytest.mark.parametrize("name", sorted(defined()))

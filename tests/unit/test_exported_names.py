@@ -60,19 +60,6 @@ def test_the_exported_names_are_these_and_no_others() -> None:
     assert sorted([*agentbook.__all__, "open"]) == NAMES
 
 
-@pytest.mark.parametrize(("old", "new"), [("PlainRun", "WorkflowContext"), ("RunCancelled", "CancelSignal")])
-def test_a_name_of_0_1_still_works_and_says_the_new_one(old: str, new: str) -> None:
-    with pytest.warns(DeprecationWarning, match=f"{old} is called {new} now"):
-        assert getattr(agentbook, old) is getattr(agentbook, new)
-
-
-@pytest.mark.parametrize("name", agentbook._WITHDRAWN)
-def test_an_exception_that_is_not_public_any_more_still_works_and_says_what_to_catch(name: str) -> None:
-    with pytest.warns(DeprecationWarning, match=f"{name} will not be public any more"):
-        withdrawn = getattr(agentbook, name)
-    assert issubclass(withdrawn, getattr(agentbook, agentbook._WITHDRAWN[name]))
-
-
 def test_a_star_import_does_not_hide_the_builtin_open() -> None:
     assert python("from agentbook import *; print(open is __builtins__.open)") == "True\n"
 

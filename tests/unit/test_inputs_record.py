@@ -5,11 +5,12 @@ import json
 import pytest
 
 from agentbook.errors import FormatVersion, JournalError
-from agentbook.runs.inputs import SETTLED, SETTLED_TTL, VERSION, StoredInput
+from agentbook.ids import FORMAT_VERSION
+from agentbook.runs.inputs import SETTLED, SETTLED_TTL, StoredInput
 
 FIELDS = {
-    "v": VERSION, "run": "r", "step": "agent", "request_id": "m", "mode": "steer", "content": {"use": ["staging"]},
-    "by": "ada", "state": "queued", "at": "2026-01-01T00:00:00.000Z",
+    "v": FORMAT_VERSION, "run": "r", "step": "agent", "request_id": "m", "mode": "steer",
+    "content": {"use": ["staging"]}, "by": "ada", "state": "queued", "at": "2026-01-01T00:00:00.000Z",
 }  # fmt: skip
 
 
@@ -33,7 +34,7 @@ def test_order_is_that_of_the_submission_whatever_was_stored_since():
     assert StoredInput.decode(stored(first=7), 12).order == 7
 
 
-@pytest.mark.parametrize("version", [0, VERSION + 1, "1", None, True])
+@pytest.mark.parametrize("version", [0, 1, 2, FORMAT_VERSION + 1, "1", None, True])
 def test_another_version_is_refused_by_its_name(version):
     with pytest.raises(FormatVersion, match="format version"):
         StoredInput.decode(stored(v=version), 5)

@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 
 from agentbook.errors import AgentbookError, FormatVersion, JournalError
+from agentbook.ids import FORMAT_VERSION
 from agentbook.journal import memo
 from agentbook.journal.check import check
 from agentbook.journal.fold import fold
 from agentbook.journal.payloads import references
-from agentbook.journal.records import RECORD_KINDS, VERSION, Purged, decode
+from agentbook.journal.records import RECORD_KINDS, Purged, decode
 from agentbook.runs.events import StepEvent, event_of
 from agentbook.runs.events import decode as decode_event
 from agentbook.runs.snapshots import RunSnapshot
@@ -111,7 +112,7 @@ def test_events_and_snapshots_are_read(records):
 @pytest.mark.parametrize("line", [*LINES, *ADDED], ids=lambda line: f"{line['seq']}-{line['record']['kind']}")
 def test_whatever_is_changed_in_a_record_is_refused_by_name(line):
     fields = line["record"]
-    for version in (0, 1, 2, VERSION + 1, str(VERSION), None):
+    for version in (0, 1, 2, FORMAT_VERSION + 1, str(FORMAT_VERSION), None):
         with pytest.raises(FormatVersion, match=f"record {line['seq']} has format version"):
             decode(stored({**fields, "v": version}), line["seq"])
     with pytest.raises(FormatVersion, match=r"'tool\.newer'.*upgrade"):

@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from pydantic import ValidationError
 
 from agentbook.errors import FormatVersion, JournalError
+from agentbook.ids import FORMAT_VERSION
 from agentbook.journal.records import (
     FENCING,
     RECORD_KINDS,
-    VERSION,
     Answer,
     Claim,
     Commit,
@@ -133,8 +133,8 @@ def stamp(record, n=3):
 def raw(kind="tool.result", **changed):
     """A record as another writer might have stored it; None leaves the field out."""
     fields = {
-        "v": VERSION, "kind": kind, "run": "r", "step": "s", "iteration": 0, "attempt": 1, "claim": "c", "n": 0,
-        "at": "t",
+        "v": FORMAT_VERSION, "kind": kind, "run": "r", "step": "s", "iteration": 0, "attempt": 1, "claim": "c",
+        "n": 0, "at": "t",
     }  # fmt: skip
     fields |= changed
     return json.dumps({name: value for name, value in fields.items() if value is not None}).encode()
@@ -167,7 +167,7 @@ def test_a_record_is_one_json_object_that_begins_with_the_envelope(kind):
     def holds(record):
         fields = json.loads(stamp(record).encode().decode("utf-8"))
         assert set(ENVELOPE) <= set(fields)
-        assert (fields["v"], fields["kind"], fields["iteration"], fields["attempt"]) == (VERSION, kind, 2, 4)
+        assert (fields["v"], fields["kind"], fields["iteration"], fields["attempt"]) == (FORMAT_VERSION, kind, 2, 4)
         assert "seq" not in fields
 
     holds()
@@ -185,7 +185,7 @@ def test_a_question_keeps_the_name_schema():
     assert json.loads(stamp(asked).encode())["schema"] == {"type": "string"}
 
 
-@pytest.mark.parametrize("version", [0, 1, 2, VERSION + 1, str(VERSION), 1.5, True])
+@pytest.mark.parametrize("version", [0, 1, 2, FORMAT_VERSION + 1, str(FORMAT_VERSION), 1.5, True])
 def test_another_version_is_refused_by_name(version):
     with pytest.raises(FormatVersion, match=r"record 7 .*version") as refusal:
         decode(raw(v=version, position=0, intent=1, output=1), 7)

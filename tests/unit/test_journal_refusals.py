@@ -8,7 +8,7 @@ from unit.test_journal_check import TURN, claim, commit, intent, journal, report
 from unit.test_journal_records import raw, stamp
 from unit.test_journal_replay import ANY_LENGTH
 
-from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
+from agentbook.errors import JournalError, ValueNotJournalable
 from agentbook.journal import replay_rules
 from agentbook.journal.check import check
 from agentbook.journal.records import StepValue, decode
@@ -62,11 +62,6 @@ def test_a_field_of_another_type_or_out_of_range_is_refused(changed):
     fields = json.loads(raw(position=0, intent=1, output=1))
     with pytest.raises(JournalError):
         decode(json.dumps(fields | changed).encode(), 7)
-
-
-def test_the_version_true_is_not_the_version_1():
-    with pytest.raises(FormatVersion):
-        decode(raw(v=True, position=0, intent=1, output=1), 7)
 
 
 def test_an_open_intent_of_an_attempt_that_a_newer_claim_followed_is_found():

@@ -6,7 +6,7 @@ import pytest
 from pydantic import TypeAdapter, ValidationError
 
 from agentbook.durable.call_types import ToolCall
-from agentbook.errors import ConfigError, FormatVersion
+from agentbook.errors import ConfigError
 from agentbook.journal.records import ErrorInfo, Interruption
 from agentbook.models import (
     AssistantMessage,
@@ -66,23 +66,15 @@ def test_a_message_of_an_unknown_role_is_refused():
         messages.validate_python({"role": "system", "content": "x"})
 
 
-BEFORE = [
+STORED = [
     {"role": "user", "content": "hi", "source": "input"},
     {"role": "assistant", "text": None, "tool_calls": [{"id": "1", "name": "f", "input": {}}]},
     {"role": "tool", "call_id": "1", "name": "f", "output": 2, "error": None, "interrupted": None},
 ]
-"""A conversation as journals held it before providers had something to add."""
 
 
-def test_a_conversation_of_an_older_journal_is_read_and_written_back_as_it_was():
-    assert stored(restored(BEFORE)) == BEFORE
-
-
-def test_a_message_of_a_later_version_is_told_from_a_broken_one():
-    with pytest.raises(FormatVersion, match=r"version 2.*upgrade"):
-        restored([*BEFORE, {"v": 2, "role": "assistant", "parts": []}])
-    with pytest.raises(ValidationError):
-        restored([*BEFORE, {"role": "assistant", "parts": []}])
+def test_a_conversation_without_provider_data_is_read_and_written_back_as_it_was():
+    assert stored(restored(STORED)) == STORED
 
 
 def test_messages_are_frozen():
