@@ -215,7 +215,7 @@ class SettableClock:
         self._waiting: dict[asyncio.Future[None], datetime] = {}
 
     def now(self) -> datetime:
-        """The instant it was set to."""
+        """Return the instant it was set to, in UTC."""
         return self._now
 
     def set(self, now: datetime) -> None:
@@ -226,7 +226,7 @@ class SettableClock:
         """
         with self._lock:
             self._now = _zoned(now)
-            due = [waiter for waiter, instant in self._waiting.items() if instant <= now]
+            due = [waiter for waiter, instant in self._waiting.items() if instant <= self._now]
         for waiter in due:
             waiter.get_loop().call_soon_threadsafe(_wake, waiter)
 
@@ -258,4 +258,4 @@ def _wake(waiter: asyncio.Future[None]) -> None:
 def _zoned(instant: datetime) -> datetime:
     if instant.utcoffset() is None:
         raise ValueError(f"{instant} has no zone: write for example datetime(2026, 1, 1, tzinfo=UTC)")
-    return instant
+    return instant.astimezone(UTC)  # Python adds and compares wall time within one zone

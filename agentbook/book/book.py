@@ -55,7 +55,7 @@ from agentbook.runs.pending import Waiting, waiting_for_people
 from agentbook.runs.retention import prune, purge
 from agentbook.runs.service_api import ServiceApi
 from agentbook.runs.snapshots import RunSnapshot, Status
-from agentbook.runs.timers import MemoryWaker, Waker, clock_of, use
+from agentbook.runs.timers import MemoryWaker, Waker, use
 from agentbook.settings import Durability, Settings, url_from_environment
 from agentbook.views.untrusted_text import gist, visible
 from agentbook.views.words import instant, still_waits
@@ -318,7 +318,7 @@ class Book(InCells, Starting, Showing):
         age = older_than if isinstance(older_than, timedelta) else timedelta(seconds=older_than)
         if age < timedelta():
             raise ConfigError(f"older_than is a time, not {older_than}")
-        return self.service.call(prune, self.connection, clock_of(self.connection).now(), age, dry_run=dry_run)
+        return self.service.call(prune, self.connection, age, dry_run=dry_run)
 
     def dead_letters(self) -> list[DeadLetter]:
         """The messages that no engine could process, the oldest first; kept for 30 days."""

@@ -1,43 +1,135 @@
 """Exceptions: what a step raised is raised again by a replay, with its class, text, attributes and cause.
 
 An exception is made anew without the ``__init__`` of its class, which may want other arguments than the exception
-keeps. What has no stored form (a response, a connection) is missing afterwards, live as well as in a replay: code must
-not see more before a crash than after it.
+keeps. An HTTP response becomes a `RecordedResponse`, and any other attribute that cannot be serialized becomes a
+`DroppedAttribute`, live as well as in a replay: code must not see more before a crash than after it.
 """
 
 from __future__ import annotations
 
 import inspect
-from typing import Any, cast, get_args
+import json
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import Any, NoReturn, cast, get_args
 
 from pydantic import JsonValue, ValidationError
 from pydantic_core import PydanticCustomError
 from pydantic_core.core_schema import ErrorType
 
 from agentbook.codec.encoding import decode, encode
-from agentbook.codec.scalars import Fields, Unstorable, class_name, find_class
+from agentbook.codec.scalars import Fields, find_class, known_class
 from agentbook.errors import JournalError, ValueNotJournalable
+from agentbook.notices import redacted
 
 _CAUSES = 8
 """How long a chain of causes is kept."""
 
 
+_BODY = 16_000
+"""Characters of a response body that are kept."""
+
+_CREDENTIALS = ("authorization", "proxy-authorization", "cookie", "set-cookie")
+
+
+class DroppedAttribute:
+    """Replaces an attribute of a step's exception that could not be serialized. Using it raises `AttributeError`."""
+
+    def __init__(self, name: str) -> None:
+        self.__name = name
+
+    def __repr__(self) -> str:
+        return (
+            f"<{self.__name} was not recorded: an exception that leaves a step keeps only attributes that can be "
+            "serialized. Read it inside the step, and return or raise what you need>"
+        )
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise AttributeError(repr(self)[1:-1])
+
+    def __getattr__(self, name: str) -> NoReturn:
+        if name.startswith("_"):  # `copy` and `pickle` probe an empty instance
+            raise AttributeError(name)
+        self._refuse()
+
+    __bool__ = __call__ = __float__ = __getitem__ = __int__ = __iter__ = __len__ = _refuse
+
+
+class RecordedHeaders(Mapping[str, str]):
+    """HTTP headers of a step's exception, with case-insensitive names."""
+
+    def __init__(self, headers: Mapping[str, str]) -> None:
+        self._headers = {name.lower(): value for name, value in headers.items()}
+
+    def __getitem__(self, name: str) -> str:
+        return self._headers[name.lower()]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._headers)
+
+    def __len__(self) -> int:
+        return len(self._headers)
+
+    def __repr__(self) -> str:
+        return repr(self._headers)
+
+
+@dataclass
+class RecordedResponse:
+    """The HTTP response of a step's exception. `text` is the start of the body, if the client had read it."""
+
+    status_code: int
+    headers: RecordedHeaders
+    text: str
+
+    @property
+    def status(self) -> int:
+        return self.status_code
+
+    @property
+    def content(self) -> bytes:
+        return self.text.encode()
+
+    def json(self) -> Any:
+        return json.loads(self.text)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(repr(DroppedAttribute(f"response.{name}"))[1:-1])
+
+
+def http_status(holder: object) -> int | None:
+    """Return the HTTP status of a response, or of an error that reports one."""
+    for path in ("status_code", "status", "response.status_code", "response.status"):
+        with suppress(Exception):  # a client's property may raise anything
+            if isinstance(status := attrgetter(path)(holder), int):
+                return int(status)
+    return None
+
+
 def error_to_stored(error: BaseException, causes: int = _CAUSES) -> JsonValue:
     """The stored form of an exception. If its class cannot be found again, `error_from_stored` will say so."""
     kind, text = type(error), _text(error)
+    stored: Fields = {"class": f"{kind.__module__}:{kind.__qualname__}", "text": encode(text)}
+    if known_class(_top_level(stored["class"])) not in (None, kind):
+        return stored  # another class has the name under which a replay would look for this one
     try:
-        stored: Fields = {"class": class_name(kind), "text": encode(text), **_parts(error, _attributes(error))}
-        if _text(_from_parts(kind, stored)) != text:
+        parts = _parts(error, _attributes(error))
+        if _text(_from_parts(kind, stored | parts)) != text:
             # Its text is made of something that has no stored form: that is kept as text, too.
             shown: dict[str, object] = {
-                name: value if _is_storable(value) else str(value) for name, value in _attributes(error).items()
+                name: value if _is_storable(value) or _http_to_stored(name, value) else str(value)
+                for name, value in _attributes(error).items()
             }
-            stored |= _parts(error, shown)
-    except (Unstorable, TypeError):  # or an extension's class, which does not take its own `args`
-        return {"class": f"{kind.__module__}:{kind.__qualname__}", "text": encode(text)}
+            parts = _parts(error, shown)
+    except TypeError:  # an extension's class, which does not take its own `args`
+        return stored
     if causes and error.__cause__ is not None:
-        stored["cause"] = error_to_stored(error.__cause__, causes - 1)
-    return stored
+        with suppress(JournalError):  # a cause that cannot be restored must not halt the replay
+            error_from_stored(cause := error_to_stored(error.__cause__, causes - 1))
+            stored["cause"] = cause
+    return stored | parts
 
 
 def error_from_stored(stored: JsonValue) -> BaseException:
@@ -47,7 +139,18 @@ def error_from_stored(stored: JsonValue) -> BaseException:
         JournalError: its class is not known here, or is no exception any more; the text says what to do.
     """
     fields = cast("Fields", stored)
-    cls = cast("type[BaseException]", find_class(fields["class"], lambda cls: issubclass(cls, BaseException)))
+    name = _top_level(fields["class"])
+    if name != fields["class"] and known_class(name) is None:
+        raise JournalError(
+            f"Exception class {fields['class']} is defined inside a function, so a replay cannot find it. Move it to "
+            "the top level of its module or cell, under the same name."
+        )
+    cls = cast("type[BaseException]", find_class(name, lambda cls: issubclass(cls, BaseException)))
+    if fields.keys() == {"class", "text"}:
+        raise JournalError(
+            f"Exception class {fields['class']} cannot be restored: it is not serializable, or another class has its "
+            "name. Raise a top-level class with a unique name."
+        )
     try:
         error = _from_parts(cls, fields)
         if "cause" in fields:
@@ -57,6 +160,12 @@ def error_from_stored(stored: JsonValue) -> BaseException:
     except Exception as broken:
         raise JournalError(f"a recorded {cls.__qualname__} cannot be made again: {broken!r}") from broken
     return error
+
+
+def _top_level(name: JsonValue) -> str:
+    """Return the name that a class has once it is moved out of the function that defines it."""
+    module, _, qualname = str(name).partition(":")
+    return f"{module}:{qualname.rpartition('<locals>.')[2]}"
 
 
 def _attributes(error: BaseException) -> dict[str, object]:
@@ -73,12 +182,46 @@ def _parts(error: BaseException, state: dict[str, object]) -> Fields:
     if isinstance(error, BaseExceptionGroup):
         group = cast("BaseExceptionGroup[BaseException]", error)  # pyright: ignore[reportUnnecessaryCast]
         errors = [error_to_stored(each) for each in group.exceptions]
-        return {"message": encode(group.message), "errors": errors, "state": _storable(state)}
+        return {"message": encode(group.message), "errors": errors, **_state_to_stored(state)}
     if not hasattr(type(error).__init__, "__code__"):
         # Built-in code may keep what it was given elsewhere than in `args`, as OSError does with its file.
         _, args, *rest = cast("tuple[Any, ...]", error.__reduce__())
         state = cast("dict[str, object]", rest[0] if rest and rest[0] else {}) | state
-    return {"args": _storable([*args]), "state": _storable(state)}
+    return {"args": encode([each if _is_storable(each) else None for each in args]), **_state_to_stored(state)}
+
+
+def _state_to_stored(state: dict[str, object]) -> Fields:
+    dropped = {name: _http_to_stored(name, value) for name, value in state.items() if not _is_storable(value)}
+    stored = {"state": encode({name: value for name, value in state.items() if name not in dropped})}
+    return {**stored, "replaced": encode(dropped)} if dropped else stored
+
+
+def _state_from_stored(owner: type, stored: Fields) -> dict[str, object]:
+    state = cast("dict[str, object]", decode(stored["state"]))
+    for name, http in cast("dict[str, Any]", decode(stored.get("replaced", {}))).items():
+        if http is None:
+            state[name] = DroppedAttribute(f"{owner.__name__}.{name.lstrip('_')}")
+        else:
+            headers = RecordedHeaders(http["headers"])
+            state[name] = RecordedResponse(http["status"], headers, http["text"]) if "status" in http else headers
+    return state
+
+
+def _http_to_stored(name: str, value: Any) -> dict[str, object] | None:
+    """Serialize an attribute that is an HTTP response or its headers, without I/O. Return None for any other."""
+    with suppress(AttributeError, TypeError, ValueError):
+        if name in ("headers", "hdrs"):
+            headers = {str(key): str(each) for key, each in value.items()}
+            return {"headers": {key: each for key, each in headers.items() if key.lower() not in _CREDENTIALS}}
+        if (status := http_status(value)) is not None:
+            # The public properties of httpx, requests and aiohttp may read from the connection.
+            bodies = (vars(value).get(each) for each in ("_content", "_body", "content", "text"))
+            body = next((each for each in bodies if isinstance(each, bytes | str)), "")
+            # Redacted first: truncation could leave half of a secret, which would not be recognized.
+            text = redacted(body.decode("utf-8", "replace") if isinstance(body, bytes) else body)
+            text = text if len(text) <= _BODY else f"{text[:_BODY]}… (truncated)"
+            return {"status": status, "text": text, **(_http_to_stored("headers", value.headers) or {"headers": {}})}
+    return None
 
 
 def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
@@ -88,7 +231,7 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
     if issubclass(cls, BaseExceptionGroup):
         errors = [error_from_stored(each) for each in cast("list[JsonValue]", stored["errors"])]
         error = cast("BaseException", cast(Any, BaseExceptionGroup).__new__(cls, decode(stored["message"]), errors))
-        vars(error).update(cast("dict[str, object]", decode(stored["state"])))
+        vars(error).update(_state_from_stored(cls, stored))
         return error
     args = cast("list[object]", decode(stored["args"]))
     builtin = cast(Any, next(each for each in cls.__mro__ if each.__module__ == "builtins"))
@@ -96,7 +239,7 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
     new = next(filter(inspect.isbuiltin, (vars(each).get("__new__") for each in cls.__mro__)))
     error = cast("BaseException", new(cls, *args))
     builtin.__init__(error, *args)
-    for name, value in cast("dict[str, object]", decode(stored["state"])).items():
+    for name, value in _state_from_stored(cls, stored).items():
         if inspect.ismemberdescriptor(slot := getattr(cls, name, None)):
             slot.__set__(error, value)
         else:
@@ -127,18 +270,9 @@ def _text(error: BaseException) -> str:
         return f"its text cannot be made: {type(broken).__name__}"
 
 
-def _storable(parts: Any) -> JsonValue:
-    """The stored form of a list or dictionary; what has none is None in a list, and left out of a dictionary."""
-    try:
-        return encode(parts)
-    except ValueNotJournalable:
-        if isinstance(parts, dict):
-            named = cast("dict[str, object]", parts)
-            return encode({name: value for name, value in named.items() if _is_storable(value)})
-        return encode([value if _is_storable(value) else None for value in parts])
-
-
 def _is_storable(value: object) -> bool:
+    if isinstance(value, RecordedResponse | RecordedHeaders | DroppedAttribute):
+        return False
     try:
         encode(value)
     except ValueNotJournalable:

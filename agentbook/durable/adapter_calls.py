@@ -24,6 +24,7 @@ class AdapterCalls:
         self._run = run
         self.prefix = run._context.prefix
         self.redactor = run._journal.writer.redactor
+        self.unknown_errors = run._context.settings.unknown_errors
 
     @property
     def facts(self) -> Facts:

@@ -30,7 +30,7 @@ from agentbook.durable.gate import NewCall
 from agentbook.durable.held_values import has_stored_form, held_by
 from agentbook.durable.step_roles import WithRole
 from agentbook.errors import ConfigError, ValueNotJournalable
-from agentbook.journal.error_outcomes import ErrorTypes
+from agentbook.journal.error_outcomes import ErrorTypes, own_error_chain
 from agentbook.journal.named_records import Asked
 from agentbook.journal.records import OnUnknown, Replay
 
@@ -341,8 +341,9 @@ async def call(
     Args:
         on_late: as for `in_thread`.
     """
-    result = function(*args, **kwargs) if _is_async(function) else await in_thread(function, args, kwargs, on_late)
-    return await result if inspect.isawaitable(result) else result
+    with own_error_chain():
+        result = function(*args, **kwargs) if _is_async(function) else await in_thread(function, args, kwargs, on_late)
+        return await result if inspect.isawaitable(result) else result
 
 
 def returns(function: Function) -> object:
@@ -424,6 +425,10 @@ async def in_thread(
     except asyncio.CancelledError:
         outcome.add_done_callback(deliver_late)
         raise
-    if error is not None:
+    if error is None:
+        return result
+    original = error.__context__
+    try:
         raise error
-    return result
+    finally:
+        error.__context__ = original  # `raise` replaces it with the exception that the caller is handling

@@ -1,7 +1,8 @@
 """What an exception says of an unsafe call: its effect did not begin, it failed, or it may have happened.
 
 An exception that reports back, such as a refused payment, is a failure. One that cuts the call off, such as a time-out
-or a lost connection, leaves its outcome unknown: the request may have arrived.
+or a lost connection, leaves its outcome unknown: the request may have arrived. So does any exception that has
+such an error in its chain, because clients and application code wrap them.
 
 Pure, and without importing any client library: exceptions are known by their qualified names.
 """
@@ -9,10 +10,14 @@ Pure, and without importing any client library: exceptions are known by their qu
 from __future__ import annotations
 
 import errno
+import re
 import socket
-from collections.abc import Collection, Iterator
+import sys
+from collections.abc import Callable, Collection, Generator, Iterator
+from contextlib import contextmanager
 from typing import cast
 
+from agentbook.codec.exceptions import http_status
 from agentbook.errors import NotStarted, OutcomeUnknown
 from agentbook.journal.records import ErrorOutcome
 from agentbook.journal.tool_results import error_info
@@ -22,20 +27,26 @@ ErrorTypes = type[BaseException] | tuple[type[BaseException], ...]
 
 UNKNOWN_ERRORS = frozenset(
     {
-        "aiohttp.ClientConnectionError", "aiohttp.ClientPayloadError", "botocore.HTTPClientError", "grpc.RpcError",
-        "http.client.HTTPException", "httpcore.NetworkError", "httpcore.ProtocolError", "httpcore.TimeoutException",
-        "httpcore2.NetworkError", "httpcore2.ProtocolError", "httpcore2.TimeoutException", "httpx.TransportError",
-        "httpx2.TransportError", "requests.ChunkedEncodingError", "requests.ConnectionError", "requests.Timeout",
-        "ssl.SSLError", "urllib.URLError", "urllib3.HTTPError",
+        "aiohttp.ClientPayloadError", "anyio.BrokenResourceError", "anyio.EndOfStream", "botocore.HTTPClientError",
+        "botocore.IncompleteReadError", "concurrent.BrokenExecutor", "grpc.RpcError", "http.client.HTTPException",
+        "httpcore.ProtocolError", "httpcore2.ProtocolError", "psycopg.InterfaceError", "psycopg.OperationalError",
+        "psycopg2.InterfaceError", "psycopg2.OperationalError", "redis.InvalidResponse",
+        "requests.ChunkedEncodingError", "ssl.SSLError", "urllib.URLError", "urllib3.HTTPError",
     }
 )  # fmt: skip
-"""Transport errors of common clients: the request may have arrived. `Settings.unknown_errors` adds to them."""
+"""Transport errors whose names do not match `_TRANSPORT`. `Settings.unknown_errors` adds to them."""
 
-_ANSWERED = frozenset({"urllib.HTTPError"})
-"""Subclasses of these that report what the other side answered."""
+_TIMEOUT = re.compile("Time[Oo]ut|TimedOut|DeadlineExceeded")
+_TRANSPORT = re.compile(
+    f"{_TIMEOUT.pattern}|Disconnect|(Connect|Connection|Network|Transport)(Error|Exception|Fail|Lost|Closed|Reset)"
+)
+"""Matches the class names that libraries give to time-outs and connection errors."""
 
-_WRAPPING = frozenset({"httpcore.ConnectError", "httpcore2.ConnectError"})
-"""Those that hold their cause as an argument, because the connection pool drops `__cause__`."""
+_NOT_TRANSPORT = frozenset({"urllib.HTTPError", "urllib3.LocationValueError"})
+"""Subclasses of transport errors that report a response or an invalid URL."""
+
+_GATEWAY_STATUSES = (502, 504)
+"""A proxy reports its own lost connection or time-out: the service behind it may have acted."""
 
 _UNREACHED = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN, errno.ENETRESET})
 
@@ -53,21 +64,36 @@ def classify(
         error: what was raised.
         unknown_errors: qualified names of exceptions that leave the outcome unknown, besides the common ones.
         unknown_on: exceptions that leave the outcome unknown, whatever else they are.
-        failed_on: exceptions that report back, whatever else they are.
+        failed_on: exceptions that report back, whatever else they are and whatever they wrap.
     """
-    if unknown_on is not None and isinstance(error, unknown_on):
+
+    def is_overridden(link: BaseException) -> bool:
+        return isinstance(link, (NotStarted, failed_on or ()))
+
+    def is_unknown(link: BaseException) -> bool:
+        if isinstance(link, unknown_on or ()):
+            return True
+        return not (is_overridden(link) or _is_refused(link)) and _is_cut(link, unknown_errors)
+
+    if any(map(is_unknown, _chain(error, stop_at=is_overridden))):
         return "unknown"
-    if failed_on is not None and isinstance(error, failed_on):
-        return "failed"
-    if (parts := _parts(error)) is not None:
-        outcomes = {
-            classify(part, unknown_errors=unknown_errors, unknown_on=unknown_on, failed_on=failed_on) for part in parts
-        }
-        # The least certain outcome counts for the whole group.
-        return "unknown" if "unknown" in outcomes else "failed" if "failed" in outcomes else "not_started"
-    if _not_started(error):
-        return "not_started"
-    return "unknown" if _is_cut(error, unknown_errors) else "failed"
+    return "not_started" if _not_started(error) and not isinstance(error, failed_on or ()) else "failed"
+
+
+@contextmanager
+def own_error_chain() -> Generator[None]:
+    """Unlink an error of this block from the exception that was being handled when the block began.
+
+    Python makes that exception the context of every error raised meanwhile, but it says nothing about this call.
+    """
+    handled = sys.exception()
+    try:
+        yield
+    except BaseException as error:
+        for link in _chain(error) if handled is not None else ():
+            if link.__context__ is handled:
+                link.__context__ = None
+        raise
 
 
 def why_unknown(error: BaseException, unknown_errors: Collection[str]) -> str | None:
@@ -85,43 +111,67 @@ def _names_of(error: BaseException) -> Iterator[str]:
         yield f"{kind.__module__.partition('.')[0]}.{kind.__qualname__}"
 
 
+def _chain(error: BaseException, stop_at: Callable[[BaseException], bool] = lambda _: False) -> Iterator[BaseException]:
+    """Yield an error and each error behind it once: wrapped errors and contexts, also after ``from None``."""
+    seen: set[int] = set()
+    pending: list[BaseException | None] = [error]
+    while pending:
+        if (link := pending.pop()) is not None and id(link) not in seen:
+            seen.add(id(link))
+            yield link
+            if not stop_at(link):
+                pending += [link.__context__, *_wrapped(link)]
+
+
+def _wrapped(error: BaseException) -> list[BaseException]:
+    """Return the errors that an error explicitly holds: its cause, group members, arguments and attributes."""
+    held = (error.__cause__, *_members(error), *error.args, *vars(error).values())
+    return [each for each in held if isinstance(each, BaseException)]
+
+
+def _members(error: BaseException) -> tuple[BaseException, ...]:
+    if not isinstance(error, BaseExceptionGroup):
+        return ()
+    return cast("BaseExceptionGroup[BaseException]", error).exceptions  # pyright: ignore[reportUnnecessaryCast]
+
+
 def _not_started(error: BaseException) -> bool:
-    """True if the effect provably did not begin: there was no connection to ask for it on."""
-    if isinstance(error, NotStarted):
-        return True
-    transport = isinstance(error, OSError) or not UNKNOWN_ERRORS.isdisjoint(_names_of(error))
-    return transport and _refused(error)
+    if members := _members(error):
+        return all(map(_not_started, members))
+    return isinstance(error, NotStarted) or _is_refused(error)
 
 
-def _refused(error: BaseException) -> bool:
+def _is_refused(error: BaseException, depth: int = 16) -> bool:
+    """Return whether an error is a refused connection or an unknown host, or a connection error that wraps only those.
+
+    A context is no proof, and neither is the cause of a time-out: the error may come from another attempt.
+    """
     if isinstance(error, ConnectionRefusedError | socket.gaierror):
         return True
-    if (parts := _parts(error)) is not None:
-        return all(map(_refused, parts))
-    # Only a stated cause (urllib's is its `reason`): what was raised while another error was handled may come from
-    # a second try.
-    stated = error.__cause__ or getattr(error, "reason", None)
-    if stated is None and error.args and not _WRAPPING.isdisjoint(_names_of(error)):
-        stated = error.args[0]
-    return isinstance(stated, BaseException) and _refused(stated)
+    if not (isinstance(error, OSError) or _is_transport(error) or _members(error)):
+        return False
+    if not depth or _TIMEOUT.search(type(error).__name__) or not (wrapped := _wrapped(error)):
+        return False
+    return all(_is_refused(each, depth - 1) for each in {id(each): each for each in wrapped}.values())
 
 
-def _parts(error: BaseException) -> tuple[BaseException, ...] | None:
-    if not isinstance(error, BaseExceptionGroup):
-        return None
-    return cast("BaseExceptionGroup[BaseException]", error).exceptions  # pyright: ignore[reportUnnecessaryCast]
+def _is_transport(error: BaseException) -> bool:
+    names = set(_names_of(error))
+    named = any(_TRANSPORT.search(kind.__name__) for kind in type(error).__mro__)
+    return names.isdisjoint(_NOT_TRANSPORT) and (named or not names.isdisjoint(UNKNOWN_ERRORS))
 
 
 def _is_cut(error: BaseException, unknown_errors: Collection[str]) -> bool:
     if not isinstance(error, Exception):
-        return True  # cancelled, interrupted, or a signal of agentbook's
-    if isinstance(error, OutcomeUnknown | TimeoutError | ConnectionError | EOFError):
+        return not _members(error)  # cancelled, interrupted, or a signal of agentbook's
+    if isinstance(error, OutcomeUnknown | EOFError) or _is_transport(error):
         return True
     if isinstance(error, OSError) and error.errno in _UNREACHED:
         return True
     if type(error) is RuntimeError and "attached to a different loop" in str(error):
         return True  # a connection of another event loop sends the request, and fails only to wait for the answer
+    if http_status(error) in _GATEWAY_STATUSES:
+        return True
     names = set(_names_of(error))
-    return not names.isdisjoint(unknown_errors) or (
-        names.isdisjoint(_ANSWERED) and not names.isdisjoint(UNKNOWN_ERRORS)
-    )
+    killed = "subprocess.CalledProcessError" in names and vars(error).get("returncode", 0) < 0
+    return killed or not names.isdisjoint(unknown_errors)

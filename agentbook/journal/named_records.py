@@ -7,6 +7,7 @@ once: whoever asks for it again gets the record that is there. Steps themselves 
 from __future__ import annotations
 
 import asyncio
+import warnings
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
 
@@ -35,6 +36,7 @@ from agentbook.journal.records import (
 )
 from agentbook.journal.tool_results import error_info, errors_in
 from agentbook.journal.writer import Writer
+from agentbook.notices import AgentbookWarning
 
 Asked = Mapping[str, object]
 """How code has asked for something that has a name: the fields `asked`, `args`, `branch` and `after` of its record."""
@@ -263,8 +265,14 @@ def as_recorded(error: BaseException, record: StepError) -> BaseException:
     """Return an exception as a replay will give it, so that code sees no more live; with the traceback that it has."""
     try:
         again = recorded_error(record)
-    except JournalError:
-        return error  # a replay will say what is wrong with its class
+    except JournalError as problem:
+        warnings.warn(
+            f"Step {record.name!r} raised {type(error).__name__}, which cannot be replayed: the run will halt if it "
+            f"has to recover. {problem} Or catch it inside the step.",
+            AgentbookWarning,
+            stacklevel=1,
+        )
+        return error
     for copy, original in zip(errors_in(again), errors_in(error), strict=False):
         copy.__traceback__ = original.__traceback__
     return again.with_traceback(error.__traceback__)

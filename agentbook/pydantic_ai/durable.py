@@ -22,7 +22,9 @@ from pydantic_ai import (
     DeferredToolRequests,
     DeferredToolResults,
     ModelRequestNode,
+    ModelRetry,
     RunContext,
+    ToolFailed,
     UserError,
     UserPromptNode,
 )
@@ -59,6 +61,7 @@ from agentbook.durable.context import WorkflowContext
 from agentbook.durable.held_values import has_stored_form
 from agentbook.errors import CancelSignal, ConfigError, OutcomeUnknown, UsageError
 from agentbook.ids import check_run_id
+from agentbook.journal.error_outcomes import own_error_chain, why_unknown
 from agentbook.journal.records import OnUnknown, Replay
 from agentbook.models.provider import keys
 from agentbook.models.provider_client import own_key
@@ -331,6 +334,9 @@ class Durable(BaseDurabilityCapability[Any]):
                 request.answered(cast("Model", ctx.model), reply)
                 return reply
             policy = cast("ToolPolicy", config)
+            if policy.replay == "unsafe" and hasattr(tool := getattr(params, "tool", None), "call_func"):
+                checked = partial(_without_hidden_unknown, cast("Any", tool).call_func, steps.host.calls.unknown_errors)
+                params = replace(params, tool=replace(cast("Any", tool), call_func=checked))
             # A dynamic toolset checks the arguments within the step, and raises the same for those.
             halts = (policy.replay, policy.on_unknown) == ("unsafe", "halt") and id_.toolset_kind != "dynamic"
             call = partial(_without_validation_retry, body) if halts else body
@@ -468,6 +474,19 @@ async def _without_validation_retry(body: Callable[[], Awaitable[Any]]) -> objec
     if result["kind"] == "validation_error":
         raise OutcomeUnknown(f"the tool raised a ValidationError for {result['title']}")
     return result
+
+
+async def _without_hidden_unknown(
+    function: Callable[..., Awaitable[object]], unknown_errors: tuple[str, ...], *args: object
+) -> object:
+    """Call an unsafe tool's function. The library would drop the chain of these errors, which may hold a time-out."""
+    try:
+        with own_error_chain():
+            return await function(*args)
+    except (ModelRetry, ToolFailed) as error:
+        if (why := why_unknown(error, unknown_errors)) is not None:
+            raise OutcomeUnknown(why) from error
+        raise
 
 
 def _durable_in(capability: AbstractCapability[Any]) -> Durable:

@@ -48,7 +48,7 @@ from agentbook.durable.gate import Use
 from agentbook.durable.held_values import has_stored_form
 from agentbook.durable.step_roles import WithRole
 from agentbook.errors import ConfigError, JournalError, OutcomeUnknown, RunConflict, ToolError
-from agentbook.journal.error_outcomes import classify
+from agentbook.journal.error_outcomes import classify, own_error_chain
 from agentbook.journal.records import OnUnknown, Replay, Resolution, Role, StepError
 from agentbook.journal.replay_rules import approval_id, approval_prompt, is_approval
 from agentbook.journal.tool_results import denial_text
@@ -384,7 +384,8 @@ class AgentSteps:
             ran, before = True, deps_outline(ctx.deps)
             tool_key.set(self.host.run.key(name.removeprefix(self._calls.prefix)))
             try:
-                result = await body()
+                with own_error_chain():
+                    result = await body()
             except Exception as error:
                 # A tool reports back by `ToolFailed` or `ModelRetry`, which are results here.
                 if (policy.replay, policy.on_unknown) == ("unsafe", "halt") and classify(error) == "failed":

@@ -94,7 +94,7 @@ class Reconciler:
     async def _see_to(self, stored: Stored, now: datetime, old_enough: float = math.inf) -> None:
         age = _seconds_since(stored.time, now)
         run = RunSnapshot.model_validate_json(stored.data)
-        expired = stored.seq <= old_enough and is_expired(run, self._by_their_clock(now), self.retention)
+        expired = stored.seq <= old_enough and is_expired(run, age, self.retention)
         if run.ended or expired:
             half_purged = age > self.settled and await is_half_purged(self.connection, run)
             if half_purged or expired:

@@ -8,7 +8,6 @@ server's disk would fill up. The reconciler asks `is_expired` of each run that i
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
@@ -81,8 +80,6 @@ class Ages:
     async def old_enough(self, now: datetime) -> float:
         """Count on, and return the sequence up to which snapshots have been there for longer than the retention."""
         connection = self._connection
-        if connection.clock is not connection.server_clock:
-            return math.inf  # a test's clock is meant to jump
         count = _Count(at=now)
         if (stored := await connection.last(MEMO, self._subject)) is not None:
             with suppress(ValidationError):  # as good as lost
@@ -103,25 +100,15 @@ class Ages:
         return old[-1][1] if old else 0
 
 
-def is_expired(run: RunSnapshot, now: datetime, retention: float) -> bool:
-    """Return whether an old run is to be removed: it ended longer ago than ended runs are kept.
+def is_expired(run: RunSnapshot, age: float, retention: float) -> bool:
+    """Return whether a run has ended, and has been kept for long enough. A sub-agent's run goes only with its root.
 
     Args:
+        age: seconds since the server stored the snapshot. The times inside it come from the writer's clock.
         retention: seconds for which an ended run is kept.
     """
-    at = _ended_at(run)
-    return at is not None and (now - datetime.fromisoformat(at)).total_seconds() > retention
-
-
-def _ended_at(run: RunSnapshot) -> str | None:
-    """Return when a run ended; None if it is not removed by its age: it goes on, is purged, or is a sub-agent's.
-
-    A sub-agent's run goes only with its root, whose journal tells of it.
-    """
     run = run.shown
-    if not run.ended or run.status == "purged" or run.parent is not None or run.final is None:
-        return None
-    return run.final.at
+    return run.ended and run.status != "purged" and run.parent is None and age > retention
 
 
 async def is_half_purged(connection: Connection, run: RunSnapshot) -> bool:
@@ -208,24 +195,20 @@ def _emptied(run: RunSnapshot, at: str) -> RunSnapshot:
     )
 
 
-async def ended_before(connection: Connection, instant: datetime) -> list[str]:
-    """The runs that ended before an instant, the longest ended first."""
-    found: list[tuple[str, str]] = []
-    async for run in storage.every(connection):
-        with storage.unless_unreadable(run.run):
-            at = _ended_at(await as_it_stands(connection, run))
-            if at is not None and datetime.fromisoformat(at) < instant:
-                found.append((at, run.run))
-    return [run for _, run in sorted(found)]
+async def _older_than(connection: Connection, age: timedelta) -> list[str]:
+    """Return the runs that ended more than `age` ago by the server's clock, oldest first."""
+    now = await connection.read_clock()
+    found: list[tuple[int, str]] = []
+    for stored in await storage.newest(connection):
+        with storage.unless_unreadable(name := stored.subject.rpartition(".")[2]):
+            run = await as_it_stands(connection, storage.decode_snapshot(stored.data, name))
+            if is_expired(run, (now - datetime.fromisoformat(stored.time)).total_seconds(), age.total_seconds()):
+                found.append((stored.seq, name))
+    return [name for _, name in sorted(found)]
 
 
 async def prune(
-    connection: Connection,
-    now: datetime,
-    older_than: timedelta,
-    *,
-    dry_run: bool = False,
-    purged: Callable[[str], None] | None = None,
+    connection: Connection, older_than: timedelta, *, dry_run: bool = False, purged: Callable[[str], None] | None = None
 ) -> list[str]:
     """Purge every run that ended longer ago than a time.
 
@@ -236,7 +219,7 @@ async def prune(
     Returns:
         The ids of those runs.
     """
-    old = await ended_before(connection, now - older_than)
+    old = await _older_than(connection, older_than)
     if dry_run:
         return old
     gone: list[str] = []

@@ -842,6 +842,16 @@ _OUTAGES = (
     ),
 )
 
+_ERRORS = (
+    Guard(
+        "an error is unknown if its context is",
+        "journal/error_outcomes.py",
+        "[link.__context__, *_wrapped(link)]",
+        "_wrapped(link)",
+        "live/test_step_errors.py::test_a_step_that_wraps_a_timeout_halts",
+    ),
+)
+
 _GROUPS = (
     Guard(
         "groups: no record overtakes the values before it",
@@ -887,7 +897,20 @@ _GROUPS = (
     ),
 )
 
-GUARDS = (*_CELLS, *_JOURNAL, *_GATE, *_KEPT, *_ENGINE, *_INPUTS, *_WORKER, *_COMPOSITION, *_WAITS, *_OUTAGES, *_GROUPS)
+GUARDS = (
+    *_CELLS,
+    *_JOURNAL,
+    *_ERRORS,
+    *_GATE,
+    *_KEPT,
+    *_ENGINE,
+    *_INPUTS,
+    *_WORKER,
+    *_COMPOSITION,
+    *_WAITS,
+    *_OUTAGES,
+    *_GROUPS,
+)
 
 
 def rows() -> str:

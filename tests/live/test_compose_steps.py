@@ -37,6 +37,10 @@ FAILED = StatedOutcome("failed", "ann", error=ErrorInfo(type="Declined", message
 NOT = StatedOutcome("did_not_happen", "ann")
 
 
+class Lost(Exception):
+    """Of a client of one's own."""
+
+
 class Declined(Exception):
     """One that no decoder could make again."""
 
@@ -136,9 +140,6 @@ async def test_a_function_that_is_cut_halts_now_and_the_next_time_and_never_star
 
 
 async def test_settings_and_the_step_itself_say_what_is_unknown(runs):
-    class Lost(Exception):
-        """Of a client of one's own."""
-
     name = f"{__name__}.{Lost.__qualname__}"
     run = await runs.holder(settings=Settings(unknown_errors=(name,)))
     assert isinstance(await outcome(run.step("a", runs.does("a", Lost()))), ResumeHalt)

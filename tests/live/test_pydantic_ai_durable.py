@@ -288,7 +288,16 @@ async def unstorable():
     return threading.Lock()
 
 
-@pytest.mark.parametrize(("paying", "timeout"), [(no_answer, None), (unstorable, None), (Gate(), 0.01)])
+async def retry_after_timeout():
+    try:
+        raise TimeoutError
+    except TimeoutError:
+        raise ModelRetry("try again") from None
+
+
+@pytest.mark.parametrize(
+    ("paying", "timeout"), [(no_answer, None), (unstorable, None), (Gate(), 0.01), (retry_after_timeout, None)]
+)
 async def test_a_call_that_may_have_happened_is_told_to_the_model_and_stays_in_doubt(book, paying, timeout):
     shop = Shop("pay", tool={"timeout": timeout})
     shop.paying = paying

@@ -2,18 +2,18 @@
 
 import asyncio
 import threading
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from handler_runs import counting, timers
 from processes import wait_until
 
-from agentbook import LoopBounds, RetryPolicy, handler
+from agentbook import LoopBounds, MemoryWaker, RetryPolicy, SettableClock, handler
 from agentbook.errors import RunEnded, UsageError
 from agentbook.jetstream.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, RUNS, TASKS, TIMERS
 from agentbook.runs import storage
 from agentbook.runs.events import StepEvent
-from agentbook.runs.timers import arm_timers
+from agentbook.runs.timers import arm_timers, use
 from agentbook.runs.waking import Wake
 
 pytestmark = pytest.mark.live
@@ -127,6 +127,19 @@ def test_a_handler_without_a_journal_that_stood_still_over_the_purge_brings_noth
     assert run.status == "purged"
     assert timers(book) == 0
     assert TASKS not in left(book)
+
+
+@pytest.mark.parametrize("days", [-90, 90])
+def test_the_age_of_a_run_is_measured_by_the_server_whatever_the_clock_of_the_book_says(book, days):
+    clock = SettableClock(datetime.now(UTC) + timedelta(days=days))
+    use(book.connection, MemoryWaker(clock))
+    run = book.start(counting(True), run_id="r")
+    run.wait(20)
+    clock.advance(timedelta(days=90))
+    assert book.prune(timedelta(days=30)) == []
+    book.service.call(book.engine.reconciler.look, book.connection.server_clock.now())
+    assert run.status == "completed"
+    assert book.prune(0) == ["r"]
 
 
 def test_prune_spares_what_waits_and_what_ended_since(book):

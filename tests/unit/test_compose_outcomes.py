@@ -1,17 +1,27 @@
 """durable/README.md, step: what an exception says of an unsafe step's effect."""
 
 import asyncio
+import contextlib
 import errno
 import http.client
+import smtplib
 import socket
+import subprocess
 import urllib.error
+import urllib.request
 
+import aiohttp
+import anthropic
 import httpcore2
 import httpx2
+import openai
 import pytest
+import requests
+import tenacity
+import urllib3
 
 from agentbook.errors import Fenced, NotStarted, OutcomeUnknown, ToolError
-from agentbook.journal.error_outcomes import UNKNOWN_ERRORS, classify
+from agentbook.journal.error_outcomes import classify
 
 
 class Declined(Exception):
@@ -38,6 +48,8 @@ REPORTS_BACK = [
     ValueError("no"), Declined("no funds"), ToolError("Declined", "no"), OSError(errno.ENOENT, "no such file"),
     made("httpx.HTTPStatusError")(), made("requests.exceptions.HTTPError")(),
     urllib.error.HTTPError("", 402, "no funds", {}, None), ZeroDivisionError(),
+    subprocess.CalledProcessError(1, "pay"), smtplib.SMTPDataError(554, b"spam"),
+    handled_after(requests.exceptions.InvalidURL(), urllib3.exceptions.LocationParseError("http://[")),
 ]  # fmt: skip
 NOT_STARTED = [
     NotStarted("no"), ConnectionRefusedError(), socket.gaierror(-2, "name not known"),
@@ -62,6 +74,12 @@ CUT = [
     httpx2.ReadTimeout(""), httpx2.ReadError(""), httpx2.RemoteProtocolError(""), httpcore2.ReadTimeout(),
     made("botocore.exceptions.ConnectionClosedError", made("botocore.exceptions.HTTPClientError"))(),
     made("grpc.aio._call.AioRpcError", made("grpc.RpcError"))(), made("urllib3.exceptions.HTTPError")(),
+    made("botocore.exceptions.ConnectionError")(), made("botocore.exceptions.ReadTimeoutError")(),
+    made("psycopg.OperationalError")(), made("psycopg2.InterfaceError")(), made("redis.exceptions.TimeoutError")(),
+    made("redis.exceptions.ConnectionError")(), made("stripe.APIConnectionError")(), made("bank.GatewayTimeout")(),
+    subprocess.TimeoutExpired("pay", 1), subprocess.CalledProcessError(-9, "pay"), smtplib.SMTPServerDisconnected(),
+    urllib.error.HTTPError("", 504, "gateway", {}, None), caused_by(TimeoutError(), ConnectionRefusedError()),
+    handled_after(ConnectionRefusedError(), TimeoutError()),
     # Somebody caught the refusal and asked again, which may have arrived.
     handled_after(TimeoutError(), ConnectionRefusedError()),
     ExceptionGroup("", [ValueError(), TimeoutError()]), ExceptionGroup("", [ConnectionRefusedError(), EOFError()]),
@@ -87,20 +105,110 @@ def test_a_refusal_behind_an_exception_of_ones_own_is_no_proof_and_it_runs_again
     assert classify(caused_by(Declined(), ConnectionRefusedError())) == "failed"
 
 
-@pytest.mark.parametrize("awaited", [False, True], ids=["plain", "async"])
-def test_a_refused_connection_of_httpx2_has_not_started_and_one_without_an_answer_is_unknown(awaited):
-    async def post(url):
-        async with httpx2.AsyncClient(trust_env=False) as client:
-            await client.post(url, timeout=0.1)
+async def with_httpx2(port):
+    async with httpx2.AsyncClient(trust_env=False, verify=False) as client:
+        await client.post(url(port), timeout=0.1)
 
+
+async def with_aiohttp(port):
+    async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(sock_read=0.1)) as session:
+        await session.post(url(port))
+
+
+def with_requests(port):
+    with requests.Session() as session:
+        session.trust_env = False
+        session.post(url(port), timeout=0.1)
+
+
+def with_provider(client, port):
+    http = httpx2.Client(trust_env=False, verify=False)
+    with client(api_key="none", base_url=url(port), timeout=0.1, max_retries=0, http_client=http) as provider:
+        provider.models.list()
+
+
+def with_http_client(port):
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=0.1)) as connection:
+        connection.request("POST", "/")
+        connection.getresponse()
+
+
+def url(port):
+    return f"http://127.0.0.1:{port}/"
+
+
+CLIENTS = {
+    "aiohttp": lambda port: asyncio.run(with_aiohttp(port)),
+    "anthropic": lambda port: with_provider(anthropic.Anthropic, port),
+    "async httpx2": lambda port: asyncio.run(with_httpx2(port)),
+    "http.client": with_http_client,
+    "httpx2": lambda port: httpx2.post(url(port), timeout=0.1, trust_env=False, verify=False),
+    "openai": lambda port: with_provider(openai.OpenAI, port),
+    "requests": with_requests,
+    "smtplib": lambda port: smtplib.SMTP("127.0.0.1", port, timeout=0.1),
+    "urllib": lambda port: urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url(port), timeout=0.1),
+    "urllib3": lambda port: urllib3.request("POST", url(port), timeout=0.1, retries=0),
+}
+
+
+@pytest.mark.parametrize("client", CLIENTS)
+def test_a_refused_connection_of_a_real_client_has_not_started_and_one_without_an_answer_is_unknown(client):
     with socket.socket() as server:
         server.bind(("127.0.0.1", 0))
-        url = f"http://127.0.0.1:{server.getsockname()[1]}/"
-        for said in ("not_started", "unknown"):
-            with pytest.raises(httpx2.TransportError) as caught:
-                asyncio.run(post(url)) if awaited else httpx2.post(url, timeout=0.1, trust_env=False)
-            assert classify(caught.value) == said
+        for expected in ("not_started", "unknown"):
+            with pytest.raises(Exception) as caught:  # noqa: PT011 - each client has its own classes
+                CLIENTS[client](server.getsockname()[1])
+            assert classify(caught.value) == expected
             server.listen()
+
+
+def raised_from_none(inner):
+    try:
+        try:
+            raise inner
+        except type(inner):
+            raise Declined from None
+    except Declined as error:
+        return error
+
+
+def retried(inner):
+    def attempt():
+        raise inner
+
+    with pytest.raises(tenacity.RetryError) as caught:
+        tenacity.Retrying(stop=tenacity.stop_after_attempt(2))(attempt)
+    return caught.value
+
+
+WRAPPERS = {
+    "cause": lambda inner: caused_by(Declined(), inner),
+    "context": lambda inner: handled_after(Declined(), inner),
+    "from None": raised_from_none,
+    "argument": Declined,
+    "group": lambda inner: caused_by(Declined(), ExceptionGroup("", [ValueError(), caused_by(KeyError(), inner)])),
+    "tenacity": retried,
+}
+
+
+@pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
+def test_an_error_is_unknown_if_any_error_in_its_chain_is(wrap):
+    assert classify(wrap(TimeoutError())) == "unknown"
+    assert classify(wrap(ZeroDivisionError())) == "failed"
+    assert classify(wrap(ZeroDivisionError()), unknown_on=ZeroDivisionError) == "unknown"
+    assert classify(wrap(TimeoutError()), failed_on=TimeoutError) == "failed"
+    assert classify(wrap(caused_by(NotStarted(), TimeoutError()))) == "failed"
+
+
+def test_failed_on_and_not_started_override_what_they_wrap():
+    assert classify(caused_by(Declined(), TimeoutError()), failed_on=Declined) == "failed"
+    assert classify(caused_by(NotStarted(), TimeoutError())) == "not_started"
+    assert classify(caused_by(TimeoutError(), NotStarted())) == "unknown"
+
+
+def test_a_chain_may_be_circular():
+    first = ConnectionError()
+    assert classify(caused_by(first, caused_by(ConnectionError(), first))) == "unknown"
 
 
 def test_one_part_of_a_group_that_is_unknown_makes_the_whole_unknown():
@@ -124,7 +232,3 @@ def test_a_step_may_say_otherwise():
     both = {"unknown_on": Declined, "failed_on": Exception}
     assert classify(Declined(), **both) == "unknown", "doubt comes first"
     assert classify(ExceptionGroup("", [Declined(), ValueError()]), unknown_on=Declined) == "unknown"
-
-
-def test_the_names_are_those_of_clients_that_need_not_be_installed():
-    assert {name.partition(".")[0] for name in UNKNOWN_ERRORS} >= {"httpx", "httpcore", "requests", "aiohttp", "grpc"}
