@@ -95,17 +95,6 @@ def named_child_id(run: str, step: str, name: str) -> str:
     return f"{run}~{step}~agent~{plain}"
 
 
-def step_asking(question: str, root: str) -> str | None:
-    """The step of a root that waits for a question of a tool, or for the approval of a call; None for others.
-
-    Args:
-        question: its id, which begins with the key of a call of the tree.
-        root: the run at the top of the tree.
-    """
-    key = re.match(r"(?:approve:)?([^.~]+)(?:~([^.~]+)[^.]*)?\.([^.]+)\.(?:@|\d+\.\d+(?:/|$))", question)
-    return (key[2] or key[3]) if key is not None and key[1] == root else None
-
-
 def root_of(run: str) -> str:
     """The id of the run at the top of a tree of sub-agents."""
     return run.partition("~")[0]

@@ -18,9 +18,7 @@ AT = "2026-01-01T00:00:00.000Z"
 
 
 def a_run(run="r", given="refund order 42", **more):
-    return RunSnapshot(
-        run=run, what="agent", type="billing", created=AT, input=given, steps={"agent": StepSnapshot()}, **more
-    )
+    return RunSnapshot(run=run, what="agent", type="billing", created=AT, input=given, step=StepSnapshot(), **more)
 
 
 @asynccontextmanager
@@ -126,7 +124,7 @@ async def tasks_of(connection, run):
 async def newest_task(connection, run):
     """The newest dispatch, which must be the one its snapshot asks for."""
     current = await storage.load(connection, run)
-    wanted = dispatch_of(current.snapshot, "agent")
+    wanted = dispatch_of(current.snapshot)
     stored = await eventually(
         lambda: connection.last(TASKS, connection.names.task("billing", run, "agent", wanted.dispatch))
     )

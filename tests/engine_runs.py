@@ -16,14 +16,9 @@ def after(seconds):
     return text.replace("+00:00", "Z")
 
 
-def a_run(saga=False, **steps):
-    """A run whose steps without predecessors have begun at `AT`."""
-    snapshots = {name: StepSnapshot(**more) for name, more in (steps or {"agent": {}}).items()}
-    begun_ = {
-        name: step.model_copy(update={"status": "pending", "dispatch": 0}) if step.after else begun(step, AT)
-        for name, step in snapshots.items()
-    }
-    return RunSnapshot(run="r", what="agent", type="clerk", created=AT, saga=saga, steps=begun_)
+def a_run(saga=False, **step):
+    """A run that has begun at `AT`."""
+    return begun(RunSnapshot(run="r", what="agent", type="clerk", created=AT, saga=saga, step=StepSnapshot(**step)))
 
 
 def event(kind, seq=None, *, iteration=0, attempt=1, step="agent", **more):
@@ -35,9 +30,9 @@ def failing(seq, attempt=1, iteration=0, **more):
     return event("step.failed", seq, attempt=attempt, iteration=iteration, error=error, **({"retriable": True} | more))
 
 
-def fired(run, purpose, step="agent"):
+def fired(run, purpose):
     """The timer of this purpose that the run has armed."""
-    return next(wake for wake in timers_of(run, step, run.steps[step]) if wake.purpose == purpose)
+    return next(wake for wake in timers_of(run) if wake.purpose == purpose)
 
 
 def accept(run, happened, seconds=0.0, **more):

@@ -98,7 +98,7 @@ export class Queue {
     const label = `withdraw “${said.text.slice(0, 40)}”`;
     const button = make("button", { type: "button", class: "ab-withdraw", title, "aria-label": label }, "withdraw");
     button.addEventListener("click", () => {
-      this.send({ type: "withdraw", request: said.id, step: said.step }, (wrong) => {
+      this.send({ type: "withdraw", request: said.id }, (wrong) => {
         if (wrong) button.after(make("div", { class: "ab-wrong", role: "alert" }, `✗ ${wrong}`));
       });
     });

@@ -79,8 +79,7 @@ export class View {
   put(block, since) {
     this.walks.see(this.blocks.get(block.id), block, since);
     if (!this.blocks.has(block.id)) {
-      const after = ({ place, iteration, attempt }) =>
-        place - block.place || iteration - block.iteration || attempt - block.attempt;
+      const after = ({ iteration, attempt }) => iteration - block.iteration || attempt - block.attempt;
       let at = this.order.length;
       while (at > 0 && after(this.blocks.get(this.order[at - 1])) > 0) at -= 1;
       this.order.splice(at, 0, block.id);

@@ -61,17 +61,17 @@ def person() -> str:
         return f"process {os.getpid()}"
 
 
-def answer_in_words(run: Run, question: str, value: str, *, by: str | None = None, step: str | None = None) -> Input:
+def answer_in_words(run: Run, question: str, value: str, *, by: str | None = None) -> Input:
     """Answer a question with what a person typed: JSON, else text.
 
     Raises:
         WrongAnswer: it is neither what the question asks for.
     """
     try:
-        return run.answer(question, json_or_text(value), by=by, step=step)
+        return run.answer(question, json_or_text(value), by=by)
     except (WrongAnswer, AlreadyAnswered) as wrong:
         try:  # a text that reads like JSON: 12345 may be a postcode
-            return run.answer(question, value, by=by, step=step)
+            return run.answer(question, value, by=by)
         except (WrongAnswer, AlreadyAnswered):
             raise wrong from None
 
@@ -111,7 +111,7 @@ def json_or_text(value: str) -> object:
 
 
 class Input:
-    """A message to a running step, as it stood when it was last read.
+    """A message to a run, as it stood when it was last read.
 
     Attributes:
         run: the run's id.
@@ -192,10 +192,7 @@ class Approving:
         return self.answer(_question(call), False, by=by, reason=reason)
 
     @abstractmethod
-    def answer(
-        self, question_id: str, value: object, *, step: str | None = None, by: str | None = None,
-        reason: str | None = None,
-    ) -> Input:  # fmt: skip
+    def answer(self, question_id: str, value: object, *, by: str | None = None, reason: str | None = None) -> Input:
         """Answer a question."""
 
 

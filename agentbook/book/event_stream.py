@@ -37,7 +37,7 @@ from agentbook.runs import storage
 from agentbook.runs.children import children_in
 from agentbook.runs.previews import Listener, Preview
 from agentbook.runs.snapshots import AGENT_STEP
-from agentbook.runs.storage import Read, output_of_run
+from agentbook.runs.storage import Read, output_of
 
 if TYPE_CHECKING:
     from agentbook.book.book import Book
@@ -365,7 +365,7 @@ class _Stream:
         if versioned is None or status == "purged":
             return finished
         if status == "completed":
-            return replace(finished, value=await output_of_run(self._book.connection, versioned.snapshot, self._read))
+            return replace(finished, value=await output_of(self._book.connection, versioned.snapshot, self._read))
         return replace(finished, error=info_of(versioned.snapshot).cause)
 
 

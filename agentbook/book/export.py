@@ -38,7 +38,6 @@ from agentbook.journal.records import (
 )
 from agentbook.runs.children import children_in
 from agentbook.runs.snapshots import RunSnapshot
-from agentbook.runs.storage import last_steps, of_last_steps
 
 if TYPE_CHECKING:
     import pandas as pd
@@ -235,37 +234,25 @@ class LoadedRun(Readable):
         """
         if self.status != "completed":
             raise JournalError(f"run {self.id} was {self.status} when it was exported: it has no output")
-        return of_last_steps(self.outputs(last_steps(self.snapshot), plain=plain))
-
-    def outputs(self, steps: Iterable[str], *, plain: bool = False) -> dict[str, object]:
-        """What completed steps gave, by name."""
-        return {name: (codec.plain if plain else codec.decode)(self._output(name)) for name in steps}
+        return (codec.plain if plain else codec.decode)(self._output())
 
     def check(self) -> CheckReport:
         """Audit the journal, and those of its sub-agents; the report is true when every rule holds."""
         records = self.filled()
-        reports = [
-            check(
-                [record for record in records if record.step == name],
-                # A handler without a journal has turns that only the engine knows of.
-                turns=step.turns if step.accepted_dispatch is None else None,
-                settled=self.status == "completed",
-            )
-            for name, step in self.snapshot.steps.items()
-        ]
+        reports = [check(records, turns=self.snapshot.step.commits, settled=self.status == "completed")]
         reports += [found.check() for child in children_in(records) if (found := self.below.get(child)) is not None]
         violations = tuple(violation for report in reports for violation in report.violations)
         return CheckReport(sum(report.records for report in reports), violations)
 
-    def _output(self, name: str) -> JsonValue:
-        """What a completed step gave: in its last commit, or in the snapshot of one without a journal."""
-        step = self.snapshot.steps[name]
+    def _output(self) -> JsonValue:
+        """Return the output: from the last commit, or from the snapshot of a run without a journal."""
+        step = self.snapshot.step
         if step.accepted_seq is None:
             return step.output
         for record in self._records:
             if isinstance(record, Commit) and record.seq == step.accepted_seq:
                 return cast("Commit", filled_from(self._blobs, record)).output
-        raise JournalError(f"the commit that ended step {name} of run {self.id} (record {step.accepted_seq}) is gone")
+        raise JournalError(f"the commit that ended run {self.id} (record {step.accepted_seq}) is gone")
 
     def _all(self) -> list[Record]:
         return self._records

@@ -6,7 +6,6 @@ record is selected in its views.
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -23,7 +22,7 @@ from agentbook.jetstream.messages import Message
 from agentbook.journal.payloads import is_blob
 from agentbook.runs import inputs
 from agentbook.runs.inputs import StoredInput
-from agentbook.runs.liveness import FencedNotice, Holder, Stalled, ask_holder
+from agentbook.runs.liveness import FencedNotice, Holder, ask_holder
 from agentbook.runs.pending import Waiting, waiting_in
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views.untrusted_text import prose, visible
@@ -34,10 +33,6 @@ if TYPE_CHECKING:
     from agentbook.views.chat import Ask, Said
     from agentbook.views.run_facts import LiveExecution, RefusedWrite, RunFacts
 
-_ASKED = 16
-"""Steps whose holders are asked at once."""
-
-_AT_WORK = ("running", "rolling_back")
 
 _KEPT = 50
 """Inputs that a chat shows: the newest."""
@@ -70,16 +65,12 @@ class AtWork:
 
 async def at_work(connection: Connection, run: RunSnapshot) -> AtWork:
     """Ask who works on a run; up to a second where somebody is there and does not answer."""
-    # A step that stands beside one that is at work is not told apart from it: only a run that nobody works on is.
-    steps = [name for name, step in run.steps.items() if step.status in _AT_WORK] if run.status in _AT_WORK else []
-    answers = await asyncio.gather(*(ask_holder(connection, run.run, name) for name in steps[:_ASKED]))
-    at_work = (views.run_facts.LiveExecution(each.claim, each.position) for each in answers if isinstance(each, Holder))
-    live = next(at_work, None)
-    return AtWork(
-        live,
-        nobody=bool(answers) and all(answer is None for answer in answers),
-        silent=live is None and any(isinstance(answer, Stalled) for answer in answers),
-    )
+    if run.step.status != "running":
+        return AtWork()
+    answer = await ask_holder(connection, run.run, run.step_name)
+    if isinstance(answer, Holder):
+        return AtWork(views.run_facts.LiveExecution(answer.claim, answer.position))
+    return AtWork(nobody=answer is None, silent=answer is not None)
 
 
 def facts(book: Book, run: RunSnapshot, found: AtWork) -> RunFacts:
@@ -100,8 +91,8 @@ async def chat_facts(connection: Connection, run: RunSnapshot) -> tuple[list[Sai
 
 async def inputs_of(connection: Connection, run: RunSnapshot) -> list[Said]:
     """The newest inputs of a run; answers are left out, they stand beside their questions."""
-    found = [each for name in run.steps for each in await inputs.listed(connection, run.run, name)]
-    said = sorted((each for each in found if each.mode != "answer"), key=lambda each: each.order)
+    found = await inputs.listed(connection, run.run, run.step_name)
+    said = [each for each in found if each.mode != "answer"]
     return [_said(each, await _text_of(connection, each)) for each in said[-_KEPT:]]
 
 
@@ -122,7 +113,6 @@ async def _text_of(connection: Connection, given: StoredInput) -> str:
 def _said(given: StoredInput, text: str) -> Said:
     return views.chat.Said(
         id=given.request_id,
-        step=given.step,
         mode=given.mode,
         text=text,
         state=given.state,

@@ -43,7 +43,7 @@ from agentbook.runs.inputs import queued
 from agentbook.runs.liveness import needs_caller
 from agentbook.runs.pending import Waiting, asked_by, questions_of, waiting_in
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
-from agentbook.runs.storage import Read, output_of, output_of_run
+from agentbook.runs.storage import Read, output_of
 from agentbook.usage import amounts
 from agentbook.views.untrusted_text import gist
 from agentbook.views.words import FOR_CALLER, NEEDS_ANSWER, left_to_check, status, waiting, waits_for
@@ -124,27 +124,22 @@ class RunResult:
 def info_of(snapshot: RunSnapshot) -> RunInfo:
     """One line about a run, from its snapshot."""
     snapshot = snapshot.shown
-    steps = snapshot.steps.values()
-    final = snapshot.final
+    step, final = snapshot.step, snapshot.final
     error = final.error if final else None
-    halt = next((step.halt for step in steps if step.halt), None)
-    in_cell = snapshot.driver == "cell"
-    waits = {name: waiting(step, in_cell=in_cell) for name, step in snapshot.steps.items() if step.status == "waiting"}
-    told = [until if len(snapshot.steps) == 1 else f"{name} {until}" for name, until in waits.items()]
     return RunInfo(
         id=snapshot.run,
         type=snapshot.type,
         agent=snapshot.shown_type,
         status=snapshot.status,
         created=snapshot.created,
-        turns=sum(step.turns for step in steps),
+        turns=step.turns,
         title=snapshot.shown_title,
         labels=tuple(sorted(snapshot.labels.items())),
         # A rollback that is halted knows its end already; what a person must see to is the halt.
-        cause=halt or (f"{error.type}: {error.message}" if error else final.reason if final else None),
-        waits="; ".join(told) or None,
+        cause=step.halt or (f"{error.type}: {error.message}" if error else final.reason if final else None),
+        waits=waiting(step, in_cell=snapshot.driver == "cell") or None,
         ended=final.at if final is not None and snapshot.ended else None,
-        standing=status(snapshot.status, (step.wait for step in steps)),
+        standing=status(snapshot.status, step.wait),
         check=left_to_check(snapshot),
         where=place_in_user_code(error) if error else None,
     )
@@ -178,7 +173,7 @@ async def outcome_of(connection: Connection, run: str, *, until_pause: bool = Fa
         kind, text = (error.type, error.message) if error else (snapshot.status, "no error was recorded")
         where = place_in_user_code(error) if error else None
         raise RunFailed(run, kind, text, final.reason if final else None, where)
-    return await output_of_run(connection, snapshot, read)
+    return await output_of(connection, snapshot, read)
 
 
 def _answer(stored: JsonValue) -> object:
@@ -292,19 +287,19 @@ def _seconds(records: Sequence[Record]) -> float:
 
 def resting(run: RunSnapshot) -> bool:
     """True if a conversation waits for somebody to say something."""
-    return run.conversation and any(
-        step.status == "waiting" and step.waits_for == "wait" and step.wait is not None and bool(step.wait.modes)
-        for step in run.steps.values()
+    step = run.step
+    return (
+        run.conversation
+        and step.status == "waiting"
+        and step.waits_for == "wait"
+        and bool(step.wait and step.wait.modes)
     )
 
 
 async def nothing_queued(connection: Connection, run: RunSnapshot) -> bool:
     """True if nobody has said anything that is not read yet."""
-    for name, step in run.steps.items():
-        modes = step.wait.modes if step.wait is not None else None
-        if modes and await queued(connection, run.run, name, modes):
-            return False
-    return True
+    modes = run.step.wait.modes if run.step.wait is not None else None
+    return not (modes and await queued(connection, run.run, run.step_name, modes))
 
 
 async def until_over(connection: Connection, run: str) -> None:
@@ -315,11 +310,10 @@ async def until_over(connection: Connection, run: str) -> None:
 
 async def newest_answer(connection: Connection, run: RunSnapshot, read: Read = codec.decode) -> object:
     """What the agent answered last; a typed answer decoded by `read`."""
-    name, step = next(iter(run.steps.items()))
-    typed = await output_of(connection, run, name, read)
+    typed = await output_of(connection, run, read)
     if typed is not None:
         return typed
-    fold = await read_fold(connection, run.run, name, step.head, FoldCache())
+    fold = await read_fold(connection, run.run, run.step_name, run.step.head, FoldCache())
     match fold.state:  # that of a remote worker may be anything
         case {"messages": [*_, {"text": text}]}:
             return codec.decode(text)
@@ -374,7 +368,7 @@ async def raise_aborted(connection: Connection, run: RunSnapshot) -> NoReturn:
     Raises:
         SagaAborted: always.
     """
-    told = [each for step in run.steps for each in await _told(connection, run.run, step)]
+    told = await _told(connection, run.run, run.step_name)
     error = run.final.error if run.final is not None else None
     cause = error or next((each.cause for each in told if each.cause is not None), None)
     undone = sorted(one for each in told for one in each.undone)
@@ -394,7 +388,7 @@ async def _told(connection: Connection, run: str, step: str) -> list[RollbackSum
 
 
 async def check_tree(connection: Connection, run: str) -> CheckReport:
-    """Audit every journal of a run, and of each run below it.
+    """Audit the journal of a run, and of each run below it.
 
     Raises:
         RunNotFound: there is no such run.
@@ -404,15 +398,10 @@ async def check_tree(connection: Connection, run: str) -> CheckReport:
     if current is None:
         raise RunNotFound(f"there is no run {run!r} in this book")
     snapshot = current.snapshot
-    reports: list[CheckReport] = []
-    below: list[str] = []
-    for name, step in snapshot.steps.items():
-        # A handler without a journal has turns that only the engine knows of.
-        turns = step.turns if step.accepted_dispatch is None else None
-        report, records = await audit(connection, run, name, turns=turns, settled=snapshot.status == "completed")
-        reports.append(report)
-        below += children_in(records)
-    for child in below:
+    settled = snapshot.status == "completed"
+    report, records = await audit(connection, run, snapshot.step_name, turns=snapshot.step.commits, settled=settled)
+    reports = [report]
+    for child in children_in(records):
         if await storage.load(connection, child) is not None:
             reports.append(await check_tree(connection, child))
     violations = tuple(violation for report in reports for violation in report.violations)

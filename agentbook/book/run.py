@@ -294,34 +294,26 @@ class Run(Readable, Approving, Selecting):
         age = min_age.total_seconds() if isinstance(min_age, timedelta) else min_age
         self.book.service.call(self._resolve, subject, answer, age)
 
-    def steer(
-        self, content: object, *, request_id: str | None = None, step: str | None = None, by: str | None = None
-    ) -> Input:
+    def steer(self, content: object, *, request_id: str | None = None, by: str | None = None) -> Input:
         """Say something to the run while it works: it joins the conversation after the next tool round.
 
         Args:
             content: what to say; text, or any value that can be journaled.
             request_id: None for a new one. The same id again gives the original; another content is not sent then,
                 and an `AgentbookWarning` says so.
-            step: the step's name, where the run has several.
             by: who says it, if not you: such a text is marked, and not to be trusted.
 
         Raises:
             RunEnded: the run has ended.
             InputsFull: it has too many inputs queued.
         """
-        return self._submit("steer", content, request_id, step, by)
+        return self._submit("steer", content, request_id, by)
 
-    def follow_up(
-        self, content: object, *, request_id: str | None = None, step: str | None = None, by: str | None = None
-    ) -> Input:
+    def follow_up(self, content: object, *, request_id: str | None = None, by: str | None = None) -> Input:
         """Say something that is read after the next final answer, and begins another turn. Arguments as for `steer`."""
-        return self._submit("follow_up", content, request_id, step, by)
+        return self._submit("follow_up", content, request_id, by)
 
-    def answer(
-        self, question_id: str, value: object, *, step: str | None = None, by: str | None = None,
-        reason: str | None = None,
-    ) -> Input:  # fmt: skip
+    def answer(self, question_id: str, value: object, *, by: str | None = None, reason: str | None = None) -> Input:
         """Answer a question that the run waits for; the first answer stands, and the same one again is fine.
 
         It returns at once. `pending` gives the next question.
@@ -342,7 +334,7 @@ class Run(Readable, Approving, Selecting):
         self.book.renew(self.id)
         shown = [each for each in self._shown if question_id in (each, each.rpartition("·")[0])]
         question_id = shown[0] if len(shown) == 1 else question_id
-        return self.book.service.call(self._answered, question_id, value, step, by, reason)
+        return self.book.service.call(self._answered, question_id, value, by, reason)
 
     def pending(self, timeout: float = 3.0) -> list[Waiting]:
         """What this run needs of a person, as `Book.pending`; after an answer, its next question.
@@ -361,15 +353,11 @@ class Run(Readable, Approving, Selecting):
         self._shown = tuple(each.subject for each in waiting)
         return waiting
 
-    def inputs(self, step: str | None = None) -> list[Input]:
-        """Every input of the run, in the order of submission, with what became of each.
+    def inputs(self) -> list[Input]:
+        """Every input of the run, in the order of submission, with what became of each."""
+        return self.book.service.call(self._inputs)
 
-        Args:
-            step: only those of this step.
-        """
-        return self.book.service.call(self._inputs, step)
-
-    def withdraw(self, request_id: str, *, step: str | None = None) -> bool:
+    def withdraw(self, request_id: str) -> bool:
         """Take back an input that nobody has read yet.
 
         Returns:
@@ -378,7 +366,7 @@ class Run(Readable, Approving, Selecting):
         Raises:
             UsageError: there is no input of this id.
         """
-        found = self.book.service.call(inputs.withdraw, self.book.connection, self.id, step, request_id)
+        found = self.book.service.call(inputs.withdraw, self.book.connection, self.id, None, request_id)
         return found.state == "withdrawn"
 
     @overload
@@ -496,43 +484,34 @@ class Run(Readable, Approving, Selecting):
             return
         await rule(self.book.connection, self.id, ruling, redactor=self.book.redactor)
 
-    def _submit(self, mode: str, content: object, request_id: str | None, step: str | None, by: str | None) -> Input:
+    def _submit(self, mode: str, content: object, request_id: str | None, by: str | None) -> Input:
         self.book._take_up_finished(self.id)  # pyright: ignore[reportPrivateUsage] - of one package
         identity = request_id if request_id is not None else new_run_id()
-        given, dropped = self.book.service.call(self._submitted, mode, content, identity, step, by)
+        given, dropped = self.book.service.call(self._submitted, mode, content, identity, by)
         if dropped:
             warnings.warn(dropped, AgentbookWarning, stacklevel=3)
         return given
 
-    async def _submitted(
-        self, mode: str, content: object, request_id: str, step: str | None, by: str | None
-    ) -> tuple[Input, str]:
+    async def _submitted(self, mode: str, content: object, request_id: str, by: str | None) -> tuple[Input, str]:
         connection, redactor = self.book.connection, self.book.redactor
         stored, created = await inputs.submit(
-            connection, self.id, step, request_id=request_id, mode=mode, content=content, by=by, redactor=redactor
+            connection, self.id, None, request_id=request_id, mode=mode, content=content, by=by, redactor=redactor
         )
         dropped = "" if created else await inputs.why_dropped(connection, stored, mode, content, redactor)
         return await read(self.book, stored), dropped
 
-    async def _answered(
-        self, question: str, value: object, step: str | None, by: str | None, reason: str | None
-    ) -> Input:
+    async def _answered(self, question: str, value: object, by: str | None, reason: str | None) -> Input:
         stored = await answer(
-            self.book.connection, self.id, step, question, value, by=by, reason=reason, redactor=self.book.redactor
+            self.book.connection, self.id, question, value, by=by, reason=reason, redactor=self.book.redactor
         )
         return await read(self.book, stored)
 
-    async def _inputs(self, step: str | None) -> list[Input]:
-        steps = [step] if step is not None else list((await self._load()).steps)
-        found = [each for name in steps for each in await inputs.listed(self.book.connection, self.id, name)]
-        return [await read(self.book, each) for each in sorted(found, key=lambda each: each.order)]
+    async def _inputs(self) -> list[Input]:
+        found = await inputs.listed(self.book.connection, self.id, (await self._load()).step_name)
+        return [await read(self.book, each) for each in found]
 
     async def _records(self, start: int) -> list[Record]:
-        snapshot = await self._load()
-        found: list[Record] = []
-        for step in snapshot.steps:
-            found += await read_journal(self.book.connection, self.id, step, start=start)
-        return sorted(found, key=lambda record: record.seq)
+        return await read_journal(self.book.connection, self.id, (await self._load()).step_name, start=start)
 
     async def _filled(self) -> tuple[list[Record], RunFacts]:
         connection = self.book.connection

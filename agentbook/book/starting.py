@@ -31,7 +31,7 @@ from agentbook.runs.children import note_start
 from agentbook.runs.control import start
 from agentbook.runs.inputs import as_it_stands
 from agentbook.runs.limits_and_retries import Budget
-from agentbook.runs.snapshots import AGENT_STEP, Origin, RunSnapshot, StepSnapshot, WhatKind
+from agentbook.runs.snapshots import Origin, RunSnapshot, StepSnapshot, WhatKind
 from agentbook.runs.timers import now_of
 from agentbook.worker.ownership import Started, ask_owner
 from agentbook.worker.turn import within_run
@@ -143,9 +143,9 @@ class Serving:
         registered = worker.known.registered.get(run.type)
         defined = list(_variables(run.type).values()) or ([registered] if registered else [])
         found = {each for each in defined if begin or each is only or each not in self._started}
-        same = {each for each in found if all(_code(each, run, step) == run.code_of(step) for step in run.steps)}
+        same = {each for each in found if each.code == run.digest}
         found = same or found
-        serves = begin or any(run.type_of(step) in worker.types for step in run.steps)
+        serves = begin or run.type in worker.types
         return found.pop() if serves and len(found) == 1 else None
 
     def _adopt(self, run: str, what: Runnable, *, force: bool = False) -> None:
@@ -159,7 +159,7 @@ class Serving:
         book.service.call(self._take_up, run, self._as_started(what), force)
 
     async def _take_up(self, run: str, started: Started, force: bool = False) -> None:
-        book, tasks = self._open_book(), {started.what.name: started.what}
+        book, what = self._open_book(), started.what
         current = await storage.load(book.connection, run)
         if current is None or (now := current.snapshot).ended:
             book.worker.known.runs.pop(run, None)
@@ -169,13 +169,12 @@ class Serving:
             book.worker.known.runs.pop(run, None)
             return
         book.worker.known.runs[run] = started
-        await self._work_on(started.what)
-        pins = {step: tasks[now.type_of(step)].pin for step in now.steps if now.type_of(step) in tasks}
-        mended = any(_code(started.what, now, step) != now.code_of(step) for step in pins)
+        await self._work_on(what)
+        mended = what.code != now.digest
         stands = now.status == "halted" or (now.status == "waiting" and mended)
         if force or stands or now.book == book.id or await ask_owner(book.connection, now) == "gone":
             noted = {"book": book.id, **_changed_hands(now, started)}
-            await storage.change(book.connection, run, lambda there: there.with_code(pins).model_copy(update=noted))
+            await storage.change(book.connection, run, lambda there: there.with_code(what.pin).model_copy(update=noted))
 
     async def _work_on(self, what: Runnable) -> None:
         worker = self._open_book().worker
@@ -234,12 +233,8 @@ def _changed_hands(run: RunSnapshot, started: Started) -> dict[str, object]:
     return {"taken_by": taken}
 
 
-def _code(what: Runnable, run: RunSnapshot, step: str) -> str | None:
-    return what.code if what.name == run.type_of(step) else None
-
-
 def _for_any_code(run: RunSnapshot) -> RunSnapshot:
-    return run.with_code({step: run.code_of(step) for step in run.steps})
+    return run.with_code(run.digest)
 
 
 class Starting(Serving):
@@ -407,7 +402,7 @@ class Starting(Serving):
             if first.run not in known.runs and not run.snapshot.ended:
                 return False  # it stays with another notebook, and so do its bounds
         await control.allow_as(book.connection, first)
-        await control.resume(book.connection, first.run, code=first.code_of)
+        await control.resume(book.connection, first.run, code=first.digest)
         return False
 
     def _written(self, field: str, text: object) -> str:
@@ -478,24 +473,13 @@ def first_snapshot(
         book: the id of the book that starts it.
         created: this instant, by the clock by which it waits; the machine's, if left out.
     """
-    match what:
-        case BaseAgent():
-            kind, steps = "agent", {AGENT_STEP: _step(what)}
-        case Handler():
-            kind, steps = "handler", {"main": _step(what)}
-        case WorkflowFunction():
-            kind, steps = "workflow", {"main": _step(what)}
+    kind = "agent" if isinstance(what, BaseAgent) else "handler" if isinstance(what, Handler) else "workflow"
+    step = StepSnapshot(retry=what.retry, timeout=what.timeout, loop=what.loop, self_timed=kind != "handler")
     return RunSnapshot(
         run=run, title=title, labels=labels or {}, what=kind, type=what.name, code=what.pin, input=given,
-        created=created or timestamp(SystemClock().now()), steps=steps, book=book, trace=trace,
+        created=created or timestamp(SystemClock().now()), step=step, book=book, trace=trace,
         conversation=conversation, saga=saga, budget=budget,
     )  # fmt: skip
-
-
-def _step(task: Runnable) -> StepSnapshot:
-    return StepSnapshot(
-        retry=task.retry, timeout=task.timeout, loop=task.loop, self_timed=not isinstance(task, Handler)
-    )
 
 
 async def has_ended(connection: Connection, run: str) -> bool:

@@ -102,16 +102,16 @@ async def waiting_reasons(book: Book, run: str) -> dict[str, str]:
         asked = gist(each.prompt or each.cause, 200)
         until = f" {still_waits(each.until)}" if each.until else ""
         found[each.subject] = f"waits for a person: {asked}{until} Type: {_here(book, each.command)}"
-    for name, step in snapshot.steps.items():
-        if step.status in ("running", "rolling_back"):
-            found |= await _at_work(book, snapshot, name)
-        elif step.status == "waiting" and not (step.wait is not None and step.wait.questions):
-            found[f"{name} {waiting(step)}"] = _waits(book, run, step)
+    step = snapshot.step
+    if step.status == "running":
+        found |= await _at_work(book, snapshot)
+    elif step.status == "waiting" and not (step.wait is not None and step.wait.questions):
+        found[waiting(step)] = _waits(book, run, step)
     return found
 
 
 def _waits(book: Book, run: str, step: StepSnapshot) -> str:
-    """What a step waits for that keeps no process, and what a person can do about it."""
+    """What a run waits for that keeps no process, and what a person can do about it."""
     error = step.failure
     what = f"waits {waiting(step)}" + (f", since {sentence(f'{error.type}: {error.message}', 200)}" if error else "")
     if step.wait is None:
@@ -122,22 +122,22 @@ def _waits(book: Book, run: str, step: StepSnapshot) -> str:
     return f"{what}. {_MEANWHILE}"
 
 
-async def _at_work(book: Book, run: RunSnapshot, name: str) -> dict[str, str]:
-    """What keeps a step from going on that somebody should work on now."""
-    holder = await ask_holder(book.connection, run.run, name)
+async def _at_work(book: Book, run: RunSnapshot) -> dict[str, str]:
+    """What keeps a run from going on that somebody should work on now."""
+    holder = await ask_holder(book.connection, run.run, run.step_name)
     if holder is None:
-        return await _nobody(book, run, name)
+        return await _nobody(book, run)
     if isinstance(holder, Stalled):
         lease = f"it is taken over after {book.settings.ack_wait:g} s"
-        return {f"{name} stalled": f"is held by a process that does not answer: wake that one, or {lease}."}
-    match await _newest(book, run.run, name):
+        return {"stalled": f"is held by a process that does not answer: wake that one, or {lease}."}
+    match await _newest(book, run.run, run.step_name):
         case FailedRequest() as failed if failed.again is not None:
             again = "Can it be reached? Stop this with Ctrl-C, mend that and start it again: the run goes on."
-            return {f"{name} {failed.model}": f"asks its model again: {sentence(failed.error.message, 300)} {again}"}
+            return {failed.model: f"asks its model again: {sentence(failed.error.message, 300)} {again}"}
         case Timer() as timer if run.driver == "cell" and timer.wake_at > now_of(book.connection):
             # Only a cell sleeps in place. Elsewhere it is the time-out of what is under way.
-            return {f"{name} {timer.wake_at}": f"waits until {instant(timer.wake_at)}. {_MEANWHILE}"}
-        case _ if run.book != book.id and holder.worker != book.name and run.type_of(name) in book.worker.types:
+            return {timer.wake_at: f"waits until {instant(timer.wake_at)}. {_MEANWHILE}"}
+        case _ if run.book != book.id and holder.worker != book.name and run.type in book.worker.types:
             # This process could do the work, and came too late.
             force = f"To take the run away from it now, write book.attach({run.run!r}, force=True)"
             return {_HELD: f"is held by {holder.worker}. Waiting for its result; nothing is done twice. {force}"}
@@ -145,22 +145,22 @@ async def _at_work(book: Book, run: RunSnapshot, name: str) -> dict[str, str]:
             return {}
 
 
-async def _nobody(book: Book, run: RunSnapshot, name: str) -> dict[str, str]:
-    """Why nobody works on a step."""
-    kind = run.type_of(name)
+async def _nobody(book: Book, run: RunSnapshot) -> dict[str, str]:
+    """Why nobody works on a run."""
+    kind = run.type
     if run.driver == "cell":
-        return {f"{name} left": "has nobody who works on it: run the script or the cell again that began it."}
+        return {"left": "has nobody who works on it: run the script or the cell again that began it."}
     if await book.connection.fetching(TASKS, f"w-{kind}"):
         # Whoever is free would have a task that is not in somebody's hands.
         lease = f"was left by a process that has died, and is taken up again within {book.settings.ack_wait:g} s."
-        if await holding_of(book.connection, run, name) == "abandoned":
+        if await holding_of(book.connection, run) == "abandoned":
             lease += f" To have that now, type: {_here(book, shlex.join(('agentbook', 'resume', run.run)))}"
-        return {f"{name} lease": lease}
+        return {"lease": lease}
     if kind in book.worker.types:
         return {}  # this process is busy with others
     if run.by_name:
-        return {f"{name} nobody": f"needs a remote worker that polls for {kind}: start one, and `agentbook serve`."}
-    return {f"{name} nobody": f"needs a free process that knows {kind}: start its script, or `agentbook worker FILE`."}
+        return {"nobody": f"needs a remote worker that polls for {kind}: start one, and `agentbook serve`."}
+    return {"nobody": f"needs a free process that knows {kind}: start its script, or `agentbook worker FILE`."}
 
 
 async def _newest(book: Book, run: str, step: str) -> Record | None:

@@ -63,7 +63,6 @@ GraphFormat = Literal["mermaid", "dot", "svg"]
 Text = Annotated[str, typer.Argument(metavar="TEXT", help="What to say.", show_default=False)]
 Id = Annotated[str | None, typer.Option("--id", help="The input's id: the same one again gives the original.")]
 Wait = Annotated[float | None, typer.Option("--wait", help="Wait so many seconds for what becomes of it.")]
-Step = Annotated[str | None, typer.Option("--step", help="The step, where the run has several.")]
 By = Annotated[str | None, typer.Option("--by", help="Who says it, if not you: it is marked as theirs.")]
 
 _ENVELOPE = {"v", "kind", "run", "step", "n", "at", "seq", "claim", "iteration", "attempt"}
@@ -153,7 +152,7 @@ def attach(run: RunId, folder: Folder = None, url: Url = None, force: Force = Fa
             if ended is None or not ended.snapshot.finished:
                 raise
             # A terminal does not have the class of a typed result.
-            say_lines(book.service.call(storage.output_of_run, book.connection, ended.snapshot, codec.shown))
+            say_lines(book.service.call(storage.output_of, book.connection, ended.snapshot, codec.shown))
         except (Failure, RunHalted, RunCancelledError) as stopped:
             raise bad_news(stopped) from stopped
 
@@ -363,20 +362,20 @@ def add_inputs(app: typer.Typer) -> None:
 
 def steer(
     run: RunId, text: Text, folder: Folder = None, url: Url = None, id: Id = None, wait: Wait = None,  # noqa: A002
-    step: Step = None, by: By = None,
+    by: By = None,
 ) -> None:  # fmt: skip
     """Say something to a running agent: it reads it after the next tool round."""
     with opened(folder, url) as book:
-        _told(book.get(run).steer(text, request_id=id, step=step, by=by), wait)
+        _told(book.get(run).steer(text, request_id=id, by=by), wait)
 
 
 def followup(
     run: RunId, text: Text, folder: Folder = None, url: Url = None, id: Id = None, wait: Wait = None,  # noqa: A002
-    step: Step = None, by: By = None,
+    by: By = None,
 ) -> None:  # fmt: skip
     """Say something that an agent reads after its next final answer."""
     with opened(folder, url) as book:
-        _told(book.get(run).follow_up(text, request_id=id, step=step, by=by), wait)
+        _told(book.get(run).follow_up(text, request_id=id, by=by), wait)
 
 
 def inputs(run: RunId, folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
@@ -527,11 +526,10 @@ def answer(
     folder: Folder = None,
     url: Url = None,
     by: Decider = None,
-    step: Annotated[str | None, typer.Option("--step", help="The step, where several ask it.")] = None,
 ) -> None:
     """Answer a question that a run waits for. The first answer stands."""
     with opened(folder, url) as book:
-        given = answer_in_words(book.get(run), question, value, by=by, step=step)
+        given = answer_in_words(book.get(run), question, value, by=by)
         _answered(book.get(run), f"{question} is answered: {given.content!r}")
 
 

@@ -205,7 +205,7 @@ class _Chat:
         self._messages = {message.id: message for message in messages}
         self._replies = 0
         self._last_text = ""
-        self._speaker: tuple[str, str] | None = None
+        self._speaker: str | None = None
 
     def begin(self, state: RunState) -> _Events:
         if state.input is not None:
@@ -215,16 +215,16 @@ class _Chat:
         value = codec.plain(cast("JsonValue", event.value))
         call = f"{self._prefix}{event.step}.{event.iteration}.{event.attempt}.{event.position}"
         match event.kind:
-            case "token" if self._speaker in (None, (event.step, event.name)):
-                yield from self._preview((event.step, event.name), _text(value))
+            case "token" if self._speaker in (None, event.name):
+                yield from self._preview(event.name, _text(value))
             case "model_ended":
                 text = value.get("text") if isinstance(value, dict) else value
                 self._last_text = text if isinstance(text, str) else ""
                 yield from self._settle(self._next_reply, self._last_text)
                 self._replies += 1
-            case "model_failed" | "turn_started" if self._speaker and self._speaker[0] == event.step:
+            case "model_failed" | "turn_started" if self._speaker is not None:
                 yield from self._settle(self._next_reply, "")
-            case "step_ended" if self._speaker == (event.step, event.name):
+            case "step_ended" if self._speaker == event.name:
                 yield from self._stop_speaking()
             case "tool_started":
                 yield from self._call(call, event.name, to_json(value).decode())
@@ -253,7 +253,7 @@ class _Chat:
             self._messages[id_] = ui.UserMessage(id=id_, content=_text(content))
             yield from _whole(id_, "user", _text(content))
 
-    def _preview(self, speaker: tuple[str, str], text: str) -> _Events:
+    def _preview(self, speaker: str, text: str) -> _Events:
         id_ = self._next_reply
         if self._speaker is None:
             yield from self._settle(id_, "")

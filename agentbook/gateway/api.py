@@ -109,13 +109,13 @@ async def delete_run(run: RunId, book: TheBook, _: MayRun) -> None:
     _INPUTS, tags=["inputs"], status_code=201, response_description="The input is new.",
     responses={
         200: {"model": InputState, "description": "The original of this `request_id`; see `differs`."},
-        **refusals({409: "`ended`: the step takes no more inputs."}), **_FULL,
+        **refusals({409: "`ended`: the run takes no more inputs."}), **_FULL,
     },
 )  # fmt: skip
 async def submit_input(
     run: RunId, step: Step, body: bodies.InputRequest, response: Response, book: TheBook, caller: MayTalk
 ) -> InputState:
-    """Say something to a step, whether it works or waits."""
+    """Say something to a run, whether it works or waits."""
     found, new = await operations.submit(book, run, step, body, caller.name)
     response.status_code = 201 if new else 200
     return found
@@ -152,7 +152,7 @@ async def answer_question(
     run: RunId, question: Subject, body: bodies.AnswerRequest, book: TheBook, caller: MayTalk
 ) -> InputState:
     """Answer a question. The first answer stands, and the same one again is fine."""
-    return await operations.answer(book, run, question, body.value, caller.name, body.reason, body.step)
+    return await operations.answer(book, run, question, body.value, caller.name, body.reason)
 
 
 @router.post("/runs/{run}/approvals/{call:path}", tags=["answers"], responses=_FIRST_STANDS)
@@ -191,7 +191,7 @@ async def read_journal(
     first: Annotated[int, Query(alias="from", ge=0, description="The first sequence wanted.")] = 1,
     limit: PageSize = 100,
 ) -> bodies.JournalPage:
-    """Read a page of a step's records. With `follow=1` the answer is the stream of `…/journal/events`."""
+    """Read a page of a run's records. With `follow=1` the answer is the stream of `…/journal/events`."""
     return await operations.journal(book, run, step, first, limit)
 
 

@@ -17,7 +17,7 @@ from agentbook.gateway.problems import Refused
 from agentbook.journal.records import Record
 from agentbook.runs import inputs
 from agentbook.runs.pending import WaitingKind
-from agentbook.runs.snapshots import Status, StepStatus, WhatKind
+from agentbook.runs.snapshots import Status, WhatKind
 
 LONGEST_WAIT = 50.0
 """Seconds; proxies cut a request at 60."""
@@ -182,7 +182,7 @@ class ResumeRequest(BudgetLimits, RetryRequest):
 
 
 class InputRequest(_Sent):
-    """A message to a step."""
+    """A message to a run."""
 
     model_config = _example(request_id="m1", mode="steer", content="Only half of it")
 
@@ -201,8 +201,6 @@ class AnswerRequest(_Sent):
     value: Any
     """It must fit the question's `schema`."""
     reason: Remark | None = None
-    step: Name | None = None
-    """Needed only if several steps ask a question of this id."""
 
 
 class ApprovalRequest(_Sent):
@@ -305,10 +303,10 @@ class RunSummary(_Told):
 
 
 class StepState(_Told):
-    """A part of a run with its own journal and inputs: `agent` of an agent, `main` of a workflow or a handler."""
+    """The progress of a run. `name` is the `{step}` of its URLs: `agent` of an agent, else `main`."""
 
     name: str
-    status: StepStatus
+    status: Status
     iteration: int
     attempt: int
 
@@ -319,7 +317,7 @@ class RunState(RunSummary):
     revision: int
     """Grows whenever the run moves on."""
     conversation: bool
-    steps: list[StepState]
+    step: StepState
     input: Any
     output: Any
     """What it completed with; of a conversation that has answered all that was said, the last answer. Else null."""
@@ -346,7 +344,7 @@ class InputState(_Told):
     """The name of its sender's token."""
     at: Instant
     state: Literal["queued", "placed", "done", "unanswered", "withdrawn", "closed"]
-    """`done`: the turn that read it has ended. `unanswered`: the step ended first. `closed`: a question timed out."""
+    """`done`: the turn that read it has ended. `unanswered`: the run ended first. `closed`: a question timed out."""
     iteration: int | None
     """The turn in which it was placed."""
     position: int | None
@@ -370,7 +368,7 @@ class JournalRecord(_Told):
 
 
 class JournalPage(_Told):
-    """Records of a step, in order."""
+    """Records of a run, in order."""
 
     records: list[JournalRecord]
     next: int

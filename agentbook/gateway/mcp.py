@@ -86,28 +86,26 @@ class _Tools:
 
     async def send_message(
         self, run_id: str, request_id: Name, text: str, mode: Literal["steer", "follow_up"] = "follow_up",
-        step: Name | None = None, wait: Seconds = _WAIT,
+        wait: Seconds = _WAIT,
     ) -> RunState:  # fmt: skip
         """Say something to an agent's run. Choose a new `request_id` for each message, and keep it for a repeat.
 
         A `steer` is read before the agent's next model call, a `follow_up` after its answer.
         """
         sent = bodies.InputRequest(request_id=request_id, mode=mode, content=text)
-        stored, _ = await operations.submit(self.book, run_id, step, sent, self.caller.name)
+        stored, _ = await operations.submit(self.book, run_id, None, sent, self.caller.name)
         if stored.differs:
             raise Refused(409, "differs", f"Not sent: another message has the id {request_id}.", "Choose a new one.")
         return await self.get_run(run_id, wait)
 
-    async def answer_question(
-        self, run_id: str, subject: str, value: Any, step: Name | None = None, wait: Seconds = _WAIT
-    ) -> RunState:
+    async def answer_question(self, run_id: str, subject: str, value: Any, wait: Seconds = _WAIT) -> RunState:
         """Give your user's answer to a pending question. `value` must fit its `schema`. The first answer stands."""
         if subject.startswith(APPROVAL_PREFIX):  # a user may have allowed this tool for good, and not that one
             raise Refused(422, "invalid_request", "This is an approval.", "Call approve_call.")
         # Assistants send 5 as "5", and the MCP package makes a list of "[5]": the question decides what is meant.
         typed = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
         run = await operations.handle(self.book, run_id)
-        await run_in_threadpool(answer_in_words, run, subject, typed, by=self.caller.name, step=step)
+        await run_in_threadpool(answer_in_words, run, subject, typed, by=self.caller.name)
         return await self.get_run(run_id, wait)
 
     async def approve_call(

@@ -75,12 +75,12 @@ async def _state(connection: Connection, run: str, wait: float) -> RunState:
     if outcome.resting(current.snapshot) and await outcome.nothing_queued(connection, current.snapshot):
         output = await outcome.newest_answer(connection, current.snapshot, codec.plain)
     elif shown.status == "completed":
-        output = await storage.output_of_run(connection, shown, codec.plain)
+        output = await storage.output_of(connection, shown, codec.plain)
     return RunState(
         **_summary(await outcome.info_now(connection, shown)),
         revision=current.seq,
         conversation=shown.conversation,
-        steps=[bodies.StepState(name=name, **dict(step)) for name, step in shown.steps.items()],
+        step=bodies.StepState(name=shown.step_name, **dict(shown.step)),
         input=codec.plain(await unspilled(connection, run, shown.input)),
         output=output,
         pending=[] if shown.ended else [_pending(each) async for each in waiting_in(connection, current.snapshot)],
@@ -156,11 +156,9 @@ async def _input_state(book: Book, stored: inputs.StoredInput, *, differs: bool 
     return InputState.model_validate({**dict(stored), **told, "differs": differs})
 
 
-async def answer(
-    book: Book, run: str, question: str, value: object, by: str, reason: str | None = None, step: str | None = None
-) -> InputState:
+async def answer(book: Book, run: str, question: str, value: object, by: str, reason: str | None = None) -> InputState:
     """Answer a question as `Run.answer` does."""
-    given = await run_in_threadpool((await handle(book, run)).answer, question, value, step=step, by=by, reason=reason)
+    given = await run_in_threadpool((await handle(book, run)).answer, question, value, by=by, reason=reason)
     return await input_state(book, given.run, given.step, given.request_id)
 
 

@@ -109,22 +109,22 @@ async def follow_journal(
     first: Annotated[int, Query(alias="from", ge=0, description="The first sequence wanted.")] = 1,
     last: Annotated[str, Header(alias="Last-Event-ID", pattern=r"^[0-9]{0,20}$", description=_LAST_ID)] = "",
 ) -> Response:
-    """Follow a step's journal: each record is an event, whose id is its sequence. The same as `journal?follow=1`."""
+    """Follow a run's journal: each record is an event, whose id is its sequence. The same as `journal?follow=1`."""
     first = int(last) + 1 if last else max(first, 1)
     ahead = await operations.journal(book, run, step, first, limit=1)
     if ahead.ended and not ahead.records:
         return Response(status_code=204)
-    return EventStream(_with_end(_records(book, run, step, first)))
+    return EventStream(_with_end(_records(book, run, first)))
 
 
 router.add_api_route(_JOURNAL, follow_journal, route_class_override=_IfFollowing, include_in_schema=False)
 
 
-async def _records(book: Book, run: str, step: str, first: int) -> Chunks:
+async def _records(book: Book, run: str, first: int) -> Chunks:
     async with aclosing(event_stream.records(book, run, first)) as batches:
         async for batch in batches:
             ready: list[bytes] = []
-            for record in (each for each in batch if each.step == step):
+            for record in batch:
                 if large := references(record):
                     record = await on_service(book, filled_to_show(book.connection, record))
                 ready.append(_event(record_json(record), str(record.seq)))

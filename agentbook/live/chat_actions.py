@@ -34,16 +34,16 @@ async def act(run: Run, asked: Mapping[str, object], by: str | None = None) -> b
         case "say":
             await _say(run, _text(asked, "request"), _text(asked, "mode"), _said(asked), by)
         case "withdraw":
-            found = await inputs.withdraw(connection, run.id, _text(asked, "step") or None, _text(asked, "request"))
+            found = await inputs.withdraw(connection, run.id, None, _text(asked, "request"))
             if found.state != "withdrawn":
                 raise UsageError("too late: it is already read, or about to be")
         case "answer":
             given = await _answer(run, subject, asked)
-            await answer(connection, run.id, None, subject, given, by=by, reason=None, redactor=redactor)
+            await answer(connection, run.id, subject, given, by=by, reason=None, redactor=redactor)
         case "approve" | "deny" as how:
             reason = _text(asked, "text").strip() or None
             asks, may = approval_id(subject), how == "approve"
-            await answer(connection, run.id, None, asks, may, by=by, reason=reason, redactor=redactor)
+            await answer(connection, run.id, asks, may, by=by, reason=reason, redactor=redactor)
         case "resolve":
             await run._resolve(subject, _outcome(asked, by or person()), None)  # pyright: ignore[reportPrivateUsage] - of one package
         case "raise":

@@ -753,7 +753,7 @@ class LiveRuns:
             self._answers_read.add(run)
             if (snapshot := self._runs.get(run)) is None or not (resting(snapshot) or snapshot.status == "completed"):
                 continue
-            read = newest_answer if resting(snapshot) else storage.output_of_run
+            read = newest_answer if resting(snapshot) else storage.output_of
             try:
                 answer = cast("JsonValue", await read(self._book.connection, snapshot, lambda stored: stored))
             except (AgentbookError, LookupError) as error:  # a conversation may have gone on meanwhile

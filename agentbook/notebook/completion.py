@@ -138,7 +138,7 @@ def _positional(words: list[str]) -> list[str]:
     for word in words:
         if not takes and not word.startswith("-"):
             found.append(word)
-        takes = word in (*_VALUES, "--by", "--step", "--reason", "--run", "-o")
+        takes = word in (*_VALUES, "--by", "--reason", "--run", "-o")
     return found
 
 

@@ -412,23 +412,23 @@ class PeopleMagics(AgentbookMagics):
     @no_var_expand
     @errors_in_one_line
     def answer(self, line: str) -> object:
-        """Answer a question that a run waits for: ``%answer [--by NAME] [--step STEP] [RUN] QUESTION VALUE``.
+        """Answer a question that a run waits for: ``%answer [--by NAME] [RUN] QUESTION VALUE``.
 
         The same as ``run.answer(QUESTION, VALUE)``. VALUE is the rest of the line as it is: JSON, else text.
         The first answer stands.
         """
-        options: dict[str, str] = {}
+        by = None
         while (word := line.lstrip()).startswith("--"):
             name, line = _word(word)
-            if name not in ("--by", "--step"):
+            if name != "--by":
                 raise UsageError(f"unrecognized arguments: {name}. Write: {_ANSWER}")
-            options[name.removeprefix("--")], line = _word(line)
+            by, line = _word(line)
         run, line = self.run_before(line)
         question, line = _word(line)
         if not line.strip():
             raise UsageError(f"a QUESTION and a VALUE are required. Write: {_ANSWER}")
         run = run or self.handle(None)
-        return self._answered(run, answer_in_words(run, question, _unquoted(line.strip()), **options))
+        return self._answered(run, answer_in_words(run, question, _unquoted(line.strip()), by=by))
 
     def _read_call(self, arguments: Arguments, line: str) -> Namespace:
         given = arguments.read(line)
@@ -495,7 +495,7 @@ class PeopleMagics(AgentbookMagics):
         say(f"run {run.id}: {given.call} is resolved{then}")
 
 
-_ANSWER = "%answer [--by NAME] [--step STEP] [RUN] QUESTION VALUE"
+_ANSWER = "%answer [--by NAME] [RUN] QUESTION VALUE"
 
 
 def _about_a_call(magic: str) -> Arguments:

@@ -15,7 +15,7 @@ from agentbook.ids import check_run_id, text_token
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notices import say
 from agentbook.runs import control, storage
-from agentbook.runs.snapshots import AGENT_STEP, Origin, RunSnapshot
+from agentbook.runs.snapshots import Origin, RunSnapshot
 from agentbook.views.card import Found
 
 _OF_A_CELL = re.compile(r"[0-9a-f]{32}(\.\d+)?")
@@ -118,7 +118,7 @@ class TurnCell:
             )
             return handle, "new"
         later = bool(said) and not said[-1].startswith(request)
-        if later and run.code_of(AGENT_STEP) != self.agent.code and not self._is_over(run):
+        if later and run.digest != self.agent.code and not self._is_over(run):
             say(f"Run {name} is at a later cell's message, with another `{run.type}`. Run that cell to go on.")
             return handle, None
         return self._go_on(run)

@@ -31,7 +31,6 @@ from agentbook.models.provider_messages import content_of
 from agentbook.pydantic_ai.durable import Durable, storable
 from agentbook.pydantic_ai.steps import ToolPolicy
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
-from agentbook.worker.agent_loop import first_message
 from agentbook.worker.context import TaskContext
 
 _OPTIONS = (
@@ -162,7 +161,7 @@ class PydanticAgent(WrappedAgent):
         await ctx.tally(self.budget)
         options = dict(self._options)
         if (state := cast("dict[str, Any] | None", await ctx.load_checkpoint())) is None:
-            said = [first_message(ctx) if self._prompt is None else self._prompt(ctx.input)]
+            said = [ctx.input if self._prompt is None else self._prompt(ctx.input)]
         else:
             options["message_history"] = ModelMessagesTypeAdapter.validate_python(state["history"])
             said = [each.content for each in await ctx.opening_inputs()]
@@ -180,7 +179,7 @@ class PydanticAgent(WrappedAgent):
 
     async def _ask(self, ctx: TaskContext, said: list[object], options: dict[str, Any]) -> AgentRunResult[Any]:
         # The run's own bound counts: a person may have raised it.
-        limit, usage = (ctx.task.snapshot.steps[ctx.step].loop or LoopBounds()).max_iterations, RunUsage()
+        limit, usage = (ctx.task.snapshot.step.loop or LoopBounds()).max_iterations, RunUsage()
         options["usage_limits"] = replace(self._limits, request_limit=limit)
         if Durable.from_agent(self.agent) is None:
             durable = Durable(name=self.name, ask=True, stream=True, **self._policy)

@@ -73,10 +73,9 @@ class Replayer(TaskContext):
 
     def __init__(self, run: LoadedRun, place: Place, journal: ReadOnlyJournal) -> None:
         asked = JournalRequest(place, dispatch=1, delivery=1, worker="replayer", code="")
-        results = run.outputs(run.snapshot.steps[place.step].after)
         super().__init__(
             _NO_SERVER,
-            TurnTask(asked, Limits(), run.snapshot, codec.decode(run.snapshot.input), results),
+            TurnTask(asked, Limits(), run.snapshot, codec.decode(run.snapshot.input)),
             cache=FoldCache(),
             redactor=journal.writer.redactor,
             held_elsewhere=_no_holder,
@@ -90,7 +89,7 @@ class Replayer(TaskContext):
 
     async def has_inputs(self) -> bool:
         """Return True if another turn has followed this one."""
-        return self.iteration < self.task.snapshot.steps[self.step].iteration
+        return self.iteration < self.task.snapshot.step.iteration
 
     async def tally(self, budget: Budget | None) -> Tally:
         """Nothing is spent."""

@@ -24,7 +24,7 @@ from agentbook.errors import (
     UsageError,
     WrongAnswer,
 )
-from agentbook.ids import check_any_run_id, root_of, run_of, step_asking, subject_of
+from agentbook.ids import check_any_run_id, root_of, run_of, subject_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.journal import resolutions
@@ -44,13 +44,10 @@ from agentbook.runs.storage import store
 
 
 async def answer(
-    connection: Connection, run: str, step: str | None, question: str, value: object, *,
+    connection: Connection, run: str, question: str, value: object, *,
     by: str | None, reason: str | None, redactor: Redactor,
 ) -> StoredInput:  # fmt: skip
     """Answer a question of a run or of its sub-agents, once.
-
-    Args:
-        step: the step that asks, where the run has several that know the question.
 
     Returns:
         The answer as an input. A repeat of the first answer returns that one.
@@ -71,22 +68,17 @@ async def answer(
     snapshot = current.snapshot
     question = await _meant(connection, snapshot, subject_of(question, run))
     identity = f"{inputs.ANSWER}{question}"
-    step = step or step_asking(question, run)
-    names = [name for name in snapshot.steps if step in (None, name)]
-    for name in names:
-        given = await inputs.get(connection, run, name, identity)
-        if given is not None and given.state == "closed":
-            raise AnswerTooLate(run, question, given.at)
-        if given is not None and given.state not in ("withdrawn", "unanswered"):
-            _check_same(
-                run, question, GivenAnswer(await inputs.content_of(connection, given), given.by), value, redactor
-            )
-            return given
+    given = await inputs.get(connection, run, snapshot.step_name, identity)
+    if given is not None and given.state == "closed":
+        raise AnswerTooLate(run, question, given.at)
+    if given is not None and given.state not in ("withdrawn", "unanswered"):
+        _check_same(run, question, GivenAnswer(await inputs.content_of(connection, given), given.by), value, redactor)
+        return given
     if snapshot.ended:
         raise RunEnded(f"run {run} is {snapshot.status}: nobody reads an answer any more")
-    name = await _asking(connection, snapshot, names, question, value, redactor)
+    await _check_answer(connection, snapshot, question, value, redactor)
     stored, ours = await inputs.submit(
-        connection, run, name, request_id=identity, mode="answer", content=value, by=by, reason=reason,
+        connection, run, None, request_id=identity, mode="answer", content=value, by=by, reason=reason,
         redactor=redactor,
     )  # fmt: skip
     if not ours and stored.state == "closed":
@@ -110,45 +102,41 @@ async def _meant(connection: Connection, run: RunSnapshot, asked: str) -> str:
         approvals = filter(key_of_approval, await questions_of(connection, run))
         named = [each for each in approvals if each.endswith((f".@{call}", f"/{call}"))]
         return named[0] if len(named) == 1 else asked
-    for name in run.steps:
-        facts = await facts_asking(connection, run, name, asked)
-        same = [each for each in facts.questions.values() if each.asked == asked and each.id not in facts.answers]
-        if not same:
-            continue
-        newest = max(same, key=lambda each: each.seq)
-        if asked in facts.answers:
-            raise UsageError(
-                f"question {asked!r} of run {run.run} is answered. It asks {newest.id!r} now: {newest.prompt} "
-                f"{how_to_answer(run.run, newest.id)}"
-            )
-        return newest.id
-    return asked
+    facts = await facts_asking(connection, run, asked)
+    same = [each for each in facts.questions.values() if each.asked == asked and each.id not in facts.answers]
+    if not same:
+        return asked
+    newest = max(same, key=lambda each: each.seq)
+    if asked in facts.answers:
+        raise UsageError(
+            f"question {asked!r} of run {run.run} is answered. It asks {newest.id!r} now: {newest.prompt} "
+            f"{how_to_answer(run.run, newest.id)}"
+        )
+    return newest.id
 
 
-async def _asking(
-    connection: Connection, run: RunSnapshot, names: list[str], question: str, value: object, redactor: Redactor
-) -> str:
-    """Return the name of the step that asks a question, and check the answer."""
-    for name in names:
-        step = run.steps[name]
-        facts = await facts_asking(connection, run, name, question)
-        first = facts.answers.get(question)
-        if first is not None:
-            _check_same(run.run, question, GivenAnswer(first.value, first.by), value, redactor)
-        if (closed := facts.closed.get(question)) is not None:
-            raise AnswerTooLate(run.run, question, closed.at)
-        asked = facts.questions.get(question)
-        if asked is not None and asked.until is not None and asked.until < timestamp(connection.clock.now()):
-            # The run's process may have died before it could say so.
-            await inputs.close_question(connection, run.run, name, question)
-            raise AnswerTooLate(run.run, question, asked.until)
-        if asked is not None:
-            fault = schemas.fault_of(value, asked.schema_)
-            if fault:
-                raise WrongAnswer(run.run, question, fault, schemas.described(asked.schema_))
-            return name
-        if step.wait is not None and question in (step.wait.questions or ()):
-            return name  # asked by a tool's own signal: nothing says what it takes
+async def _check_answer(
+    connection: Connection, run: RunSnapshot, question: str, value: object, redactor: Redactor
+) -> None:
+    """Check that the run asks a question, and that the answer fits."""
+    facts = await facts_asking(connection, run, question)
+    first = facts.answers.get(question)
+    if first is not None:
+        _check_same(run.run, question, GivenAnswer(first.value, first.by), value, redactor)
+    if (closed := facts.closed.get(question)) is not None:
+        raise AnswerTooLate(run.run, question, closed.at)
+    asked = facts.questions.get(question)
+    if asked is not None and asked.until is not None and asked.until < timestamp(connection.clock.now()):
+        # The run's process may have died before it could say so.
+        await inputs.close_question(connection, run.run, run.step_name, question)
+        raise AnswerTooLate(run.run, question, asked.until)
+    if asked is not None:
+        fault = schemas.fault_of(value, asked.schema_)
+        if fault:
+            raise WrongAnswer(run.run, question, fault, schemas.described(asked.schema_))
+        return
+    if run.step.wait is not None and question in (run.step.wait.questions or ()):
+        return  # asked by a tool's own signal: nothing says what it takes
     known = await questions_of(connection, run)
     key = key_of_approval(question)
     if key is None:
@@ -197,12 +185,9 @@ async def resolve(
     snapshot = current.snapshot
     if snapshot.status == "purged":
         raise RunEnded(f"run {run} was purged")
-    of, _, rest = subject.partition(".")
-    name = rest.partition(".")[0]
-    step = snapshot.steps.get(name)
-    if of != run or step is None:
-        like = f"{run}.{next(iter(snapshot.steps))}.0.1"
-        raise NotHalted(f"run {run} has no call {subject!r}: a call's key looks like {like}")
+    name = snapshot.step_name
+    if subject.split(".")[:2] != [run, name]:
+        raise NotHalted(f"run {run} has no call {subject!r}: a call's key looks like {run}.{name}.0.1")
     record = await resolutions.resolve(
         connection,
         (run, name),
@@ -210,7 +195,7 @@ async def resolve(
         answer,
         deadline=connection.settings.append_deadline,
         redactor=redactor,
-        head=step.head,
+        head=snapshot.step.head,
         min_age=min_age,
         ended=snapshot.status if snapshot.ended else None,
     )
@@ -235,12 +220,10 @@ async def rule(connection: Connection, run: str, ruling: StepRuling, *, redactor
     current = await storage.load(connection, run)
     if current is None:
         raise RunNotFound(f"there is no run {run!r}")
-    halted = [name for name, step in current.snapshot.steps.items() if step.status == "halted"]
-    if not halted:
-        raise NotHalted(f"run {run} is {current.snapshot.status}, not halted: say this once it is")
-    for name in halted:
-        head = current.snapshot.steps[name].head
-        await resolutions.rule(connection, (run, name), ruling, head=head, redactor=redactor)
+    snapshot = current.snapshot
+    if snapshot.status != "halted":
+        raise NotHalted(f"run {run} is {snapshot.status}, not halted: say this once it is")
+    await resolutions.rule(connection, (run, snapshot.step_name), ruling, head=snapshot.step.head, redactor=redactor)
     await resume(connection, run)
 
 

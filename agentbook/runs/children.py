@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterable
 
 from agentbook.errors import JournalError, RunCancelledError, RunEnded
 from agentbook.jetstream.connection import Connection
-from agentbook.journal.reader import look_at_fold, read_journal
+from agentbook.journal.reader import look_at_fold
 from agentbook.journal.records import Record, StepAttempt, ToolIntent
 from agentbook.runs import storage
 from agentbook.runs.snapshots import Final, RunSnapshot
@@ -72,21 +72,13 @@ async def cancel_started(connection: Connection, run: RunSnapshot) -> AsyncItera
 
 async def open_children(connection: Connection, run: RunSnapshot) -> list[str]:
     """Return the ids of the sub-agents of the turn under way."""
-    found: dict[str, None] = {}
-    for name, step in run.steps.items():
-        try:
-            fold = await look_at_fold(connection, run.run, name, step.head)
-        except (JournalError, RunEnded) as error:
-            log.warning("the sub-agents of run %s are not known: %s", run.run, error)
-            continue
-        found |= {call.intent.child: None for call in fold.intents.values() if call.intent and call.intent.child}
-        found |= dict.fromkeys(fold.facts.open_children())
-    return list(found)
-
-
-async def children(connection: Connection, run: str, steps: list[str]) -> list[str]:
-    """Return the ids of every sub-agent that a run has begun, in order."""
-    return [child for name in steps for child in children_in(await read_journal(connection, run, name))]
+    try:
+        fold = await look_at_fold(connection, run.run, run.step_name, run.step.head)
+    except (JournalError, RunEnded) as error:
+        log.warning("the sub-agents of run %s are not known: %s", run.run, error)
+        return []
+    called = (call.intent.child for call in fold.intents.values() if call.intent and call.intent.child)
+    return list(dict.fromkeys([*called, *fold.facts.open_children()]))
 
 
 def children_in(records: Iterable[Record]) -> list[str]:

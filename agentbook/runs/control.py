@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Literal
@@ -40,10 +40,10 @@ from agentbook.runs import storage
 from agentbook.runs.children import open_children
 from agentbook.runs.effects import ensure, overrun, raise_at_bound
 from agentbook.runs.events import event_of
-from agentbook.runs.inputs import arrivals, as_it_stands
+from agentbook.runs.inputs import as_it_stands, waking_input
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, Budget
 from agentbook.runs.liveness import holding_of, living_holder
-from agentbook.runs.snapshots import PURGED_HOURS, TERMINAL, Final, Origin, RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import PURGED_HOURS, Final, Origin, RunSnapshot, StepSnapshot
 from agentbook.runs.storage import Versioned, store
 from agentbook.runs.timers import arm_timers, now_of
 from agentbook.runs.transitions import (
@@ -87,12 +87,10 @@ async def start(
     """
     check_any_run_id(snapshot.run)
     check_name(snapshot.what, snapshot.type)
-    for name in snapshot.steps:
-        check_name("step", name)
     while True:
         if (leftover := await _leftover_journal(connection, snapshot)) is None:
             # This create-only write is the claim on the id: of several starters one gets it.
-            created = await storage.create(connection, _stamped(snapshot))
+            created = await storage.create(connection, begun(snapshot))
             if created is not None:
                 failpoint("after_save")
                 await ensure(connection, created)
@@ -108,11 +106,6 @@ async def start(
             return existing, False
         if leftover is not None:
             raise leftover
-
-
-def _stamped(snapshot: RunSnapshot) -> RunSnapshot:
-    steps = {name: begun(step, snapshot.created) if not step.after else step for name, step in snapshot.steps.items()}
-    return snapshot.model_copy(update={"steps": steps})
 
 
 def attachable(run: RunSnapshot, wanted: RunSnapshot) -> None:
@@ -190,14 +183,13 @@ async def refuse_leftover_journal(connection: Connection, snapshot: RunSnapshot)
 
 async def _leftover_journal(connection: Connection, snapshot: RunSnapshot) -> RunConflict | None:
     """Return the refusal of an id that has a journal; the caller looks whether it has a run, too."""
-    for name in snapshot.steps:
-        tail = await connection.last(JOURNAL, connection.names.journal(snapshot.run, name), rare=True)
-        if tail is not None:
-            return RunConflict(
-                f"run id {snapshot.run} has a journal (record {tail.seq} in step {name}) but no run: its snapshot "
-                "was deleted, or it was purged. Use another run id, or purge what is left of it."
-            )
-    return None
+    tail = await connection.last(JOURNAL, connection.names.journal(snapshot.run, snapshot.step_name), rare=True)
+    if tail is None:
+        return None
+    return RunConflict(
+        f"run id {snapshot.run} has a journal (record {tail.seq}) but no run: its snapshot "
+        "was deleted, or it was purged. Use another run id, or purge what is left of it."
+    )
 
 
 async def cancel(connection: Connection, run: str, reason: str | None = None) -> Versioned:
@@ -234,15 +226,15 @@ async def end(connection: Connection, run: str, reason: str | None = None) -> Ve
 
 async def resume(
     connection: Connection, run: str, *, force: bool = False, bounds: Mapping[str, float] | None = None,
-    code: Callable[[str], str | None] | None = None, seen: RunSnapshot | None = None,
+    code: str | None = None, seen: RunSnapshot | None = None,
 ) -> Resumed:  # fmt: skip
     """Have a worker take the run up, unless a live holder has it.
 
     Args:
         force: fence a live holder too.
         bounds: what bounds it from now on; see `allow`.
-        code: the digest of the code that each step is to go on with. One that waits with other code goes on at once:
-            that code may ask something else.
+        code: the digest of the code to continue with. A run that waits with other code continues at once:
+            the new code may ask something else.
         seen: the run as the caller saw it; see `as_seen`.
 
     Returns:
@@ -262,25 +254,19 @@ async def resume(
             return "ended"
         if snapshot.suspended:
             return "halted"
-        open_steps = [name for name, step in snapshot.steps.items() if step.status not in (*TERMINAL, "pending")]
-        found = {name: await holding_of(connection, snapshot, name) for name in open_steps}
-        forced = [name for name, holding in found.items() if holding == "held" and force]
-        wanted = [*forced, *(name for name, holding in found.items() if holding in ("idle", "abandoned"))]
-        if code is not None:
-            left = [name for name, holding in found.items() if holding == "left alone"]
-            wanted += [name for name in left if await _waits_with_other_code(connection, snapshot, name, code(name))]
-        if wanted:
-            saved = await _dispatch_again(connection, current, wanted, forced=forced)
-            if saved is None:
+        holding = await holding_of(connection, snapshot)
+        forced = force and holding == "held"
+        outdated = holding == "left alone" and await _waits_with_other_code(connection, snapshot, code)
+        if forced or outdated or holding in ("idle", "abandoned"):
+            if (saved := await _dispatch_again(connection, current, forced=forced)) is None:
                 continue
-            current = saved
+            await ensure(connection, saved)
+            return "halted" if saved.snapshot.step.over else "dispatched"
         await ensure(connection, current)
-        coming = [name for name, holding in found.items() if holding == "on its way"]
-        for name in coming:
-            await _publish_last_event(connection, current.snapshot, name)
-        if any(current.snapshot.steps[name].over for name in wanted):
-            return "halted"
-        return "dispatched" if wanted or coming else "viewing"
+        if holding != "on its way":
+            return "viewing"
+        await _publish_last_event(connection, snapshot)
+        return "dispatched"
 
 
 async def resume_by_person(
@@ -314,14 +300,13 @@ async def release(connection: Connection, run: str) -> None:
 
 
 async def _refuse_torn(connection: Connection, run: RunSnapshot) -> None:
-    for name, step in run.steps.items():
-        fold = await read_fold(connection, run.run, name, step.head, FoldCache())
-        ahead = fold.holder is not None and fold.holder.dispatch > step.dispatch
-        if ahead or fold.upto < (step.accepted_seq or 0):
-            raise JournalTruncated(
-                f"run {run.run} moved on while its folder was being copied, and cannot go on in this copy. "
-                "Cancel it here, or copy the book with `agentbook backup`, which is safe while runs work"
-            )
+    fold = await read_fold(connection, run.run, run.step_name, run.step.head, FoldCache())
+    ahead = fold.holder is not None and fold.holder.dispatch > run.step.dispatch
+    if ahead or fold.upto < (run.step.accepted_seq or 0):
+        raise JournalTruncated(
+            f"run {run.run} moved on while its folder was being copied, and cannot go on in this copy. "
+            "Cancel it here, or copy the book with `agentbook backup`, which is safe while runs work"
+        )
 
 
 def refuse_suspended(run: RunSnapshot) -> None:
@@ -330,56 +315,55 @@ def refuse_suspended(run: RunSnapshot) -> None:
         raise RunHalted(run.run, run.why_suspended)
 
 
-async def _waits_with_other_code(connection: Connection, run: RunSnapshot, name: str, code: str | None) -> bool:
-    """True if a step waits in the middle of a turn that has begun with other code."""
-    step = run.steps[name]
-    if run.driver == "cell" or step.head is None or code is None:
+async def _waits_with_other_code(connection: Connection, run: RunSnapshot, code: str | None) -> bool:
+    """True if a run waits in the middle of a turn that has begun with other code."""
+    if run.driver == "cell" or run.step.head is None or code is None:
         return False
-    fold = await read_fold(connection, run.run, name, step.head, FoldCache())
+    fold = await read_fold(connection, run.run, run.step_name, run.step.head, FoldCache())
     waits = isinstance(fold.closed_by, Pause) and fold.closed_by.reason in ("question", "sleep")
     return waits and fold.holder is not None and fold.holder.code != code
 
 
-async def go_on_early(connection: Connection, run: str, step: str, pause: int) -> None:
+async def go_on_early(connection: Connection, run: str, pause: int) -> None:
     """Have a run go on before its wait is over: its code, which rested as the run was paused, has something to do.
 
     Args:
         pause: the sequence of that pause.
     """
     while (current := await storage.load(connection, run)) is not None and not current.snapshot.ended:
-        waits = current.snapshot.steps[step]
+        waits = current.snapshot.step
         if (waits.accepted_seq or 0) > pause or (waits.accepted_seq == pause and waits.status != "waiting"):
             return
         if waits.accepted_seq != pause:
             await asyncio.sleep(_NOT_READ_YET)  # no engine has read the pause yet
-        elif (saved := await _dispatch_again(connection, current, [step], forced=[])) is not None:
+        elif (saved := await _dispatch_again(connection, current)) is not None:
             await ensure(connection, saved)
             return
 
 
-async def _publish_last_event(connection: Connection, run: RunSnapshot, name: str) -> None:
+async def _publish_last_event(connection: Connection, run: RunSnapshot) -> None:
     """Publish the event of a turn's last record for a holder that may have died before it did.
 
     Else the next holder would do it, after the ack wait: half a minute later. An event is built from the record alone,
     and the server drops one that was published before.
     """
-    record = await _last_record(connection, run.run, name)
-    if isinstance(record, Commit | Pause) and record.seq > (run.steps[name].accepted_seq or 0):
+    record = await _last_record(connection, run)
+    if isinstance(record, Commit | Pause) and record.seq > (run.step.accepted_seq or 0):
         event = event_of(record)
         history = connection.names.history(run.run)
         what = f"the event {event.type} of run {run.run}"
         await store(connection, history, event.encode(), what=what, msg_id=event.message_id)
 
 
-async def _last_record(connection: Connection, run: str, name: str) -> Record | None:
-    stored = await connection.last(JOURNAL, connection.names.journal(run, name))
+async def _last_record(connection: Connection, run: RunSnapshot) -> Record | None:
+    stored = await connection.last(JOURNAL, connection.names.journal(run.run, run.step_name))
     return None if stored is None else decode(stored.data, stored.seq)
 
 
 async def allow(connection: Connection, run: str, bounds: Mapping[str, float]) -> None:
     """Set bounds of a run (`bounds_in`); those that are not named stay as they are.
 
-    Where sub-agents or some of its steps have reached such a bound, theirs is meant.
+    Where sub-agents have reached such a bound, theirs is meant.
 
     Raises:
         RunNotFound: there is no such run.
@@ -394,15 +378,14 @@ async def allow(connection: Connection, run: str, bounds: Mapping[str, float]) -
             await change(connection, whose, lambda now: _with_budget(now, Budget(**budget).over(now.budget)))
     for name in bounds.keys() - budget.keys():
         for whose in {over.run for over in reached if over.bound == name} or {run}:
-            await change(connection, whose, partial(_with_bound, name, bounds[name]))
+            await change(connection, whose, partial(with_bounds, bounds={name: bounds[name]}))
 
 
 async def allow_as(connection: Connection, first: RunSnapshot) -> None:
     """Raise the bounds of a run to those that it would be started with now; higher ones stay."""
 
     def raised(run: RunSnapshot) -> RunSnapshot:
-        for name in run.steps.keys() & first.steps.keys():
-            run = with_bounds(run, name, first.steps[name].bounds, only_more=True)
+        run = with_bounds(run, first.step.bounds, only_more=True)
         return run if first.budget is None else _with_budget(run, first.budget.raised(run.budget))
 
     await change(connection, first.run, raised)
@@ -410,12 +393,6 @@ async def allow_as(connection: Connection, first: RunSnapshot) -> None:
 
 def _with_budget(run: RunSnapshot, budget: Budget) -> RunSnapshot:
     return run.model_copy(update={"budget": budget})
-
-
-def _with_bound(bound: str, limit: float, run: RunSnapshot) -> RunSnapshot:
-    for name in [name for name, step in run.steps.items() if step.status == "halted"] or run.steps:
-        run = with_bounds(run, name, {bound: limit})
-    return run
 
 
 async def _overruns(connection: Connection, run: RunSnapshot) -> list[Overrun]:
@@ -439,8 +416,7 @@ async def change(connection: Connection, run: str, changed: Callable[[RunSnapsho
 async def _arm_bounds(connection: Connection, run: RunSnapshot) -> None:
     """Arm the timers that `ensure` arms only once: a bound may be another one by now."""
     if run.driver == "worker":
-        for name, step in run.steps.items():
-            await arm_timers(connection, run, name, step, earlier=True)
+        await arm_timers(connection, run, earlier=True)
 
 
 async def fail(connection: Connection, run: str, reason: str | None = None) -> None:
@@ -457,17 +433,16 @@ async def fail(connection: Connection, run: str, reason: str | None = None) -> N
         current = await _load(connection, run)
         refuse_suspended(current.snapshot)
         snapshot = current.snapshot.shown
-        name = next((name for name, step in snapshot.steps.items() if step.status == "halted"), None)
         if snapshot.ended:
             return
         if snapshot.rolling_back:
             raise NotHalted(f"run {run} is being undone already: do nothing, unless `agentbook pending` lists it")
-        if name is None:
+        if snapshot.status != "halted":
             raise NotHalted(f"run {run} is {snapshot.status}, not halted: to end it now, use run.cancel()")
         over = await overrun(connection, snapshot)
-        why = (snapshot.steps[name].halt or "").partition("\n")[0] + (f" ({shortened(reason)})" if reason else "")
+        why = (snapshot.step.halt or "").partition("\n")[0] + (f" ({shortened(reason)})" if reason else "")
         final = Final(
-            status="failed", step=name, error=ErrorInfo(type="BoundReached" if over else "RunHalted", message=why),
+            status="failed", error=ErrorInfo(type="BoundReached" if over else "RunHalted", message=why),
             reason=over[0].bound if over else None, at=now_of(connection),
         )  # fmt: skip
         if (saved := await storage.save(connection, finish(snapshot, final), current.seq)) is not None:
@@ -492,10 +467,9 @@ async def retry(connection: Connection, run: str, seen: RunSnapshot | None = Non
         if snapshot.ended:
             anew = "start it again under another id, which does everything again, payments too"
             raise RunEnded(f"run {run} is {snapshot.status}: {anew}")
-        halted = [name for name, step in snapshot.steps.items() if step.status == "halted"]
-        if not halted:
+        if snapshot.status != "halted":
             raise NotHalted(f"run {run} is {snapshot.status}, not halted: there is no round to begin again")
-        saved = await _dispatch_again(connection, current, halted, new_attempt=True)
+        saved = await _dispatch_again(connection, current, new_attempt=True)
         if saved is not None:
             await ensure(connection, saved)
             await raise_at_bound(connection, saved.snapshot)
@@ -528,21 +502,16 @@ async def _load(connection: Connection, run: str, seen: RunSnapshot | None = Non
     current = await storage.load(connection, run)
     if current is None:
         raise RunNotFound(f"there is no run {run!r}")
-    if seen and any(step.dispatch != seen.steps[name].dispatch for name, step in current.snapshot.steps.items()):
+    if seen and current.snapshot.step.dispatch != seen.step.dispatch:
         raise _moved_on(current)
     return current
 
 
 async def _dispatch_again(
-    connection: Connection,
-    current: Versioned,
-    names: list[str],
-    *,
-    new_attempt: bool = False,
-    forced: Collection[str] = (),
+    connection: Connection, current: Versioned, *, new_attempt: bool = False, forced: bool = False
 ) -> Versioned | None:
-    """Save the run with a next dispatch of these steps; None if another writer came first."""
-    following = dispatched(current.snapshot, names, now_of(connection), new_attempt=new_attempt, forced=forced)
+    """Save the run with a next dispatch; None if another writer came first."""
+    following = dispatched(current.snapshot, now_of(connection), new_attempt=new_attempt, forced=forced)
     return await _go_on(connection, current, following)
 
 
@@ -552,8 +521,8 @@ async def _go_on(connection: Connection, current: Versioned, following: RunSnaps
     if saved is not None:
         failpoint("after_save")
         await _arm_bounds(connection, following)
-        # What was said to a step while a bound halted its wait has woken nothing.
-        for arrival in await arrivals(connection, following):
+        # What was said to a run while a bound halted its wait has woken nothing.
+        if (arrival := await waking_input(connection, following)) is not None:
             woken = advance(saved.snapshot, arrival, at=now_of(connection))
             if isinstance(woken, Accepted):
                 saved = await storage.save(connection, woken.snapshot, saved.seq) or saved
@@ -562,9 +531,6 @@ async def _go_on(connection: Connection, current: Versioned, following: RunSnaps
 
 # A run that a notebook's cell holds is dispatched to no worker. The book whose cell enters it takes it for itself, by a
 # compare-and-swap of the snapshot that names the book. The next book asks whether that one lives before it takes over.
-
-STEP = "main"
-"""The one step of a cell's run."""
 
 TYPE = "cell"
 """The type of a cell's run: no worker serves it."""
@@ -577,7 +543,7 @@ def first_of_cell(
     """Return the first snapshot of a run that a cell of a book holds, maybe for one agent alone."""
     return RunSnapshot(
         run=run, title=title, what="workflow", type=TYPE, driver="cell", book=book, created=created,
-        steps={STEP: StepSnapshot()}, origin=origin, labels={"agent": agent} if agent else {},
+        step=StepSnapshot(), origin=origin, labels={"agent": agent} if agent else {},
     )  # fmt: skip
 
 
@@ -636,17 +602,16 @@ async def until_free(connection: Connection, run: str, book: str) -> None:
 
 async def _committed(connection: Connection, run: RunSnapshot) -> bool:
     """Return whether a cell's run has its last record, though no engine may have seen that yet."""
-    step, record = run.steps[STEP], await _last_record(connection, run.run, STEP)
+    step, record = run.step, await _last_record(connection, run)
     return isinstance(record, Commit) and (record.iteration, record.attempt) == (step.iteration, step.attempt)
 
 
 async def keep_head(connection: Connection, run: str, head: int) -> None:
     """Note where a run's journal begins, so that one that has lost its beginning is noticed."""
     while (current := await storage.load(connection, run)) is not None and not current.snapshot.ended:
-        step = current.snapshot.steps[STEP]
-        if step.head is not None:
+        if current.snapshot.step.head is not None:
             return
-        if await storage.save(connection, _with(current.snapshot, step.model_copy(update={"head": head})), current.seq):
+        if await storage.save(connection, current.snapshot.with_step(head=head), current.seq):
             return
 
 
@@ -659,21 +624,15 @@ async def leave(connection: Connection, run: str, dispatch: int, pause: int) -> 
     """
     while (current := await storage.load(connection, run)) is not None:
         snapshot = current.snapshot
-        step = snapshot.steps[STEP]
+        step = snapshot.step
         if snapshot.ended or step.dispatch != dispatch:
             return
-        left = waiting(
-            Moment(snapshot, STEP, step.model_copy(update={"accepted_seq": pause}), now_of(connection)), None
-        )
+        left = waiting(Moment(snapshot, step.model_copy(update={"accepted_seq": pause}), now_of(connection)), None)
         if await storage.save(connection, left.model_copy(update={"book": None}), current.seq):
             failpoint("after_save")
             return
 
 
 def _taken(run: RunSnapshot, book: str | None, at: str, *, forced: bool) -> RunSnapshot:
-    taken = wanted(Moment(run, STEP, run.steps[STEP], at), supersedes=True, forced=forced)
+    taken = wanted(Moment(run, run.step, at), supersedes=True, forced=forced)
     return taken.model_copy(update={"book": book})
-
-
-def _with(run: RunSnapshot, step: StepSnapshot) -> RunSnapshot:
-    return run.model_copy(update={"steps": {STEP: step}})

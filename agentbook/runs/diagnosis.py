@@ -71,17 +71,16 @@ async def _reasons(connection: Connection, run: RunSnapshot) -> AsyncIterator[Re
     async for waiting in waiting_in(connection, run):
         if waiting.kind == "unreadable":
             yield "fail", "damaged, or written by another version of agentbook", "`agentbook pending` says which"
-        elif any(step.lacks_code for step in run.steps.values()):
+        elif run.step.lacks_code:
             yield "warn", f"halted, since the workers have other code for {run.type}", _PENDING
         else:
             yield "warn", "waiting for a person", _PENDING
-    for name, step in run.steps.items():
-        if step.status not in ("running", "rolling_back"):
-            continue
-        holder, kind = await ask_holder(connection, run.run, name), run.type_of(name)
-        if isinstance(holder, Stalled):
-            yield "warn", "held by a process that does not answer", "wake that one, or end it"
-        elif holder is None and run.driver == "cell":
-            yield "warn", "left by the cell or script that ran it", "run that again"
-        elif holder is None and not await connection.fetching(TASKS, f"w-{kind}"):
-            yield "warn", f"waiting for a free worker that has the code of {kind}", _START
+    if run.step.status != "running":
+        return
+    holder, kind = await ask_holder(connection, run.run, run.step_name), run.type
+    if isinstance(holder, Stalled):
+        yield "warn", "held by a process that does not answer", "wake that one, or end it"
+    elif holder is None and run.driver == "cell":
+        yield "warn", "left by the cell or script that ran it", "run that again"
+    elif holder is None and not await connection.fetching(TASKS, f"w-{kind}"):
+        yield "warn", f"waiting for a free worker that has the code of {kind}", _START

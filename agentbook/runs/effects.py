@@ -1,5 +1,4 @@
-"""The effects that a saved snapshot asks for, each harmless to repeat (runs/README.md, Runs, steps,
-dispatch).
+"""The effects that a saved snapshot asks for, each harmless to repeat (runs/README.md, Start and dispatch).
 
 They follow from the snapshot, not from the event that led to it: so a crash between
 a save and its effects is finished by whoever comes next.
@@ -28,7 +27,7 @@ from agentbook.runs.events import Dispatch, RunEvent
 from agentbook.runs.inputs import settle_committed, settle_ended
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS
 from agentbook.runs.liveness import Superseded
-from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.storage import Versioned, fold_of, store
 from agentbook.runs.timers import arm_timers, cancel_timers
 
@@ -64,30 +63,28 @@ async def ensure(connection: Connection, versioned: Versioned, *, new: bool = Fa
                 await ensure(connection, child)
         await _publish_end(connection, run, new)
     elif run.driver != "parent" and not run.suspended:
-        for name, step in run.steps.items():
-            # Before the next dispatch: its holder takes what is not done for not placed.
-            await settle_committed(connection, run.run, name, step.placed)
-            # Timers first: once the dispatch is out, nobody may come by again to arm them.
-            await arm_timers(connection, run, name, step)
-            if step.supersedes or step.waits_for == "retry":
-                await _announce_superseded(connection, run, name, step)
-            if step.status == "running" and run.driver == "worker":
-                await _dispatch(connection, run, name, step)
-        await settle_ended(connection, run)
+        # Before the next dispatch: its holder takes what is not done for not placed.
+        await settle_committed(connection, run)
+        # Timers first: once the dispatch is out, nobody may come by again to arm them.
+        await arm_timers(connection, run)
+        if run.step.supersedes or run.step.waits_for == "retry":
+            await _announce_superseded(connection, run)
+        if run.step.status == "running" and run.driver == "worker":
+            await _dispatch(connection, run)
 
 
-async def _announce_superseded(connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot) -> None:
+async def _announce_superseded(connection: Connection, run: RunSnapshot) -> None:
     """Tell a holder that may still be at it. At most once: it learns the same by its next heartbeat, or its fence."""
-    told = Superseded(step=name, iteration=step.iteration, attempt=step.attempt, rolling_back=run.rolling_back)
+    told = Superseded(iteration=run.step.iteration, attempt=run.step.attempt, rolling_back=run.rolling_back)
     await connection.send(connection.names.cancel(run.run), told.encode())
 
 
-def dispatch_of(run: RunSnapshot, name: str) -> Dispatch:
-    """The task message of a step's newest dispatch."""
-    step = run.steps[name]
+def dispatch_of(run: RunSnapshot) -> Dispatch:
+    """The task message of a run's newest dispatch."""
+    step = run.step
     return Dispatch(
         run=run.run,
-        step=name,
+        step=run.step_name,
         dispatch=step.dispatch,
         iteration=step.iteration,
         attempt=step.attempt,
@@ -99,15 +96,15 @@ def dispatch_of(run: RunSnapshot, name: str) -> Dispatch:
     )
 
 
-async def _dispatch(connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot) -> None:
-    task = partial(connection.names.task, run.type_of(name), run.run, name)
+async def _dispatch(connection: Connection, run: RunSnapshot) -> None:
+    step, task = run.step, partial(connection.names.task, run.type, run.run, run.step_name)
     if step.supersedes:
         # The delivery that a dead or fenced holder has not settled goes with its subject.
         await connection.purge(TASKS, task(step.dispatch - 1))
     # The subject holds one message, and the dispatch's number is in its name: full means done.
     with suppress(SubjectFull):
         what = f"a dispatch of run {run.run}"
-        await store(connection, task(step.dispatch), dispatch_of(run, name).encode(), what=what)
+        await store(connection, task(step.dispatch), dispatch_of(run).encode(), what=what)
 
 
 async def _publish_end(connection: Connection, run: RunSnapshot, new: bool) -> None:
@@ -141,39 +138,31 @@ async def halts_of(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]
     Returns:
         An empty list if something else halts it; None if each of them is resolved, and it is about to go on.
     """
-    found: list[ResumeHalt] = []
-    resolved = True
-    for name, step in run.steps.items():
-        if step.status != "halted":
-            continue
-        if step.lacks_code:
-            resolved = False
-            continue
-        try:
-            fold = await fold_of(connection, run, name)
-            halts = open_halts(fold) + await _below(connection, run.run, fold)
-        except JournalError:
-            # The journal itself is what halts it.
-            resolved = False
-            continue
-        resolved = resolved and not halts and step.over is None and halt_pause(fold) is not None
-        found += halts
-    return None if resolved else found
+    if run.step.status != "halted":
+        return None
+    if run.step.lacks_code:
+        return []
+    try:
+        fold = await fold_of(connection, run)
+        halts = open_halts(fold) + await _below(connection, run.run, fold)
+    except JournalError:
+        return []  # the journal itself is what halts it
+    return None if not halts and run.step.over is None and halt_pause(fold) is not None else halts
 
 
 async def overrun(connection: Connection, run: RunSnapshot) -> tuple[Overrun, str] | None:
     """The bound that halts a run, its own or one within its tree, and what to tell a person; None if none does."""
-    for name, step in run.steps.items():
-        if step.status != "halted" or step.lacks_code:
-            continue
-        if step.over is not None:
-            return step.over, step.halt or ""
-        try:
-            closed = (await fold_of(connection, run, name)).closed_by
-        except JournalError:
-            continue
-        if isinstance(closed, Pause) and closed.over is not None:
-            return closed.over, closed.cause or ""
+    step = run.step
+    if step.status != "halted" or step.lacks_code:
+        return None
+    if step.over is not None:
+        return step.over, step.halt or ""
+    try:
+        closed = (await fold_of(connection, run)).closed_by
+    except JournalError:
+        return None
+    if isinstance(closed, Pause) and closed.over is not None:
+        return closed.over, closed.cause or ""
     return None
 
 

@@ -28,13 +28,13 @@ from agentbook.runs.consumer import SERVERS_FAULT, Consumer, Source, nap
 from agentbook.runs.effects import ensure
 from agentbook.runs.events import StepEvent, event_of
 from agentbook.runs.events import decode as decode_event
-from agentbook.runs.inputs import StoredInput, arrivals, is_over, settle_late
+from agentbook.runs.inputs import StoredInput, is_over, settle_late, waking_input
 from agentbook.runs.reconciler import Reconciler
 from agentbook.runs.retention import Ages
-from agentbook.runs.snapshots import TERMINAL, RunSnapshot
+from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.storage import Versioned, store
 from agentbook.runs.timers import arm_all, cancel_wait, now_of, waker_of
-from agentbook.runs.transitions import Accepted, Again, Dropped, advance, with_step
+from agentbook.runs.transitions import Accepted, Again, Dropped, advance
 from agentbook.runs.waking import Arrival, Wake, later, timer_is_due
 from agentbook.settings import Settings
 
@@ -231,15 +231,15 @@ class Engine:
 
     def _put_off(self, wake: Wake, run: RunSnapshot) -> RunSnapshot:
         """Return the run with a time-out later by the time that was lost during its attempt."""
-        step = run.steps.get(wake.step)
-        if step is None or step.times_out is None or step.timeout is None or not timer_is_due(run, step, wake):
+        step = run.step
+        if step.times_out is None or step.timeout is None or not timer_is_due(run, step, wake):
             return run
         since = datetime.fromisoformat(step.times_out.put_off_at or later(wake.until, -step.timeout))
         until = timestamp(self._connection.server_clock.put_off(datetime.fromisoformat(wake.until), since))
         if until <= (now := now_of(self._connection)):
             return run
         times_out = step.times_out.model_copy(update={"until": until, "put_off_at": now})
-        return with_step(run, wake.step, step.model_copy(update={"times_out": times_out}))
+        return run.with_step(times_out=times_out)
 
     async def _input(self, run: str, delivery: Delivery) -> None:
         """Wake a step by an input: the stored input is the wake, there is no second message to lose."""
@@ -265,8 +265,7 @@ class Engine:
         if not isinstance(record, Commit | Pause):
             return None
         current = await storage.load(self._connection, wake.run)
-        step = current.snapshot.steps.get(wake.step) if current is not None else None
-        return event_of(record) if step is not None and record.seq > (step.accepted_seq or 0) else None
+        return event_of(record) if current and record.seq > (current.snapshot.step.accepted_seq or 0) else None
 
     async def _advance(self, happened: StepEvent | Wake | Arrival, *, again: bool = False) -> None:
         """Move the run, and see to the effects.
@@ -311,7 +310,7 @@ class Engine:
                         continue
                     self.keep(saved)
                     self.counts["accepted"] += 1
-                    failpoint("after_save", current.snapshot.steps[happened.step].iteration)
+                    failpoint("after_save", current.snapshot.step.iteration)
                     await self._effects(current, saved, happened)
                     return
 
@@ -321,9 +320,8 @@ class Engine:
             self._known.put(saved.snapshot.run, saved, waits=saved.snapshot.status != "running")
 
     async def _too_late(self, arrival: Arrival, run: Versioned) -> None:
-        """An input that was stored as its step ended does not stay queued; whoever sent it may have died."""
-        step = run.snapshot.steps.get(arrival.step)
-        if step is not None and step.status in TERMINAL:
+        """An input that was stored as its run ended does not stay queued; whoever sent it may have died."""
+        if run.snapshot.ended:
             await settle_late(self._connection, arrival.run, arrival.step, arrival.request_id)
 
     async def _is_over(self, arrival: Arrival) -> bool:
@@ -334,11 +332,11 @@ class Engine:
         await ensure(self._connection, saved, new=True)
         await self._look_once_more(saved)
         if isinstance(happened, Arrival) and not saved.snapshot.ended:
-            await cancel_wait(self._connection, before.snapshot, happened.step, before.snapshot.steps[happened.step])
+            await cancel_wait(self._connection, before.snapshot)
 
     async def _look_once_more(self, entered: Versioned) -> None:
         """Wake a step that begins to wait by an input that came while its turn was still running, and woke nothing."""
-        for arrival in await arrivals(self._connection, entered.snapshot):
+        if (arrival := await waking_input(self._connection, entered.snapshot)) is not None:
             await self._advance(arrival)
 
     async def _refuse(self, run: str, delivery: Delivery, error: Exception) -> None:

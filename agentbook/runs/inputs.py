@@ -14,7 +14,7 @@ stored after our claim would have fenced us, and then ours is not stored.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from typing import Literal, cast, get_args
 
 from pydantic import BaseModel, ConfigDict, JsonValue, ValidationError
@@ -47,7 +47,7 @@ from agentbook.journal.replay_rules import key_of_approval
 from agentbook.journal.tool_results import shortened
 from agentbook.journal.writer import Writer
 from agentbook.runs import storage
-from agentbook.runs.snapshots import AGENT_STEP, TERMINAL, RunSnapshot
+from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.storage import compare_and_swap
 from agentbook.runs.waking import MODES, Arrival, message_wakes
 
@@ -175,7 +175,7 @@ async def submit(
     """Queue an input for a step, once.
 
     Args:
-        step: the step's name; None for the run's only one.
+        step: the ``{step}`` that a URL or request names, to be checked; None if it names none.
         by: who sent it; None for the run's owner.
         reason: why, of an answer.
 
@@ -185,7 +185,7 @@ async def submit(
 
     Raises:
         RunNotFound: there is no such run.
-        RunEnded: the run or the step has ended.
+        RunEnded: the run has ended.
         UsageError: the run has no such step, or asks for no such approval.
         ConfigError: the mode, the id or the sender is none.
         ValueNotJournalable: the content has no stored form.
@@ -197,10 +197,10 @@ async def submit(
     existing = await get(connection, run, step, request_id)
     if existing is not None:
         return existing, False
-    if snapshot.ended or snapshot.steps[step].status in TERMINAL:
+    if snapshot.ended:
         raise RunEnded(f"run {run} is {snapshot.status}: it takes no more inputs. Start another run.")
     if mode == "answer":
-        await check_asked(connection, snapshot, step, request_id.removeprefix(ANSWER))
+        await check_asked(connection, snapshot, request_id.removeprefix(ANSWER))
     await _check_room(connection, run, step)
     wanted = StoredInput(
         run=run, step=step, request_id=request_id, mode=cast("Mode", mode),
@@ -213,8 +213,7 @@ async def submit(
         assert original is not None, "another submission of this id came first"
         return original, False
     # The run may have ended meanwhile, and the engine that settled its inputs may not have seen this one.
-    ended = (await place_of(connection, run, step))[0]
-    if ended.ended or ended.steps[step].status in TERMINAL:
+    if (await place_of(connection, run, step))[0].ended:
         return await settle_one(connection, stored), True
     return stored, True
 
@@ -240,7 +239,7 @@ async def get(connection: Connection, run: str, step: str, request_id: str) -> S
 
 
 async def find(connection: Connection, run: str, step: str | None, request_id: str) -> StoredInput | None:
-    """Read an input as `get`, of the run's only step if none is named. Raises as `submit` if there is no such step."""
+    """Read an input as `get`. Raises as `submit` if there is no such run or step."""
     _, step = await place_of(connection, run, step)
     return await get(connection, run, step, request_id)
 
@@ -359,7 +358,7 @@ def _check_text(field: str, what: str, given: object, longest: int = LONGEST_ID)
 
 
 async def place_of(connection: Connection, run: str, step: str | None) -> tuple[RunSnapshot, str]:
-    """Return a run and the name of a step of it, its only one if none is named. Raises as `submit`."""
+    """Return a run and its ``{step}``, which must match `step` if that is given. Raises as `submit`."""
     try:
         # It becomes a part of subjects: a wildcard would find other runs.
         current = await storage.load(connection, check_any_run_id(run))
@@ -367,13 +366,10 @@ async def place_of(connection: Connection, run: str, step: str | None) -> tuple[
         current = None
     if current is None:
         raise RunNotFound(f"there is no run {run!r}")
-    steps = list(current.snapshot.steps)
-    if step is None and len(steps) == 1:
-        step = steps[0]
-    if step not in steps:
-        what = "say which step" if step is None else f"run {run} has no step {step!r}"
-        raise NotFound(f"{what}: its steps are {', '.join(steps)}")
-    return current.snapshot, step
+    name = current.snapshot.step_name
+    if step not in (None, name):
+        raise NotFound(f"run {run} has no step {step!r}: use {name!r}")
+    return current.snapshot, name
 
 
 async def _check_room(connection: Connection, run: str, step: str) -> None:
@@ -542,25 +538,23 @@ def at_live_edge(fold: Fold, attempt: int, position: int) -> bool:
     return past is None or all(recorded < position for recorded in past.calls)
 
 
-async def settle_committed(connection: Connection, run: str, step: str, placed: Sequence[str]) -> None:
-    """Mark the inputs that a commit names as done."""
-    for request_id in placed:
+async def settle_committed(connection: Connection, run: RunSnapshot) -> None:
+    """Mark the inputs that the last commit names as done."""
+    for request_id in run.step.placed:
         while True:
-            current = await get(connection, run, step, request_id)
+            current = await get(connection, run.run, run.step_name, request_id)
             # One that is gone was settled more than seven days ago.
             if current is None or current.settled or await move(connection, current, state="done") is not None:
                 break
 
 
 async def settle_ended(connection: Connection, run: RunSnapshot) -> None:
-    """Mark what no turn has placed as unanswered: nothing stays queued on a step that has ended, or whose run has."""
-    ended = {name: step for name, step in run.steps.items() if run.ended or step.status in TERMINAL}
-    if not ended or await connection.last(INPUTS, connection.names.subject("input", run.run, ">"), rare=True) is None:
+    """Mark what no turn has placed as unanswered: nothing stays queued on a run that has ended."""
+    if await connection.last(INPUTS, connection.names.subject("input", run.run, ">"), rare=True) is None:
         return
-    for name, step in ended.items():
-        await settle_committed(connection, run.run, name, step.placed)
-        for each in await listed(connection, run.run, name):
-            await settle_one(connection, each)
+    await settle_committed(connection, run)
+    for each in await listed(connection, run.run, run.step_name):
+        await settle_one(connection, each)
 
 
 async def settle_late(connection: Connection, run: str, step: str, request_id: str) -> None:
@@ -579,25 +573,23 @@ async def queued(connection: Connection, run: str, step: str, modes: Collection[
     return [(each.mode, each.request_id) for each in found if each.unread and each.mode in modes]
 
 
-async def arrivals(connection: Connection, run: RunSnapshot) -> list[Arrival]:
-    """Return, for each step that waits, a queued input that ends its wait, if there is one."""
-    found: list[Arrival] = []
-    for name, step in run.steps.items():
-        if step.status != "waiting" or step.wait is None or not (step.wait.modes or step.wait.questions):
-            continue
-        if not step.wait.modes and len(asked := step.wait.questions or ()) == 1:
-            # Without reading the answers to all earlier questions.
-            given = [await get(connection, run.run, name, f"{ANSWER}{id_}") for id_ in asked]
-        else:
-            given = await listed(connection, run.run, name)
-        there = [Arrival(run.run, name, each.mode, each.request_id) for each in given if each and each.unread]
-        found += [arrival for arrival in there if message_wakes(step, arrival)][:1]
-    return found
+async def waking_input(connection: Connection, run: RunSnapshot) -> Arrival | None:
+    """Return a queued input that ends the run's wait, if there is one."""
+    step, name = run.step, run.step_name
+    if step.status != "waiting" or step.wait is None or not (step.wait.modes or step.wait.questions):
+        return None
+    if not step.wait.modes and len(asked := step.wait.questions or ()) == 1:
+        # Without reading the answers to all earlier questions.
+        given = [await get(connection, run.run, name, f"{ANSWER}{id_}") for id_ in asked]
+    else:
+        given = await listed(connection, run.run, name)
+    there = (Arrival(run.run, name, each.mode, each.request_id) for each in given if each and each.unread)
+    return next((arrival for arrival in there if message_wakes(step, arrival)), None)
 
 
 async def as_it_stands(connection: Connection, run: RunSnapshot) -> RunSnapshot:
     """Return a run as it is `shown`; one with a message of which no engine has heard yet is not finished."""
-    if run.finished and await arrivals(connection, run):
+    if run.finished and await waking_input(connection, run):
         return run.model_copy(update={"finished_at": None, "status": "running"})
     return run.shown
 
@@ -651,7 +643,7 @@ async def outcome(connection: Connection, current: StoredInput, timeout: float |
     return current
 
 
-async def check_asked(connection: Connection, run: RunSnapshot, step: str, question: str) -> None:
+async def check_asked(connection: Connection, run: RunSnapshot, question: str) -> None:
     """Refuse an approval that the run has not asked for: what it would let run is not known yet.
 
     Args:
@@ -666,7 +658,7 @@ async def check_asked(connection: Connection, run: RunSnapshot, step: str, quest
         return
     asking = run_of(key)
     below = asking.startswith(f"{run.run}~")
-    where = (asking, AGENT_STEP, None) if below else (run.run, step, run.steps[step].head)
+    where = (asking, AGENT_STEP, None) if below else (run.run, run.step_name, run.step.head)
     fold = await look_at_fold(connection, *where)
     if question not in fold.facts.questions:
         raise UsageError(

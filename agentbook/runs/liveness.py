@@ -18,7 +18,7 @@ from agentbook.jetstream.refusals import ShortRead, Stored
 from agentbook.jetstream.streams import JOURNAL, TASKS
 from agentbook.journal.records import FENCING, Claim, Commit, Pause, decode
 from agentbook.journal.writer import SERVER
-from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import RunSnapshot
 
 SILENCE = 1.0
 """Seconds without an answer after which a holder counts as stalled."""
@@ -72,14 +72,13 @@ class FencedNotice(BaseModel):
 
 
 class Superseded(BaseModel):
-    """Announced on a run's cancel subject: an earlier attempt of this step is not wanted any more.
+    """Announced on a run's cancel subject: an earlier attempt is not wanted any more.
 
     Anything else there says that the run has ended.
     """
 
     model_config = ConfigDict(frozen=True, extra="ignore", defer_build=True)
 
-    step: str
     iteration: int
     attempt: int
     rolling_back: bool = False
@@ -113,7 +112,7 @@ async def living_holder(connection: Connection, run: RunSnapshot, *, wait: bool 
     if run.book is None:
         return None
     while True:
-        may_return = wait and await _may_return(connection, run, next(iter(run.steps)))
+        may_return = wait and await _may_return(connection, run)
         try:
             answer = await connection.request(connection.names.book(run.book), b"", SILENCE)
         except TimeoutError:
@@ -131,16 +130,16 @@ async def needs_caller(connection: Connection, run: RunSnapshot) -> bool:
 
 
 Holding = Literal["idle", "left alone", "on its way", "abandoned", "held"]
-"""Whether a step has a holder.
+"""Whether a run has a holder.
 
 ``idle``: it has none, and may be dispatched. ``left alone``: it waits, or is a cell's. ``on its way``: its task is out.
 ``abandoned``: its holder is dead. ``held``: its holder lives, or may live.
 """
 
 
-async def holding_of(connection: Connection, run: RunSnapshot, name: str) -> Holding:
-    """Return whether a step has a holder, and whether that one lives."""
-    step = run.steps[name]
+async def holding_of(connection: Connection, run: RunSnapshot) -> Holding:
+    """Return whether a run has a holder, and whether that one lives."""
+    step = run.step
     if run.driver == "cell":
         # No task is ever sent for it: the cell that takes it over asks for itself.
         return "left alone"
@@ -148,52 +147,54 @@ async def holding_of(connection: Connection, run: RunSnapshot, name: str) -> Hol
         return "idle"
     if step.status == "waiting":
         return "idle" if step.wait is None else "left alone"
-    if await open_claim(connection, run.run, name, step) is None:
-        if step.head is None and isinstance(await ask_holder(connection, run.run, name), Holder):
+    if await open_claim(connection, run) is None:
+        if step.head is None and isinstance(await ask_holder(connection, run.run, run.step_name), Holder):
             return "held"  # by a handler that has not opened a journal, and may never do so
-        return "abandoned" if await _taker_died(connection, run, name) else "on its way"
+        return "abandoned" if await _taker_died(connection, run) else "on its way"
     while True:
-        may_return = await _may_return(connection, run, name)
-        if await ask_holder(connection, run.run, name) is not None:
+        may_return = await _may_return(connection, run)
+        if await ask_holder(connection, run.run, run.step_name) is not None:
             return "held"
         if not may_return:
             return "abandoned"
         await asyncio.sleep(ASK_AGAIN)
-        if await open_claim(connection, run.run, name, step) is None:
+        if await open_claim(connection, run) is None:
             return "held"  # it is back, and has ended its turn
 
 
-async def _may_return(connection: Connection, run: RunSnapshot, name: str) -> bool:
-    """Return whether a step has a holder that may be missing only because it has not reconnected yet."""
+async def _may_return(connection: Connection, run: RunSnapshot) -> bool:
+    """Return whether a run has a holder that may be missing only because it has not reconnected yet."""
     outages = connection.outages
     if not (outages.recent or outages.newcomer):
         return False
-    claim = await open_claim(connection, run.run, name, run.steps[name])
+    claim = await open_claim(connection, run)
     life = connection.server_life
     return claim is not None and (outages.recent or claim.headers.get(SERVER, life) != life)
 
 
-async def _taker_died(connection: Connection, run: RunSnapshot, name: str) -> bool:
+async def _taker_died(connection: Connection, run: RunSnapshot) -> bool:
     """Return whether the worker that took a step's task died before its claim.
 
     Then the step is dispatched at once, and not after the ack wait. A living worker answers from before it reads the
     run, and so learns of that later dispatch.
     """
-    kind = run.type_of(name)
-    task = connection.names.task(kind, run.run, name, run.steps[name].dispatch)
-    if await connection.last(TASKS, task) is None or await ask_holder(connection, run.run, name) is not None:
+    kind = run.type
+    task = connection.names.task(kind, run.run, run.step_name, run.step.dispatch)
+    if await connection.last(TASKS, task) is None or await ask_holder(connection, run.run, run.step_name) is not None:
         return False
     await asyncio.sleep(_TAKEN_SECONDS)
     if not await connection.fetching(TASKS, f"w-{kind}"):
         return False
     # A worker is free, so another one has taken the task: one that did so just now is given time to answer.
     await asyncio.sleep(_TAKEN_SECONDS)
-    return await connection.last(TASKS, task) is not None and await ask_holder(connection, run.run, name) is None
+    return (
+        await connection.last(TASKS, task) is not None and await ask_holder(connection, run.run, run.step_name) is None
+    )
 
 
-async def open_claim(connection: Connection, run: str, name: str, step: StepSnapshot) -> Stored | None:
+async def open_claim(connection: Connection, run: RunSnapshot) -> Stored | None:
     """Return the newest claim, if it is of the step's current dispatch and still open."""
-    subject = connection.names.journal(run, name)
+    step, subject = run.step, connection.names.journal(run.run, run.step_name)
     stored = await connection.last(JOURNAL, subject)
     if stored is None:
         return None
@@ -216,5 +217,5 @@ async def open_claim(connection: Connection, run: str, name: str, step: StepSnap
             if isinstance(record, Claim) and record.claim == tail.claim:
                 return earlier if record.dispatch == step.dispatch else None
     except ShortRead as error:
-        raise JournalUnavailable(f"the journal of run {run} cannot be read to its end yet: {error}") from error
+        raise JournalUnavailable(f"the journal of run {run.run} cannot be read to its end yet: {error}") from error
     return None

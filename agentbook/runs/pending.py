@@ -33,7 +33,7 @@ from agentbook.runs.children import open_children
 from agentbook.runs.effects import halts_of
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS
 from agentbook.runs.liveness import living_holder
-from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 
 WaitingKind = Literal["halt", "question", "approval", "budget", "bound", "parked", "unreadable", "suspended"]
 
@@ -96,18 +96,13 @@ async def waiting_for_people(connection: Connection) -> list[Waiting]:
 
 def asked_by(run: RunSnapshot) -> list[str]:
     """Return the ids of the questions for which a run was paused."""
-    waiting = [step.wait for step in run.steps.values() if step.status == "waiting" and step.wait is not None]
-    return [id_ for wait in waiting for id_ in wait.questions or ()]
+    step = run.step
+    return (step.wait.questions if step.status == "waiting" and step.wait is not None else None) or []
 
 
 async def questions_of(connection: Connection, run: RunSnapshot) -> list[str]:
     """Return the ids of the questions that a run waits for."""
-    return [
-        id_
-        for name, step in run.steps.items()
-        for id_ in await _wanted(connection, run, name, step)
-        if await _open_question(connection, run, name, id_) is not None
-    ]
+    return [id_ for id_ in await _wanted(connection, run) if await _open_question(connection, run, id_) is not None]
 
 
 async def waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[Waiting]:
@@ -143,22 +138,21 @@ async def _waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator
         for child in await _agents_of_cell(connection, run):
             for halt in await halts_of(connection, child) or ():
                 yield _halt(run.run, halt)
-    for name, step in run.steps.items():
-        if step.status == "halted" and (parked := await _parked(connection, run, name, step)) is not None:
-            yield parked
-        for id_ in await _wanted(connection, run, name, step):
-            if (question := await _open_question(connection, run, name, id_)) is not None:
-                yield _question(run.run, question, (step.wait and step.wait.until) or "")
+    if run.status == "halted" and (parked := await _parked(connection, run)) is not None:
+        yield parked
+    for id_ in await _wanted(connection, run):
+        if (question := await _open_question(connection, run, id_)) is not None:
+            yield _question(run.run, question, (run.step.wait and run.step.wait.until) or "")
 
 
-async def _wanted(connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot) -> list[str]:
-    """Return the ids of the questions that a step waits for."""
+async def _wanted(connection: Connection, run: RunSnapshot) -> list[str]:
+    """Return the ids of the questions that a run waits for."""
     if run.driver == "cell" and not run.ended:
         # It waits in place, and its snapshot does not say for what.
-        facts = (await storage.fold_of(connection, run, name)).facts
+        facts = (await storage.fold_of(connection, run)).facts
         own = [id_ for id_ in facts.questions if id_ not in facts.answers and id_ not in facts.closed]
         return [*own, *(id_ for child in await _agents_of_cell(connection, run) for id_ in asked_by(child))]
-    return (step.wait.questions if step.status == "waiting" and step.wait is not None else None) or []
+    return asked_by(run)
 
 
 async def _agents_of_cell(connection: Connection, run: RunSnapshot) -> list[RunSnapshot]:
@@ -169,8 +163,7 @@ async def _agents_of_cell(connection: Connection, run: RunSnapshot) -> list[RunS
 
 async def _in_doubt(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]:
     """Return the steps of a cell's run with an unknown outcome: such a run does not pause for them."""
-    (name,) = run.steps
-    fold = await storage.fold_of(connection, run, name)
+    fold = await storage.fold_of(connection, run)
     lives = await living_holder(connection, run, wait=False) is not None
 
     def under_way(named: NamedStep) -> bool:
@@ -190,10 +183,10 @@ def _halt(run: str, halt: ResumeHalt) -> Waiting:
     )  # fmt: skip
 
 
-async def _parked(connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot) -> Waiting | None:
-    """Return what halts a step if it is not a call: a bound, or code that must change."""
-    since = run.created
-    closed = (await storage.fold_of(connection, run, name)).closed_by
+async def _parked(connection: Connection, run: RunSnapshot) -> Waiting | None:
+    """Return what halts a run if it is not a call: a bound, or code that must change."""
+    step, since = run.step, run.created
+    closed = (await storage.fold_of(connection, run)).closed_by
     over, error = step.over, None
     if closed is not None:
         since = closed.at
@@ -204,24 +197,24 @@ async def _parked(connection: Connection, run: RunSnapshot, name: str, step: Ste
     if over is not None:
         bound = over.bound
         return Waiting(
-            "budget" if bound in BUDGET_BOUNDS else "bound", run.run, bound, run.type_of(name), since,
+            "budget" if bound in BUDGET_BOUNDS else "bound", run.run, bound, run.type, since,
             f"book.get({run.run!r}).resume({bound}=…), or .fail() to give it up",
             f"{_shell('resume', run.run)} --{bound.replace('_', '-')} N (or {_shell('fail', run.run)})",
             cause=step.halt or "",
         )  # fmt: skip
     return Waiting(
-        "parked", run.run, name, run.type_of(name), since,
+        "parked", run.run, run.step_name, run.type, since,
         f"book.get({run.run!r}).resume() once its code is right, or .retry() for a new attempt",
         f"{_shell('resume', run.run)} (or {_shell('retry', run.run)})",
         cause=step.halt or "", raised="" if error is None else who_raised(error),
     )  # fmt: skip
 
 
-async def _open_question(connection: Connection, run: RunSnapshot, name: str, id_: str) -> Question | None:
-    """Return a question that a step waits for; None if it is answered, even if the step has not read the answer."""
-    facts = await facts_asking(connection, run, name, id_)
+async def _open_question(connection: Connection, run: RunSnapshot, id_: str) -> Question | None:
+    """Return a question that a run waits for; None if it is answered, even if the run has not read the answer."""
+    facts = await facts_asking(connection, run, id_)
     root, _, below = run.run.partition("~")  # the answers to a sub-agent are given to its root
-    given = await inputs.get(connection, root, below.partition("~")[0] or name, f"{inputs.ANSWER}{id_}")
+    given = await inputs.get(connection, root, below.partition("~")[0] or run.step_name, f"{inputs.ANSWER}{id_}")
     if (
         id_ in facts.answers
         or id_ in facts.closed
@@ -231,12 +224,12 @@ async def _open_question(connection: Connection, run: RunSnapshot, name: str, id
     return facts.questions.get(id_)
 
 
-async def facts_asking(connection: Connection, run: RunSnapshot, name: str, id_: str) -> Facts:
+async def facts_asking(connection: Connection, run: RunSnapshot, id_: str) -> Facts:
     """Return the facts of the run that asks: the one that waits, or a sub-agent of it."""
     asking = run_of(id_.removeprefix(APPROVAL_PREFIX))
     if asking.startswith(f"{run.run}~"):
         return (await look_at_fold(connection, asking, AGENT_STEP, None)).facts
-    return (await storage.fold_of(connection, run, name)).facts
+    return (await storage.fold_of(connection, run)).facts
 
 
 def _question(run: str, question: Question, until: str) -> Waiting:

@@ -92,10 +92,17 @@ class Preview(BaseModel):
 
 
 @dataclass(slots=True)
-class _Progress:
-    """How far one step has got: its newest fence and holder, the last request that is recorded, the last record.
+class Listener:
+    """Tells pieces of the holder that works now from late ones of earlier holders. Pure.
+
+    Its caller passes it every record of the run's journal and every piece, in the order in which they come.
 
     Attributes:
+        fence: the sequence of the newest fence.
+        holder: the newest holder.
+        past: the last request that is recorded.
+        upto: the sequence of the last record.
+        claim: the claim of that record.
         ended: the sequence of the newest outcome of each named step.
     """
 
@@ -106,50 +113,37 @@ class _Progress:
     claim: str = ""
     ended: dict[str, int] = field(default_factory=dict[str, int])
 
-
-@dataclass(slots=True)
-class Listener:
-    """Tells pieces of the holder that works now from late ones of earlier holders. Pure.
-
-    Its caller passes it every record of the run's journal and every piece, in the order in which they come.
-    """
-
-    _steps: dict[str, _Progress] = field(default_factory=dict[str, _Progress])
-
     def recorded(self, record: Record) -> None:
         """Note a record of the journal: what came before it needs no preview any more."""
-        progress = self._steps.setdefault(record.step, _Progress())
         # A holder's own resolution fences nobody.
-        if record.kind in FENCING and (record.kind == "claim" or record.claim != progress.claim):
-            progress.fence = max(progress.fence, record.seq)
-        progress.upto, progress.claim = max(progress.upto, record.seq), record.claim
+        if record.kind in FENCING and (record.kind == "claim" or record.claim != self.claim):
+            self.fence = max(self.fence, record.seq)
+        self.upto, self.claim = max(self.upto, record.seq), record.claim
         if isinstance(record, StepValue | StepError):
-            progress.ended[record.name] = record.seq
+            self.ended[record.name] = record.seq
         elif isinstance(record, StepValues):
-            progress.ended.update((value.name, record.seq) for value in record.values)
+            self.ended.update((value.name, record.seq) for value in record.values)
         elif isinstance(record, ModelResponse):
-            progress.past = max(progress.past, (record.iteration, record.attempt, record.position, _ANSWERED))
+            self.past = max(self.past, (record.iteration, record.attempt, record.position, _ANSWERED))
         elif isinstance(record, FailedRequest):
-            progress.past = max(progress.past, (record.iteration, record.attempt, record.position, record.seq - 1))
+            self.past = max(self.past, (record.iteration, record.attempt, record.position, record.seq - 1))
         elif isinstance(record, Commit | Pause):
             # A turn that pauses goes on under a claim of its own, which its fence tells apart.
-            progress.fence = max(progress.fence, record.seq)
+            self.fence = max(self.fence, record.seq)
 
     def outruns(self, preview: Preview) -> bool:
         """True if a piece came before a record that it follows: the two are sent on different ways."""
-        progress = self._steps.setdefault(preview.step, _Progress())
-        return preview.holder[0] > progress.fence or preview.upto > progress.upto
+        return preview.holder[0] > self.fence or preview.upto > self.upto
 
     def accepts(self, preview: Preview) -> bool:
         """True if a piece is of the newest holder, and of a call that is not recorded yet."""
-        progress = self._steps.setdefault(preview.step, _Progress())
-        if preview.claim and preview.holder[0] < progress.fence:
+        if preview.claim and preview.holder[0] < self.fence:
             return False
-        if preview.holder < progress.holder or preview.request <= progress.past:
+        if preview.holder < self.holder or preview.request <= self.past:
             return False
-        if preview.name and progress.ended.get(preview.name, 0) > preview.upto:
+        if preview.name and self.ended.get(preview.name, 0) > preview.upto:
             return False
-        progress.holder = preview.holder
+        self.holder = preview.holder
         return True
 
 

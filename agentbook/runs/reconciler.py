@@ -29,7 +29,7 @@ from agentbook.runs.effects import ensure, halts_of
 from agentbook.runs.events import StepEvent, end_id, event_of
 from agentbook.runs.liveness import Holder, ask_holder
 from agentbook.runs.retention import is_expired, is_half_purged, purge, remove_values_without_run
-from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.storage import Versioned
 from agentbook.runs.timers import stand_in
 from agentbook.runs.waking import Wake, timers_of
@@ -108,24 +108,23 @@ class Reconciler:
             await self._see_to_child(run)
         if run.driver != "worker" or run.suspended:
             return
-        for name, step in run.steps.items():
-            await self._see_to_step(Versioned(run, stored.seq), name, step, age, now)
+        await self._see_to_step(Versioned(run, stored.seq), age, now)
 
     async def _is_end_published(self, run: RunSnapshot) -> bool:
         """True if the end of a run is the last of its events: whatever else comes of an end is done before it."""
         last = await self.connection.last(HISTORY, self.connection.names.history(run.run))
         return last is not None and last.headers.get("Nats-Msg-Id") == end_id(run.run)
 
-    async def _see_to_step(self, run: Versioned, name: str, step: StepSnapshot, age: float, now: datetime) -> None:
-        snapshot = run.snapshot
+    async def _see_to_step(self, run: Versioned, age: float, now: datetime) -> None:
+        snapshot, step = run.snapshot, run.snapshot.step
         if step.status == "running" and age > self.settled:
-            task = self.connection.names.task(snapshot.type_of(name), snapshot.run, name, step.dispatch)
-            if await self._is_lost(snapshot, name, task) and await self._still(run):
+            task = self.connection.names.task(snapshot.type, snapshot.run, snapshot.step_name, step.dispatch)
+            if await self._is_lost(snapshot, task) and await self._still(run):
                 await ensure(self.connection, run)
                 self.counts["wedged"] += 1
         elif step.status == "halted" and age > self.settled:
-            await self._see_to_halt(snapshot, name, step)
-        for wake in timers_of(snapshot, name, step, earlier=True):
+            await self._see_to_halt(snapshot)
+        for wake in timers_of(snapshot, earlier=True):
             overdue = _seconds_since(wake.until, self._by_their_clock(now))
             if overdue > _OVERSLEPT_SECONDS:
                 # Perhaps before this process began: nothing else would tell it so.
@@ -136,7 +135,7 @@ class Reconciler:
             else:
                 await stand_in(self.connection, wake)
 
-    async def _is_lost(self, run: RunSnapshot, name: str, subject: str) -> bool:
+    async def _is_lost(self, run: RunSnapshot, subject: str) -> bool:
         """True if no worker will be given the task of a step. One that only blocks its subject is removed.
 
         A server that is killed may forget that a message is not acknowledged: it keeps it, and never delivers it again.
@@ -144,9 +143,9 @@ class Reconciler:
         connection = self.connection
         if (task := await connection.last(TASKS, subject)) is None:
             return True
-        if task.seq > await connection.ack_floor(TASKS, f"w-{run.type_of(name)}"):
+        if task.seq > await connection.ack_floor(TASKS, f"w-{run.type}"):
             return False
-        if isinstance(await ask_holder(connection, run.run, name), Holder):
+        if isinstance(await ask_holder(connection, run.run, run.step_name), Holder):
             return False  # a new task would fence it
         await connection.purge(TASKS, subject)
         return True
@@ -168,9 +167,9 @@ class Reconciler:
         current = await storage.load(self.connection, run.snapshot.run)
         return current is not None and current.seq == run.seq
 
-    async def _see_to_halt(self, run: RunSnapshot, name: str, step: StepSnapshot) -> None:
+    async def _see_to_halt(self, run: RunSnapshot) -> None:
         """Publish the event of a resolution whose writer died between the record and its event."""
-        tail = await self.connection.last(JOURNAL, self.connection.names.journal(run.run, name))
+        tail = await self.connection.last(JOURNAL, self.connection.names.journal(run.run, run.step_name))
         record = decode(tail.data, tail.seq) if tail is not None else None
         if isinstance(record, Pause) and any(run_of(subject) != run.run for subject in record.subjects):
             if await halts_of(self.connection, run) is None:
@@ -180,7 +179,7 @@ class Reconciler:
         if not isinstance(record, Resolution):
             return  # it waits for a person, or for other code
         try:
-            fold = await read_fold(self.connection, run.run, name, step.head, FoldCache())
+            fold = await read_fold(self.connection, run.run, run.step_name, run.step.head, FoldCache())
         except JournalError:
             return  # the journal itself is what halts it
         if halt_pause(fold) is not None and not open_halts(fold):

@@ -22,11 +22,12 @@ from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import PublishError
 from agentbook.jetstream.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, RUNS, TASKS, TIMERS
 from agentbook.journal.fold import Fold
+from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Purged, decode
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.writer import Place, TailMoved, Writer
 from agentbook.runs import storage
-from agentbook.runs.children import children
+from agentbook.runs.children import children_in
 from agentbook.runs.control import end
 from agentbook.runs.inputs import as_it_stands
 from agentbook.runs.snapshots import PURGED_HOURS, Final, RunSnapshot, StepSnapshot
@@ -134,12 +135,11 @@ async def _purge(connection: Connection, run: str) -> None:
     while True:
         current = await storage.load(connection, run)
         if current is None:
-            steps = await _steps_left(connection, run)
-            if not steps:
+            if (step := await _step_left(connection, run)) is None:
                 raise RunNotFound(f"there is no run {run!r}")
             break
         snapshot = await as_it_stands(connection, current.snapshot)
-        steps = list(snapshot.steps)
+        step = snapshot.step_name
         if not snapshot.ended:
             raise UsageError(f"run {run} is {snapshot.status}, only an ended run can be purged: cancel it first")
         if snapshot.status == "purged":
@@ -150,13 +150,12 @@ async def _purge(connection: Connection, run: str) -> None:
         ):
             failpoint("after_save")
             break
-    for child in await children(connection, run, steps):
+    for child in children_in(await read_journal(connection, run, step)):
         # Before the records that tell of them.
         with suppress(RunNotFound):
             await end(connection, child)
             await _purge(connection, child)
-    for step in steps:
-        await purge_journal(connection, run, step, deadline=connection.settings.append_deadline)
+    await purge_journal(connection, run, step, deadline=connection.settings.append_deadline)
     names = connection.names
     for stream, subject in (
         (MEMO, names.memo(run, "*")),
@@ -172,12 +171,10 @@ async def _purge(connection: Connection, run: str) -> None:
     await connection.purge(HISTORY, names.history(run))
 
 
-async def _steps_left(connection: Connection, run: str) -> list[str]:
-    """The steps whose journals are there although their run's snapshot is gone."""
-    body: dict[str, object] = {"subjects_filter": connection.names.journal(run, "*")}
-    info = await connection.api.call(f"STREAM.INFO.{connection.names.stream(JOURNAL)}", body)
-    subjects = cast("dict[str, dict[str, int] | None]", info["state"]).get("subjects") or {}
-    return [subject.rpartition(".")[2] for subject in subjects]
+async def _step_left(connection: Connection, run: str) -> str | None:
+    """Return the ``{step}`` of a journal whose snapshot is gone; None if there is no journal."""
+    stored = await connection.last(JOURNAL, connection.names.journal(run, "*"))
+    return None if stored is None else stored.subject.rpartition(".")[2]
 
 
 def _emptied(run: RunSnapshot, at: str) -> RunSnapshot:
@@ -191,7 +188,7 @@ def _emptied(run: RunSnapshot, at: str) -> RunSnapshot:
         created=run.created,
         status="purged",
         final=Final(status="purged", at=at),
-        steps={name: StepSnapshot(status="purged", dispatch=step.dispatch) for name, step in run.steps.items()},
+        step=StepSnapshot(status="purged", dispatch=run.step.dispatch),
     )
 
 

@@ -10,18 +10,18 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue
 
-from agentbook.ids import is_made_up
+from agentbook.ids import FORMAT_VERSION, is_made_up
 from agentbook.journal.records import ErrorInfo, Overrun, Wait
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
-
-VERSION = 1
 
 Status = Literal[
     "running", "waiting", "halted", "rolling_back", "completed", "failed", "cancelled", "aborted", "purged"
 ]  # fmt: skip
-StepStatus = Status | Literal["pending"]
 AGENT_STEP = "agent"
-"""The one step of an agent's run."""
+"""The ``{step}`` in the subjects, keys and URLs of an agent's run."""
+
+MAIN_STEP = "main"
+"""The ``{step}`` of every other run."""
 
 PURGED_HOURS = 720
 """For so long the id of a purged run stays taken."""
@@ -34,7 +34,7 @@ OTHER_CODE = "it was started with another definition of"
 _TITLE = 40
 
 Driver = Literal["worker", "cell", "parent"]
-WhatKind = Literal["agent", "workflow", "handler", "steps"]
+WhatKind = Literal["agent", "workflow", "handler"]
 
 Purpose = Literal["wait", "retry", "delay", "timeout", "duration"]
 
@@ -55,7 +55,6 @@ class Final(_SnapshotPart):
 
     status: Status
     journal_seq: int | None = None
-    step: str | None = None
     error: ErrorInfo | None = None
     reason: str | None = None
     at: str | None = None
@@ -108,12 +107,9 @@ class Timeout(_SnapshotPart):
 
 
 class StepSnapshot(_SnapshotPart):
-    """One step of a run.
+    """The progress of a run: its turn, attempt and dispatch, its limits, and what it waits for.
 
     Attributes:
-        status: ``pending`` until every step it comes after is completed.
-        task: the type of what it runs; None for the run's own.
-        after: the steps it comes after.
         retry: how a failed attempt is tried again; None for not at all.
         timeout: seconds that an attempt may take; None for ever.
         self_timed: True if its holder keeps the time while it works, from claim to pause: an agent's, a workflow's.
@@ -123,7 +119,7 @@ class StepSnapshot(_SnapshotPart):
         over: the bound at which the engine has halted it; what it waited for is kept meanwhile.
         code: ``digest@origin`` of the code that goes on with it, a digest alone if any code may; None for
             the run's own.
-        dispatch: the number `d` of its newest dispatch; 0 before the first.
+        dispatch: the number `d` of its newest dispatch.
         supersedes: True if the newest dispatch takes the step from a holder that has not settled the one before.
         forced: True if a person had the newest dispatch take the step from a holder that was not known to be dead.
         accepted_seq: the last journal record whose event was accepted.
@@ -145,9 +141,7 @@ class StepSnapshot(_SnapshotPart):
         output: of a handler without a journal, what it completed with.
     """
 
-    status: StepStatus = "running"
-    task: str | None = None
-    after: list[str] = Field(default_factory=list)
+    status: Status = "running"
     retry: RetryPolicy | None = None
     timeout: float | None = None
     self_timed: bool = False
@@ -182,6 +176,11 @@ class StepSnapshot(_SnapshotPart):
     def lacks_code(self) -> bool:
         """True if it is halted because no process has its code. Its journal does not tell: nobody has claimed it."""
         return (self.halt or "").startswith(OTHER_CODE)
+
+    @property
+    def commits(self) -> int | None:
+        """The number of advancing commits that its journal must hold; None for a handler without a journal."""
+        return self.turns if self.accepted_dispatch is None else None
 
     @property
     def bounds(self) -> dict[str, float]:
@@ -223,7 +222,7 @@ class RunSnapshot(_SnapshotPart):
         final: how it ended; of a saga that is rolled back, how it will end.
     """
 
-    v: int = VERSION
+    v: int = FORMAT_VERSION
     run: str
     title: str | None = None
     labels: dict[str, str] = Field(default_factory=dict)
@@ -248,7 +247,12 @@ class RunSnapshot(_SnapshotPart):
     status: Status = "running"
     final: Final | None = None
     created: str
-    steps: dict[str, StepSnapshot]
+    step: StepSnapshot
+
+    @property
+    def step_name(self) -> str:
+        """The ``{step}`` in its subjects, keys and URLs."""
+        return AGENT_STEP if self.what == "agent" else MAIN_STEP
 
     @property
     def ended(self) -> bool:
@@ -274,15 +278,13 @@ class RunSnapshot(_SnapshotPart):
     def shown(self) -> RunSnapshot:
         """The run for people, to whom a finished one is completed, and a suspended one halted: not to be saved."""
         if self.suspended:
-            halted = {"status": "halted", "halt": self.why_suspended, "wait": None, "waits_for": None}
-            open_steps = {name: step for name, step in self.steps.items() if step.status not in (*TERMINAL, "pending")}
-            steps = self.steps | {name: step.model_copy(update=halted) for name, step in open_steps.items()}
-            return self.model_copy(update={"status": "halted", "steps": steps})
+            halted = self.with_step(status="halted", halt=self.why_suspended, wait=None, waits_for=None)
+            return halted.model_copy(update={"status": "halted"})
         if self.ended or not self.finished:
             return self
-        step = self.steps[AGENT_STEP].model_copy(update={"status": "completed", "wait": None, "waits_for": None})
-        final = Final(status="completed", journal_seq=step.accepted_seq, step=AGENT_STEP, at=self.finished_at)
-        return self.model_copy(update={"status": "completed", "final": final, "steps": {AGENT_STEP: step}})
+        final = Final(status="completed", journal_seq=self.step.accepted_seq, at=self.finished_at)
+        completed = self.with_step(status="completed", wait=None, waits_for=None)
+        return completed.model_copy(update={"status": "completed", "final": final})
 
     @property
     def why_suspended(self) -> str:
@@ -312,34 +314,31 @@ class RunSnapshot(_SnapshotPart):
     @property
     def undoes(self) -> bool:
         """True if something of it is to be undone should it end otherwise than completed."""
-        return self.saga or any(step.saga for step in self.steps.values())
+        return self.saga or self.step.saga
 
     @property
     def rolling_back(self) -> bool:
         """True while a saga that is to end is undone."""
         return self.final is not None and not self.ended
 
-    def type_of(self, step: str) -> str:
-        """The type whose worker runs a step."""
-        return self.steps[step].task or self.type
+    @property
+    def digest(self) -> str | None:
+        """The digest of the code that it was started with, or given since."""
+        return (self.step.code or self.code or "").partition("@")[0] or None
 
-    def code_of(self, step: str) -> str | None:
-        """The digest of the code that a step was started with, or given since."""
-        return (self.steps[step].code or self.code or "").partition("@")[0] or None
-
-    def pin_of(self, step: str) -> str | None:
+    @property
+    def pin(self) -> str | None:
         """That digest with its origin; None if any code may go on, because a person has said so."""
-        code = self.steps[step].code or self.code or ""
+        code = self.step.code or self.code or ""
         return code if "@" in code else None
 
-    def with_code(self, codes: Mapping[str, str | None]) -> RunSnapshot:
-        """The run with another `code` for some of its steps."""
-        changed = {
-            name: step.model_copy(update={"code": codes[name]})
-            for name, step in self.steps.items()
-            if name in codes and codes[name] != (step.code or self.code)
-        }
-        return self.model_copy(update={"steps": self.steps | changed})
+    def with_code(self, code: str | None) -> RunSnapshot:
+        """Return the run with other code to continue it."""
+        return self if code == (self.step.code or self.code) else self.with_step(code=code)
+
+    def with_step(self, **changes: object) -> RunSnapshot:
+        """Return the run with fields of `step` replaced. The run's own status is not changed."""
+        return self.model_copy(update={"step": self.step.model_copy(update=changes)})
 
     def encode(self) -> bytes:
         # What has its default is left out: a snapshot is read and written at each turn.

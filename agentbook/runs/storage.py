@@ -16,13 +16,13 @@ from pydantic_core import from_json
 from agentbook import codec
 from agentbook.errors import (
     ConfigError,
-    FormatVersion,
     JournalError,
     JournalFull,
     JournalTruncated,
     JournalUnavailable,
     PayloadTooLarge,
 )
+from agentbook.ids import FORMAT_VERSION, other_format
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import (
     Ack,
@@ -38,7 +38,7 @@ from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import filled, spilled, unspilled
 from agentbook.journal.reader import look_at_fold
 from agentbook.journal.records import Commit, decode
-from agentbook.runs.snapshots import VERSION, RunSnapshot
+from agentbook.runs.snapshots import RunSnapshot
 
 log = logging.getLogger(__name__)
 
@@ -104,10 +104,9 @@ async def change(connection: Connection, run: str, changed: Callable[[RunSnapsho
     return None
 
 
-async def fold_of(connection: Connection, run: RunSnapshot, name: str) -> Fold:
-    """Read the journal of a step, which must hold all that its snapshot knows of. Raises as `read_fold`."""
-    step = run.steps[name]
-    return await look_at_fold(connection, run.run, name, step.head, step.accepted_seq)
+async def fold_of(connection: Connection, run: RunSnapshot) -> Fold:
+    """Read the journal of a run, which must hold all that its snapshot knows of. Raises as `read_fold`."""
+    return await look_at_fold(connection, run.run, run.step_name, run.step.head, run.step.accepted_seq)
 
 
 @contextmanager
@@ -178,15 +177,13 @@ def decode_snapshot(data: bytes, run: str) -> RunSnapshot:
     """
     try:
         fields = from_json(data)
-        if fields.get("v") == VERSION:
+        if fields.get("v") == FORMAT_VERSION:
             return RunSnapshot.model_validate(fields)
     except (ValueError, AttributeError) as error:
         raise JournalError(
             f"the snapshot of run {run} cannot be read: upgrade agentbook if a newer one wrote it, or restore a backup."
         ) from error
-    raise FormatVersion(
-        f"run {run} has format version {fields.get('v')!r}, this agentbook reads {VERSION}: upgrade it."
-    )
+    raise other_format(f"run {run}", repr(fields.get("v")))
 
 
 async def save(
@@ -297,40 +294,17 @@ async def store(
         ) from error
 
 
-async def output_of(connection: Connection, run: RunSnapshot, name: str, read: Read = codec.decode) -> object:
-    """What a completed step completed with, decoded by `read`.
+async def output_of(connection: Connection, run: RunSnapshot, read: Read = codec.decode) -> object:
+    """Return the output of a completed run, decoded by `read`.
 
     Raises:
         JournalTruncated: the commit that holds it is gone.
     """
-    step = run.steps[name]
+    step = run.step
     if step.accepted_seq is None:
         return read(step.output)
     stored = await connection.at(JOURNAL, step.accepted_seq)
     record = await filled(connection, decode(stored.data, stored.seq)) if stored else None
     if not isinstance(record, Commit):
-        raise JournalTruncated(
-            f"the commit that ended step {name} of run {run.run} (record {step.accepted_seq}) is gone"
-        )
+        raise JournalTruncated(f"the commit that ended run {run.run} (record {step.accepted_seq}) is gone")
     return read(record.output)
-
-
-async def results_before(connection: Connection, run: RunSnapshot, name: str) -> dict[str, object]:
-    """What the steps before one completed with, by name."""
-    return {before: await output_of(connection, run, before) for before in run.steps[name].after}
-
-
-async def output_of_run(connection: Connection, run: RunSnapshot, read: Read = codec.decode) -> object:
-    """What a completed run gives: its last step's output, or a dict of them if several have none after them."""
-    return of_last_steps({name: await output_of(connection, run, name, read) for name in last_steps(run)})
-
-
-def last_steps(run: RunSnapshot) -> list[str]:
-    """The steps that none come after."""
-    followed = {before for step in run.steps.values() for before in step.after}
-    return [name for name in run.steps if name not in followed]
-
-
-def of_last_steps(outputs: dict[str, object]) -> object:
-    """What a run gives whose last steps gave this."""
-    return next(iter(outputs.values())) if len(outputs) == 1 else outputs

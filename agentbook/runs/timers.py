@@ -21,7 +21,7 @@ from agentbook.failpoints import failpoint
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import TIMERS
 from agentbook.journal.records import timestamp
-from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.storage import every, store
 from agentbook.runs.waking import Wake, later, timers_of
 
@@ -197,37 +197,31 @@ def _cancel(task: asyncio.Task[None]) -> None:
         loop.call_soon_threadsafe(task.cancel)
 
 
-async def arm_timers(
-    connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot, *, earlier: bool = False
-) -> None:
-    """Arm what a step waits for, and what bounds it. Harmless to repeat: the same timer replaces itself."""
-    timers = list(timers_of(run, name, step, earlier=earlier))
+async def arm_timers(connection: Connection, run: RunSnapshot, *, earlier: bool = False) -> None:
+    """Arm what a run waits for, and what bounds it. Harmless to repeat: the same timer replaces itself."""
+    timers = list(timers_of(run, earlier=earlier))
     for wake in timers:
         await waker_of(connection).arm(connection, wake)
     if timers:
-        failpoint("after_timers", step.iteration)
+        failpoint("after_timers", run.step.iteration)
 
 
 async def arm_all(connection: Connection) -> None:
     """Arm the timers of every run, where whoever had them has forgotten them with its process."""
     async for run in every(connection):
-        for name, step in run.steps.items():
-            for wake in timers_of(run, name, step, earlier=True):
-                await waker_of(connection).arm(connection, wake)
+        for wake in timers_of(run, earlier=True):
+            await waker_of(connection).arm(connection, wake)
 
 
 async def cancel_timers(connection: Connection, run: RunSnapshot) -> None:
     """Take back the timers of a run that ended; one that fires all the same is ignored."""
-    if any(_may_have_timers(step) for step in run.steps.values()):
+    step = run.step
+    if step.waited or step.timeout is not None or (step.loop is not None and step.loop.max_duration is not None):
         await waker_of(connection).take_back(connection, run.run)
 
 
-async def cancel_wait(connection: Connection, run: RunSnapshot, name: str, step: StepSnapshot) -> None:
+async def cancel_wait(connection: Connection, run: RunSnapshot) -> None:
     """Take back the timer of a wait that something else has ended, so that it does not lie there for days."""
+    step = run.step
     if step.waits_for is not None and step.wait is not None and step.wait.until:
-        await waker_of(connection).take_back(connection, run.run, name, f"{step.waits_for}.{step.dispatch}")
-
-
-def _may_have_timers(step: StepSnapshot) -> bool:
-    loop = step.loop
-    return step.waited or step.timeout is not None or (loop is not None and loop.max_duration is not None)
+        await waker_of(connection).take_back(connection, run.run, run.step_name, f"{step.waits_for}.{step.dispatch}")

@@ -2,12 +2,12 @@
 
 Three kinds of things happen to a run from outside: an event of a holder (`StepEvent`), a timer that
 fires (`Wake`) and an input that arrives (`Arrival`). `_refusal` says which events count, `_NEXT` what an
-event that counts does to its step. How the run stands follows from its steps.
+event that counts does to its step. The status of the run follows from that of the step.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Literal
@@ -15,18 +15,16 @@ from typing import Literal
 from agentbook.journal.records import ErrorInfo, Overrun, Wait
 from agentbook.runs.events import StepEvent, StepEventType
 from agentbook.runs.limits_and_retries import RetryPolicy
-from agentbook.runs.snapshots import TERMINAL, Final, Purpose, RunSnapshot, Status, StepSnapshot, Timeout
+from agentbook.runs.snapshots import Final, Purpose, RunSnapshot, Status, StepSnapshot, Timeout
 from agentbook.runs.waking import Arrival, Wake, later, message_wakes, timer_is_due
 
 Reason = Literal[
-    "unknown_step", "run_ended", "step_ended", "superseded", "other_iteration", "other_attempt", "no_identity",
-    "stale_timer", "not_waited_for", "not_begun", "suspended",
+    "unknown_step", "run_ended", "superseded", "other_iteration", "other_attempt", "no_identity",
+    "stale_timer", "not_waited_for", "suspended",
 ]  # fmt: skip
 
 _UNDOING = RetryPolicy(max_attempts=1, delay=1.0, max_delay=60.0)
 """The pauses of a rollback whose holder fails again and again: it is tried for ever, but less and less often."""
-
-_ORDER: tuple[Status, ...] = ("failed", "aborted", "cancelled", "running", "halted", "waiting", "completed")
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +58,9 @@ def advance(run: RunSnapshot, happened: StepEvent | Wake | Arrival, *, at: str, 
         at: this instant (RFC 3339 UTC); clocks that start now count from it.
         legacy: accept events without identity (the setting `legacy_step_events`).
     """
-    step = run.steps.get(happened.step)
-    if step is None:
+    if happened.step != run.step_name:
         return Dropped("unknown_step")
+    step = run.step
     match happened:
         case StepEvent():
             return _event(run, step, happened, at, legacy)
@@ -93,7 +91,7 @@ def _event(run: RunSnapshot, step: StepSnapshot, event: StepEvent, at: str, lega
             "over": None,
         }
     )
-    return Accepted(_NEXT[event.type](Moment(run, event.step, accepted, at), event))
+    return Accepted(_NEXT[event.type](Moment(run, accepted, at), event))
 
 
 def _accepted_before(step: StepSnapshot, event: StepEvent) -> bool:
@@ -105,10 +103,6 @@ def _accepted_before(step: StepSnapshot, event: StepEvent) -> bool:
 def _refusal(run: RunSnapshot, step: StepSnapshot, event: StepEvent, legacy: bool) -> Reason | None:
     if run.ended:
         return "run_ended"
-    if step.status in TERMINAL:
-        return "step_ended"
-    if step.status == "pending":
-        return "not_begun"
     if event.journal_seq is not None:
         if step.accepted_seq is not None and event.journal_seq < step.accepted_seq:
             return "superseded"
@@ -133,7 +127,7 @@ def _wake(run: RunSnapshot, step: StepSnapshot, wake: Wake, at: str) -> Decision
         # Of this dispatch or the one before: it may be the very timer that led to where the step stands, and whoever
         # saved that may have died before the effects.
         return Again() if wake.dispatch >= step.dispatch - 1 else Dropped("stale_timer")
-    now = Moment(run, wake.step, step, at)
+    now = Moment(run, step, at)
     match wake.purpose:
         case "timeout":
             return Accepted(out_of_time(now, "timeout"))
@@ -155,7 +149,7 @@ def _arrival(run: RunSnapshot, step: StepSnapshot, arrival: Arrival, at: str) ->
         step = step.model_copy(update={"answered": step.iteration})
     if run.finished:
         run, step = run.model_copy(update={"finished_at": None}), step.model_copy(update={"first_dispatch": at})
-    return Accepted(wanted(Moment(run, arrival.step, step, at), woken="input"))
+    return Accepted(wanted(Moment(run, step, at), woken="input"))
 
 
 def _paused(now: Moment, event: StepEvent) -> RunSnapshot:
@@ -175,15 +169,8 @@ def _failed(now: Moment, event: StepEvent) -> RunSnapshot:
 def _aborted(now: Moment, event: StepEvent) -> RunSnapshot:
     run = now.run
     final = run.final or Final(status="aborted", reason=event.reason, error=event.error)
-    final = final.model_copy(update={"journal_seq": event.journal_seq, "step": now.name, "at": now.at})
-    others = (step for name, step in run.steps.items() if name != now.name)
-    if all(step.status in TERMINAL for step in others):
-        return finish(with_step(run, now.name, now.step), final, undone=True)
-    # The last step that is undone ends the run.
-    step = closed(now.step, "aborted")
-    if run.rolling_back:
-        return with_step(run, now.name, step)
-    return finish(run.model_copy(update={"steps": {**run.steps, now.name: step}}), final)
+    final = final.model_copy(update={"journal_seq": event.journal_seq, "at": now.at})
+    return finish(with_status(run, now.step), final, undone=True)
 
 
 def _seconds_gone(now: Moment) -> float:
@@ -205,7 +192,7 @@ def overrun_of(now: Moment, bound: str) -> tuple[Overrun, str]:
     else:
         reached = limit
         told = f"{limit:.10g} s, and {'it has worked longer' if step.self_timed else 'its round took longer'}"
-    part = f" (step {now.name})" if len(run.steps) > 1 else f" (agent {run.type})" if run.parent else ""
+    part = f" (agent {run.type})" if run.parent else ""
     return Overrun(run=run.run, bound=bound, limit=limit, reached=reached), f"{bound} of run {run.run}{part} is {told}"
 
 
@@ -227,7 +214,7 @@ def _halted_at(now: Moment, bound: str) -> RunSnapshot:
     """The run, halted until a person raises a bound. The step keeps its wait, which goes on then."""
     over, cause = overrun_of(now, bound)
     step = {"status": "halted", "over": over, "halt": cause, "times_out": None}
-    return with_step(now.run, now.name, now.step.model_copy(update=step))
+    return with_status(now.run, now.step.model_copy(update=step))
 
 
 def out_of_time(now: Moment, bound: str) -> RunSnapshot:
@@ -248,13 +235,13 @@ def _attempt_over(now: Moment) -> Moment:
     return replace(now, step=now.step.model_copy(update={"attempt": now.step.attempt + 1, "supersedes": True}))
 
 
-def with_bounds(run: RunSnapshot, name: str, bounds: Mapping[str, float], *, only_more: bool = False) -> RunSnapshot:
-    """The run with other bounds for a step.
+def with_bounds(run: RunSnapshot, bounds: Mapping[str, float], *, only_more: bool = False) -> RunSnapshot:
+    """The run with other bounds.
 
     Args:
         only_more: leave a bound that is higher.
     """
-    before = run.steps[name]
+    before = run.step
     old = before.bounds
     new = {each: max(bounds[each], old[each]) if only_more else bounds[each] for each in old if each in bounds}
     if old | new == old:
@@ -263,11 +250,11 @@ def with_bounds(run: RunSnapshot, name: str, bounds: Mapping[str, float], *, onl
     if before.times_out is not None and step.timeout is not None:
         until = later(before.times_out.until, step.timeout - old["timeout"])
         clock = before.times_out.model_copy(update={"until": until})
-    return run.model_copy(update={"steps": {**run.steps, name: step.model_copy(update={"times_out": clock})}})
+    return run.model_copy(update={"step": step.model_copy(update={"times_out": clock})})
 
 
 def finish(run: RunSnapshot, final: Final, *, undone: bool = False) -> RunSnapshot:
-    """The run, ended this way: its step as `final` says, steps still open are cancelled.
+    """The run, ended as `final` says.
 
     Every way to end goes through here, and only here. A saga that is to end otherwise than completed is
     rolled back first: it keeps `final` until its holder has undone what it did (`undone`).
@@ -277,11 +264,8 @@ def finish(run: RunSnapshot, final: Final, *, undone: bool = False) -> RunSnapsh
     dropped = run.suspended and final.status == "cancelled"
     if run.undoes and not undone and not dropped and final.status != "completed":
         return _rolled_back(run, final)
-    steps = {
-        name: step if step.status in TERMINAL else closed(step, final.status if name == final.step else "cancelled")
-        for name, step in run.steps.items()
-    }
-    return run.model_copy(update={"status": final.status, "final": final, "steps": steps, "suspended": None})
+    step = closed(run.step, final.status)
+    return run.model_copy(update={"status": final.status, "final": final, "step": step, "suspended": None})
 
 
 def _rolled_back(run: RunSnapshot, final: Final) -> RunSnapshot:
@@ -289,17 +273,11 @@ def _rolled_back(run: RunSnapshot, final: Final) -> RunSnapshot:
     if run.rolling_back:
         return run
     status = "aborted" if final.status == "failed" else final.status
-    steps = {name: step if step.status in TERMINAL else _undoing(step) for name, step in run.steps.items()}
-    return run.model_copy(
-        update={"status": "rolling_back", "final": final.model_copy(update={"status": status}), "steps": steps}
+    step = closed(run.step, "running").model_copy(
+        update={"attempt": run.step.attempt + 1, "dispatch": run.step.dispatch + 1, "supersedes": True, "forced": False}
     )
-
-
-def _undoing(step: StepSnapshot) -> StepSnapshot:
-    if step.status == "pending":
-        return closed(step, "cancelled")  # it has done nothing that could be undone
-    return closed(step, "running").model_copy(
-        update={"attempt": step.attempt + 1, "dispatch": step.dispatch + 1, "supersedes": True, "forced": False}
+    return run.model_copy(
+        update={"status": "rolling_back", "final": final.model_copy(update={"status": status}), "step": step}
     )
 
 
@@ -310,18 +288,10 @@ def closed(step: StepSnapshot, status: Status) -> StepSnapshot:
     )
 
 
-def with_step(run: RunSnapshot, name: str, step: StepSnapshot) -> RunSnapshot:
-    """The run with this step, standing as its steps do."""
-    steps = {**run.steps, name: step}
-    return run.model_copy(update={"steps": steps, "status": standing(run, steps.values())})
-
-
-def standing(run: RunSnapshot, steps: Iterable[StepSnapshot]) -> Status:
-    """How a run stands: one step that failed ends it, the last one that completes ends it."""
-    statuses = {step.status for step in steps}
-    if run.rolling_back and not statuses <= TERMINAL:
-        return "halted" if "halted" in statuses else "rolling_back"
-    return next(status for status in _ORDER if status in statuses)
+def with_status(run: RunSnapshot, step: StepSnapshot) -> RunSnapshot:
+    """Return the run with this step, and the status that follows from it."""
+    status = "rolling_back" if run.rolling_back and step.status != "halted" else step.status
+    return run.model_copy(update={"step": step, "status": status})
 
 
 def turned(now: Moment, event: StepEvent) -> Moment:
@@ -333,15 +303,14 @@ def turned(now: Moment, event: StepEvent) -> Moment:
             "answered": now.step.iteration + 1 if event.reason == "answered" else now.step.answered,
         }
     )  # fmt: skip
-    return Moment(now.run, now.name, step, now.at)
+    return Moment(now.run, step, now.at)
 
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """A step of a run, at an instant (RFC 3339 UTC)."""
+    """A run and its next step snapshot, at an instant (RFC 3339 UTC)."""
 
     run: RunSnapshot
-    name: str
     step: StepSnapshot
     at: str
 
@@ -390,16 +359,12 @@ def wanted(
         return _halted_at(replace(now, step=following.model_copy(update={"dispatch": step.dispatch})), bound)
     clock = None if new_attempt else following.times_out
     clock = clock or _clock(now.run, following, now.at)
-    return with_step(now.run, now.name, following.model_copy(update={"times_out": clock}))
+    return with_status(now.run, following.model_copy(update={"times_out": clock}))
 
 
 def _clock(run: RunSnapshot, step: StepSnapshot, at: str) -> Timeout | None:
     """When an attempt that begins now times out; a rollback is given all the time it takes."""
-    return None if run.rolling_back else _times_out(step, at)
-
-
-def _times_out(step: StepSnapshot, at: str) -> Timeout | None:
-    if step.timeout is None or step.self_timed:
+    if run.rolling_back or step.timeout is None or step.self_timed:
         return None
     return Timeout(until=later(at, step.timeout), dispatch=step.dispatch)
 
@@ -419,34 +384,19 @@ def waiting(now: Moment, wait: Wait | None, purpose: Purpose = "wait") -> RunSna
         clock = _clock(now.run, step, now.at)
         later_ = None if clock is None else clock.model_copy(update={"dispatch": step.dispatch + 1})
         step = step.model_copy(update={"times_out": later_})
-    return with_step(now.run, now.name, step)
+    return with_status(now.run, step)
 
 
 def completed(now: Moment, event: StepEvent) -> RunSnapshot:
-    """The run with the step completed, and the steps begun that came after it; the last one completes the run."""
-    step = now.step.model_copy(
-        update={
-            "status": "completed", "wait": None, "waits_for": None, "times_out": None, "output": event.output,
-            "doubts": event.doubts or [],
-        }
-    )  # fmt: skip
-    steps = {**now.run.steps, now.name: step}
-    for name, other in steps.items():
-        if other.status == "pending" and all(steps[before].status == "completed" for before in other.after):
-            steps[name] = begun(other, now.at)
-    run = now.run.model_copy(update={"steps": steps})
-    if all(each.status == "completed" for each in steps.values()):
-        return finish(run, Final(status="completed", journal_seq=event.journal_seq, step=now.name, at=now.at))
-    if run.final is not None and all(each.status in TERMINAL for each in steps.values()):
-        # It was the last one to be undone, and completed first.
-        return finish(run, run.final.model_copy(update={"at": now.at}), undone=True)
-    return run.model_copy(update={"status": standing(run, steps.values())})
+    """Return the run, completed."""
+    step = now.step.model_copy(update={"output": event.output, "doubts": event.doubts or []})
+    return finish(with_status(now.run, step), Final(status="completed", journal_seq=event.journal_seq, at=now.at))
 
 
-def begun(step: StepSnapshot, at: str) -> StepSnapshot:
-    """The step with its first dispatch."""
-    first = step.model_copy(update={"status": "running", "dispatch": 1, "first_dispatch": step.first_dispatch or at})
-    return first.model_copy(update={"times_out": _times_out(first, at)})
+def begun(run: RunSnapshot) -> RunSnapshot:
+    """Return a new run with its clocks started at its creation."""
+    first = run.step.first_dispatch or run.created
+    return run.with_step(first_dispatch=first, times_out=_clock(run, run.step, run.created))
 
 
 def failed(
@@ -470,21 +420,21 @@ def failed(
     if not again and reason == "restart_limit":
         return halted(_attempt_over(now), error.message)
     if policy is None or not again:
-        final = Final(status="failed", journal_seq=journal_seq, step=now.name, error=error, reason=reason, at=now.at)
-        return finish(with_step(run, now.name, step), final)
-    seed = f"{run.run}.{now.name}.{step.iteration}.{step.attempt}"
+        final = Final(status="failed", journal_seq=journal_seq, error=error, reason=reason, at=now.at)
+        return finish(with_status(run, step), final)
+    seed = f"{run.run}.{run.step_name}.{step.iteration}.{step.attempt}"
     pause = policy.pause(step.attempt, seed, retry_after)
     tried = step.model_copy(update={"failure": error, "times_out": None})
     if pause <= 0:
-        return wanted(Moment(run, now.name, tried, now.at), new_attempt=True, supersedes=cut)
+        return wanted(Moment(run, tried, now.at), new_attempt=True, supersedes=cut)
     tried = tried.model_copy(update={"attempt": step.attempt + 1})
-    return waiting(Moment(run, now.name, tried, now.at), Wait(until=later(now.at, pause)), "retry")
+    return waiting(Moment(run, tried, now.at), Wait(until=later(now.at, pause)), "retry")
 
 
 def halted(now: Moment, why: str) -> RunSnapshot:
     """The run, until a person or other code comes. The attempt's clock stops; the next dispatch starts it anew."""
     step = {"status": "halted", "wait": None, "waits_for": None, "halt": why, "times_out": None}
-    return with_step(now.run, now.name, now.step.model_copy(update=step))
+    return with_status(now.run, now.step.model_copy(update=step))
 
 
 _NEXT: dict[StepEventType, Callable[[Moment, StepEvent], RunSnapshot]] = {
@@ -500,26 +450,20 @@ _NEXT: dict[StepEventType, Callable[[Moment, StepEvent], RunSnapshot]] = {
 def released(run: RunSnapshot, at: str) -> RunSnapshot:
     """The run, no longer suspended. What was running is dispatched again, and its attempt's clock starts anew."""
     run = run.model_copy(update={"suspended": None})
-    for name, step in run.steps.items():
-        if step.status == "running" and run.driver == "worker":
-            run = wanted(Moment(run, name, step.model_copy(update={"times_out": None}), at), supersedes=True)
-    return run
+    if run.step.status != "running" or run.driver != "worker":
+        return run
+    return wanted(Moment(run, run.step.model_copy(update={"times_out": None}), at), supersedes=True)
 
 
-def dispatched(
-    run: RunSnapshot, names: Iterable[str], at: str, *, new_attempt: bool = False, forced: Collection[str] = ()
-) -> RunSnapshot:
-    """The run with a next dispatch of these steps, which supersedes the one before.
+def dispatched(run: RunSnapshot, at: str, *, new_attempt: bool = False, forced: bool = False) -> RunSnapshot:
+    """Return the run with a next dispatch, which supersedes the previous one.
 
-    One that a bound has halted in a wait goes back to that wait.
+    A run that a bound has halted in a wait returns to that wait.
 
     Args:
-        forced: those of which a person takes the step from a holder that is not known to be dead.
+        forced: whether the user takes the run from a holder that is not known to be dead.
     """
-    for name in names:
-        moment = Moment(run, name, run.steps[name], at)
-        if moment.step.over is not None and moment.step.waits_for is not None:
-            run = waiting(moment, moment.step.wait, moment.step.waits_for)
-        else:
-            run = wanted(moment, new_attempt=new_attempt, supersedes=True, forced=name in forced)
-    return run
+    now = Moment(run, run.step, at)
+    if run.step.over is not None and run.step.waits_for is not None:
+        return waiting(now, run.step.wait, run.step.waits_for)
+    return wanted(now, new_attempt=new_attempt, supersedes=True, forced=forced)

@@ -14,10 +14,11 @@ from datetime import datetime, timedelta
 from pydantic import BaseModel, ConfigDict
 
 from agentbook.clock import LONGEST_WAIT
-from agentbook.errors import ConfigError, FormatVersion
+from agentbook.errors import ConfigError
+from agentbook.ids import FORMAT_VERSION, other_format
 from agentbook.journal.records import timestamp
 from agentbook.runs.limits_and_retries import LONGEST_SECONDS
-from agentbook.runs.snapshots import VERSION, Purpose, RunSnapshot, StepSnapshot
+from agentbook.runs.snapshots import Purpose, RunSnapshot, StepSnapshot
 
 MODES = ("steer", "follow_up")
 """The modes of inputs that a wait for input is woken by, unless it names them."""
@@ -35,7 +36,7 @@ class Wake(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
 
-    v: int = VERSION
+    v: int = FORMAT_VERSION
     run: str
     step: str
     purpose: Purpose
@@ -53,8 +54,8 @@ class Wake(BaseModel):
             FormatVersion: it was written by another version.
         """
         wake = cls.model_validate_json(data)
-        if wake.v != VERSION:
-            raise FormatVersion(f"timer of run {wake.run} has format version {wake.v}, this agentbook reads {VERSION}")
+        if wake.v != FORMAT_VERSION:
+            raise other_format(f"a timer of run {wake.run}", wake.v)
         return wake
 
 
@@ -108,12 +109,13 @@ def timer_is_due(run: RunSnapshot, step: StepSnapshot, timer: Wake) -> bool:
             return wait is not None and step.dispatch == timer.dispatch and wait.until == timer.until
 
 
-def timers_of(run: RunSnapshot, name: str, step: StepSnapshot, *, earlier: bool = False) -> Iterator[Wake]:
-    """Yield the timers that a step needs: the one it waits for, and those that bound it.
+def timers_of(run: RunSnapshot, *, earlier: bool = False) -> Iterator[Wake]:
+    """Yield the timers that a run needs: the one it waits for, and those that bound it.
 
     Args:
         earlier: also those that an earlier dispatch has armed.
     """
+    step, name = run.step, run.step_name
     if step.status == "waiting" and step.waits_for is not None and step.wait is not None and step.wait.until:
         yield Wake(run=run.run, step=name, purpose=step.waits_for, dispatch=step.dispatch, until=step.wait.until)
     if step.status not in ("running", "waiting"):
@@ -133,13 +135,13 @@ def lasts_until(step: StepSnapshot) -> str | None:
     return later(step.first_dispatch, step.loop.max_duration)
 
 
-def time_limit(run: RunSnapshot, name: str, claimed: str) -> tuple[datetime, str] | None:
+def time_limit(run: RunSnapshot, claimed: str) -> tuple[datetime, str] | None:
     """Return when a holder that keeps its own time must stop, and by which bound; None if it need not.
 
     Args:
         claimed: when it began to work (RFC 3339 UTC).
     """
-    step = run.steps[name]
+    step = run.step
     if not step.self_timed or run.rolling_back:
         return None
     ends = {"timeout": later(claimed, step.timeout) if step.timeout else None, "max_duration": lasts_until(step)}

@@ -125,7 +125,6 @@ class Said:
 
     Attributes:
         id: its request id.
-        step: the step it was said to.
         by: who said it, if not the run's owner.
         state: as it is stored.
         sign: stands before the fate.
@@ -135,7 +134,6 @@ class Said:
     """
 
     id: str
-    step: str
     mode: str
     text: str
     state: str
@@ -283,7 +281,7 @@ def box(facts: RunFacts, asks: Sequence[Ask] = ()) -> Box:
         return Box("follow_up", words.BOX_FINISHED)
     if status in TERMINAL:
         return Box(None, words.BOX_OVER)
-    if words.status(status, (step.wait for step in facts.steps.values())) == words.YOUR_TURN:
+    if words.status(status, facts.step.wait) == words.YOUR_TURN:
         return Box("follow_up", words.BOX_CONVERSATION)
     if status == "halted":
         return Box("steer", words.BOX_HALTED, second=True)
@@ -359,20 +357,19 @@ class Transcript:
         self._speakers: list[tuple[int, str]] = []
         self._told: dict[int, tuple[Entry, ...]] = {}
         self._again: set[int] = set()
-        self._told_of: object = None
         self._input: tuple[JsonValue, Entry] | None = None
-        self._agent, self._status, self._several = "agent", "", False
+        self._agent, self._status = "agent", ""
         self._blocks: dict[str, Block] = {}
         self._chips: dict[_ChipId, Chip] = {}
         self._taken: dict[int, Entry] = {}
-        self._turns: dict[tuple[str, int, int], list[int]] = {}
-        self._failed: dict[tuple[str, int, int], int] = {}
+        self._turns: dict[tuple[int, int], list[int]] = {}
+        self._failed: dict[tuple[int, int], int] = {}
         self._results: dict[int, ToolResult] = {}
         self._ended: dict[int, ToolResult] = {}
         self._intents: dict[int, ToolIntent] = {}
-        self._steps: dict[tuple[str, str], list[StepAttempt | StepValue | StepError]] = {}
+        self._steps: dict[str, list[StepAttempt | StepValue | StepError]] = {}
         self._names: dict[int, str] = {}
-        self._said: dict[str, list[tuple[int, str]]] = {}
+        self._said: list[tuple[int, str]] = []
 
     @property
     def listens(self) -> bool:
@@ -391,7 +388,7 @@ class Transcript:
         if (shown := self._calls.shown(record)) is None:
             return
         self._records[record.seq] = record = shown
-        turn = (record.step, record.iteration, record.attempt)
+        turn = (record.iteration, record.attempt)
         self._turns.setdefault(turn, []).append(record.seq)
         self._again.add(record.seq)
         match record:
@@ -404,11 +401,11 @@ class Transcript:
                     self._ended[record.intent] = record
                     self._again.add(record.intent)
             case StepAttempt() | StepValue() | StepError():
-                self._add_step(record.step, record)
+                self._add_step(record)
                 self._names[record.seq] = record.name
             case StepValues():
                 for value in record.values:
-                    self._add_step(record.step, value)
+                    self._add_step(value)
             case Resolution(outcome="happened" | "failed") if record.of in self._intents:
                 self._ended[record.of] = stated_result(record)
                 self._again.add(record.of)
@@ -418,8 +415,8 @@ class Transcript:
             case _:
                 pass
 
-    def _add_step(self, step: str, record: StepAttempt | StepValue | StepError) -> None:
-        same = self._steps.setdefault((step, record.name), [])
+    def _add_step(self, record: StepAttempt | StepValue | StepError) -> None:
+        same = self._steps.setdefault(record.name, [])
         self._again.update(each.seq for each in same)
         same.append(record)
 
@@ -429,11 +426,8 @@ class Transcript:
         Args:
             timeline: that of the same records: it knows how each value was obtained.
         """
-        self._several = len({step for step, _, _ in self._turns}) > 1
-        self._agent = visible(facts.agent or "agent")
-        told_of = (self._agent, self._several, bool(timeline.after))
-        if self._told_of != told_of:
-            self._told_of = told_of
+        if (agent := visible(facts.agent or "agent")) != self._agent:
+            self._agent = agent
             self._blocks.clear()
             self._chips.clear()
             self._taken.clear()
@@ -482,7 +476,7 @@ class Transcript:
 
     def _entries(self, record: Record) -> Iterator[Entry]:
         """The entries of a record; most have one or none."""
-        past = (record.step, record.iteration, record.attempt) in self._failed
+        past = (record.iteration, record.attempt) in self._failed
         if (taken := self._taken.get(record.seq)) is not None:
             yield taken
         if isinstance(record, FailedRequest) and (cut := _spoken(record.response)):
@@ -587,7 +581,7 @@ class Transcript:
         return replace(entry, ms=ended.ms or None) if ended is not None and entry.state == "replayed" else entry
 
     def _step(self, record: StepAttempt | StepValue | StepError) -> Entry:
-        chip, same = self._chip(record), self._steps[record.step, record.name]
+        chip, same = self._chip(record), self._steps[record.name]
         ended = next((each for each in reversed(same) if not isinstance(each, StepAttempt)), None)
         entry = replace(
             self._entry(record, "call", f"step {visible(record.name)}"),
@@ -628,7 +622,7 @@ class Transcript:
 
     def _says(self, record: Record, text: str) -> str | None:
         """Keep what the agent says with a record. Returns what it had said before."""
-        said = self._said.setdefault(record.step, [])
+        said = self._said
         at = bisect_left(said, record.seq, key=itemgetter(0))
         if at < len(said) and said[at][0] == record.seq:
             said[at] = (record.seq, text)
@@ -637,7 +631,7 @@ class Transcript:
         return said[at - 1][1] if at else None
 
     def _has_marker(self, end: StepValue | StepError) -> bool:
-        return any(isinstance(each, StepAttempt) for each in self._steps[end.step, end.name])
+        return any(isinstance(each, StepAttempt) for each in self._steps[end.name])
 
     def _chip(self, record: Record) -> Chip | None:
         return self._chips.get((record.iteration, record.attempt, record.seq))
@@ -649,7 +643,7 @@ class Transcript:
         self, record: Record, kind: EntryKind, who: str, text: str = "", *, how: str = "", note: str = ""
     ) -> Entry:
         attempt = f"attempt {record.attempt}" if record.attempt > 1 else ""
-        parts = (record.step if self._several else "", f"round {record.iteration + 1}", attempt, how)
+        parts = (f"round {record.iteration + 1}", attempt, how)
         where = " · ".join(part for part in parts if part)
         return Entry(str(record.seq), record.seq, kind, who, where, text, note=note)
 
@@ -725,7 +719,7 @@ class _Kept:
 
 @dataclass(slots=True)
 class Drafts:
-    """The drafts of a run's steps. It is told every record and every piece, in whatever order they come."""
+    """The drafts of a run. It is told every record and every piece, in whatever order they come."""
 
     _listener: Listener = field(default_factory=Listener)
     _kept: dict[str, _Kept] = field(default_factory=dict[str, _Kept])

@@ -189,30 +189,27 @@ class Dashboard:
 def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
     """One run of a dashboard, from its snapshot."""
     run = run.shown
-    steps = run.steps
-    said = words.status(run.status, (step.wait for step in steps.values()))
+    step = run.step
+    said = words.status(run.status, step.wait)
     # Whom it waits for, its status says already.
-    timed = {name: step for name, step in steps.items() if said == run.status or (step.wait and step.wait.until)}
-    in_cell = run.driver == "cell"
-    waits = {name: waiting(step, in_cell=in_cell) for name, step in timed.items() if step.status == "waiting"}
-    halts = [step.halt.partition("\n")[0] for step in steps.values() if step.status == "halted" and step.halt]
+    timed = said == run.status or (step.wait and step.wait.until)
+    waits = waiting(step, in_cell=run.driver == "cell") if timed else ""
     final = run.final
     why = f"{final.error.type}: {final.error.message}" if final and final.error else (final and final.reason) or ""
-    told = "; ".join(halts or [until if len(steps) == 1 else f"{name} {until}" for name, until in waits.items()])
-    told = told or why or left_to_check(run)
-    asks = any(step.status == "waiting" and step.wait is not None and step.wait.questions for step in steps.values())
+    told = (step.halt or "").partition("\n")[0] or waits or why or left_to_check(run)
+    asks = said == words.NEEDS_ANSWER
     return RunLine(
         run=run.run,
         agent=visible(run.shown_type, 80),
         status=run.status,
         created=run.created,
         # With the round under way, as its card counts.
-        turns=sum(step.turns for step in steps.values()) + (asks or run.status in ("running", "halted")),
+        turns=step.turns + (asks or run.status in ("running", "halted")),
         ended=final.at if final is not None and run.ended else None,
         title=visible(run.shown_title, 80) if run.shown_title != run.run else None,
         tokens=tokens,
         told=sentence(told, _LONGEST) if told else "",
-        person=not run.ended and (run.status == "halted" or bool(halts) or asks),
+        person=not run.ended and (run.status == "halted" or asks),
         said=said,
         asked=in_one_line(run.input),
     )

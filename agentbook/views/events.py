@@ -117,7 +117,7 @@ class Teller:
 
     recorded: int = 0
     _calls: StepCalls = field(default_factory=StepCalls)
-    _holders: dict[str, str] = field(default_factory=dict[str, str])
+    _holder: str | None = None
     _positions: dict[int, int] = field(default_factory=dict[int, int])
     _results: dict[int, ToolResult] = field(default_factory=dict[int, ToolResult])
     _names: dict[int, str] = field(default_factory=dict[int, str])
@@ -134,9 +134,9 @@ class Teller:
     def _told(self, record: Record | None) -> Iterator[dict[str, object]]:
         match record:
             case Claim():
-                if before := self._holders.get(record.step):
+                if before := self._holder:
                     yield {"kind": "fenced", "name": record.worker, "text": before}
-                self._holders[record.step] = record.worker
+                self._holder = record.worker
                 yield {"kind": "turn_started", "name": record.worker}
             case ModelResponse():
                 said = _text(record.response)
@@ -199,10 +199,10 @@ class Teller:
             case SagaCompensated():
                 yield {"kind": "undone", "name": self._name(record.of), "error": _said(record.error)}
             case Pause():
-                self._holders.pop(record.step, None)
+                self._holder = None
                 yield {"kind": "paused", "name": record.reason, "text": record.cause or "; ".join(record.subjects)}
             case Commit():
-                self._holders.pop(record.step, None)
+                self._holder = None
                 if record.advancing:
                     self._results.clear()  # only attempts of one turn take results over
                 yield {"kind": "turn_ended", "name": record.action, "error": _said(record.error)}

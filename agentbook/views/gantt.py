@@ -229,7 +229,7 @@ def gantt(
     its_own = [call.line for call in calls if not call.line.depth]
     held = tuple(holdings.values())
     return Gantt(
-        timeline.head.run, timeline.head.agent, tuple(_shown(calls)), held, tuple(_rests(held, timeline)),
+        timeline.head.run, timeline.head.agent, tuple(_shown(calls)), held, tuple(_rests(held)),
         calls=len(its_own), worked=sum(line.took for line in its_own),
         at_once=most_at_once([span for line in its_own for span in line.spans]),
     )  # fmt: skip
@@ -326,9 +326,7 @@ def _holdings(timeline: Timeline, clock: _Clock) -> dict[str, ClaimSpan]:
     return found
 
 
-def _rests(held: Sequence[ClaimSpan], timeline: Timeline) -> Iterator[Rest]:
-    if any(block.step for block in timeline.blocks):
-        return  # steps beside each other: that one has no holder is no rest of the run
+def _rests(held: Sequence[ClaimSpan]) -> Iterator[Rest]:
     for one, following in pairwise(held):
         if following.begin > one.end:
             why = {"paused": "waited", "lost": "nobody had it"}.get(one.ended, "between rounds")
@@ -426,14 +424,12 @@ def render_html(gantt: Gantt) -> str:
 
 
 def draw(gantt: Gantt) -> str:
-    """The picture alone: a row for each holding above, then a row for each call."""
+    """The picture alone: a row for the holders, then a row for each call."""
     scale = _Scale(gantt)
-    bands = _bands(gantt, scale)
-    rows, picture = 0, list[str]()
-    for band in bands:
-        picture += [_band(scale, held, _TOP + rows * _ROW) for held in band]
+    rows, picture = 0, [_band(scale, held, _TOP) for held in _merged(gantt, scale)]
+    if picture:
+        picture.append(_words(0, _TOP + 15, "holders", "dim"))
         rows += 1
-    picture += [_words(0, _TOP + at * _ROW + 15, "holders" if not at else "", "dim") for at in range(len(bands))]
     turn = ""
     for line in gantt.lines:
         y = _TOP + rows * _ROW
@@ -516,32 +512,21 @@ class _Scale:
 _STEPS = [base * 10**power for power in range(8) for base in (1, 2, 5)]
 
 
-def _bands(gantt: Gantt, scale: _Scale) -> list[list[ClaimSpan]]:
-    """Holdings in rows: one row, unless several hold at once, as steps beside each other do.
-
-    Turns of one holder that are too short to be told apart are drawn as one.
-    """
-    bands: list[list[ClaimSpan]] = []
-    free: list[float] = []
+def _merged(gantt: Gantt, scale: _Scale) -> list[ClaimSpan]:
+    """Return the holdings, with turns of one holder merged where they are too short to be told apart."""
+    merged: list[ClaimSpan] = []
     for held in gantt.holdings:
-        row = next((at for at, until in enumerate(free) if held.begin >= until), None)
-        if row is None:
-            row = len(bands)
-            bands.append([])
-            free.append(0.0)
-        before = bands[row][-1] if bands[row] else None
+        before = merged[-1] if merged else None
         if (
             before is not None
             and before.number == held.number
             and before.ended == held.ended != "lost"
             and scale.x(held.end) - scale.x(before.end) < _APART
         ):
-            turn = f"{before.turn.partition(' to ')[0]} to {held.turn}"
-            bands[row][-1] = replace(before, end=held.end, turn=turn)
+            merged[-1] = replace(before, end=held.end, turn=f"{before.turn.partition(' to ')[0]} to {held.turn}")
         else:
-            bands[row].append(held)
-        free[row] = held.end
-    return bands[:8]
+            merged.append(held)
+    return merged
 
 
 def _band(scale: _Scale, held: ClaimSpan, y: int) -> str:

@@ -206,9 +206,7 @@ def draw(timeline: Timeline) -> RunGraph:
     once with ×N, then turns without incident become one node, at last all but the first
     and the newest turns do.
     """
-    begun = {block.step for block in timeline.blocks if block.rows}
-    # The heading of a step stands for it only while it has nothing else to show.
-    blocks = [block for block in timeline.blocks if block.rows or block.step not in begun]
+    blocks = timeline.blocks
     folds: tuple[tuple[Callable[[Sequence[Block]], list[Segment]], int], ...] = (
         (_each, MERMAID_NODES),
         (_alike, _MAX_NODES),
@@ -253,8 +251,8 @@ def _grouped(blocks: Sequence[Block], together: Callable[[Block, Block], bool]) 
 
 
 def _like(one: Block, other: Block) -> bool:
-    """True for turns of one step without incident: they may be told in one."""
-    return one.quiet and other.quiet and one.step == other.step
+    """True for turns without incident: they may be told in one."""
+    return one.quiet and other.quiet
 
 
 def _shape(block: Block) -> tuple[object, ...]:
@@ -272,15 +270,11 @@ class _Drawing:
         self.clusters: list[Cluster] = []
         self.tails: list[str] = []
         self.turn: str | None = None
-        self.step: str | None = None
-        self.after = dict(timeline.after)
         self.numbers = timeline.holder_numbers()
-        self.ends: dict[str, list[str]] = {}
         self.add("start", " · ".join(part for part in (head.title or head.run, head.agent) if part) or "run")
 
     def finish(self, segments: Sequence[Segment]) -> RunGraph:
         for segment in segments:
-            self._step(segment.blocks[0].step)
             if not segment.blocks[0].rows:
                 self._heading(segment.blocks[0])
             elif segment.alike:
@@ -288,7 +282,6 @@ class _Drawing:
             else:
                 self._folded(segment.blocks)
         self.turn = None
-        self._join()
         if self.status in _ENDS or (segments and segments[-1].blocks[-1].outcome in _ENDS):
             self._end()
         return RunGraph(tuple(self.nodes), tuple(self.edges), tuple(self.clusters))
@@ -297,24 +290,6 @@ class _Drawing:
         cause = self.headline.partition(" · ")[2] if self.status in _BADLY else ""
         error: State | None = "error" if self.status in ("failed", "aborted") else None
         self.add("end", status(self.status), visible(cause, 60) if cause else "", state=error)
-
-    def _step(self, step: str | None) -> None:
-        """Begin where the step begins: after the last node of each step before it."""
-        if step == self.step:
-            return
-        if self.step is not None:
-            self.ends[self.step] = self.tails
-        self.step = step
-        before = [tail for name in self.after.get(step or "", ()) for tail in self.ends.get(name, ())]
-        self.tails = before or ["n0"]
-
-    def _join(self) -> None:
-        """End after every step that none comes after."""
-        if self.step is None:
-            return
-        self.ends[self.step] = self.tails
-        followed = {before for names in self.after.values() for before in names}
-        self.tails = [tail for name, tails in self.ends.items() if name not in followed for tail in tails]
 
     def add(
         self, kind: NodeKind, *lines: str, state: State | None = None, seq: int | None = None,
@@ -338,7 +313,7 @@ class _Drawing:
     def _heading(self, block: Block) -> None:
         self.turn = None
         failed: State | None = "error" if block.outcome == "failed" else None
-        word = block.outcome if block.step or failed else "not journaled"
+        word = block.outcome if failed else "not journaled"
         self.add("fold", block.title, word, state=failed)
 
     def _turn(self, segment: Segment) -> None:

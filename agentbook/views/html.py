@@ -185,8 +185,7 @@ def _glossary(blocks: Sequence[Block]) -> str:
 
 def _turns(blocks: Sequence[Block], fold: bool) -> Iterator[str]:
     grids = [block for block in blocks if block.rows and not (fold and block.quiet)]
-    headings = [block for block in blocks if not block.rows]
-    kept = {block.id for block in [*headings, *grids[-_MAX_GRIDS:], *blocks[-1:]]}
+    kept = {block.id for block in [*grids[-_MAX_GRIDS:], *blocks[-1:]]}
     folded: list[Block] = []
     for block in blocks:
         if block.id not in kept:

@@ -23,7 +23,7 @@ from agentbook.journal.records import (
     ToolResult,
     Wait,
 )
-from agentbook.runs.snapshots import RunSnapshot, Status, StepStatus
+from agentbook.runs.snapshots import RunSnapshot, Status
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import waiting
 
@@ -58,10 +58,9 @@ class RefusedWrite:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StepFacts:
-    """What the engine knows of a step.
+    """What the engine knows of a run's progress.
 
     Attributes:
-        after: the steps it comes after.
         iteration: the turn it is at.
         attempt: the attempt of that turn it is at.
         turns: turns that ended.
@@ -74,8 +73,7 @@ class StepFacts:
         state_bytes: of a handler without a journal, the size of what its last turn left.
     """
 
-    status: StepStatus = "running"
-    after: tuple[str, ...] = ()
+    status: Status = "running"
     iteration: int = 0
     attempt: int = 1
     turns: int = 0
@@ -101,7 +99,7 @@ class RunFacts:
         silent: it found one that does not answer: its process stands still, or its loop is blocked.
         violations: what the check found wrong; None if it was not run.
         refused: writes that the fence refused.
-        steps: what the engine knows of each step, in their order.
+        step: what the engine knows of its progress.
         saga: it is rolled back if it fails.
         cause: why it failed, was cancelled or is rolled back; empty if it did not, or nobody said.
         input: what it was started with, as it is stored.
@@ -122,7 +120,7 @@ class RunFacts:
     silent: bool = False
     violations: int | None = None
     refused: tuple[RefusedWrite, ...] = ()
-    steps: Mapping[str, StepFacts] = field(default_factory=dict[str, StepFacts])
+    step: StepFacts = StepFacts()
     saga: bool = False
     cause: str = ""
     input: JsonValue = None
@@ -153,7 +151,7 @@ def facts_of(
         nobody=nobody,
         silent=silent,
         refused=refused,
-        steps={name: _step(run, name) for name in run.steps},
+        step=_step(run),
         saga=run.undoes,
         cause=_cause(run),
         input=run.input,
@@ -170,26 +168,21 @@ def facts_of(
 def _cause(run: RunSnapshot) -> str:
     final = run.final
     if run.status == "halted":
-        return next((step.halt.partition("\n")[0] for step in run.steps.values() if step.halt), "")
+        return (run.step.halt or "").partition("\n")[0]
     if final is None or final.status in ("completed", "purged"):
         return ""
     return _told(final.error) or final.reason or ""
-
-
-def _ended_by(run: RunSnapshot, step: str) -> ErrorInfo | None:
-    return run.final.error if run.final is not None and run.final.step == step else None
 
 
 def _told(error: ErrorInfo | None) -> str:
     return "" if error is None else f"{error.type}: {error.message}"
 
 
-def _step(run: RunSnapshot, name: str) -> StepFacts:
-    step, ended_by = run.steps[name], _ended_by(run, name)
+def _step(run: RunSnapshot) -> StepFacts:
+    step, ended_by = run.step, run.final.error if run.final is not None and run.ended else None
     unjournaled = step.accepted_dispatch is not None and step.head is None
     return StepFacts(
         status=step.status,
-        after=tuple(step.after),
         iteration=step.iteration,
         attempt=step.attempt,
         turns=step.turns,
@@ -205,7 +198,7 @@ def _step(run: RunSnapshot, name: str) -> StepFacts:
 
 @dataclass(slots=True)
 class Index:
-    """What records of one (run, step) journal point at.
+    """What records of one journal point at.
 
     Attributes:
         claims: the claim record of each claim id.

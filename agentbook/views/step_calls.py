@@ -69,12 +69,12 @@ class StepCalls:
     """Reads the records of a run in their order. A record may come again, with its large values."""
 
     def __init__(self) -> None:
-        self._turns: dict[tuple[str, int, int], _Positions] = {}
+        self._turns: dict[tuple[int, int], _Positions] = {}
         self._claims: dict[str, _Positions] = {}
-        self._open: dict[tuple[str, str], _Start] = {}
+        self._open: dict[str, _Start] = {}
         self._start_of: dict[int, _Start] = {}
         self._positions: dict[int, int] = {}
-        self._holders: dict[str, Claim] = {}
+        self._holder: Claim | None = None
         self._continued: dict[str, str] = {}
         self._upto = 0
 
@@ -86,16 +86,16 @@ class StepCalls:
         """Return a record as views show it, under its own sequence; None if an `Agent` would have none."""
         is_new, self._upto = record.seq > self._upto, max(record.seq, self._upto)
         if is_new and isinstance(record, Claim):
-            before = self._holders.get(record.step)
+            before = self._holder
             if record.in_place and before is not None and before.dispatch == record.dispatch:
                 self._continued[record.claim] = before.claim
             else:
-                self._holders[record.step] = record
+                self._holder = record
         if record.claim in self._continued:
             if isinstance(record, Claim):
                 return None
             record = record.model_copy(update={"claim": self.claim(record.claim)})
-        turn = self._turns.get(at := (record.step, record.iteration, record.attempt))
+        turn = self._turns.get(at := (record.iteration, record.attempt))
         turn = self._claims[record.claim] = turn or self._turns.setdefault(at, _Positions())
         if is_new and record.kind == "claim":
             turn.running.clear()
@@ -131,10 +131,10 @@ class StepCalls:
     def _pair(self, record: _OfStep) -> None:
         if isinstance(record, Resolution):
             return
-        start = self._open.pop((record.step, record.name), None)
+        start = self._open.pop(record.name, None)
         if isinstance(record, _Start):
             if record.role is not None:
-                self._open[record.step, record.name] = self._start_of[record.seq] = record
+                self._open[record.name] = self._start_of[record.seq] = record
         elif start is not None:
             self._start_of[record.seq] = start
 

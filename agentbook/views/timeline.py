@@ -55,7 +55,7 @@ from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.words import Tone, plural, spans, vocabulary
 
 _OUTCOMES: dict[str, Outcome] = {
-    "pending": "pending", "waiting": "waiting", "halted": "halted", "completed": "completed", "failed": "failed",
+    "waiting": "waiting", "halted": "halted", "completed": "completed", "failed": "failed",
     "aborted": "aborted", "cancelled": "cut", "purged": "cut",
 }  # fmt: skip
 
@@ -95,15 +95,10 @@ class Head:
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Timeline:
-    """A run's journal as people see it.
-
-    Attributes:
-        after: of a run of several steps, the steps that each comes after.
-    """
+    """A run's journal as people see it."""
 
     head: Head
     blocks: tuple[Block, ...]
-    after: tuple[tuple[str, tuple[str, ...]], ...] = ()
 
     def holder_numbers(self) -> dict[str, int]:
         """For each claim, which process made it: they are counted from 1, in the order in which they came."""
@@ -141,7 +136,7 @@ def build(records: Sequence[Record], facts: RunFacts | None = None) -> Timeline:
     """The timeline of a run's journal.
 
     Args:
-        records: its records in order, from the first one on; of several steps in one.
+        records: its records in order, from the first one on.
         facts: what is known beside the journal.
 
     Example:
@@ -159,8 +154,7 @@ class Growing:
 
     def __init__(self) -> None:
         self._records: list[Record] = []
-        self._steps: dict[str, _Step] = {}
-        self._purged = False
+        self._turns = _Turns()
         self._work = _Work()
         self._calls = StepCalls()
 
@@ -169,33 +163,22 @@ class Growing:
         self._work.count(record)
         if (shown := self._calls.shown(record)) is None:
             if isinstance(record, StepError):
-                self._steps[record.step].add(record)  # its call has no result, but does not run any more
+                self._turns.add(record)  # its call has no result, but does not run any more
             return
         self._records.append(record := shown)
         self._work.add(record)
-        self._purged = self._purged or record.kind == "purged"
-        if (step := self._steps.get(record.step)) is None:
-            step = self._steps[record.step] = _Step(record.step)
         for each in ungrouped(record):
-            step.add(each)
+            self._turns.add(each)
 
     def build(self, facts: RunFacts) -> Timeline:
         """The timeline of the records so far. Arguments as for `build`."""
         if (live := facts.live) is not None:
             claim = self._calls.claim(live.claim)
             facts = replace(facts, live=replace(live, claim=claim, position=self._calls.cursor(claim, live.position)))
-        steps = {name: self._steps.get(name, _Step(name)) for name in facts.steps} | self._steps
-        # Of several steps each has positions, claims and fences of its own: they are told one after the other.
-        several = len(steps) > 1
-        blocks: list[Block] = []
-        for place, (name, step) in enumerate(steps.items()):
-            known = facts.steps.get(name)
-            unseen = not step.turns and not step.purged
-            if known is not None and (several or (unseen and (known.unjournaled or known.status == "failed"))):
-                blocks.append(section(name, known, place, several=several))
-            blocks += step.blocks(facts, name if several else None, place)
-        after = tuple((name, step.after) for name, step in facts.steps.items()) if several else ()
-        return Timeline(_head(self._records, blocks, self._work, self._purged, facts), tuple(blocks), after)
+        blocks, purged = self._turns.blocks(facts), self._turns.purged
+        if not blocks and not purged and (facts.step.unjournaled or facts.step.status == "failed"):
+            blocks = [_summary(facts.step)]
+        return Timeline(_head(self._records, blocks, self._work, purged, facts), tuple(blocks))
 
 
 class _Work:
@@ -244,11 +227,10 @@ class _Work:
                 pass
 
 
-class _Step:
-    """The turns of one step, of which those that are over are kept as they were told."""
+class _Turns:
+    """The turns of a run, of which those that are over are kept as they were told."""
 
-    def __init__(self, name: str) -> None:
-        self.name = name
+    def __init__(self) -> None:
         self.turns: dict[tuple[int, int], TurnBlock] = {}
         self.purged = False
         self._found = Index()
@@ -264,11 +246,9 @@ class _Step:
         self.turns.setdefault((record.iteration, record.attempt), TurnBlock()).add(record, self._found)
         self._attempts[record.iteration] = max(record.attempt, self._attempts.get(record.iteration, 1))
 
-    def blocks(self, facts: RunFacts, step: str | None, place: int) -> list[Block]:
-        """One for each turn; named after the step if there are others."""
-        known = facts.steps.get(self.name)
-        over = facts.status in TERMINAL
-        told_of = (step, place, over, facts.refused, facts.saga, known and (known.attempts, known.timeout))
+    def blocks(self, facts: RunFacts) -> list[Block]:
+        """Return a block for each turn."""
+        told_of = (facts.status in TERMINAL, facts.refused, facts.saga, facts.step.attempts, facts.step.timeout)
         if self._told_of != told_of:
             self._told_of = told_of
             self._over.clear()
@@ -277,7 +257,7 @@ class _Step:
             block = self._over.get(at)
             if block is None:
                 turn = self.turns[at]
-                block = turn.block(self._found, facts, self._attempts[at[0]], step, place)
+                block = turn.block(self._found, facts, self._attempts[at[0]])
                 if self._found.fence_after(turn.last):
                     # The run has gone on: who is at work now says nothing more about it.
                     self._over[at] = block
@@ -296,18 +276,16 @@ def _head(records: Sequence[Record], blocks: Sequence[Block], work: _Work, purge
     run = facts.run or (records[0].run if records else "")
     details: list[str] = []
     turns = [block for block in blocks if block.rows]
-    if len(facts.steps) > 1:
-        details.append(plural(len(facts.steps), "step"))
-    elif turns:
+    if turns:
         details.append(plural(len({block.iteration for block in turns}), "round"))
     details += _attempts(status, facts)
     details += [plural(work.requests, "model call")] if work.requests else []
     details += [plural(len(work.tools), "tool")] if work.tools else []
-    said = words.status(status, (step.wait for step in facts.steps.values()))
+    said = words.status(status, facts.step.wait)
     if facts.in_cell and turns and turns[-1].outcome == "running" and waits_in_place(turns[-1].rows[-1].chips):
         said = words.NEEDS_ANSWER
     details += [words.duration(work.ms)] if work.ms and (status != "running" or said == words.NEEDS_ANSWER) else []
-    journaled = records or not any(step.unjournaled for step in facts.steps.values())
+    journaled = records or not facts.step.unjournaled
     journal = [plural(work.records, "record") if journaled else "not journaled"]
     if facts.violations is not None:
         (details if facts.violations else journal).append(words.violations(facts.violations))
@@ -348,10 +326,8 @@ def _left(status: str, turns: Sequence[Block], facts: RunFacts) -> bool:
 
 def _attempts(status: str, facts: RunFacts) -> list[str]:
     """How often the turn that failed was tried: an attempt that never got a holder has no row of its own."""
-    step = next(iter(facts.steps.values()), None)
-    if status != "failed" or step is None or len(facts.steps) > 1 or step.attempt == 1:
-        return []
-    return [words.attempt(step.attempt, step.attempts)]
+    step = facts.step
+    return [words.attempt(step.attempt, step.attempts)] if status == "failed" and step.attempt > 1 else []
 
 
 def _status(blocks: Sequence[Block]) -> str:
@@ -364,12 +340,10 @@ def _status(blocks: Sequence[Block]) -> str:
 
 def _headline(status: str, known: str, blocks: Sequence[Block], facts: RunFacts) -> str:
     if known in (words.NEEDS_ANSWER, words.YOUR_TURN, words.FINISHED):
-        limits = [wait.until for step in facts.steps.values() if (wait := step.wait) and wait.questions and wait.until]
-        return f"{known} · until {words.instant(min(limits))}" if limits else known
-    waits = {name: step.waits for name, step in facts.steps.items() if step.waits}
-    if status == "waiting" and waits:
-        told = [until if len(facts.steps) == 1 else f"{name} {until}" for name, until in waits.items()]
-        return f"{known} · {'; '.join(told)}"
+        wait = facts.step.wait
+        return f"{known} · until {words.instant(wait.until)}" if wait and wait.questions and wait.until else known
+    if status == "waiting" and facts.step.waits:
+        return f"{known} · {facts.step.waits}"
     halted_by_engine = status == "halted" and (not blocks or blocks[-1].outcome not in ("halted", "settled"))
     if facts.cause and (halted_by_engine or status in ("failed", "cancelled", "aborted")):
         return f"{known} · {sentence(facts.cause, 200)}"
@@ -399,22 +373,15 @@ def _replay(block: Block, cursor: int) -> str:
     return words.replay(cursor, replayed, more=any(chip.state == "next" for chip in chips))
 
 
-def section(name: str, step: StepFacts, place: int, *, several: bool) -> Block:
-    """The heading of a step.
-
-    Args:
-        place: the step's place among those of its run.
-        several: whether the run has others.
-    """
+def _summary(step: StepFacts) -> Block:
+    """Return the block that stands for the turns of a run without records."""
     line = standing(step)
     return Block(
-        id=name,
-        step=name if several else None,
-        place=place,
+        id="summary",
         iteration=-1,
         attempt=1,
-        title=name if several else plural(step.turns, "round"),
-        headline=line if several or not step.turns else _without_count(step),
+        title=plural(step.turns, "round"),
+        headline=line if not step.turns else " · ".join(_unjournaled(step)),
         line=line,
         quiet=False,
         outcome=_OUTCOMES.get(step.status, "running"),
@@ -426,9 +393,7 @@ def section(name: str, step: StepFacts, place: int, *, several: bool) -> Block:
 
 
 def standing(step: StepFacts) -> str:
-    """How a step stands, in one line."""
-    if step.status == "pending":
-        return words.comes_after(step.after)
+    """How a run stands, in one line."""
     parts = [words.status(step.status)]
     if step.waits:
         parts[0] += f" {step.waits}"
@@ -439,10 +404,6 @@ def standing(step: StepFacts) -> str:
     if step.failure is not None:
         parts.append(f"✗ {sentence(step.failure, 90)}")
     return " · ".join([*parts, *_unjournaled(step)])
-
-
-def _without_count(step: StepFacts) -> str:
-    return " · ".join(_unjournaled(step))
 
 
 def _unjournaled(step: StepFacts) -> list[str]:

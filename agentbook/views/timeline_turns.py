@@ -88,15 +88,13 @@ class TurnBlock:
         """Its last record."""
         return self._records[-1].seq
 
-    def block(self, found: Index, facts: RunFacts, attempts: int, step: str | None, place: int) -> Block:
+    def block(self, found: Index, facts: RunFacts, attempts: int) -> Block:
         """Its block.
 
         Args:
-            found: the index of the whole journal of its step.
+            found: the index of the whole journal.
             facts: what is known beside the journal.
             attempts: how many attempts this iteration has.
-            step: the name of its step, where the run has several.
-            place: the step's place among them.
         """
         records = self._records
         held = [lane(claim, own, found, facts) for claim, own in self._claims.items()]
@@ -115,16 +113,14 @@ class TurnBlock:
         )
         iteration, attempt = records[0].iteration, records[0].attempt
         reached = outcome(held[-1], superseded=attempt < attempts)
-        known = facts.steps.get(records[0].step)
-        again = attempt < attempts or (known is not None and (known.iteration, known.attempt) > (iteration, attempt))
+        known = facts.step
+        again = attempt < attempts or (known.iteration, known.attempt) > (iteration, attempt)
         tries = [_attempt(attempt, known)] if attempts > 1 or (again and reached == "failed") else []
         return Block(
-            id=f"{step}.{iteration}.{attempt}" if step else f"{iteration}.{attempt}",
-            step=step,
-            place=place,
+            id=f"{iteration}.{attempt}",
             iteration=iteration,
             attempt=attempt,
-            title=" · ".join([*([step] if step else []), f"round {iteration + 1}", *tries]),
+            title=" · ".join([f"round {iteration + 1}", *tries]),
             headline=_failed(records) if again and reached == "failed" else headline(rows, held[-1], reached, facts),
             line=_line(rows),
             quiet=attempts == 1 and _quiet(rows),
@@ -151,9 +147,9 @@ def _failed(records: Sequence[Record]) -> str:
     return words.FAILED_AND_UNDONE if undone else words.FAILED_AND_RETRIED
 
 
-def _attempt(attempt: int, step: StepFacts | None) -> str:
+def _attempt(attempt: int, step: StepFacts) -> str:
     # More than the policy allows: a person asked for another one, or a rollback is one.
-    most = step.attempts if step is not None and attempt <= (step.attempts or 0) else None
+    most = step.attempts if attempt <= (step.attempts or 0) else None
     return words.attempt(attempt, most)
 
 
@@ -397,7 +393,7 @@ def mark(lane: Lane, chips: Sequence[Chip], found: Index, facts: RunFacts) -> Ma
         if refused.claim == lane.claim:
             return Mark(column, "fenced", words.woke_up(refused.what))
     if _was_given_up(lane):
-        return Mark(column, "cut", words.given_up(_timeout(lane, facts)))
+        return Mark(column, "cut", words.given_up(_timeout(facts)))
     if lane.state == "dead":
         handed_on = _was_handed_on(lane, found)
         text = words.died(may_have_left=handed_on, recorded=column > 0, taken_over=lane.lost_to is not None)
@@ -418,10 +414,9 @@ def _was_given_up(lane: Lane) -> bool:
     return lane.lost_to is not None and lane.lost_to.attempt > lane.records[0].attempt
 
 
-def _timeout(lane: Lane, facts: RunFacts) -> float | None:
+def _timeout(facts: RunFacts) -> float | None:
     """The seconds that an attempt may take, if the engine began another one because they were over."""
-    step = facts.steps.get(lane.records[0].step)
-    return None if facts.saga or step is None else step.timeout
+    return None if facts.saga else facts.step.timeout
 
 
 def _fences(held: Sequence[Lane], found: Index) -> Iterator[Fence | None]:

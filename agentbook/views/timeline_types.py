@@ -23,12 +23,12 @@ ChipKind = Literal["model", "tool", "agent", "input", "step", "wait", "timer", "
 RowState = Literal["live", "dead", "paused", "done", "ended", "said"]
 MarkKind = Literal["commit", "failed", "paused", "died", "gone", "cut", "fenced", "ended"]
 Outcome = Literal[
-    "pending", "running", "lost", "waiting", "halted", "settled", "committed", "completed", "aborted", "failed",
+    "running", "lost", "waiting", "halted", "settled", "committed", "completed", "aborted", "failed",
     "given up", "cut",
 ]  # fmt: skip
 """How a turn stands: `lost` has no holder, `settled` waits for one after someone said how a call ended."""
 
-UNDER_WAY: frozenset[Outcome] = frozenset({"pending", "running", "lost", "waiting", "halted", "settled"})
+UNDER_WAY: frozenset[Outcome] = frozenset({"running", "lost", "waiting", "halted", "settled"})
 """Outcomes of a turn that can still grow."""
 
 
@@ -147,14 +147,11 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """One turn: an attempt of an iteration. Without rows it is the heading of a step, and says how the step stands.
+    """One turn: an attempt of an iteration. Without rows it summarizes a run that has no records.
 
     Attributes:
-        id: ``{iteration}.{attempt}``, after the step where there are several; it never changes, and a block replaces
-            the one of its id.
-        step: its step, where the run has several.
-        place: the step's place among them, from 0.
-        title: ``round 1`` or ``round 1 · attempt 2``, after the step where there are several.
+        id: ``{iteration}.{attempt}``; it never changes, and a block replaces the one of its id.
+        title: ``round 1`` or ``round 1 · attempt 2``.
         headline: how it went.
         story: what was not repeated and why, where another holder took over.
         line: the whole turn in one line.
@@ -177,8 +174,6 @@ class Block:
     last: int
     columns: tuple[Column, ...]
     rows: tuple[Row, ...]
-    step: str | None = None
-    place: int = 0
     story: str | None = None
     plain: bool = True
 

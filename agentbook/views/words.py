@@ -508,17 +508,17 @@ TONES: dict[str, Tone] = {
 """By what `status` says; any other is quiet."""
 
 
-def status(stored: str, waits: Iterable[Wait | None] = ()) -> str:
+def status(stored: str, wait: Wait | None = None) -> str:
     """A status as people read it: ``finished``, ``needs your answer``, ``your turn``.
 
     Args:
-        waits: what the steps of a waiting run wait for.
+        wait: what a waiting run waits for.
     """
-    found = [wait for wait in waits if wait is not None and stored == "waiting"]
-    if any(wait.questions for wait in found):
-        return NEEDS_ANSWER
-    if found and all(wait.modes and not wait.until for wait in found):
-        return YOUR_TURN
+    if stored == "waiting" and wait is not None:
+        if wait.questions:
+            return NEEDS_ANSWER
+        if wait.modes and not wait.until:
+            return YOUR_TURN
     return FINISHED if stored == "completed" else stored.replace("_", " ")
 
 
@@ -552,8 +552,7 @@ def violations(count: int) -> str:
 
 def left_to_check(run: RunSnapshot) -> str | None:
     """Return which calls of a completed run may have happened, in words, from its snapshot alone."""
-    calls = [name for step in run.steps.values() for name in step.doubts if run.status == "completed"]
-    return calls_to_check(calls)
+    return calls_to_check(run.step.doubts) if run.status == "completed" else None
 
 
 def calls_to_check(calls: Sequence[str]) -> str | None:
@@ -561,13 +560,6 @@ def calls_to_check(calls: Sequence[str]) -> str | None:
     if not calls:
         return None
     return f"look whether {counted(visible(name, 60) for name in calls)} happened"
-
-
-def comes_after(steps: Sequence[str]) -> str:
-    """Of a step that waits for others: ``pending, comes after a, b and c``."""
-    if not steps:
-        return "pending"
-    return f"pending, comes after {' and '.join(filter(None, [', '.join(steps[:-1]), steps[-1]]))}"
 
 
 # The chat.

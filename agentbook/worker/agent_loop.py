@@ -62,7 +62,7 @@ async def agent_turn(ctx: TaskContext, agent: Agent, sub_agents: SubAgents) -> N
     if ctx.saga and (failed := journal.writer.fold.facts.failed.get(None)) is not None:
         await _fail_saga(ctx, failed.cause)
         return
-    messages = _conversation(await ctx.load_checkpoint(), first_message(ctx))
+    messages = _conversation(await ctx.load_checkpoint(), ctx.input)
     answered = is_answer(agent, messages[-1])
     messages += _as_messages(await ctx.place_inputs("steer"))
     if answered:
@@ -183,11 +183,6 @@ def _conversation(state: object, given: object) -> list[Message]:
     if state is None:
         return [UserMessage(content=codec.encode(given, "input"))]
     return restored(cast("dict[str, object]", state)["messages"])
-
-
-def first_message(ctx: TaskContext) -> object:
-    """Return the first message: the run's input, and in a workflow the results of the steps before."""
-    return {"input": ctx.input, "results": dict(ctx.results)} if ctx.results else ctx.input
 
 
 def _state(messages: list[Message]) -> object:

@@ -29,7 +29,7 @@ from agentbook.journal.writer import Place, Writer, fenced_by
 from agentbook.runs import storage
 from agentbook.runs.answers import AwaitedAnswers
 from agentbook.runs.liveness import Holder
-from agentbook.runs.snapshots import RunSnapshot
+from agentbook.runs.snapshots import MAIN_STEP, RunSnapshot
 from agentbook.settings import Settings
 from agentbook.worker.context import TaskContext
 from agentbook.worker.time_limits import grace_period, has_unsafe_call
@@ -37,7 +37,6 @@ from agentbook.worker.turn import Loops, TurnTask, enter_run, superseded
 
 T = TypeVar("T")
 
-STEP = "main"
 
 _CODE = "cell"
 """In place of a digest: a cell is edited and run again under one claim."""
@@ -125,7 +124,7 @@ class HeldCell:
         """Await something in the run. If the claim is lost meanwhile, that is raised in place of a cancellation."""
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
-        enter_run(self._book, self.run, STEP)
+        enter_run(self._book, self.run)
         self._calls.add(task)
         try:
             return await work
@@ -167,7 +166,7 @@ class HeldCell:
         await cutting
         await self.turn.record_known()
         pause = await self._journal.pause("left")
-        self.turn.cache.keep(self.run, STEP, self._journal.writer.fold)
+        self.turn.cache.keep(self.run, MAIN_STEP, self._journal.writer.fold)
         return pause.seq
 
     async def stopped(self) -> None:
@@ -192,7 +191,7 @@ class HeldCell:
         async def heard(_: Message) -> None:
             look.set()
 
-        answering = await connection.subscribe(connection.names.holder(self.run, STEP), self._answer)
+        answering = await connection.subscribe(connection.names.holder(self.run, MAIN_STEP), self._answer)
         hearing = await connection.subscribe(connection.names.cancel(self.run), heard)
         try:
             while True:
@@ -211,10 +210,10 @@ class HeldCell:
     async def _superseded(self) -> Signal | None:
         connection = self.turn.connection
         current = await storage.load(connection, self.run)
-        signal = current and superseded(current.snapshot, STEP, self.turn.task.request, journaled=True)
+        signal = current and superseded(current.snapshot, self.turn.task.request, journaled=True)
         if signal:
             return signal
-        tail = await connection.last(JOURNAL, connection.names.journal(self.run, STEP))
+        tail = await connection.last(JOURNAL, connection.names.journal(self.run, MAIN_STEP))
         record = None if tail is None else decode(tail.data, tail.seq)
         return None if record is None or record.claim == self.turn.claim else fenced_by(record)
 
@@ -254,9 +253,9 @@ async def claim_cell(loops: Loops, settings: Settings, worker: str, snapshot: Ru
         Committed: it has its last record.
         RunEnded, JournalTruncated, JournalUnavailable: as `open_journal`.
     """
-    step = snapshot.steps[STEP]
+    step = snapshot.step
     request = JournalRequest(
-        Place(snapshot.run, STEP, step.iteration, step.attempt), dispatch=step.dispatch, delivery=1, worker=worker,
+        Place(snapshot.run, MAIN_STEP, step.iteration, step.attempt), dispatch=step.dispatch, delivery=1, worker=worker,
         code=_CODE, head=step.head, accepted=step.accepted_seq, forced=step.forced, began_in=snapshot.began_in,
     )  # fmt: skip
     limits = Limits(settings.append_deadline, None, settings.max_calls)
@@ -274,9 +273,9 @@ async def claim_cell(loops: Loops, settings: Settings, worker: str, snapshot: Ru
 
 async def ended_cell(loops: Loops, snapshot: RunSnapshot) -> EndedCell:
     """Return a run that has ended, as its journal has it."""
-    step = snapshot.steps[STEP]
-    fold = await read_fold(loops.user, snapshot.run, STEP, step.head, FoldCache())
-    place = Place(snapshot.run, STEP, step.iteration, step.attempt)
+    step = snapshot.step
+    fold = await read_fold(loops.user, snapshot.run, MAIN_STEP, step.head, FoldCache())
+    place = Place(snapshot.run, MAIN_STEP, step.iteration, step.attempt)
     deadline = loops.user.settings.append_deadline
     writer = Writer(loops.user, place, new_claim_id(), fold, deadline=deadline, redactor=loops.redactor)
     status = snapshot.status if snapshot.ended else "completed"

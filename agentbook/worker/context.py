@@ -51,14 +51,13 @@ class TaskContext(Turn):
 
     Attributes:
         input: the run's input.
-        results: what the steps before this one completed with, by name.
         woken: ``timer`` or ``input`` if the turn begins, or goes on, after a wait; else None.
         answered: set it if this turn has come to an answer: `max_iterations` counts anew after it.
         parked: why `park` has halted the run; else None.
     """
 
     __slots__ = (
-        "_placement", "_tally", "_workflow", "answered", "input", "parked", "results", "woken",
+        "_placement", "_tally", "_workflow", "answered", "input", "parked", "woken",
     )  # fmt: skip
 
     def __init__(
@@ -78,7 +77,6 @@ class TaskContext(Turn):
         self.parked: Parked | None = None
         self.answered = False
         self.input = task.input
-        self.results = task.results
         self.woken = task.woken
         self._placement: Placement | None = None
         self._tally: Tally | None = None
@@ -119,7 +117,7 @@ class TaskContext(Turn):
     def _go_on_early(self) -> asyncio.Task[None]:
         assert self._journal is not None, "it has paused"
         pause = self._paused[0] or self._journal.writer.fold.upto
-        return asyncio.create_task(go_on_early(self._connection, self.run, self.step, pause))
+        return asyncio.create_task(go_on_early(self._connection, self.run, pause))
 
     @library
     async def load_checkpoint(self) -> object:
@@ -301,11 +299,7 @@ class TaskContext(Turn):
         """
         self._raise_signal()
         current = await storage.load(self._connection, self.run)
-        signal = (
-            None
-            if current is None
-            else superseded(current.snapshot, self.step, self._task.request, journaled=self.journaled)
-        )
+        signal = None if current is None else superseded(current.snapshot, self._task.request, journaled=self.journaled)
         if signal is not None:
             self.stop(signal)
             raise signal
@@ -398,13 +392,13 @@ class TaskContext(Turn):
     @property
     def undoes(self) -> bool:
         """True while a failure of this turn undoes something: in a saga, and while the run is rolled back."""
-        marked = self._task.snapshot.steps[self.step].saga if self._workflow is None else self._workflow.within_saga
+        marked = self._task.snapshot.step.saga if self._workflow is None else self._workflow.within_saga
         return marked or self.saga or self.undoing is not None
 
     @property
     def retry(self) -> RetryPolicy | None:
         """How a failed attempt of the step is tried again; None if the run has no policy for it."""
-        return self._task.snapshot.steps[self.step].retry
+        return self._task.snapshot.step.retry
 
     def _placement_in(self, journal: Journal) -> Placement:
         self._placement = self._placement or Placement(self._connection, journal.writer)

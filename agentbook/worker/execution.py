@@ -47,7 +47,7 @@ from agentbook.runs.consumer import SERVERS_FAULT
 from agentbook.runs.events import Dispatch
 from agentbook.runs.liveness import ASK_AGAIN, FencedNotice, Holder, Superseded, ask_holder, open_claim
 from agentbook.runs.snapshots import OTHER_CODE, RunSnapshot
-from agentbook.runs.storage import Versioned, input_of, results_before
+from agentbook.runs.storage import Versioned, input_of
 from agentbook.runs.timers import now_of
 from agentbook.settings import Settings
 from agentbook.worker.attempt import attempt, end_raised, is_cancelled
@@ -160,9 +160,8 @@ class Execution:
         self._interrupt(CancelSignal(f"run {self.run} was cancelled, or has ended otherwise"))
 
     def supersede(self, later: Superseded) -> None:
-        """End the handler, if a later attempt of its step is under way."""
-        mine = (self.dispatch.iteration, self.dispatch.attempt)
-        if later.step == self.dispatch.step and (later.iteration, later.attempt) > mine:
+        """End the handler, if a later attempt is under way."""
+        if (later.iteration, later.attempt) > (self.dispatch.iteration, self.dispatch.attempt):
             stale = Stale(f"run {self.run}: round {later.iteration + 1}, attempt {later.attempt} is under way")
             self._interrupt(stale, self._settings.grace_period if later.rolling_back else 0)
 
@@ -181,10 +180,8 @@ class Execution:
         if isinstance(task, Settlement):
             return task
         self._registration = registration_of(task)
-        if versioned.snapshot.pin_of(step := self.dispatch.step) is None and not versioned.snapshot.by_name:
-            await storage.change(
-                self._loops.service, self.run, lambda run: run.with_code({step: run.pin_of(step) or task.pin})
-            )
+        if versioned.snapshot.pin is None and not versioned.snapshot.by_name:
+            await storage.change(self._loops.service, self.run, lambda run: run.with_code(run.pin or task.pin))
         if not first:
             if await self._held_elsewhere(self._loops.service):
                 # A worker that stops has not waited for the answer: the next one asks again.
@@ -200,19 +197,17 @@ class Execution:
             beating.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await beating
-            others = (each for name, each in versioned.snapshot.steps.items() if name != step)
-            completed = self._context is not None and self._context.outcome == "step.completed"
-            if completed and all(each.status == "completed" for each in others):
+            if self._context is not None and self._context.outcome == "step.completed":
                 self._known.runs.pop(self.run, None)
 
     async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
         """Return what works on the task here; if nothing may, pass the task to a process that has its code."""
-        run, step, service = current.snapshot, self.dispatch.step, self._loops.service
+        run, service = current.snapshot, self._loops.service
         owner = "gone" if run.book == self._loops.book else await ask_owner(service, run)
         if owner == "gone":
-            task = self._known.heir(run, step)
-        elif owner == "busy" or (self.run, step) in self._loops.waiting:
-            task = self._known.own(run, step) or self._known.serving(run, step)
+            task = self._known.heir(run)
+        elif owner == "busy" or self.run in self._loops.waiting:
+            task = self._known.own(run) or self._known.serving(run)
         else:
             task = None
         if task is not None:
@@ -220,7 +215,7 @@ class Execution:
         if self._answering is not None:
             await self._answering.close()
             self._answering = None
-        taker = await find_heir(service, self.run, step) if owner == "gone" else run.book
+        taker = await find_heir(service, self.run) if owner == "gone" else run.book
         if taker is None:
             return await self._halt_for_code(current)
         if owner == "busy" or handed:  # never twice, or it could go round in a circle
@@ -233,11 +228,11 @@ class Execution:
     async def _halt_for_code(self, current: Versioned) -> Settlement:
         """Halt a run whose code no process has, unless somebody has changed it meanwhile."""
         service = self._loops.service
-        if current.snapshot.by_name and current.snapshot.pin_of(self.dispatch.step) is None:
+        if current.snapshot.by_name and current.snapshot.pin is None:
             return Settlement.HAND_ON  # a remote worker may poll at any time
         if self._delivery.delivered < _PATIENCE or service.outages.recent or await self._held_elsewhere(service):
             return Settlement.HAND_ON
-        name = current.snapshot.type_of(self.dispatch.step)
+        name = current.snapshot.type
         serves = name in self._known.registered and not self._known.is_foreign(current.snapshot)
         if current.snapshot.origin is not None and not serves:
             return Settlement.LEAVE  # nothing is wrong with it: it waits for its cell, or for a worker
@@ -261,7 +256,7 @@ class Execution:
     async def _keeper_takes_it(self) -> bool:
         """Ask the process that keeps the code of a run that has waited to go on: it need not replay anything."""
         dispatch, service = self.dispatch, self._loops.service
-        if dispatch.woken is None or dispatch.journal_seq is None or (self.run, dispatch.step) in self._loops.waiting:
+        if dispatch.woken is None or dispatch.journal_seq is None or self.run in self._loops.waiting:
             return False
         paused = await service.at(JOURNAL, dispatch.journal_seq)
         keeper = paused.headers.get(KEEPER, self._loops.book) if paused is not None else self._loops.book
@@ -274,8 +269,8 @@ class Execution:
 
     def _is_done(self, snapshot: RunSnapshot) -> bool:
         """True if the run asks for nothing of this dispatch any more: it has another one, waits, or has ended."""
-        step = snapshot.steps.get(self.dispatch.step)
-        if snapshot.ended or snapshot.suspended or step is None:
+        step = snapshot.step
+        if snapshot.ended or snapshot.suspended:
             return True
         return step.status != "running" or step.dispatch > self.dispatch.dispatch
 
@@ -327,10 +322,10 @@ class Execution:
         current = await storage.load(connection, self.run)
         if current is None or self._is_done(current.snapshot):
             return False
-        run, name = current.snapshot, self.dispatch.step
-        if connection.outages.recent and not run.steps[name].self_timed and run.steps[name].head is None:
+        run = current.snapshot
+        if connection.outages.recent and not run.step.self_timed and run.step.head is None:
             return True
-        return await open_claim(connection, run.run, name, run.steps[name]) is not None
+        return await open_claim(connection, run) is not None
 
     async def _run_turn(self, snapshot: RunSnapshot) -> Settlement:
         """Run the turn on the user loop. Returns what its outcome does to the task message."""
@@ -362,9 +357,9 @@ class Execution:
         return Settlement.ACK
 
     async def _on_user_loop(self, snapshot: RunSnapshot) -> None:
-        enter_run(self._loops.book, self.run, self.dispatch.step)
+        enter_run(self._loops.book, self.run)
         task = await self._task(snapshot)
-        context = self._loops.waiting.pop((self.run, self.dispatch.step), None)
+        context = self._loops.waiting.pop(self.run, None)
         if context is None or not await context.go_on(task, self._observe):
             context = TaskContext(
                 self._loops.user,
@@ -408,7 +403,7 @@ class Execution:
         except Paused:
             stands = context.code is not None and context.code.stands
             if stands:
-                self._loops.waiting[self.run, self.dispatch.step] = context
+                self._loops.waiting[self.run] = context
             await context.publish_pause(rest=stands)
             raise
 
@@ -433,7 +428,6 @@ class Execution:
             Limits(settings.append_deadline, settings.restart_limit, settings.max_calls),
             snapshot,
             await input_of(self._loops.user, snapshot),
-            await results_before(self._loops.user, snapshot, self.dispatch.step),
             self.dispatch.woken,
         )
 
@@ -480,7 +474,7 @@ class Execution:
         versioned = await storage.load(self._loops.service, self.run)
         journaled = self._context is None or self._context.journaled
         if versioned is not None and (
-            signal := superseded(versioned.snapshot, self.dispatch.step, self._journal_request(), journaled=journaled)
+            signal := superseded(versioned.snapshot, self._journal_request(), journaled=journaled)
         ):
             self._interrupt(signal, self._settings.grace_period if versioned.snapshot.rolling_back else 0)
             return
@@ -551,9 +545,8 @@ class Execution:
                 return
 
     async def _save_halted(self, current: Versioned, why: str) -> bool:
-        snapshot, name = current.snapshot, self.dispatch.step
-        step = snapshot.steps[name].model_copy(update={"status": "halted", "halt": why, "times_out": None})
-        halted = snapshot.model_copy(update={"status": "halted", "steps": {**snapshot.steps, name: step}})
+        halted = current.snapshot.with_step(status="halted", halt=why, times_out=None)
+        halted = halted.model_copy(update={"status": "halted"})
         return await storage.save(self._loops.service, halted, current.seq) is not None
 
     async def _announce_fenced(self, fenced: Fenced) -> None:
@@ -576,12 +569,12 @@ class Execution:
         return settlement
 
 
-async def end_waiting(loops: Loops, run: str, step: str) -> None:
+async def end_waiting(loops: Loops, run: str) -> None:
     """Let the code clean up that waits for a run which was cancelled. To be called on the user loop.
 
     If the run has ended otherwise, somewhere else, this code never goes on.
     """
-    context = loops.waiting.pop((run, step), None)
+    context = loops.waiting.pop(run, None)
     current = await storage.load(loops.user, run)
     if context is not None and current is not None and current.snapshot.status == "cancelled":
         await context.cancel_waiting(CancelSignal(f"run {run} was cancelled"))

@@ -74,29 +74,29 @@ class KnownCode:
         self._newest.pop(name, None)
         self.runs = {run: started for run, started in self.runs.items() if started.what.name != name}
 
-    def own(self, run: RunSnapshot, step: str) -> Runnable | None:
-        """Return what this book has started a step with, unless another one has since, with other code."""
+    def own(self, run: RunSnapshot) -> Runnable | None:
+        """Return what this book has started a run with, unless another one has since, with other code."""
         started = self.runs.get(run.run)
         task = started.what if started is not None and started.what.name == run.type else None
-        return task if task is not None and (run.book == self._book or self._is_same(task, run, step)) else None
+        return task if task is not None and (run.book == self._book or self._is_same(task, run)) else None
 
-    def serving(self, run: RunSnapshot, step: str) -> Runnable | None:
-        """Return what is registered for a step, if it is the same code."""
-        task = self.registered.get(run.type_of(step))
-        return task if task is not None and self._is_same(task, run, step) else None
+    def serving(self, run: RunSnapshot) -> Runnable | None:
+        """Return what is registered for a run, if it is the same code."""
+        task = self.registered.get(run.type)
+        return task if task is not None and self._is_same(task, run) else None
 
-    def _is_same(self, task: Runnable, run: RunSnapshot, step: str) -> bool:
-        return task.code == run.code_of(step) and not self.is_foreign(run)
+    def _is_same(self, task: Runnable, run: RunSnapshot) -> bool:
+        return task.code == run.digest and not self.is_foreign(run)
 
     def is_foreign(self, run: RunSnapshot) -> bool:
         """Return True for the run of another notebook: equal sources mean other globals there."""
         return run.origin is not None and self.notebook not in (None, run.origin.notebook)
 
-    def heir(self, run: RunSnapshot, step: str) -> Runnable | None:
-        """Return what may go on with a step whose book is gone."""
-        if (task := self.own(run, step) or self.serving(run, step)) is not None:
+    def heir(self, run: RunSnapshot) -> Runnable | None:
+        """Return what may go on with a run whose book is gone."""
+        if (task := self.own(run) or self.serving(run)) is not None:
             return task
-        name, pin = run.type_of(step), run.pin_of(step)
+        name, pin = run.type, run.pin
         if self.is_foreign(run):
             return None
         if run.origin is not None and run.origin.turn:  # what other cells have started takes up no cell's run
@@ -146,10 +146,10 @@ async def ask_owner(connection: Connection, run: RunSnapshot) -> Owner:
     return "gone" if answer is None else cast("Owner", answer.decode())
 
 
-async def find_heir(connection: Connection, run: str, step: str) -> str | None:
-    """Ask all books for one that has the code of a step. Return its id; None if none says so."""
+async def find_heir(connection: Connection, run: str) -> str | None:
+    """Ask all books for one that has the code of a run. Return its id; None if none says so."""
     try:
-        answer = await connection.request(connection.names.heirs(), f"{run}.{step}".encode(), SILENCE / 2)
+        answer = await connection.request(connection.names.heirs(), run.encode(), SILENCE / 2)
     except TimeoutError:
         return None
     return None if answer is None else answer.decode()

@@ -183,7 +183,7 @@ class RemoteExecution(Execution):
     async def _confirm(self, context: TaskContext) -> None:
         """Raise the signal that stops this holder, if there is one: the last request may have gone elsewhere."""
         current = await storage.load(self._loops.service, self.run)
-        if current and (signal := superseded(current.snapshot, context.step, context.task.request, journaled=True)):
+        if current and (signal := superseded(current.snapshot, context.task.request, journaled=True)):
             self._signal = signal
             raise signal
         if context.claim is not None:
@@ -195,13 +195,12 @@ class RemoteExecution(Execution):
             await context.journal()  # raises the same, and publishes what a dead holder has left unpublished
 
     async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
-        if self._adopted or (current.snapshot.by_name and current.snapshot.pin_of(self.dispatch.step) is None):
+        if self._adopted or (current.snapshot.by_name and current.snapshot.pin is None):
             return _NoCode(self._ticket.agent, self._serve)
         return await super()._code_for(current, handed)
 
     def _is_done(self, snapshot: RunSnapshot) -> bool:
-        step = snapshot.steps.get(self.dispatch.step)
-        if self._adopted and step and step.status == "running" and not (snapshot.ended or snapshot.suspended):
+        if self._adopted and snapshot.step.status == "running" and not (snapshot.ended or snapshot.suspended):
             return False  # the worker may bring a result, and a later dispatch stops it only by its claim
         return super()._is_done(snapshot)
 
@@ -341,9 +340,9 @@ class RemoteTasks:
         delivery = self._connection.handed_over(ticket.delivery.encode())
         task = Dispatch.decode(delivery.data)
         current = await storage.load(self._connection, task.run)
-        if current is None or (step := current.snapshot.shown.steps.get(task.step)) is None:
+        if current is None:
             return TaskOver("stale", f"run {task.run} is gone")
-        run, attempt = current.snapshot, (task.iteration, task.attempt)
+        run, step, attempt = current.snapshot, current.snapshot.shown.step, (task.iteration, task.attempt)
         holder = own = commit = None
         claimed = False
         for record in await read_journal(self._connection, task.run, task.step, start=(task.journal_seq or 0) + 1):

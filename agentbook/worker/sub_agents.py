@@ -47,7 +47,7 @@ from agentbook.runs.effects import ensure
 from agentbook.runs.events import StepEvent, event_of
 from agentbook.runs.inputs import settle_committed
 from agentbook.runs.snapshots import AGENT_STEP, Final, RunSnapshot, StepSnapshot
-from agentbook.runs.storage import Versioned, output_of_run
+from agentbook.runs.storage import Versioned, output_of
 from agentbook.runs.timers import clock_of, now_of
 from agentbook.runs.transitions import Accepted, Moment, advance, begun, wanted
 from agentbook.worker.attempt import attempt
@@ -148,7 +148,7 @@ class SubAgents:
             if (intent := call.intent) is None or intent.child is None or _is_settled(call):
                 continue
             child = await self._runs.find(intent.child)
-            if child is None or child.ended or child.steps[AGENT_STEP].over is not None:
+            if child is None or child.ended or child.step.over is not None:
                 continue
             wanted = self._toolbox.get(intent.name)
             context = await self._context(journal, child, wanted.agent if isinstance(wanted, SubAgent) else None)
@@ -285,11 +285,11 @@ class SubAgents:
         self._open.pop(run, None)
         if child.status != "completed":
             raise _failure(child)
-        return await output_of_run(self._parent.connection, child)
+        return await output_of(self._parent.connection, child)
 
     async def _execute_turn(self, journal: Journal, child: RunSnapshot, agent: BaseAgent) -> RunSnapshot:
         """Execute one turn of a child. Returns the child after it."""
-        step = child.steps[AGENT_STEP]
+        step = child.step
         if step.waits_for == "retry" and step.wait is not None and step.wait.until is not None:
             # In place: the pauses of a retry are short, and no engine wakes a sub-agent.
             await clock_of(self._parent.connection).wait_until(datetime.fromisoformat(step.wait.until))
@@ -327,7 +327,7 @@ class SubAgents:
         await attempt(context, handler)
 
     async def _context(self, journal: Journal, child: RunSnapshot, agent: BaseAgent | None) -> SubAgentContext:
-        step, above = child.steps[AGENT_STEP], self._parent.task
+        step, above = child.step, self._parent.task
         halting = frozenset[str]()
         if agent is not None and not child.rolling_back:
             # A rollback stops at such a call in its turn, not before it has begun.
@@ -341,7 +341,7 @@ class SubAgents:
             reconcile=agent.reconcilers if agent is not None else {},
         )  # fmt: skip
         given = await storage.input_of(self._parent.connection, child)
-        task = replace(above, request=request, snapshot=child, input=given, results={}, woken=None)
+        task = replace(above, request=request, snapshot=child, input=given, woken=None)
         context = SubAgentContext(self._parent, journal, task)
         context.sub_agents = SubAgents(context, agent, self._turns)
         return context
@@ -351,7 +351,7 @@ class SubAgents:
         return RunSnapshot(
             run=run, parent=self._parent.run, driver="parent", what="agent", type=agent.name, code=agent.code,
             input=self._parent.redactor.value(codec.encode(given, "input")),
-            created=now_of(self._parent.connection), steps={AGENT_STEP: step},
+            created=now_of(self._parent.connection), step=step,
             trace=tracing.carried(), saga=self._parent.saga,
         )  # fmt: skip
 
@@ -389,7 +389,7 @@ def _at_limit(context: SubAgentContext) -> Parked | None:
 
 
 def _parked(child: RunSnapshot) -> Parked:
-    step = child.steps[AGENT_STEP]
+    step = child.step
     return Parked(child.run, step.halt or "", over=step.over)
 
 
@@ -439,8 +439,7 @@ class ChildRuns:
             RunConflict: its id is taken by a run of another agent or input.
             RunEnded: it was purged.
         """
-        stamped = first.model_copy(update={"steps": {AGENT_STEP: begun(first.steps[AGENT_STEP], first.created)}})
-        current = await storage.create(self._connection, stamped) or await self._load(first.run)
+        current = await storage.create(self._connection, begun(first)) or await self._load(first.run)
         there = current.snapshot
         if there.status == "purged":
             raise RunEnded(f"run {first.run} was purged")
@@ -462,12 +461,12 @@ class ChildRuns:
             if child.ended:
                 await ensure(self._connection, current)
             else:
-                await settle_committed(self._connection, child.run, AGENT_STEP, child.steps[AGENT_STEP].placed)
+                await settle_committed(self._connection, child)
             return child
 
     async def still_waits(self, run: str) -> bool:
         """Return True if a child waits for an instant that has not come, or for answers of which none is given."""
-        wait = (await self._load(run)).snapshot.steps[AGENT_STEP].wait
+        wait = (await self._load(run)).snapshot.step.wait
         if wait is None or (wait.until is not None and wait.until <= now_of(self._connection)):
             return False
         answers = AnswersFromInputs(self._connection, run, AGENT_STEP)
@@ -477,14 +476,14 @@ class ChildRuns:
         """Have a child's turn go on after a pause, a halt or a failure; if that is said, after a cancellation too."""
         while True:
             current = await self._load(run)
-            child, step = current.snapshot, current.snapshot.steps[AGENT_STEP]
+            child, step = current.snapshot, current.snapshot.step
             if child.ended and child.status != "failed" and not (cancelled and child.status == "cancelled"):
                 return child
             if step.status == "running":
                 return child
             again = child.model_copy(update={"final": None}) if child.ended else child
             # The failed attempt is over; after a retry's pause the next one is counted already.
-            moment = Moment(again, AGENT_STEP, step, now_of(self._connection))
+            moment = Moment(again, step, now_of(self._connection))
             saved = await storage.save(self._connection, wanted(moment, new_attempt=child.ended), current.seq)
             if saved is not None:
                 return saved.snapshot
@@ -494,7 +493,7 @@ class ChildRuns:
         while True:
             await self.find(run)  # the last word of its journal comes first
             current = await self._load(run)
-            child, step = current.snapshot, current.snapshot.steps[AGENT_STEP]
+            child, step = current.snapshot, current.snapshot.step
             if child.status == "aborted":
                 return child
             if child.rolling_back:
@@ -503,7 +502,7 @@ class ChildRuns:
             back = child.model_copy(update={"final": final, "saga": True})
             done = child.status == "completed"
             after = step.model_copy(update={"iteration": step.iteration + 1, "attempt": 1}) if done else step
-            following = wanted(Moment(back, AGENT_STEP, after, now_of(self._connection)), new_attempt=not done)
+            following = wanted(Moment(back, after, now_of(self._connection)), new_attempt=not done)
             saved = await storage.save(self._connection, following, current.seq)
             if saved is not None:
                 return saved.snapshot
@@ -524,6 +523,6 @@ class ChildRuns:
         child = current.snapshot
         tail = await self._connection.last(JOURNAL, self._connection.names.journal(child.run, AGENT_STEP))
         record = None if tail is None else decode(tail.data, tail.seq)
-        if isinstance(record, Commit | Pause) and record.seq > (child.steps[AGENT_STEP].accepted_seq or 0):
+        if isinstance(record, Commit | Pause) and record.seq > (child.step.accepted_seq or 0):
             return await self.move(event_of(record))
         return child

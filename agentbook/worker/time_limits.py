@@ -49,7 +49,7 @@ async def in_time(context: TaskContext, work: Callable[[], Coroutine[object, obj
         BaseException: whatever the work raises.
     """
     watch = Stopwatch(context.connection)
-    limit = time_limit(context.task.snapshot, context.step, watch.began)
+    limit = time_limit(context.task.snapshot, watch.began)
     if limit is None:
         await work()
         return
@@ -71,7 +71,7 @@ async def in_time(context: TaskContext, work: Callable[[], Coroutine[object, obj
 async def _time_over(context: TaskContext, watch: Stopwatch) -> tuple[Moment, str] | None:
     """Wait until the time is over. Returns the step then, and the bound; None if a person has lifted it meanwhile."""
     connection, run, passed = context.connection, context.task.snapshot, False
-    while (limit := time_limit(run, context.step, watch.began)) is not None:
+    while (limit := time_limit(run, watch.began)) is not None:
         if (left := (limit[0] - connection.clock.now()).total_seconds()) > 0:
             passed = False
             with suppress(TimeoutError):
@@ -92,7 +92,7 @@ async def _time_over(context: TaskContext, watch: Stopwatch) -> tuple[Moment, st
 
 
 def _now(context: TaskContext, run: RunSnapshot) -> Moment:
-    return Moment(run, context.step, run.steps[context.step], now_of(context.connection))
+    return Moment(run, run.step, now_of(context.connection))
 
 
 async def _end_turn(context: TaskContext, now: Moment, bound: str) -> None:
@@ -115,7 +115,7 @@ async def _end_turn(context: TaskContext, now: Moment, bound: str) -> None:
 async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dispatch, watch: Stopwatch) -> None:
     """Time a step out from the service loop, if its holder has failed to: the user's code may block its loop."""
     claimed = watch.began
-    limit = time_limit(run, dispatch.step, claimed)
+    limit = time_limit(run, claimed)
     if limit is None:
         return
     overdue = limit[0] + timedelta(seconds=2 * connection.settings.grace_period)
@@ -123,14 +123,9 @@ async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dis
         return
 
     def timed_out(run: RunSnapshot) -> RunSnapshot:
-        step = run.steps[dispatch.step]
-        if (step.status, step.dispatch, time_limit(run, dispatch.step, claimed)) != (
-            "running",
-            dispatch.dispatch,
-            limit,
-        ):
+        if (run.step.status, run.step.dispatch, time_limit(run, claimed)) != ("running", dispatch.dispatch, limit):
             return run
-        return out_of_time(Moment(run, dispatch.step, step, now_of(connection)), limit[1])
+        return out_of_time(Moment(run, run.step, now_of(connection)), limit[1])
 
     await control.change(connection, run.run, timed_out)
 

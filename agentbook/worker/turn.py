@@ -10,7 +10,7 @@ From a task message to the user's code (`agentbook.worker` has the whole way):
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -46,7 +46,7 @@ from agentbook.runs import storage
 from agentbook.runs.answers import AnswersFromInputs
 from agentbook.runs.events import StepEvent, StepEventType, event_of
 from agentbook.runs.previews import Preview, PreviewSender
-from agentbook.runs.snapshots import RunSnapshot
+from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.runs.storage import store
 from agentbook.runs.timers import clock_of
 from agentbook.worker.late_results import record_late_result
@@ -58,24 +58,23 @@ if TYPE_CHECKING:
 
 
 class Within(NamedTuple):
-    """The step whose code runs, and the book that works on it; for a sub-agent, that of its root."""
+    """The run whose code runs, and the book that works on it; for a sub-agent, that of its root."""
 
     book: str
     run: str
-    step: str
 
 
 _within: ContextVar[Within | None] = ContextVar("within", default=None)
 
 
-def enter_run(book: str, run: str, step: str) -> None:
+def enter_run(book: str, run: str) -> None:
     """Say that the present task, and all that it begins, is the code of a run."""
-    _within.set(Within(book, run, step))
+    _within.set(Within(book, run))
     be_patient()
 
 
 def within_run(book: str | None = None) -> Within | None:
-    """Return the step of a book, or of any, in whose code, steps or tools the caller is; None outside of runs."""
+    """Return the run of a book, or of any, in whose code, steps or tools the caller is; None outside of runs."""
     within = _within.get()
     return within if within is not None and book in (None, within.book) else None
 
@@ -89,7 +88,6 @@ class TurnTask:
         limits: what bounds the journal.
         snapshot: the run as it was when the worker took the task.
         input: the run's input, decoded.
-        results: what the steps before this one completed with, decoded.
         woken: what ended the wait before this turn: ``timer`` or ``input``; None if there was none.
     """
 
@@ -97,7 +95,6 @@ class TurnTask:
     limits: Limits
     snapshot: RunSnapshot
     input: object
-    results: Mapping[str, object] = field(default_factory=dict[str, object])
     woken: Literal["timer", "input"] | None = None
 
 
@@ -158,7 +155,7 @@ class Turn:
         self._observe = observe
         self._journal: Journal | None = None
         self._preview: PreviewSender | None = self._new_preview()
-        self._state = task.snapshot.steps[place.step].state
+        self._state = task.snapshot.step.state
         self._signal: Signal | None = None
         self._durable = ExecutionContext()
         self._ending = asyncio.Lock()
@@ -225,7 +222,7 @@ class Turn:
         """
         self._raise_signal()
         if self._journal is None:
-            if not self.journaled and self._task.snapshot.steps[self.step].turns:
+            if not self.journaled and self._task.snapshot.step.turns:
                 raise UsageError(
                     f"step {self.step} of run {self.run} has rounds without a journal: a journal can only be opened "
                     "from the first round on. Start it under another run id."
@@ -322,13 +319,13 @@ class Turn:
         return ToolContext(self._journal, self._durable, key, name, declared)
 
     def _execution_context(self) -> ExecutionContext:
-        marked = self._task.snapshot.steps[self.step].saga
+        marked = self._task.snapshot.step.saga
         answers = AnswersFromInputs(self._connection, self.run, self.step)
         return ExecutionContext(
             settings=self._connection.settings,
             answers=answers,
             last_answer=answers.last,
-            sagas=SagaMark(self._connection, self.run, self.step, marked=marked),
+            sagas=SagaMark(self._connection, self.run, marked=marked),
             undoing=self.undoing,
             clock=clock_of(self._connection),
         )
@@ -488,7 +485,7 @@ class Turn:
             self._preview.write(place, text)
 
 
-_NO_RUN = RunSnapshot(run="", what="handler", type="", input=None, created="", steps={})
+_NO_RUN = RunSnapshot(run="", what="handler", type="", input=None, created="", step=StepSnapshot())
 
 
 def _ignore(_: CallProgress) -> None:
@@ -499,13 +496,13 @@ async def _nobody() -> bool:
     return False
 
 
-def superseded(snapshot: RunSnapshot, step: str, request: JournalRequest, *, journaled: bool) -> Signal | None:
+def superseded(snapshot: RunSnapshot, request: JournalRequest, *, journaled: bool) -> Signal | None:
     """Return what stops a holder, given the run as it is now; None if it may go on.
 
     A later dispatch of the same attempt does not stop a holder with a journal: its fence tells it, and is certain.
     """
-    now = snapshot.steps.get(step)
-    if snapshot.ended or now is None:
+    now = snapshot.step
+    if snapshot.ended:
         return CancelSignal(f"run {snapshot.run} {'was' if snapshot.status == 'cancelled' else 'is'} {snapshot.status}")
     attempt = (request.place.iteration, request.place.attempt)
     if (now.iteration, now.attempt) > attempt or (now.dispatch > request.dispatch and not journaled):
@@ -514,14 +511,13 @@ def superseded(snapshot: RunSnapshot, step: str, request: JournalRequest, *, jou
 
 
 class SagaMark:
-    """The mark in a run's snapshot that a step is within a saga: what ends the run must have it undone first."""
+    """The mark in a run's snapshot that it is within a saga: what ends the run must have it undone first."""
 
-    __slots__ = ("_connection", "_marked", "_moving", "_run", "_step")
+    __slots__ = ("_connection", "_marked", "_moving", "_run")
 
-    def __init__(self, connection: Connection, run: str, step: str, *, marked: bool) -> None:
+    def __init__(self, connection: Connection, run: str, *, marked: bool) -> None:
         self._connection = connection
         self._run = run
-        self._step = step
         self._marked = marked
         self._moving = asyncio.Lock()
 
@@ -547,9 +543,8 @@ class SagaMark:
                         raise Stale(f"run {self._run} is {status}: no saga begins any more")
                     return
                 snapshot = current.snapshot
-                step = snapshot.steps[self._step].model_copy(update={"saga": marked})
-                following = snapshot.model_copy(update={"steps": {**snapshot.steps, self._step: step}})
-                if step == snapshot.steps[self._step] or await storage.save(self._connection, following, current.seq):
+                following = snapshot.with_step(saga=marked)
+                if snapshot.step.saga == marked or await storage.save(self._connection, following, current.seq):
                     self._marked = marked
 
 
@@ -567,7 +562,7 @@ class Loops:
         book: the id of the book, by which others can ask whether it lives.
         redactor: knows what must not be written.
         cache: what this worker knows of journals it has just written; the user loop's.
-        waiting: the turns whose code waits in this process, by run and step; the user loop's.
+        waiting: the turns whose code waits in this process, by run; the user loop's.
     """
 
     service: Connection
@@ -576,4 +571,4 @@ class Loops:
     book: str
     redactor: Redactor
     cache: FoldCache = field(default_factory=FoldCache)
-    waiting: dict[tuple[str, str], TaskContext] = field(default_factory=dict[tuple[str, str], "TaskContext"])
+    waiting: dict[str, TaskContext] = field(default_factory=dict[str, "TaskContext"])

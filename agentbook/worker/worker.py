@@ -127,9 +127,9 @@ class Worker:
         return bool(done)
 
     async def _answer_as_heir(self, question: Message) -> None:
-        run, _, step = question.data.decode().partition(".")
+        run = question.data.decode()
         current = await storage.load(self._loops.service, run) if self._pulling else None
-        if current and self._pulls(current.snapshot.type_of(step)) and self.known.heir(current.snapshot, step):
+        if current and self._pulls(current.snapshot.type) and self.known.heir(current.snapshot):
             await self._loops.service.respond(question, self._loops.book.encode())
 
     def _pulls(self, kind: str) -> bool:
@@ -252,9 +252,9 @@ class Worker:
             self._slots.release()
 
     def make_room(self, within: Within | None) -> Execution | None:
-        """Free the slot of a step that watches another run, which may need it. Return the step's execution."""
+        """Free the slot of a run that watches another run, which may need it. Return the watcher's execution."""
         for execution in reversed(self._executions) if within is not None else ():
-            if within == (self._loops.book, execution.run, execution.dispatch.step):
+            if within == (self._loops.book, execution.run):
                 if execution not in self._without_slot:
                     self._slots.release()
                 self._without_slot[execution] += 1
@@ -263,7 +263,7 @@ class Worker:
 
     @asynccontextmanager
     async def room_for_others(self, within: Within | None) -> AsyncGenerator[None]:
-        """Do the same for a wait, after which the step needs a slot again. An error is not held up for that."""
+        """Do the same for a wait, after which the run needs a slot again. An error is not held up for that."""
         execution = self.make_room(within)
         yield
         if execution is None or execution not in self._without_slot:
@@ -285,8 +285,8 @@ class Worker:
             superseded = None
         if superseded is None:
             self.known.runs.pop(run, None)
-            for each in [each for each in self._loops.waiting if each[0] == run]:
-                asyncio.run_coroutine_threadsafe(end_waiting(self._loops, *each), self._loops.user_loop)
+            if run in self._loops.waiting:
+                asyncio.run_coroutine_threadsafe(end_waiting(self._loops, run), self._loops.user_loop)
         for execution in list(self._executions):
             if execution.run != run:
                 continue

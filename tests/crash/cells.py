@@ -114,7 +114,7 @@ def prove_inside(standing: Standing, failpoint: str, iteration: int, ledger) -> 
     assert not standing.snapshot.ended
     started = failpoint in ("inside_tool", "after_spill", "after_result", "after_commit", "after_event", "after_save")
     assert ledger.count(billing.TOOLS[iteration]) == (1 if started else 0)
-    step = standing.snapshot.steps["agent"]
+    step = standing.snapshot.step
     published = bool(turn) and turn[-1].seq in standing.events
     match failpoint:
         case "after_event":

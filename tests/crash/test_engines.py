@@ -41,8 +41,7 @@ class Standing(NamedTuple):
 
 def standing(book, run):
     snapshot = run._snapshot()
-    moved = [(name, step) for name, step in snapshot.steps.items() if step.status != "pending"][-1]
-    task = book.connection.names.task(snapshot.type_of(moved[0]), run.id, moved[0], moved[1].dispatch)
+    task = book.connection.names.task(snapshot.type, run.id, snapshot.step_name, snapshot.step.dispatch)
     return Standing(
         snapshot.status,
         count(book, TIMERS, "timer", ">"),

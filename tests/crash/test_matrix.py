@@ -116,7 +116,7 @@ def test_a_stalled_holder_that_wakes_changes_nothing(place, failpoint, turn):
 def wakes_to_nothing(order, child, before, failpoint, turn):
     """Wake the holder while its successor stands at its claim: it writes nothing, and leaves the task alone."""
     taken_over = order.look()
-    holding = taken_over.snapshot.steps["agent"].dispatch
+    holding = taken_over.snapshot.step.dispatch
     assert len(taken_over.by(os.getpid())) == 1
     started = len(order.ledger.entries())
 

@@ -95,13 +95,13 @@ def test_whoever_dies_or_stalls_between_taking_a_run_over_and_dispatching_it_is_
     dead, new_book, ledger, kind
 ):
     run = dead.get("r")
-    number = run._snapshot().steps["agent"].dispatch
+    number = run._snapshot().step.dispatch
     with attacher(dead.settings, Fault("after_save", kind)) as child, ExitStack() as ends:
         ends.callback(child.kill)
         assert child.stdout.readline() == "ready\n"
         child.stdin.write("\n")
         child.stdin.flush()
-        wait_until(lambda: run._snapshot().steps["agent"].dispatch == number + 1)
+        wait_until(lambda: run._snapshot().step.dispatch == number + 1)
         if kind == "crash":
             assert child.wait(20) == -signal.SIGKILL
         assert not standing(dead, run).sent, "it was dispatched"
@@ -153,7 +153,7 @@ def test_a_commit_whose_holder_died_before_it_said_so_wins_its_race_with_the_tim
         run = book.get("r")
         if first == "the time-out":
             engine.wait_stalled()  # it has saved the second attempt and told nobody
-            assert run._snapshot().steps["main"].attempt == 2
+            assert run._snapshot().step.attempt == 2
             assert commits(run) == []
         fleet_ledger.with_name("go").touch()
         assert victim.wait(20) == -signal.SIGKILL

@@ -436,14 +436,14 @@ _INPUTS = (
     Guard(
         "a run that has ended takes no input",
         "runs/inputs.py",
-        "    if snapshot.ended or snapshot.steps[step].status in TERMINAL:\n",
+        "    if snapshot.ended:\n",
         "    if False:\n",
         "live/test_inputs_ends.py::test_an_input_for_an_ended_run_is_refused_and_not_stored",
     ),
     Guard(
         "what a commit named is done before the next dispatch",
         "runs/effects.py",
-        "            await settle_committed(connection, run.run, name, step.placed)\n",
+        "        await settle_committed(connection, run)\n",
         "",
         "live/test_inputs.py::test_a_steer_joins_after_the_tool_round_and_a_follow_up_after_the_final_answer",
     ),

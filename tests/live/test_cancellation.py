@@ -176,7 +176,7 @@ def test_a_run_is_cancelled_at_once_in_every_state_and_does_nothing_more(new_boo
     wait_until(lambda: book.status()["holding"] == [])
     assert called == []
     assert run.status == "cancelled"
-    assert {step.status for step in snapshot(run).steps.values()} == {"cancelled"}
+    assert snapshot(run).step.status == "cancelled"
     # Another run finds the slot free.
     assert book.start(never, run_id="next").wait(20) == "begun"
 

@@ -69,7 +69,7 @@ def test_other_code_goes_on_with_a_run_only_once_a_person_says_so(new_book):
     run.resume()
     assert run.wait(20) == ["one", "two"]
     assert [record.code for record in run.journal() if record.kind == "claim"] == ["1", "2"]
-    assert snapshot(run).code_of("main") == "2"
+    assert snapshot(run).digest == "2"
 
 
 def test_among_old_and_new_workers_a_run_finds_one_with_its_code(new_book):

@@ -207,14 +207,14 @@ def test_a_run_is_released_with_the_runs_that_it_started_and_keeps_its_code(book
         suspend(book, run_id, **more)
     book.get("above").resume()
     assert [each.run for each in book.pending()] == ["other"]
-    assert book.service.call(storage.load, book.connection, "above").snapshot.pin_of("agent") == payer.pin
+    assert book.service.call(storage.load, book.connection, "above").snapshot.pin == payer.pin
 
 
 @pytest.mark.parametrize("torn", [{"dispatch": 0}, {"accepted_seq": 1000}])
 def test_a_run_whose_snapshot_and_journal_were_copied_at_different_moments_is_refused(book, torn):
     waiting(book, "asks")
-    step = book.service.call(storage.load, book.connection, "asks").snapshot.steps["main"]
-    suspend(book, "asks", steps={"main": step.model_copy(update=torn)})
+    step = book.service.call(storage.load, book.connection, "asks").snapshot.step
+    suspend(book, "asks", step=step.model_copy(update=torn))
     with pytest.raises(JournalTruncated, match="being copied"):
         book.get("asks").resume()
 

@@ -23,7 +23,7 @@ async def answering(connection, run="r"):
 
 
 async def step_of(connection, run="r"):
-    return (await storage.load(connection, run)).snapshot.steps["agent"]
+    return (await storage.load(connection, run)).snapshot.step
 
 
 async def claimed(connection):
@@ -162,7 +162,7 @@ async def test_the_newest_claim_is_found_after_many_turns(connection):
         for turn in range(1, 4):
             await holder.model()
             await holder.turn("continue")
-            await reached(connection, "r", lambda s, turn=turn: s.steps["agent"].iteration == turn)
+            await reached(connection, "r", lambda s, turn=turn: s.step.iteration == turn)
             holder.name, holder.n = f"c{turn + 1}", 0
             await holder.claim(dispatch=turn + 1)
         await holder.model()

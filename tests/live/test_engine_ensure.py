@@ -72,10 +72,10 @@ async def test_effects_that_are_there_are_not_done_again_however_often_they_are_
 
 async def test_a_dispatch_that_supersedes_takes_the_one_before_with_it_and_no_later_one(connection):
     run, _ = await start(connection, a_run())
-    second = await storage.save(connection, dispatched(run.snapshot, ["agent"], soon(0)), run.seq)
+    second = await storage.save(connection, dispatched(run.snapshot, soon(0)), run.seq)
     await ensure(connection, second)
     assert await tasks_of(connection, "r") == [2]
-    third = await storage.save(connection, dispatched(second.snapshot, ["agent"], soon(0)), second.seq)
+    third = await storage.save(connection, dispatched(second.snapshot, soon(0)), second.seq)
     await ensure(connection, third)
     await ensure(connection, second)  # by somebody who stood still
     assert 3 in await tasks_of(connection, "r")
@@ -149,20 +149,6 @@ async def test_a_resolution_whose_engine_died_is_finished_at_its_next_delivery(c
     assert await tasks_of(connection, "r") == [1, 2]
 
 
-async def test_the_steps_that_a_completed_one_lets_begin_are_dispatched_by_whoever_comes_next(connection, crash):
-    steps = {"agent": StepSnapshot()} | {
-        name: StepSnapshot(status="pending", dispatch=0, after=["agent"]) for name in ("left", "right")
-    }
-    await start(connection, a_run().model_copy(update={"steps": steps}))
-    crash()
-    async with serving(connection) as engine:
-        await Holder(connection, "r").turn("complete")
-        await eventually(lambda: counted(engine, "again"))
-    for name in ("left", "right"):
-        assert await connection.count(TASKS, connection.names.task("billing", "r", name, 1)) == 1
-    assert await stored(connection, TASKS) == 3
-
-
 async def test_a_wake_whose_engine_died_is_finished_at_its_next_delivery(connection, crash):
     await start(connection, a_run())
     async with serving(connection) as engine:
@@ -192,10 +178,10 @@ async def test_an_input_whose_engine_died_is_finished_when_it_comes_again(connec
 async def test_a_saga_that_a_bound_halted_as_its_engine_died_is_rolled_back_only_once_it_is_given_up(connection, crash):
     """The timer is of the first dispatch, the rollback of the fifth."""
     step = StepSnapshot(loop=LoopBounds(max_duration=1.5))
-    run = a_run(saga=True).model_copy(update={"created": soon(0), "steps": {"agent": step}})
+    run = a_run(saga=True).model_copy(update={"created": soon(0), "step": step})
     current, _ = await start(connection, run)
     for _ in range(3):
-        moved = dispatched(current.snapshot, ["agent"], soon(0))
+        moved = dispatched(current.snapshot, soon(0))
         current = await storage.save(connection, moved, current.seq)
         await ensure(connection, current)
     crash()
@@ -203,7 +189,7 @@ async def test_a_saga_that_a_bound_halted_as_its_engine_died_is_rolled_back_only
         await reached(connection, "r", lambda run: run.status == "halted" and engine.counts["refused"])
         await fail(connection, "r", None)
         run = await reached(connection, "r", lambda run: run.status == "rolling_back")
-        assert run.steps["agent"].dispatch == 5
+        assert run.step.dispatch == 5
         await eventually(lambda: connection.last(TASKS, connection.names.task("billing", "r", "agent", 5)))
         assert engine.counts["refused"] == 1
     assert await tasks_of(connection, "r") == [5]

@@ -59,7 +59,7 @@ async def test_a_run_whose_dispatch_never_went_out_is_dispatched(connection):
 async def test_a_task_that_its_consumer_has_forgotten_is_sent_again_once_nobody_holds_it(connection):
     """A server that was killed has left its consumer so: past a message that nobody has acknowledged."""
     run = (await start(connection, a_run()))[0].snapshot
-    names, kind, look = connection.names, run.type_of("agent"), a_reconciler(connection)
+    names, kind, look = connection.names, run.type, a_reconciler(connection)
     await ensure_queue(connection, kind, 30)
     await look.look(soon(100))
     assert look.counts == Counter(), "it waits for a worker"
@@ -82,7 +82,7 @@ async def test_a_task_that_its_consumer_has_forgotten_is_sent_again_once_nobody_
 async def test_a_run_that_moved_on_since_its_page_was_read_is_left_alone(connection):
     await start(connection, a_run())
     behind = await connection.last(RUNS, connection.names.run("r"))
-    moved = dispatched((await storage.load(connection, "r")).snapshot, ["agent"], text(soon(0)))
+    moved = dispatched((await storage.load(connection, "r")).snapshot, text(soon(0)))
     await ensure(connection, await storage.save(connection, moved, behind.seq))
     look = a_reconciler(connection)
     await look._see_to(behind, soon(100))
@@ -109,7 +109,7 @@ async def test_a_wait_whose_timer_was_lost_is_ended(connection):
     await look.look(soon(3605))
     assert (await storage.load(connection, run)).snapshot.status == "waiting", "not late yet"
     await look.look(soon(3640))
-    step = (await storage.load(connection, run)).snapshot.steps["agent"]
+    step = (await storage.load(connection, run)).snapshot.step
     assert (step.status, step.woken, look.counts) == ("running", "timer", Counter(late=1))
 
 
@@ -174,7 +174,7 @@ async def test_an_end_whose_writer_died_is_told_and_leaves_nothing_queued(connec
 
 
 async def test_a_snapshot_that_cannot_be_read_does_not_keep_the_others_waiting(connection):
-    for wrong in (b'{"v": 1, "run": "x"}', b'{"v": 99}', b"\xff"):
+    for wrong in (b'{"v": 3, "run": "x"}', b'{"v": 99}', b"\xff"):
         await connection.publish(connection.names.run("broken"), wrong)
         await connection.blobs.put("broken/value", b"x")
         assert await storage.create(connection, a_run(run := f"r{len(wrong)}"))
@@ -184,9 +184,8 @@ async def test_a_snapshot_that_cannot_be_read_does_not_keep_the_others_waiting(c
         assert await connection.blobs.size("broken/value") == 1, "nobody knows whether its run is gone"
 
 
-async def test_a_lost_timer_of_one_step_is_found_while_another_step_moves_the_run(connection):
-    first = a_run().model_copy(update={"steps": {"agent": StepSnapshot(), "busy": StepSnapshot()}})
-    await start(connection, first)
+async def test_a_lost_timer_is_found_although_the_snapshot_is_recent(connection):
+    await start(connection, a_run())
     engine = Engine(connection, connection.settings)
     wait = Wait(until=text(soon(-40)))
     event = StepEvent(type="step.continue", run="r", step="agent", iteration=0, attempt=1, dispatch=1, wait=wait)
@@ -195,23 +194,23 @@ async def test_a_lost_timer_of_one_step_is_found_while_another_step_moves_the_ru
     look = a_reconciler(connection)
     await look.look(soon(0))
     assert look.counts == Counter(late=1), "the snapshot is young, the instant is not"
-    assert (await storage.load(connection, "r")).snapshot.steps["agent"].woken == "timer"
+    assert (await storage.load(connection, "r")).snapshot.step.woken == "timer"
 
 
 async def test_a_lost_time_out_does_not_cut_a_turn_that_ended_in_time(connection):
-    steps = {"agent": StepSnapshot(timeout=5)}
-    await start(connection, a_run().model_copy(update={"created": text(soon(-60)), "steps": steps}))
+    step = StepSnapshot(timeout=5)
+    await start(connection, a_run().model_copy(update={"created": text(soon(-60)), "step": step}))
     await connection.purge(TIMERS, connection.names.subject(">"))
     await Holder(connection, "r").commit("continue")
     engine = Engine(connection, connection.settings)
     await engine.reconciler.look(soon(0))
-    step = (await storage.load(connection, "r")).snapshot.steps["agent"]
+    step = (await storage.load(connection, "r")).snapshot.step
     assert (step.status, step.iteration, step.turns) == ("running", 1, 1)
 
 
 async def test_a_bound_that_was_reached_during_a_halt_keeps_the_run_from_going_on(connection):
-    steps = {"agent": StepSnapshot(loop=LoopBounds(max_duration=5))}
-    await start(connection, a_run().model_copy(update={"created": text(soon(-60)), "steps": steps}))
+    step = StepSnapshot(loop=LoopBounds(max_duration=5))
+    await start(connection, a_run().model_copy(update={"created": text(soon(-60)), "step": step}))
     engine = Engine(connection, connection.settings)
     holder = Holder(connection, "r")
     await holder.claim()
@@ -221,7 +220,7 @@ async def test_a_bound_that_was_reached_during_a_halt_keeps_the_run_from_going_o
     assert (await storage.load(connection, "r")).snapshot.status == "halted"
     await control.resume(connection, "r")
     await engine.reconciler.look(soon(0))
-    step = (await storage.load(connection, "r")).snapshot.steps["agent"]
+    step = (await storage.load(connection, "r")).snapshot.step
     assert (step.status, step.over.bound) == ("halted", "max_duration")
 
 

@@ -31,7 +31,7 @@ def ended(snapshot):
 
 
 def at_iteration(number):
-    return lambda snapshot: snapshot.steps["agent"].iteration == number
+    return lambda snapshot: snapshot.step.iteration == number
 
 
 async def end_published(connection, run):
@@ -108,7 +108,7 @@ async def test_two_engines_racing_on_every_event_advance_each_run_once(connectio
         assert await total(engines, "dead") == 0
     for name in names:
         assert await tasks_of(connection, name) == [1, 2, 3, 4, 5, 6]
-        assert (await storage.load(connection, name)).snapshot.steps["agent"].turns == 5
+        assert (await storage.load(connection, name)).snapshot.step.turns == 5
 
 
 async def test_a_lost_compare_and_swap_is_decided_again_from_what_won(connection, monkeypatch):

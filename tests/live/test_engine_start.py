@@ -10,7 +10,7 @@ from agentbook.errors import ConfigError, RunConflict, RunEnded
 from agentbook.jetstream.streams import JOURNAL, RUNS
 from agentbook.runs import storage
 from agentbook.runs.control import start
-from agentbook.runs.snapshots import Final, StepSnapshot
+from agentbook.runs.snapshots import Final
 from agentbook.runs.transitions import finish
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -44,7 +44,7 @@ async def test_the_first_dispatch_carries_iteration_and_attempt(connection):
     await start(connection, a_run())
     task = await newest_task(connection, "r")
     assert (task.iteration, task.attempt, task.dispatch, task.head) == (0, 1, 1, None)
-    assert (await storage.load(connection, "r")).snapshot.steps["agent"].first_dispatch is not None
+    assert (await storage.load(connection, "r")).snapshot.step.first_dispatch is not None
 
 
 async def test_a_start_whose_starter_died_is_finished_by_the_next(connection, crash_after_save):
@@ -126,11 +126,6 @@ async def test_an_id_that_cannot_be_a_subject_is_refused_before_anything_is_writ
     with pytest.raises(ConfigError):
         await start(connection, wrong)
     assert await connection.count(RUNS, connection.names.run("*")) == 0
-
-
-async def test_a_step_name_that_cannot_be_a_subject_is_refused(connection):
-    with pytest.raises(ConfigError, match="step name"):
-        await start(connection, a_run().model_copy(update={"steps": {"a b": StepSnapshot()}}))
 
 
 async def test_a_run_driven_by_a_cell_sends_no_task(connection):

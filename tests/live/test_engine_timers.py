@@ -29,12 +29,12 @@ def late(until):
 
 async def begin(connection, run="r", **step):
     """Start a run whose clocks count from now."""
-    snapshot = a_run(run).model_copy(update={"created": soon(0), "steps": {"agent": StepSnapshot(**step)}})
+    snapshot = a_run(run).model_copy(update={"created": soon(0), "step": StepSnapshot(**step)})
     return (await start(connection, snapshot))[0]
 
 
 async def step_of(connection, run="r"):
-    return (await storage.load(connection, run)).snapshot.steps["agent"]
+    return (await storage.load(connection, run)).snapshot.step
 
 
 async def armed(connection, run="*"):
@@ -49,7 +49,7 @@ async def none_left(connection):
 
 
 def at(dispatch):
-    return lambda run: run.steps["agent"].dispatch == dispatch
+    return lambda run: run.step.dispatch == dispatch
 
 
 async def test_each_timer_fires_once_and_on_time_whatever_the_number_of_engines(connection):
@@ -173,17 +173,17 @@ async def test_a_turn_that_ended_in_time_counts_though_its_holder_died_before_it
     await Holder(connection, "r").commit("continue")
     async with serving(connection):
         run = await reached(connection, "r", at(2))
-        assert (run.status, run.steps["agent"].iteration, run.steps["agent"].turns) == ("running", 1, 1)
+        assert (run.status, run.step.iteration, run.step.turns) == ("running", 1, 1)
 
 
 async def test_a_time_out_is_not_lost_to_what_an_earlier_attempt_says_late(connection):
     await begin(connection, timeout=0.5, retry=RetryPolicy(max_attempts=2, delay=0))
     async with serving(connection):
-        await reached(connection, "r", lambda run: run.steps["agent"].attempt == 2)
+        await reached(connection, "r", lambda run: run.step.attempt == 2)
         # Nobody has claimed the second attempt, so the first holder is not fenced yet.
         await Holder(connection, "r").commit("fail", error=ErrorInfo(type="E", message="cut"), retriable=True)
         run = await reached(connection, "r", lambda run: run.status == "halted")
-    assert run.steps["agent"].over.bound == "timeout"
+    assert run.step.over.bound == "timeout"
 
 
 async def test_a_wait_does_not_stop_the_clock_and_what_it_ends_is_over(connection):
@@ -192,7 +192,7 @@ async def test_a_wait_does_not_stop_the_clock_and_what_it_ends_is_over(connectio
         holder = Holder(connection, "r")
         await holder.publish(await holder.pause("sleep", wait=Wait(until=soon(3600))))
         run = await reached(connection, "r", lambda run: run.status == "halted")
-        assert run.steps["agent"].over.bound == "timeout"
+        assert run.step.over.bound == "timeout"
         await fail(connection, "r")
         await eventually(lambda: none_left(connection))
 
@@ -202,6 +202,6 @@ async def test_the_clock_stops_at_a_halt_although_its_event_comes_with_the_time_
     await Holder(connection, "r").pause("halt", cause="charge may have happened")
     async with serving(connection):
         run = await reached(connection, "r", lambda run: run.status == "halted")
-        assert run.steps["agent"].times_out is None
+        assert run.step.times_out is None
         await eventually(lambda: none_left(connection))
     assert (await storage.load(connection, "r")).snapshot.status == "halted"

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.live
 def test_a_handler_goes_from_turn_to_turn_with_its_checkpoint(book, journaled):
     run = book.start(counting(journaled), run_id="r")
     assert run.wait(20) == 3
-    assert snapshot(run).steps["main"].turns == 3
+    assert snapshot(run).step.turns == 3
     assert bool(run.journal()) is journaled
 
 
@@ -145,7 +145,7 @@ def test_a_state_that_has_no_stored_form_halts_the_turn_and_names_the_place(book
     run = book.start(unstorable)
     with pytest.raises(RunHalted, match=r"state\.history\[1\]\.call"):
         run.wait(20)
-    assert snapshot(run).steps["main"].turns == 0
+    assert snapshot(run).step.turns == 0
 
 
 def test_a_handler_is_given_the_input_of_its_run_and_its_place(book):
@@ -153,11 +153,11 @@ def test_a_handler_is_given_the_input_of_its_run_and_its_place(book):
 
     @handler("looks")
     async def looks(ctx):
-        seen.append((ctx.input, ctx.run, ctx.step, ctx.iteration, ctx.attempt, ctx.results, ctx.cancelled))
+        seen.append((ctx.input, ctx.run, ctx.step, ctx.iteration, ctx.attempt, ctx.cancelled))
         await ctx.complete()
 
     book.start(looks, {"order": 42}, run_id="r").wait(20)
-    assert seen == [({"order": 42}, "r", "main", 0, 1, {}, False)]
+    assert seen == [({"order": 42}, "r", "main", 0, 1, False)]
 
 
 @pytest.mark.parametrize("journaled", [True, False])

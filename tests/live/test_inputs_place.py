@@ -30,9 +30,7 @@ class Talk:
 
     async def begin(self):
         step = StepSnapshot(status="running", dispatch=1)
-        snapshot = RunSnapshot(
-            run=self.run, what="agent", type="clerk", created="2026-01-01T00:00:00.000Z", steps={"agent": step}
-        )
+        snapshot = RunSnapshot(run=self.run, what="agent", type="clerk", created="2026-01-01T00:00:00.000Z", step=step)
         await storage.create(self.connection, snapshot)
         return self
 
@@ -134,7 +132,8 @@ async def test_what_an_earlier_iteration_placed_is_not_placed_again(talk):
     journal, placement = await talk.holder()
     await placement.place("steer", journal.position)
     commit = await journal.commit("continue", inputs=placement.placed)
-    await settle_committed(talk.connection, talk.run, "agent", commit.inputs)
+    run = (await storage.load(talk.connection, talk.run)).snapshot
+    await settle_committed(talk.connection, run.with_step(placed=commit.inputs))
     assert await talk.states() == {"first": "done"}
     await talk.says("first", "second")
     journal, placement = await talk.holder(iteration=1)

@@ -76,7 +76,7 @@ def test_an_agent_whose_model_has_a_typo_goes_on_once_it_is_mended(new_book, wor
     book = new_book()
     with pytest.raises(RunHalted) as halted:
         book.start(paying(convert), "pay", run_id="r").wait(20)
-    place = f"test_mended_code.py:{convert.__code__.co_firstlineno + 1}, in convert: return cents * rates[\"eur\"]"
+    place = f'test_mended_code.py:{convert.__code__.co_firstlineno + 1}, in convert: return cents * rates["eur"]'
     first, advice = str(halted.value).splitlines()
     assert first == f"run r is halted: KeyError: 'eur' · raised at {place}"
     assert "start run r again with the same id and input" in advice
@@ -330,7 +330,7 @@ def test_a_halted_run_is_listed_with_its_mistake_and_what_to_do(book, journaled)
     assert "resume()" in waits.do
     assert waits.command.startswith("agentbook resume r")
     assert (book.runs(status="halted")[0].cause or "").startswith("KeyError: 'eur'")
-    assert snapshot(run).steps["main"].attempt == 1
+    assert snapshot(run).step.attempt == 1
     if journaled:
         assert "raise KeyError" in run.journal()[-1].error.traceback
     run.cancel()

@@ -62,25 +62,22 @@ KINDS = {
 def test_a_purged_run_leaves_no_timer_and_a_late_wake_brings_nothing_back(book, kind):
     run = book.start(KINDS[kind], run_id="r")
     wait_until(lambda: run.status == "waiting")
-    steps = [name for name, step in run._snapshot().steps.items() if step.status == "waiting"]
-    dispatches = {name: run._snapshot().steps[name].dispatch for name in steps}
+    dispatch = run._snapshot().step.dispatch
     stale = book.service.call(storage.load, book.connection, "r")
     run.cancel()
     # An engine that stood still arms the timers of a snapshot that has passed.
-    for name in steps:
-        book.service.call(arm_timers, book.connection, stale.snapshot, name, stale.snapshot.steps[name])
+    book.service.call(arm_timers, book.connection, stale.snapshot)
     assert TIMERS in left(book)
     book.purge("r")
     gone = {base: count for base, count in left(book).items() if base not in (JOURNAL, RUNS)}
     assert gone == {}
     # A wake that fired at the last moment, and an event that a stalled holder sent.
     names = book.connection.names
-    for name in steps:
-        for purpose in ("wait", "retry", "timeout", "duration"):
-            wake = Wake(run="r", step=name, purpose=purpose, dispatch=dispatches[name], until=LONG_AGO)
-            book.service.call(book.connection.publish, names.wake("r", name), wake.encode())
-        event = StepEvent(type="step.completed", run="r", step=name, iteration=0, attempt=1, dispatch=dispatches[name])
-        book.service.call(book.connection.publish, names.history("r"), event.encode())
+    for purpose in ("wait", "retry", "timeout", "duration"):
+        wake = Wake(run="r", step="main", purpose=purpose, dispatch=dispatch, until=LONG_AGO)
+        book.service.call(book.connection.publish, names.wake("r", "main"), wake.encode())
+    event = StepEvent(type="step.completed", run="r", step="main", iteration=0, attempt=1, dispatch=dispatch)
+    book.service.call(book.connection.publish, names.history("r"), event.encode())
     assert book.start(counting(True)).wait(20) == 3  # the engine has seen what came before
     wait_until(lambda: book.service.call(book.connection.count, TIMERS, names.subject("wake", "r", ">")) == 0)
     assert run.status == "purged"

@@ -635,13 +635,11 @@ async def test_a_saga_that_fails_twice_at_once_fails_once(runs):
 async def test_no_saga_begins_in_a_run_that_is_rolled_back_or_has_ended(connection):
     for status in ("rolling_back", "cancelled"):
         final = Final(status="cancelled", at=AT)
-        await storage.create(
-            connection, a_run().model_copy(update={"run": status, "status": status, "final": final})
-        )
+        await storage.create(connection, a_run().model_copy(update={"run": status, "status": status, "final": final}))
         mark = SagaMark(connection, status, "agent", marked=False)
         assert isinstance(await outcome(mark.entered()), Stale)
         await SagaMark(connection, status, "agent", marked=True).left()
-        assert not (await storage.load(connection, status)).snapshot.steps["agent"].saga
+        assert not (await storage.load(connection, status)).snapshot.step.saga
 
 
 async def test_a_halt_in_a_rollback_is_not_swallowed_where_nobody_waits(runs, trip):

@@ -66,10 +66,10 @@ def actions(run):
 
 def test_a_saga_that_ends_is_not_undone_by_what_comes_after_it(book, world):
     async def nothing(run, saga):
-        assert snapshot(runs[0]).steps["main"].saga
+        assert snapshot(runs[0]).step.saga
 
     async def fails(run):
-        assert not snapshot(runs[0]).steps["main"].saga
+        assert not snapshot(runs[0]).step.saga
         raise NoRoom
 
     started = threading.Event()
@@ -77,10 +77,10 @@ def test_a_saga_that_ends_is_not_undone_by_what_comes_after_it(book, world):
 
     async def last(run, saga):
         await asyncio.to_thread(started.wait)
-        await asyncio.to_thread(lambda: runs[0]._snapshot().steps["main"].saga or pytest.fail("not marked"))
+        await asyncio.to_thread(lambda: runs[0]._snapshot().step.saga or pytest.fail("not marked"))
 
     async def after(run):
-        assert not (await asyncio.to_thread(runs[0]._snapshot)).steps["main"].saga
+        assert not (await asyncio.to_thread(runs[0]._snapshot)).step.saga
         raise Failure("no room")
 
     runs.append(book.start(trip(world, last, after=after), run_id="r"))

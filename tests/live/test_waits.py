@@ -86,7 +86,7 @@ def test_a_wait_that_means_nothing_is_refused_before_anything_is_written(book, w
     run = book.start(wrong)
     with pytest.raises(RunHalted, match=said):
         run.wait(20)
-    assert snapshot(run).steps["main"].turns == 0
+    assert snapshot(run).step.turns == 0
 
 
 @pytest.mark.parametrize("wait", [{"delay": 0}, {"delay": -5}, {"until": datetime(2020, 1, 1, tzinfo=UTC)}])

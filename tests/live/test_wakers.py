@@ -121,7 +121,7 @@ def test_retries_time_outs_and_bounds_go_by_the_same_clock(timed, clock):
     assert inside.wait(20)
     wait_until(lambda: run.status == "waiting")
     clock.advance(timedelta(hours=1))
-    wait_until(lambda: "retry" in str(run._snapshot().steps["main"].waits_for))
+    wait_until(lambda: "retry" in str(run._snapshot().step.waits_for))
     assert tries == [1]
     clock.advance(timedelta(minutes=10))
     wait_until(lambda: tries == [1, 2])

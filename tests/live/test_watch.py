@@ -54,7 +54,7 @@ async def test_an_end_is_noticed_whose_announcement_was_lost_with_the_connection
         looked = asyncio.Event()
 
         def announced(payload):
-            if b'"steps"' in payload:
+            if b'"step"' in payload:
                 looked.set()
             return b'"cancelled"' in payload
 

@@ -198,7 +198,9 @@ def test_a_module_that_fails_ends_the_command_though_it_has_begun_a_thread(book,
 @pytest.mark.skipif(sys.platform == "win32", reason="Ctrl-C cannot be sent to one process")
 def test_ctrl_c_does_not_kill_a_process_that_has_stopped_in_order(book, folder):
     # An object of a module goes after Python has given up its handlers of signals.
-    (folder / "late.py").write_text(SOURCE + textwrap.dedent("""
+    (folder / "late.py").write_text(
+        SOURCE
+        + textwrap.dedent("""
         import signal, sys
 
         class Last:
@@ -206,7 +208,8 @@ def test_ctrl_c_does_not_kill_a_process_that_has_stopped_in_order(book, folder):
                 send(number)
 
         sys.last = Last()
-    """))
+    """)
+    )
     with a_worker(book, folder, "late.py", "--no-engine", processes=2) as worker:
         assert len({pid_that("serves", worker) for _ in range(2)}) == 2
         worker.terminate()
@@ -215,13 +218,15 @@ def test_ctrl_c_does_not_kill_a_process_that_has_stopped_in_order(book, folder):
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Ctrl-C cannot be sent to one process")
 def test_ctrl_c_while_a_process_starts_prints_no_traceback(book, folder, monkeypatch):
-    (folder / "sitecustomize.py").write_text(textwrap.dedent("""
+    (folder / "sitecustomize.py").write_text(
+        textwrap.dedent("""
         import os, signal, sys
 
         if "--multiprocessing-fork" in sys.argv:
             for pid in (os.getppid(), os.getpid()):
                 os.kill(pid, signal.SIGINT)
-    """))
+    """)
+    )
     monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
     with a_worker(book, folder, "agents.py", "--no-engine", processes=2) as worker:
         text, _ = worker.communicate(timeout=30)
@@ -265,7 +270,7 @@ def test_of_a_notebook_only_the_tagged_cells_run_and_its_agent_has_the_notebooks
     with a_worker(book, folder, notebook, "--no-engine"):
         assert run.wait(20) == "done"
     # The starter lives and has other code by name only: it would have been handed on, had the digests differed.
-    assert claims(run)[0].code == run._snapshot().code_of("agent")
+    assert claims(run)[0].code == run._snapshot().digest
 
 
 @pytest.mark.parametrize(

@@ -227,7 +227,7 @@ def test_a_halt_and_a_question_say_what_to_do_next(book):
 def test_runs_that_cannot_be_read_are_listed_as_such_and_hide_no_other(settings):
     async def damage(connection):
         names = connection.names
-        (step,) = (await storage.load(connection, "whole")).snapshot.steps
+        step = (await storage.load(connection, "whole")).snapshot.step_name
         await connection.purge(JOURNAL, names.journal("head", step), keep=1)
         last = json.loads((await connection.last(JOURNAL, names.journal("hole", step))).data)
         await connection.publish(names.journal("hole", step), json.dumps({**last, "n": last["n"] + 2}).encode())
@@ -235,7 +235,7 @@ def test_runs_that_cannot_be_read_are_listed_as_such_and_hide_no_other(settings)
         await connection.publish(names.run("garbled"), b"{")
         # No record can be deleted: the snapshot is made to know of a later one.
         ahead = json.loads((await storage.load(connection, "tail")).snapshot.encode())
-        ahead["steps"][step]["accepted_seq"] += 1
+        ahead["step"]["accepted_seq"] += 1
         await connection.publish(names.run("tail"), json.dumps(ahead).encode())
 
     damaged = ("head", "hole", "tail", "newer", "garbled")

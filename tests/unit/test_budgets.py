@@ -8,7 +8,7 @@ from agentbook import Budget
 from agentbook.errors import BudgetExceeded, ConfigError
 from agentbook.journal.records import Overrun
 from agentbook.runs.limits_and_retries import bounds_in
-from agentbook.runs.snapshots import RunSnapshot
+from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.usage import Spent, spent_by
 
 
@@ -81,5 +81,7 @@ def test_what_is_typed_is_read_as_numbers():
 
 
 def test_a_bound_that_was_taken_away_stays_away_in_the_snapshot():
-    run = RunSnapshot(run="r", what="agent", type="a", created="", steps={}, budget=Budget(max_cost=math.inf))
+    run = RunSnapshot(
+        run="r", what="agent", type="a", created="", step=StepSnapshot(), budget=Budget(max_cost=math.inf)
+    )
     assert RunSnapshot.model_validate_json(run.encode()) == run

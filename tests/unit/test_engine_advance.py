@@ -17,9 +17,8 @@ AT = "2026-01-01T00:00:00.000Z"
 ADVANCING = ("step.continue", "step.completed", "step.aborted")
 
 
-def fresh(*steps):
-    named = {name: StepSnapshot() for name in steps or ("agent",)}
-    return RunSnapshot(run="r", what="agent", type="billing", created=AT, steps=named)
+def fresh():
+    return RunSnapshot(run="r", what="agent", type="billing", created=AT, step=StepSnapshot())
 
 
 def event(kind, seq, iteration=0, attempt=1, step="agent", **more):
@@ -36,7 +35,7 @@ def accept(run, happened):
 
 def test_continue_begins_the_next_iteration_with_a_new_dispatch_and_the_first_attempt():
     run = accept(fresh(), event("step.continue", 5, attempt=3))
-    step = run.steps["agent"]
+    step = run.step
     assert (run.status, step.status) == ("running", "running")
     assert (step.iteration, step.attempt, step.dispatch, step.turns) == (1, 1, 2, 1)
     assert (step.accepted_seq, step.head) == (5, 1)
@@ -44,31 +43,28 @@ def test_continue_begins_the_next_iteration_with_a_new_dispatch_and_the_first_at
 
 def test_a_continue_that_waits_asks_for_no_holder():
     run = accept(fresh(), event("step.continue", 5, wait=Wait(modes=["follow_up"])))
-    step = run.steps["agent"]
+    step = run.step
     assert (run.status, step.status, step.iteration, step.dispatch) == ("waiting", "waiting", 1, 1)
     assert step.wait == Wait(modes=["follow_up"])
 
 
-def test_the_last_step_to_complete_completes_the_run():
-    run = accept(fresh("a", "b"), event("step.completed", 5, step="a"))
-    assert (run.status, run.final) == ("running", None)
-    run = accept(run, event("step.completed", 9, step="b"))
-    assert run.final == Final(status="completed", journal_seq=9, step="b", at=AT)
-    assert {step.status for step in run.steps.values()} == {"completed"}
+def test_a_completed_event_completes_the_run():
+    run = accept(fresh(), event("step.completed", 9))
+    assert run.final == Final(status="completed", journal_seq=9, at=AT)
+    assert run.status == run.step.status == "completed"
 
 
-def test_a_failed_step_fails_the_run_and_stops_its_other_steps():
+def test_a_failed_event_fails_the_run():
     error = ErrorInfo(type="ValueError", message="no such order")
-    run = accept(fresh("a", "b"), event("step.failed", 7, step="a", error=error, reason="declined"))
-    assert run.final == Final(status="failed", journal_seq=7, step="a", error=error, reason="declined", at=AT)
-    assert (run.steps["a"].status, run.steps["b"].status) == ("failed", "cancelled")
-    assert run.steps["a"].turns == 0
+    run = accept(fresh(), event("step.failed", 7, error=error, reason="declined"))
+    assert run.final == Final(status="failed", journal_seq=7, error=error, reason="declined", at=AT)
+    assert (run.status, run.step.status, run.step.turns) == ("failed", "failed", 0)
 
 
 @pytest.mark.parametrize("reason", ["halt", "parked"])
 def test_a_halt_names_its_cause_and_keeps_the_attempt(reason):
     run = accept(fresh(), event("step.paused", 7, reason=reason, cause="charge may have happened"))
-    step = run.steps["agent"]
+    step = run.step
     assert (run.status, step.status, step.halt) == ("halted", "halted", "charge may have happened")
     assert (step.iteration, step.attempt, step.dispatch, step.turns) == (0, 1, 1, 0)
 
@@ -76,18 +72,18 @@ def test_a_halt_names_its_cause_and_keeps_the_attempt(reason):
 @pytest.mark.parametrize("reason", ["left", "sleep", "question", "requested"])
 def test_other_pauses_wait(reason):
     run = accept(fresh(), event("step.paused", 7, reason=reason, wait=Wait(until=AT)))
-    assert run.status == run.steps["agent"].status == "waiting"
-    assert run.steps["agent"].wait == Wait(until=AT)
+    assert run.status == run.step.status == "waiting"
+    assert run.step.wait == Wait(until=AT)
 
 
 def test_halt_resume_halt_again_is_processed_each_time():
     run = accept(fresh(), event("step.paused", 3, reason="halt"))
-    run = dispatched(run, ["agent"], AT)
-    assert (run.status, run.steps["agent"].dispatch, run.steps["agent"].halt) == ("running", 2, None)
+    run = dispatched(run, AT)
+    assert (run.status, run.step.dispatch, run.step.halt) == ("running", 2, None)
     run = accept(run, event("step.paused", 6, reason="halt"))
     assert run.status == "halted"
-    run = accept(dispatched(run, ["agent"], AT), event("step.completed", 9))
-    assert (run.status, run.steps["agent"].dispatch) == ("completed", 3)
+    run = accept(dispatched(run, AT), event("step.completed", 9))
+    assert (run.status, run.step.dispatch) == ("completed", 3)
 
 
 @pytest.mark.parametrize("heard", [True, False])
@@ -95,7 +91,7 @@ def test_a_resolution_dispatches_the_same_attempt_also_before_the_engine_heard_o
     halt, resolution = event("step.paused", 3, reason="halt", cause="?"), event("step.resolved", 4)
     resolution = resolution.model_copy(update={"head": None})
     run = accept(accept(fresh(), halt), resolution) if heard else accept(fresh(), resolution)
-    step = run.steps["agent"]
+    step = run.step
     assert (run.status, step.status, step.halt) == ("running", "running", None)
     assert (step.iteration, step.attempt, step.dispatch, step.turns) == (0, 1, 2, 0)
     assert step.head == (1 if heard else None)
@@ -109,10 +105,10 @@ def test_an_event_that_was_accepted_before_is_ensured_again_even_on_the_run_it_e
 
 
 def test_an_advancing_commit_of_an_earlier_attempt_wins_over_the_retry():
-    run = dispatched(fresh(), ["agent"], AT, new_attempt=True)
-    assert run.steps["agent"].attempt == 2
+    run = dispatched(fresh(), AT, new_attempt=True)
+    assert run.step.attempt == 2
     run = accept(run, event("step.continue", 5, attempt=1))
-    assert (run.steps["agent"].iteration, run.steps["agent"].attempt) == (1, 1)
+    assert (run.step.iteration, run.step.attempt) == (1, 1)
     assert advance(run, event("step.continue", 8, attempt=2), at=AT) == Dropped("other_iteration")
 
 
@@ -129,7 +125,7 @@ def test_an_advancing_commit_of_an_earlier_attempt_wins_over_the_retry():
 )
 def test_what_does_not_count_is_dropped_by_name(happened, reason):
     run = accept(fresh(), event("step.continue", 10))
-    run = dispatched(run, ["agent"], AT, new_attempt=True)
+    run = dispatched(run, AT, new_attempt=True)
     assert advance(run, happened, at=AT) == Dropped(reason)
 
 
@@ -138,11 +134,6 @@ def test_nothing_leaves_a_terminal_status(status):
     run = finish(fresh(), Final(status=status, reason="asked", at=AT))
     for kind in (*ADVANCING, "step.failed", "step.paused"):
         assert advance(run, event(kind, 5), at=AT) == Dropped("run_ended")
-
-
-def test_a_step_that_ended_stays_ended_while_the_run_goes_on():
-    run = accept(fresh("a", "b"), event("step.completed", 5, step="a"))
-    assert advance(run, event("step.continue", 8, step="a"), at=AT) == Dropped("step_ended")
 
 
 # A model of the same rules, written from runs/README.md alone: mutable, and keyed by facts, not by snapshots.
@@ -200,7 +191,7 @@ class Model:
 
 
 def state_of(run):
-    step = run.steps["agent"]
+    step = run.step
     assert run.status == step.status
     return (step.status, step.iteration, step.attempt, step.dispatch, step.turns, step.accepted_seq)
 
@@ -218,7 +209,7 @@ def play(moves):
             assert KIND_OF[type(outcome)] == model.take(move), (move, before)
             run = outcome.snapshot if isinstance(outcome, Accepted) else run
         elif not run.ended:
-            run = dispatched(run, ["agent"], AT, new_attempt=move)
+            run = dispatched(run, AT, new_attempt=move)
             model.resume(move)
         assert state_of(run) == model.state(), move
         assert run.ended == (run.final is not None)
@@ -300,5 +291,5 @@ def test_a_hundred_thousand_transitions_take_seconds():
         run = accept(run, happened)
         late = turns[rng.randint(0, n)]
         assert not isinstance(advance(run, late, at=AT), Accepted)
-    assert run.steps["agent"].turns == 50_000
+    assert run.step.turns == 50_000
     assert time.thread_time() - started < 10

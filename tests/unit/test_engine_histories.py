@@ -26,11 +26,7 @@ CONFIGURED = {
     "timeout": 6,
     "loop": LoopBounds(max_iterations=5, max_duration=90, loop_delay=1),
 }
-SHAPES = {
-    "one": {"agent": {}},
-    "configured": {"agent": CONFIGURED},
-    "workflow": {"a": CONFIGURED, "b": {"retry": RetryPolicy(delay=0)}, "c": {"after": ["a", "b"]}},
-}
+SHAPES = {"plain": {}, "configured": CONFIGURED, "immediate retry": {"retry": RetryPolicy(delay=0)}}
 STEADY = 60
 """Moves after which nobody dies any more, and every message comes at last."""
 
@@ -39,7 +35,7 @@ class History:
     """One run, from its start to its end.
 
     Attributes:
-        records: the journal of each step: (sequence, kind, iteration, attempt, dispatch), claims included.
+        records: the journal: (sequence, kind, iteration, attempt, dispatch), claims included.
         tasks: the dispatches in the queue; `sent` are all there ever were.
         mail: events, timers and inputs that an engine has not acknowledged.
         turns: the iteration and attempt that each dispatch asked for.
@@ -51,7 +47,7 @@ class History:
     def __init__(self, rng, shape, saga):
         self.rng, self.seq, self.now, self.moves, self.steady = rng, 0, 0.0, 0, False
         self.run = a_run(saga=saga, **SHAPES[shape])
-        self.records = {name: [] for name in self.run.steps}
+        self.records = []
         self.tasks, self.sent, self.timers, self.mail, self.old = set(), set(), {}, [], []
         self.turns, self.published, self.committed = {}, {}, set()
         self.ensure()
@@ -60,17 +56,17 @@ class History:
 
     def ensure(self):
         """The effects of the snapshot; a subject takes its task once."""
-        for name, step in self.run.steps.items():
-            for wake in timers_of(self.run, name, step):
-                self.timers[name, wake.purpose, wake.dispatch] = wake
-            if step.status == "running":
-                if step.supersedes:
-                    self.tasks.discard((name, step.dispatch - 1))
-                if (name, step.dispatch) not in self.sent:
-                    self.sent.add((name, step.dispatch))
-                    self.tasks.add((name, step.dispatch))
-                turn = (step.iteration, step.attempt)
-                assert self.turns.setdefault((name, step.dispatch), turn) == turn, "one dispatch, two turns"
+        step = self.run.step
+        for wake in timers_of(self.run):
+            self.timers[wake.purpose, wake.dispatch] = wake
+        if step.status == "running":
+            if step.supersedes:
+                self.tasks.discard(step.dispatch - 1)
+            if step.dispatch not in self.sent:
+                self.sent.add(step.dispatch)
+                self.tasks.add(step.dispatch)
+            turn = (step.iteration, step.attempt)
+            assert self.turns.setdefault(step.dispatch, turn) == turn, "one dispatch, two turns"
 
     # The engine
 
@@ -80,10 +76,10 @@ class History:
         before, decision = self.run, advance(self.run, happened, at=after(self.now))
         if isinstance(decision, Accepted):
             assert not before.ended, "a terminal status was left"
-            was = before.steps[happened.step]
+            was = before.step
             assert was.status not in TERMINAL, "a step that had ended went on"
             if isinstance(happened, StepEvent) and happened.advancing:
-                turn = (happened.step, was.iteration)
+                turn = was.iteration
                 assert turn not in self.committed, "two advancing commits of one iteration"
                 self.committed.add(turn)
             self.save(decision.snapshot)
@@ -95,37 +91,35 @@ class History:
         return True
 
     def save(self, snapshot):
-        for name, step in snapshot.steps.items():
-            more = step.dispatch - self.run.steps[name].dispatch
-            assert more in (0, 1), "a dispatch number was left out, or given again"
-            assert self.goes_on(snapshot, name, step), (name, step)
-        assert snapshot.ended == all(step.status in TERMINAL for step in snapshot.steps.values())
+        more = snapshot.step.dispatch - self.run.step.dispatch
+        assert more in (0, 1), "a dispatch number was left out, or given again"
+        assert self.goes_on(snapshot), snapshot.step
+        assert snapshot.ended == (snapshot.step.status in TERMINAL)
         if self.run.saga:
             direct = self.run.status in ("running", "waiting", "halted") and not self.run.rolling_back
-            undone = any(kind == "step.aborted" for records in self.records.values() for _, kind, *_ in records)
+            undone = any(kind == "step.aborted" for _, kind, *_ in self.records)
             assert not (direct and snapshot.ended and snapshot.status != "completed") or undone
         self.run = snapshot
 
     @staticmethod
-    def goes_on(run, name, step):
-        """Something will move the step: a holder, a timer, an input, a person, or the step before it."""
+    def goes_on(run):
+        """Something will move the step: a holder, a timer, an input or a person."""
+        step = run.step
         match step.status:
             case "running" | "halted":
                 return step.dispatch >= 1
             case "waiting":
-                timer = any(wake.purpose == step.waits_for for wake in timers_of(run, name, step))
+                timer = any(wake.purpose == step.waits_for for wake in timers_of(run))
                 return timer or step.wait is None or bool(step.wait.modes)
-            case "pending":
-                return any(run.steps[before].status not in TERMINAL for before in step.after)
             case _:
                 return step.status in TERMINAL
 
     # Holders
 
-    def hold(self, name, dispatch):
+    def hold(self, dispatch):
         """A worker takes a task: the decisions of Open, then what a turn may come to."""
-        asked = self.turns[name, dispatch]
-        journal, rng = self.records[name], self.rng
+        asked = self.turns[dispatch]
+        journal, rng = self.records, self.rng
         newest = next((record for record in reversed(journal) if record[1] == "claim"), None)
         if newest is not None and newest[4] > dispatch:
             return  # stale: a later dispatch has its claim
@@ -137,9 +131,9 @@ class History:
                 return
             if iteration > asked[0]:
                 return
-        self.append(name, "claim", asked, dispatch)
+        self.append("claim", asked, dispatch)
         if not self.steady and rng.random() < 0.25:
-            self.tasks.add((name, dispatch))  # it died; the task comes again
+            self.tasks.add(dispatch)  # it died; the task comes again
             return
         kinds = ["step.continue"] * 5 + ["step.completed"] * (9 if self.steady else 2)
         kinds += [] if self.steady else ["step.paused"] * 3 + ["step.failed"] * 2
@@ -152,21 +146,21 @@ class History:
             wait = wait or Wait(until=after(self.now + 3))
         elif kind != "step.continue":
             wait = None
-        seq = self.append(name, kind, asked, dispatch)
+        seq = self.append(kind, asked, dispatch)
         event = StepEvent(
-            type=kind, run="r", step=name, iteration=asked[0], attempt=asked[1], journal_seq=seq, wait=wait,
+            type=kind, run="r", step="agent", iteration=asked[0], attempt=asked[1], journal_seq=seq, wait=wait,
             reason=reason, error=ErrorInfo(type="E", message="no") if kind == "step.failed" else None,
             retriable=rng.random() < 0.8,
         )  # fmt: skip
         self.published[seq] = event
         if not self.steady and rng.random() < 0.2:
-            self.tasks.add((name, dispatch))  # it died between its commit and its event
+            self.tasks.add(dispatch)  # it died between its commit and its event
             return
         self.mail.append(event)
 
-    def append(self, name, kind, turn, dispatch):
+    def append(self, kind, turn, dispatch):
         self.seq += 1
-        self.records[name].append((self.seq, kind, *turn, dispatch))
+        self.records.append((self.seq, kind, *turn, dispatch))
         return self.seq
 
     # What happens next
@@ -174,12 +168,12 @@ class History:
     def move(self):
         rng = self.rng
         self.now += rng.choice([0, 0.5, 2])
-        for name, step in self.run.steps.items():
-            if step.status == "halted" and (self.steady or rng.random() < 0.2):
-                if step.over is not None and rng.random() < 0.7:
-                    self.save(with_bounds(self.run, name, {step.over.bound: 2 * step.over.reached}))
-                self.save(dispatched(self.run, [name], after(self.now), new_attempt=rng.random() < 0.3))
-                self.ensure()
+        step = self.run.step
+        if step.status == "halted" and (self.steady or rng.random() < 0.2):
+            if step.over is not None and rng.random() < 0.7:
+                self.save(with_bounds(self.run, {step.over.bound: 2 * step.over.reached}))
+            self.save(dispatched(self.run, after(self.now), new_attempt=rng.random() < 0.3))
+            self.ensure()
         chance = rng.random()
         if not self.steady and chance < 0.006 and not self.run.ended and not self.run.rolling_back:
             self.save(finish(self.run, Final(status="cancelled", at=after(self.now))))
@@ -189,9 +183,9 @@ class History:
         if chance < 0.5 and self.tasks:
             task = rng.choice(sorted(self.tasks))
             self.tasks.remove(task)
-            self.hold(*task)
+            self.hold(task)
         elif chance < 0.6:
-            self.deliver(Arrival("r", rng.choice(sorted(self.records)), "steer", f"m{self.moves}"))
+            self.deliver(Arrival("r", "agent", "steer", f"m{self.moves}"))
         elif chance < 0.75 and self.timers:
             due = [key for key, wake in sorted(self.timers.items()) if wake.until <= after(self.now)]
             if not due:

@@ -12,24 +12,20 @@ from agentbook.runs.waking import Arrival, timers_of
 CANCELLED = Final(status="cancelled", reason="no more", at=AT)
 
 
-def rolling_back(**steps):
+def rolling_back(**step):
     """A saga that was cancelled; its rollback is attempt 2, dispatch 2."""
-    return finish(a_run(saga=True, **steps), CANCELLED)
-
-
-def statuses(run):
-    return {name: step.status for name, step in run.steps.items()}
+    return finish(a_run(saga=True, **step), CANCELLED)
 
 
 def test_the_rollback_is_a_new_attempt_that_supersedes_whoever_goes_forward():
-    step = rolling_back().steps["agent"]
+    step = rolling_back().step
     assert (step.iteration, step.attempt, step.dispatch, step.supersedes) == (0, 2, 2, True)
 
 
 def test_a_saga_that_waits_or_is_halted_is_rolled_back_at_once():
     for pause in ({"reason": "sleep", "wait": Wait(until=after(60))}, {"reason": "halt"}):
         run = finish(accept(a_run(saga=True), event("step.paused", 5, **pause)), CANCELLED)
-        step = run.steps["agent"]
+        step = run.step
         assert (run.status, step.status, step.dispatch) == ("rolling_back", "running", 2)
         assert (step.wait, step.halt) == (None, None)
 
@@ -63,35 +59,31 @@ def test_of_a_complete_and_an_abort_the_one_the_journal_has_first_stands():
 
 def test_after_a_continue_that_won_the_next_dispatch_rolls_back():
     run = accept(rolling_back(), event("step.continue", 5, wait=Wait(until=after(3600))))
-    step = run.steps["agent"]
+    step = run.step
     assert (run.status, step.status) == ("rolling_back", "running")
     assert (step.iteration, step.attempt, step.dispatch) == (1, 1, 3)
     run = accept(run, event("step.aborted", 9, iteration=1))
-    assert (run.status, run.steps["agent"].turns) == ("cancelled", 2)
+    assert (run.status, run.step.turns) == ("cancelled", 2)
 
 
 def test_no_bound_no_time_out_and_no_policy_binds_a_rollback():
     run = rolling_back(
-        agent={
-            "timeout": 5,
-            "retry": RetryPolicy(max_attempts=1),
-            "loop": LoopBounds(max_iterations=1, max_duration=60, loop_delay=9),
-        }
+        timeout=5, retry=RetryPolicy(max_attempts=1), loop=LoopBounds(max_iterations=1, max_duration=60, loop_delay=9)
     )
     run = accept(run, event("step.continue", 5), 100)
-    assert (run.status, run.steps["agent"].status, run.steps["agent"].dispatch) == ("rolling_back", "running", 3)
+    assert (run.status, run.step.status, run.step.dispatch) == ("rolling_back", "running", 3)
     for seq in range(7, 40, 2):
-        assert list(timers_of(run, "agent", run.steps["agent"])) == []
-        run = accept(run, failing(seq, attempt=run.steps["agent"].attempt, iteration=1, retriable=False))
-        assert [wake.purpose for wake in timers_of(run, "agent", run.steps["agent"])] == ["retry"]
+        assert list(timers_of(run)) == []
+        run = accept(run, failing(seq, attempt=run.step.attempt, iteration=1, retriable=False))
+        assert [wake.purpose for wake in timers_of(run)] == ["retry"]
         run = accept(run, fired(run, "retry"))
-    attempt = run.steps["agent"].attempt
+    attempt = run.step.attempt
     run = accept(run, event("step.paused", 50, attempt=attempt, iteration=1, wait=Wait(until=after(200))))
-    assert [wake.purpose for wake in timers_of(run, "agent", run.steps["agent"])] == ["wait"]
+    assert [wake.purpose for wake in timers_of(run)] == ["wait"]
 
 
 def test_a_duration_that_is_up_during_the_rollback_changes_nothing():
-    run = a_run(saga=True, agent={"loop": LoopBounds(max_duration=60)})
+    run = a_run(saga=True, loop=LoopBounds(max_duration=60))
     timer = fired(run, "duration")
     assert ignored(finish(run, CANCELLED), timer, 60)
 
@@ -99,22 +91,22 @@ def test_a_duration_that_is_up_during_the_rollback_changes_nothing():
 def test_each_try_of_a_rollback_is_a_new_attempt_and_its_pauses_have_a_cap():
     run = rolling_back()
     for seq in range(5, 45, 2):
-        step = run.steps["agent"]
+        step = run.step
         run = accept(run, failing(seq, attempt=step.attempt), 0)
-        assert run.steps["agent"].attempt == step.attempt + 1
-        assert run.steps["agent"].wait.until <= after(60)
+        assert run.step.attempt == step.attempt + 1
+        assert run.step.wait.until <= after(60)
         run = accept(run, fired(run, "retry"))
-    assert run.steps["agent"].dispatch == 22
+    assert run.step.dispatch == 22
 
 
 def test_a_rollback_that_halts_is_resumed_and_retried_as_a_rollback_and_a_cancel_changes_nothing():
     run = accept(rolling_back(), event("step.paused", 5, attempt=2, reason="halt", cause="undo charge"))
-    assert (run.status, run.steps["agent"].halt) == ("halted", "undo charge")
+    assert (run.status, run.step.halt) == ("halted", "undo charge")
     assert finish(run, CANCELLED) is run
-    resumed = dispatched(run, ["agent"], AT)
-    assert (resumed.status, resumed.steps["agent"].attempt) == ("rolling_back", 2)
-    retried = dispatched(run, ["agent"], AT, new_attempt=True)
-    assert (retried.status, retried.steps["agent"].attempt) == ("rolling_back", 3)
+    resumed = dispatched(run, AT)
+    assert (resumed.status, resumed.step.attempt) == ("rolling_back", 2)
+    retried = dispatched(run, AT, new_attempt=True)
+    assert (retried.status, retried.step.attempt) == ("rolling_back", 3)
     assert accept(retried, event("step.aborted", 9, attempt=3)).status == "cancelled"
 
 
@@ -130,50 +122,3 @@ def test_a_failure_that_was_undone_is_an_abort_and_keeps_its_error(ends_as, stan
 def test_a_holder_that_undid_what_it_did_by_itself_ends_the_run_aborted():
     run = accept(a_run(saga=True), event("step.aborted", 9, reason="no funds"))
     assert (run.status, run.final.reason) == ("aborted", "no funds")
-
-
-# Several steps
-
-
-def a_flow():
-    return a_run(saga=True, fetch={}, charge={}, tell={"after": ["charge"]})
-
-
-def test_a_step_that_has_not_begun_has_nothing_to_undo():
-    run = finish(a_flow(), CANCELLED)
-    assert statuses(run) == {"fetch": "running", "charge": "running", "tell": "cancelled"}
-    assert run.steps["tell"].dispatch == 0
-
-
-def test_the_last_step_that_is_undone_ends_the_run():
-    run = accept(finish(a_flow(), CANCELLED), event("step.aborted", 5, step="fetch", attempt=2))
-    assert (run.status, run.steps["fetch"].status, run.steps["charge"].status) == ("rolling_back", "aborted", "running")
-    run = accept(run, event("step.aborted", 9, step="charge", attempt=2))
-    assert (run.status, run.final.status, run.final.step) == ("cancelled", "cancelled", "charge")
-
-
-def test_a_step_that_completed_before_its_rollback_begins_no_other_and_is_not_the_runs_completion():
-    run = accept(finish(a_flow(), CANCELLED), event("step.completed", 5, step="charge"))
-    assert run.status == "rolling_back"
-    assert statuses(run) == {"fetch": "running", "charge": "completed", "tell": "cancelled"}
-    run = accept(run, event("step.aborted", 9, step="fetch", attempt=2))
-    assert (run.status, run.final.status) == ("cancelled", "cancelled")
-
-
-def test_a_step_that_completes_as_the_last_of_a_rollback_ends_the_run_as_it_was_to_end():
-    run = accept(finish(a_flow(), CANCELLED), event("step.aborted", 5, step="fetch", attempt=2))
-    run = accept(run, event("step.completed", 9, step="charge"), 7)
-    assert (run.status, run.final.status, run.final.at) == ("cancelled", "cancelled", after(7))
-
-
-def test_a_step_that_undid_itself_has_the_others_undone():
-    run = accept(a_flow(), event("step.aborted", 5, step="fetch"))
-    assert (run.status, run.final.status) == ("rolling_back", "aborted")
-    assert statuses(run) == {"fetch": "aborted", "charge": "running", "tell": "cancelled"}
-    run = accept(run, event("step.aborted", 9, step="charge", attempt=2))
-    assert run.status == "aborted"
-
-
-def test_where_nothing_is_undone_the_abort_of_one_step_ends_the_run_and_the_others():
-    run = accept(a_run(fetch={}, charge={}), event("step.aborted", 5, step="fetch"))
-    assert (run.status, statuses(run)) == ("aborted", {"fetch": "aborted", "charge": "cancelled"})

@@ -106,7 +106,7 @@ def test_events_and_snapshots_are_read(records):
     snapshot = json.loads((FOLDER / "snapshot.json").read_text("utf-8"))
     read = RunSnapshot.model_validate(snapshot)
     assert RunSnapshot.model_validate_json(read.encode()) == read
-    assert (read.steps["agent"].accepted_seq, read.final and read.final.journal_seq) == (37, 37)
+    assert (read.step.accepted_seq, read.final and read.final.journal_seq) == (37, 37)
 
 
 @pytest.mark.parametrize("line", [*LINES, *ADDED], ids=lambda line: f"{line['seq']}-{line['record']['kind']}")

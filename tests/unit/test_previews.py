@@ -6,9 +6,9 @@ from agentbook.journal.records import ErrorInfo, FailedRequest
 from agentbook.runs.previews import Listener, Preview
 
 
-def piece(holder, position=0, *, iteration=0, attempt=1, at=0, step="agent", claim="c"):
+def piece(holder, position=0, *, iteration=0, attempt=1, at=0, claim="c"):
     return Preview(
-        run="r", step=step, iteration=iteration, attempt=attempt, position=position, claim=claim,
+        run="r", step="agent", iteration=iteration, attempt=attempt, position=position, claim=claim,
         holder=(holder, 1, 1), at=at, text="x",
     )  # fmt: skip
 
@@ -89,9 +89,3 @@ def test_holders_without_a_journal_are_told_apart_by_their_dispatch():
     assert listener.accepts(of(1, 2))
     assert not listener.accepts(of(1, 1))
     assert listener.accepts(of(2, 1))
-
-
-def test_steps_are_told_apart():
-    story = Story()
-    listener = told(story.claim("kernel 1", "a"), story.claim("kernel 2", "b"))
-    assert listener.accepts(piece(1, step="other"))

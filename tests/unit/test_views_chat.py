@@ -150,11 +150,11 @@ def test_an_output_that_nobody_has_said_yet_is_said() -> None:
 
 
 QUESTION = Ask("question", "q", "Which one?")
-LISTENS = {"agent": StepFacts(status="waiting", wait=Wait(modes=["steer", "follow_up"]))}
+LISTENS = StepFacts(status="waiting", wait=Wait(modes=["steer", "follow_up"]))
 BOXES = [
     ("running", {}, (), "steer", "Tell it something while it works…"),
     ("running", {"listens": False}, (), None, ""),
-    ("waiting", {"steps": LISTENS}, (), "follow_up", "Your message…"),
+    ("waiting", {"step": LISTENS}, (), "follow_up", "Your message…"),
     ("waiting", {}, (QUESTION,), "steer", "Tell it something for when it goes on…"),
     ("halted", {}, (), "steer", "Tell it something for when it goes on…"),
     ("completed", {"finished": True, "conversation": True}, (), "follow_up", "Ask something else…"),
@@ -195,7 +195,7 @@ def hostile_chat() -> Chat:
     spoken(story, 0, HOSTILE)
     story.result(story.intent(1, HOSTILE, value={HOSTILE: HOSTILE}), HOSTILE)
     story.claim(HOSTILE, "bbbb")
-    said = Said("r", "agent", "steer", HOSTILE, "queued", "⋯", HOSTILE, by=HOSTILE, open=True, unread=True)
+    said = Said("r", "steer", HOSTILE, "queued", "⋯", HOSTILE, by=HOSTILE, open=True, unread=True)
     ask = Ask("halt", HOSTILE, HOSTILE, HOSTILE, do=HOSTILE)
     return build(story.records, replace(FACTS, agent=HOSTILE, input=HOSTILE), [said], [ask])
 
@@ -209,7 +209,7 @@ def test_nothing_that_was_said_becomes_markup() -> None:
 
 
 def test_the_text_view_says_it_all() -> None:
-    said = Said("r", "agent", "follow_up", "and email me", "queued", "⋯", input_note("follow_up", "queued"), open=True)
+    said = Said("r", "follow_up", "and email me", "queued", "⋯", input_note("follow_up", "queued"), open=True)
     text = str(build(killed_in_the_unsafe_tool().records, FACTS, [said], [QUESTION]))
     assert "  refund unsafe · ⚡ may have happened: not run again" in text
     assert "── taken over by kernel 4188" in text
@@ -266,7 +266,7 @@ def test_by_its_deltas_alone_a_view_gets_where_a_snapshot_gets_it(data: st.DataO
 
 
 def test_each_part_that_changed_is_sent_whole() -> None:
-    old, said = build([], FACTS), Said("r", "agent", "steer", "be brief", "queued", "⋯", "waiting", open=True)
+    old, said = build([], FACTS), Said("r", "steer", "be brief", "queued", "⋯", "waiting", open=True)
     new = build([], replace(FACTS, status="waiting"), [said], [QUESTION])
     told = {message["type"]: message for message in chat_display.changes(old, new)}
     assert set(told) == {"head", "frame", "queue", "asks", "box"}

@@ -22,9 +22,7 @@ def line(at, status="completed", **fields):
 
 
 def snapshot(step, **fields):
-    return RunSnapshot(
-        run="r", what="agent", type="billing", created="2026-01-01T00:00:00Z", steps={"agent": step}, **fields
-    )
+    return RunSnapshot(run="r", what="agent", type="billing", created="2026-01-01T00:00:00Z", step=step, **fields)
 
 
 def test_the_newest_run_comes_first():

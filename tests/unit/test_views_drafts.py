@@ -97,15 +97,6 @@ def test_a_later_call_takes_the_place_of_the_one_before() -> None:
     assert texts(drafts) == ["second"]
 
 
-def test_steps_beside_each_other_have_drafts_of_their_own() -> None:
-    drafts = Drafts()
-    for step in ("b", "a"):
-        record = claimed().records[0].model_copy(update={"step": step})
-        drafts.recorded(record)
-        drafts.heard(piece(step, step=step))
-    assert texts(drafts) == ["a", "b"]
-
-
 def test_a_very_long_draft_keeps_its_end() -> None:
     drafts = drafts_of(claimed())
     drafts.heard(piece("x" * LONGEST))
@@ -131,10 +122,9 @@ def front_end(messages: list[dict], shown: dict[str, str]) -> dict[str, str]:
 def test_by_its_messages_alone_a_view_shows_the_drafts(said: list[tuple[str, str]]) -> None:
     drafts, before, shown = Drafts(), (), {}
     reached = {"a": 0, "b": 0}
-    for step in "ab":
-        drafts.recorded(claimed().records[0].model_copy(update={"step": step}))
+    drafts.recorded(claimed().records[0])
     for step, text in said:
-        drafts.heard(piece(text, reached[step], step=step))
+        drafts.heard(piece(text, reached[step]).model_copy(update={"name": step}))
         reached[step] += len(text)
         now = drafts.shown()
         shown = front_end(drafted(before, now), shown)

@@ -41,7 +41,7 @@ def facts_of(story, knows):
         live=LiveExecution(newest.claim, getattr(newest, "position", 0) + knows % 2, "model") if knows & 8 else None,
         nobody=bool(knows & 16),
         refused=tuple(RefusedWrite(claim, "a result") for claim in sorted(refused)),
-        steps={"agent": StepFacts(iteration=accepted.iteration, attempt=attempt, attempts=knows % 5 or None)},
+        step=StepFacts(iteration=accepted.iteration, attempt=attempt, attempts=knows % 5 or None),
         input="go" if knows & 2 else None,
     )
 

@@ -1,4 +1,4 @@
-"""Runs of several steps, waits, retries and handlers without a journal, as views show them."""
+"""Waits, retries and handlers without a journal, as views show them."""
 
 import pytest
 import views_stories as stories
@@ -14,13 +14,6 @@ from agentbook.views.text import render
 from agentbook.views.timeline import build
 from agentbook.views.words import waiting
 
-DONE = StepFacts(status="completed", turns=1)
-STEPS = {
-    "fetch": DONE,
-    "ask": DONE,
-    "tell": StepFacts(status="completed", turns=1, after=("fetch", "ask")),
-}
-
 
 def turn(step, seq, *, iteration=0, attempt=1, action="complete", wait=None, at=("", ""), code="c"):
     """A claim and a commit of one step."""
@@ -30,72 +23,6 @@ def turn(step, seq, *, iteration=0, attempt=1, action="complete", wait=None, at=
     error = {"error": {"type": "OSError", "message": "away"}} if action == "fail" else {}
     commit = Commit(action=action, head=1, **({"wait": wait} if wait else {}), **error)
     return [claim.stamped(**place, n=0, seq=seq, at=at[0]), commit.stamped(**place, n=1, seq=seq + 1, at=at[1])]
-
-
-def a_workflow(**facts):
-    # The records of parallel steps lie between each other, as the stream holds them.
-    records = turn("ask", 3) + turn("fetch", 1) + turn("tell", 7)
-    facts = {"run": "r", "status": "completed", "steps": STEPS} | facts
-    return build(sorted(records, key=lambda record: record.seq), RunFacts(**facts))
-
-
-def half_a_workflow():
-    steps = {
-        "fetch": DONE,
-        "ask": StepFacts(status="waiting", turns=2, waits="until 2030-01-01 09:00:00 UTC"),
-        "tell": StepFacts(status="pending", after=("fetch", "ask")),
-    }
-    return build(turn("fetch", 1), RunFacts(run="r", status="waiting", steps=steps))
-
-
-# Several steps
-
-
-def test_each_step_has_a_heading_and_turns_of_its_own_in_the_order_of_the_workflow():
-    timeline = a_workflow()
-    assert [block.title for block in timeline.blocks] == [
-        "fetch", "fetch · round 1", "ask", "ask · round 1", "tell", "tell · round 1",
-    ]  # fmt: skip
-    assert [len(block.rows) for block in timeline.blocks] == [0, 1, 0, 1, 0, 1]
-    assert all(row.fence is None for block in timeline.blocks for row in block.rows), "no step fences another"
-    assert "3 steps · 6 records" in render(timeline)
-    assert "tell · finished · 1 round" in render(timeline)
-
-
-def test_a_step_that_has_not_begun_is_shown_with_what_it_waits_for():
-    timeline = half_a_workflow()
-    text, page = render(timeline), html.render(timeline)
-    for said in ("pending, comes after fetch and ask", "waiting until 2030-01-01 09:00:00 UTC · 2 rounds"):
-        assert said in text
-        assert said in page
-    assert timeline.head.headline == "waiting · ask until 2030-01-01 09:00:00 UTC"
-
-
-def test_headings_are_the_first_of_their_step_whatever_order_they_arrive_in():
-    blocks = a_workflow().blocks
-    order = sorted(blocks, key=lambda block: (block.place, block.iteration, block.attempt))
-    assert tuple(order) == blocks
-    assert len({block.id for block in blocks}) == len(blocks)
-
-
-def test_the_graph_of_a_workflow_has_its_arrows_and_not_the_order_of_its_records():
-    graph = draw(a_workflow())
-    title = {node: cluster.label for cluster in graph.clusters for node in cluster.nodes}
-    arrows = {(title.get(edge.source, edge.source), title.get(edge.target, edge.target)) for edge in graph.edges}
-    last = graph.nodes[-1].id
-    assert arrows == {
-        ("n0", "fetch · round 1"), ("n0", "ask · round 1"), ("fetch · round 1", "tell · round 1"),
-        ("ask · round 1", "tell · round 1"), ("tell · round 1", last),
-    }  # fmt: skip
-
-
-def test_the_graph_shows_a_step_that_has_not_begun_and_no_end():
-    graph = draw(half_a_workflow())
-    pending = next(node for node in graph.nodes if node.lines == ("tell", "pending"))
-    assert {edge.source for edge in graph.edges if edge.target == pending.id} == {
-        graph.clusters[0].nodes[-1], next(node.id for node in graph.nodes if node.lines[0] == "ask"),
-    }  # fmt: skip
-    assert not any(node.kind == "end" for node in graph.nodes)
 
 
 # Waits
@@ -182,8 +109,8 @@ def test_a_waiting_step_says_what_it_waits_for():
 def test_an_attempt_is_counted_against_the_policy_and_says_what_failed_and_when_it_was_tried_again():
     first = turn("agent", 1, action="fail", at=("2030-01-01T09:00:00.000Z", "2030-01-01T09:00:00.000Z"))
     second = turn("agent", 3, attempt=2, at=("2030-01-01T09:00:01.500Z", "2030-01-01T09:00:02.000Z"))
-    steps = {"agent": StepFacts(status="completed", attempts=3, attempt=2, turns=1)}
-    timeline = build(first + second, RunFacts(status="completed", steps=steps))
+    step = StepFacts(status="completed", attempts=3, attempt=2, turns=1)
+    timeline = build(first + second, RunFacts(status="completed", step=step))
     assert [block.title for block in timeline.blocks] == ["round 1 · attempt 1 of 3", "round 1 · attempt 2 of 3"]
     assert [block.headline for block in timeline.blocks] == ["failed, tried again", "final answer"]
     assert "✗ failed: OSError: away" in timeline.blocks[0].rows[0].mark.text
@@ -191,12 +118,12 @@ def test_an_attempt_is_counted_against_the_policy_and_says_what_failed_and_when_
 
 
 def test_an_attempt_that_is_to_be_tried_again_is_not_the_end():
-    steps = {"agent": StepFacts(status="waiting", attempts=3, attempt=2, waits="until then, then attempt 2 of 3")}
-    timeline = build(turn("agent", 1, action="fail"), RunFacts(status="waiting", steps=steps))
+    step = StepFacts(status="waiting", attempts=3, attempt=2, waits="until then, then attempt 2 of 3")
+    timeline = build(turn("agent", 1, action="fail"), RunFacts(status="waiting", step=step))
     assert timeline.blocks[0].headline == "failed, tried again"
     assert timeline.head.headline == "waiting · until then, then attempt 2 of 3"
-    steps = {"agent": StepFacts(status="failed", attempts=1)}
-    timeline = build(turn("agent", 1, action="fail"), RunFacts(status="failed", steps=steps))
+    step = StepFacts(status="failed", attempts=1)
+    timeline = build(turn("agent", 1, action="fail"), RunFacts(status="failed", step=step))
     assert (timeline.blocks[0].title, timeline.blocks[0].headline) == ("round 1", "failed")
 
 
@@ -206,8 +133,8 @@ def test_an_attempt_that_took_too_long_was_cut_off_and_did_not_die():
     story.tool(0, "look")
     story.turn(0, 2).claim("process 1", "bbbb")
     story.commit("complete")
-    steps = {"agent": StepFacts(status="completed", attempts=2, timeout=1.5)}
-    timeline = build(story.records, RunFacts(status="completed", steps=steps))
+    step = StepFacts(status="completed", attempts=2, timeout=1.5)
+    timeline = build(story.records, RunFacts(status="completed", step=step))
     row = timeline.blocks[0].rows[0]
     assert row.mark.text == "✗ cut off here: it took over 1.5 s"
     assert row.note.endswith("cut off")
@@ -258,7 +185,7 @@ def test_the_head_counts_the_turns_there_are_however_the_run_stands(status):
 
 def test_a_handler_without_a_journal_is_said_to_be_not_journaled():
     step = StepFacts(status="completed", turns=3, unjournaled=True, state_bytes=1234)
-    timeline = build([], RunFacts(run="r", status="completed", steps={"main": step}))
+    timeline = build([], RunFacts(run="r", status="completed", step=step))
     said = "3 rounds · not journaled: a crash repeats the whole round · state 1,234 bytes"
     assert said in render(timeline)
     assert "not journaled: a crash repeats the whole round" in html.render(timeline)
@@ -270,10 +197,10 @@ def failed_in_its_second_attempt(**more):
     error = ErrorInfo(type="Timeout", message="the attempt took longer than 2 s")
     policy = RetryPolicy(max_attempts=2)
     step = StepSnapshot(status="failed", attempt=2, dispatch=2, retry=policy, timeout=2.0, **more)
-    final = Final(status="failed", step="main", error=error, reason="timeout")
+    final = Final(status="failed", error=error, reason="timeout")
     return RunSnapshot(
         run="r", what="handler", type="w", status="failed", final=final, created="2030-01-01T00:00:00Z",
-        steps={"main": step},
+        step=step,
     )  # fmt: skip
 
 
@@ -298,7 +225,7 @@ def test_a_run_that_failed_by_a_bound_says_so_beside_what_it_did():
 def test_a_cancelled_run_says_what_its_canceller_said():
     run = RunSnapshot(
         run="r", what="handler", type="w", status="cancelled", created="2030-01-01T00:00:00Z",
-        final=Final(status="cancelled", reason="the order was withdrawn"), steps={"main": StepSnapshot()},
+        final=Final(status="cancelled", reason="the order was withdrawn"), step=StepSnapshot(),
     )  # fmt: skip
     timeline = build([], facts_of(run))
     assert timeline.head.headline == "cancelled · the order was withdrawn"
@@ -308,7 +235,8 @@ def test_a_cancelled_run_says_what_its_canceller_said():
 def test_what_the_engine_knows_of_a_step_is_read_from_its_snapshot():
     plain = StepSnapshot(turns=2, iteration=2, accepted_dispatch=2, state={"seen": "x" * 10})
     step = StepSnapshot(turns=2, accepted_seq=9, head=1, accepted_dispatch=2, retry=RetryPolicy(max_attempts=4))
-    run = RunSnapshot(run="r", what="steps", type="w", created="2030-01-01T00:00:00Z", steps={"a": plain, "b": step})
-    facts = facts_of(run).steps
-    assert (facts["a"].unjournaled, facts["a"].state_bytes, facts["a"].iteration) == (True, 21, 2)
-    assert (facts["b"].unjournaled, facts["b"].state_bytes, facts["b"].attempts) == (False, 0, 4)
+    run = RunSnapshot(run="r", what="handler", type="w", created="2030-01-01T00:00:00Z", step=plain)
+    facts = facts_of(run).step
+    assert (facts.unjournaled, facts.state_bytes, facts.iteration) == (True, 21, 2)
+    facts = facts_of(run.model_copy(update={"step": step})).step
+    assert (facts.unjournaled, facts.state_bytes, facts.attempts) == (False, 0, 4)

@@ -265,7 +265,7 @@ test("a message that nobody has read can be withdrawn", () => {
   const cards = [...el.querySelectorAll(".ab-said")];
   assert.deepEqual(cards.map((one) => one.textContent), ["you:and email mewaiting withdraw"]);
   cards[0].querySelector("button").click();
-  assert.deepEqual([model.last("withdraw").request, model.last("withdraw").step], ["b", "agent"]);
+  assert.equal(model.last("withdraw").request, "b");
   model.tell({ type: "error", id: model.last("withdraw").id, message: "UsageError: too late" });
   assert.match(el.querySelector(".ab-said .ab-wrong").textContent, /too late/);
 });

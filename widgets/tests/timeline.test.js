@@ -333,27 +333,16 @@ test("render returns its clean-up", async () => {
   assert.equal(root.querySelector('[data-toggle="9.1"]'), null);
 });
 
-const heading = (place, id, said) => ({
-  id, step: id, place, iteration: -1, attempt: 1, title: id, headline: said, line: said, quiet: false, outcome: "pending",
-  first: 0, last: 0, columns: [], rows: [],
-});
-
-test("a step has a heading, which stands before its turns and is no turn that opens", async () => {
+test("the summary of a run without records is no turn that opens", () => {
   const crash = read("crash");
-  const { el, model } = open({ ...crash, timeline: { ...crash.timeline, blocks: [heading(0, "fetch", "running"), heading(1, "tell", "pending, comes after fetch")] } });
-  model.tell({ type: "block", block: quiet(0, { id: "fetch.0.1", step: "fetch", place: 0, title: "fetch · round 1" }) });
-  await drawn();
-  const titles = [...el.querySelectorAll(".ab-turn")].map((turn) => turn.querySelector(".ab-title, button").textContent);
-  assert.deepEqual(titles, ["fetch · running", "fetch · round 1 · done", "tell · pending, comes after fetch"]);
+  const said = "not journaled";
+  const summary = {
+    id: "summary", iteration: -1, attempt: 1, title: "3 rounds", headline: said, line: said, quiet: false, outcome: "completed",
+    first: 0, last: 0, columns: [], rows: [],
+  };
+  const { el } = open({ ...crash, timeline: { ...crash.timeline, blocks: [summary] } });
+  assert.equal(el.querySelector(".ab-heading").textContent, "3 rounds · not journaled");
   assert.equal(el.querySelectorAll(".ab-heading button, .ab-heading table").length, 0);
-});
-
-test("headings stay in sight however many turns went wrong after them", async () => {
-  const crash = read("crash");
-  const wrong = [...Array(80).keys()].map((iteration) => quiet(iteration, { quiet: false, place: 0, step: "a", id: `a.${iteration}.1` }));
-  const { el } = open({ ...crash, timeline: { ...crash.timeline, blocks: [heading(0, "a", "running"), ...wrong] } });
-  await drawn();
-  assert.equal(el.querySelector(".ab-turn").textContent, "a · running");
 });
 
 test("a takeover that happens now is walked position by position, and one of the past is not", async () => {
