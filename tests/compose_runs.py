@@ -78,13 +78,13 @@ class Runs:
         self.run = None
         self.journal = None
 
-    async def holder(self, waiting="in_place", iteration=0, attempt=1, **more):
+    async def holder(self, waiting="in_place", iteration=0, attempt=1, write_behind=False, **more):
         """A new holder, as after a death: a claim of the next dispatch."""
         asking.set(None)
         asyncio.get_running_loop().set_task_factory(branch_off)
         self.dispatch += 1
         self.journal = await self.step.open(
-            iteration, attempt, dispatch=self.dispatch, worker=f"kernel {self.dispatch}"
+            iteration, attempt, dispatch=self.dispatch, worker=f"kernel {self.dispatch}", write_behind=write_behind
         )
         run = WorkflowContext(self.journal, ExecutionContext(waiting=waiting, **more))
         self.run = Cells(run) if waiting == "in_place" else run

@@ -59,10 +59,12 @@ class Story:
         self.n += 1
         return stamped
 
-    def claim(self, worker: str, claim: str) -> Claim:
+    def claim(self, worker: str, claim: str, **more) -> Claim:
         self.holder, self.n, self.dispatch = claim.ljust(32, "0"), 0, self.dispatch + 1
         head = self.records[0].seq if self.records else None
-        return self.add(Claim(worker=worker, dispatch=self.dispatch, delivery=1, code="c0de", prev=None, head=head))
+        return self.add(
+            Claim(worker=worker, dispatch=self.dispatch, delivery=1, code="c0de", prev=None, head=head, **more)
+        )
 
     def model(self, position: int, ms: float = 812, response: JsonValue = None) -> ModelResponse:
         return self.add(ModelResponse(position=position, model="m", request="d", response=response, ms=ms))

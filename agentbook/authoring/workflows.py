@@ -111,6 +111,7 @@ class WorkflowFunction(Declared):
         retry: how a failed attempt is tried again; None for not at all.
         timeout: seconds that it may work at a stretch, waits not counted; None for ever.
         loop: always None: it has one turn.
+        write_behind: whether its safe steps may return before their values are stored.
     """
 
     name: str
@@ -118,6 +119,7 @@ class WorkflowFunction(Declared):
     retry: RetryPolicy | None = None
     timeout: float | None = None
     loop: LoopBounds | None = None
+    write_behind: bool = False
 
     def __call__(self, run: WorkflowContext, given: object) -> Awaitable[object]:
         return self.function(run, given)
@@ -156,7 +158,11 @@ class WorkflowFunction(Declared):
 
 
 def workflow(
-    name: str | None = None, *, retry: RetryPolicy | None = None, timeout: float | None = None
+    name: str | None = None,
+    *,
+    retry: RetryPolicy | None = None,
+    timeout: float | None = None,
+    write_behind: bool = False,
 ) -> Callable[[Callable[[WorkflowContext, Any], Awaitable[object]]], WorkflowFunction]:
     """Declare an async function as a workflow: plain Python, whose named steps survive a crash one by one.
 
@@ -169,6 +175,8 @@ def workflow(
         name: one word, the same in every process; the function's own name if left out.
         retry: how a failed attempt is tried again.
         timeout: seconds that it may work at a stretch, waits not counted; then it is tried again, or halts.
+        write_behind: let safe steps return before their values are stored. A long series of short steps is faster,
+            but after a crash up to 16 that had returned run again, and may return other values.
 
     Raises:
         ConfigError: the name or the function cannot serve.
@@ -192,7 +200,8 @@ def workflow(
                 f"@workflow decorates an async function of two arguments, the run and its input, "
                 f"not {function_name(function)}"
             )
-        return WorkflowFunction(check_name("workflow", name or function_name(function)), function, retry, timeout)
+        checked = check_name("workflow", name or function_name(function))
+        return WorkflowFunction(checked, function, retry, timeout, write_behind=write_behind)
 
     return declare
 

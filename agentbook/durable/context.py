@@ -283,9 +283,8 @@ class WorkflowContext:
     async def stored(self) -> None:
         """Wait until the value of each step that has returned is stored: no crash changes it from then on.
 
-        In a long row of quick safe steps, the code goes on while up to 16 values are on their way. All else that is
-        recorded waits for them by itself. Call this right after a step whose value leaves the run in another way:
-        through a safe step, or outside of steps.
+        Only a workflow with ``write_behind=True`` needs this call. Put it right after a safe step whose value leaves
+        the run through another safe step, or outside of steps. All other calls wait for the values by themselves.
 
         Example:
             >>> ticket = await run.step("ticket", new_ticket, replay="safe")  # doctest: +SKIP
@@ -579,13 +578,13 @@ class WorkflowContext:
 
     async def _perform(self, call: StepCall) -> object:
         now, branch = self._asker()
-        # Not in a cell, which shows what it is given, nor in a tool or a step, beside which others may run.
-        alone = self._journal.shared is self.pausing and asking.get() is now.root and now.alone
+        # Only the workflow's own code, with no other task alive: an unstored value has no place in the replay order.
+        behind = self._journal.writer.writes_behind and asking.get() is now.root and now.alone
 
         async def run() -> list[StepOutcome]:
             if call.agent is not None:
                 return [await agent_calls.outcome(self._steps, self.pausing, call, now, self._waits.mode)]
-            return [await self._steps.run(call, alone=alone)]
+            return [await self._steps.run(call, behind=behind)]
 
         told = False
         try:

@@ -52,12 +52,12 @@ class InFlightStep:
         is_cut: True once its function was told to stop.
         ends_alone: True while the outcome of a safe one is being stored. No time-out waits for that: none would in a
             replay.
-        in_row: True if its value may be stored behind the run, should it be quick (journal/README.md, Groups).
+        behind: True if its value may be stored behind the run (journal/README.md, Groups).
     """
 
     def __init__(self, journal: object, name: str) -> None:
         self.name = name
-        self.is_cut = self.ends_alone = self.in_row = False
+        self.is_cut = self.ends_alone = self.behind = False
         self._journal = journal
         self._callers = 0
         self._waiters: list[asyncio.Future[None]] = []

@@ -48,6 +48,7 @@ class JournalRequest:
         accepted: the sequence of the last record that the engine has heard of.
         began_in: what the run's idempotency keys begin with, if it began in another book than this one.
         remote: whether the code runs in a remote worker, whose name is this task's alone. It outlives this process.
+        write_behind: as `Claim.write_behind`.
     """
 
     place: Place
@@ -63,6 +64,7 @@ class JournalRequest:
     accepted: int | None = None
     began_in: str | None = None
     remote: bool = False
+    write_behind: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -227,8 +229,8 @@ def _claim(request: JournalRequest, fold: Fold) -> Claim:
         prev=fold.last_commit.seq if fold.last_commit else None,
         head=fold.head,
     )
-    # Written only where it says something, as in the journals there are.
-    return claim.model_copy(update={"forced": True}) if request.forced else claim
+    flags = {name: True for name in ("forced", "write_behind") if getattr(request, name)}  # stored only if set
+    return claim.model_copy(update=flags) if flags else claim
 
 
 async def _enforce_restart_limit(writer: Writer, limit: int | None) -> None:

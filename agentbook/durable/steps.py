@@ -59,9 +59,6 @@ from agentbook.journal.records import Record, Resolution, Role, StepValue, usage
 from agentbook.journal.tool_results import loop_advice
 from agentbook.notices import AgentbookWarning
 
-_QUICK = 0.01
-"""Seconds that a function may take whose value is stored behind the run. Longer work is worth a wait for its record."""
-
 
 class Steps:
     """The named steps of one claim.
@@ -276,14 +273,14 @@ class Steps:
         if left is not None:
             raise StepMismatch(left.start_record.name, call.asked)
 
-    async def run(self, call: StepCall, *, alone: bool = False) -> StepOutcome:
+    async def run(self, call: StepCall, *, behind: bool = False) -> StepOutcome:
         """Return the recorded outcome of a step, wait for the step if it is running, or run it.
 
         What the function raises is part of the outcome. Raised are only signals, cancellation and the journal's own
         errors.
 
         Args:
-            alone: whether nothing else of the code can go on before its caller does.
+            behind: whether the value of a plain safe step may be stored behind the run (journal/README.md, Groups).
         """
         if self._named.writer.behind and (step := self.facts.steps.get(call.name)) and step.value:
             await self._named.writer.decide_pending()  # a second caller is answered in the order of the journal
@@ -302,7 +299,7 @@ class Steps:
         if self._context.undoing is not None or (call.saga is not None and call.saga in self.facts.failed):
             raise RollingBack(f"step {call.name!r} is not recorded, and nothing new begins in a rollback")
         running = self.in_flight[call.name] = InFlightStep(self._journal, call.name)
-        running.in_row = alone and call.replay == "safe" and call.described is None and call.saga is None
+        running.behind = behind and call.replay == "safe" and call.described is None and call.saga is None
         run = self._run_agent if call.agent is not None else self._run_request if call.role == "model" else self._run
         running.start(run(call, running), self._ended)
         return await running.join(detach=detach, unsafe=lambda: self.is_whole(call))
@@ -376,7 +373,7 @@ class Steps:
         elif stopped is None:
             # A safe step writes no marker, so nothing else would tell that a newer claim has taken the run over.
             writer = self._named.writer
-            await running.unless_cut(writer.confirm_soon() if running.in_row else writer.confirm_held())
+            await running.unless_cut(writer.confirm_soon() if running.behind else writer.confirm_held())
             stopped = self._why_stopped(running)
         if stopped is not None:
             return StepOutcome(error=stopped)
@@ -402,9 +399,8 @@ class Steps:
         if result.error is not None:
             return await self._store_error(call, running, result, result.error)
         filled = has_filled(call, before, result.value)
-        quick = running.in_row and not running.is_cut and perf_counter() - begun <= _QUICK
         try:
-            outcome = await self._store_value(call, result.value, quick=quick)
+            outcome = await self._store_value(call, result.value, behind=running.behind and not running.is_cut)
         except Signal:
             if on_late is not None:
                 on_late(result.value)
@@ -481,11 +477,11 @@ class Steps:
             await agents.cancel(child, why)
             await self._named.store_error(call.name, asyncio.CancelledError(why), "failed")
 
-    async def _store_value(self, call: StepCall, value: object, *, quick: bool = False) -> StepOutcome:
+    async def _store_value(self, call: StepCall, value: object, *, behind: bool = False) -> StepOutcome:
         try:
             stored = codec.encode(value, f"the value of step {call.name}")
             told = call.told if call.replay == "safe" else None
-            record = await self._named.store_value(call.name, stored, call.saga, told, quick=quick)
+            record = await self._named.store_value(call.name, stored, call.saga, told, behind=behind)
         except (ValueNotJournalable, PayloadTooLarge) as error:
             if call.replay == "unsafe":
                 # It happened, so it must not run again: a person gives it a value that can be stored. The code sees no

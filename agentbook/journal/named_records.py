@@ -87,15 +87,15 @@ class NamedRecords:
         await self.writer.append(StepStarted.model_validate({"name": name, **start}), what=f"the input of step {name}")
 
     async def store_value(
-        self, name: str, value: JsonValue, saga: str | None = None, asked: Asked | None = None, *, quick: bool = False
+        self, name: str, value: JsonValue, saga: str | None = None, asked: Asked | None = None, *, behind: bool = False
     ) -> StepValue:
         """Store what a step returned.
 
         Args:
             asked: how the code has asked for it, if no marker says so.
-            quick: whether it may be stored behind the run (`Writer.append_quick`).
+            behind: whether it may be stored behind the run (`Writer.append_behind`).
         """
-        record = await (self.writer.append_quick if quick else self.writer.append)(
+        record = await (self.writer.append_behind if behind else self.writer.append)(
             step_record("step.value", {"name": name, "value": value, **(asked or {}), **_of(saga)}),
             what=f"the value of step {name}",
         )

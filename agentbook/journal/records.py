@@ -160,6 +160,7 @@ class Claim(Envelope, frozen=True):
     Attributes:
         book: in the journal's first claim, the id with which its calls' keys begin.
         in_place: True if the code goes on where it stands, after a wait or in a remote worker: nothing is replayed.
+        write_behind: True if safe steps may return before their values are stored (journal/README.md, Groups).
     """
 
     kind: Literal["claim"] = "claim"
@@ -172,6 +173,7 @@ class Claim(Envelope, frozen=True):
     forced: bool = False
     book: str = ""
     in_place: bool = False
+    write_behind: bool = False
 
 
 class ModelResponse(Envelope, frozen=True):

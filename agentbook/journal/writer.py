@@ -82,7 +82,7 @@ _JUST_NOW = 0.0005
 """Seconds in which no other process can have read the journal and claimed it."""
 
 GROUP = 16
-"""How many values may not be stored yet, and how many of a row are waited for first (journal/README.md, Groups)."""
+"""The limit on values that a `write_behind` workflow has received and are not stored (journal/README.md, Groups)."""
 
 _SMALL = 4096
 """Bytes of a value that may join a group."""
@@ -170,7 +170,6 @@ class Writer:
         self._ended = ""
         self._pending: _Pending | None = None
         self._left: tuple[tuple[Record | StepDraft, str], ...] = ()
-        self._row = 0
         self._queue: tuple[StepValue, ...] = ()
         self._sending: asyncio.Task[None] | None = None
         self._telling = 0
@@ -194,6 +193,11 @@ class Writer:
         pending = self._pending
         undecided = pending is not None and pending.record.kind in _KNOWN_HERE_ONLY
         return self.ended_by is None and bool(self._telling or self._left or self._queue or undecided)
+
+    @property
+    def writes_behind(self) -> bool:
+        """True if its claim allows the values of safe steps to be stored behind the run."""
+        return self.fold.holder is not None and self.fold.holder.write_behind
 
     @property
     def behind(self) -> bool:
@@ -238,13 +242,13 @@ class Writer:
         finally:
             self._telling -= tells
 
-    async def append_quick(self, record: Record | StepDraft, *, what: str) -> Record:
-        """Store the value of a quick safe step: behind the run, if it is one of a long row. Raises as `append`.
+    async def append_behind(self, record: Record | StepDraft, *, what: str) -> Record:
+        """Queue the value of a safe step if the queue has room, else store it now. Raises as `append`.
 
         Returns:
             The record as a replay will read it; its sequence is 0 if it is not stored yet.
         """
-        if (row := self._row) >= GROUP and self._may_queue and isinstance(record, StepDraft):
+        if self._may_queue and isinstance(record, StepDraft):
             data = self.redactor.encoded(record.after({"at": timestamp(self.clock.now())}))
             if len(data) <= min(_SMALL, self._connection.max_payload // (2 * GROUP)):
                 value = StepValue.read_back(data, 0)
@@ -252,9 +256,7 @@ class Writer:
                 self.fold.facts.add(value)
                 self._sending = self._sending or asyncio.create_task(self._send(), name=f"values of {self.place.run}")
                 return value
-        stored = await self.append(record, what=what)
-        self._row = row + 1
-        return stored
+        return await self.append(record, what=what)
 
     async def confirm_soon(self) -> None:
         """Do as `confirm_held`, unless values are on their way and one more has room: their answer will tell."""
@@ -264,10 +266,10 @@ class Writer:
     @property
     def _may_queue(self) -> bool:
         ending = self._closing or self._ended or self.ended_by
-        return len(self._queue) < GROUP and not (ending or self._left or self._telling or self.parent)
+        return len(self._queue) < GROUP and not (ending or self._left or self._telling)
 
     async def _send(self) -> None:
-        """Store the queue. The lock is given up after each group, so that a time limit can end a row of any length."""
+        """Store the queue. The lock is given up after each group, so that a time limit can end any series of steps."""
         try:
             while self._queue and not self._ended:
                 await self.decide_pending()
@@ -468,7 +470,6 @@ class Writer:
             failpoint("after_step_value", self.place.iteration, value.name)
 
     async def _append(self, record: Record | StepDraft, what: str, ttl: str | None = None) -> Record:
-        self._row = 0
         whole = self.redactor.encoded(self._encoded(record, timestamp(self.clock.now())))
         read = record.read_back(whole, 0)  # first, so that nothing is stored that cannot be read
         data = await spill(self._connection, self.place.run, whole, what)

@@ -14,7 +14,7 @@ from agentbook.journal.writer import GROUP
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
 from agentbook.views.timeline import Timeline
-from agentbook.views.timeline_types import Block, Chip, Row, own
+from agentbook.views.timeline_types import Block, Chip, own
 
 Found = Literal["new", "taken_up", "finished"]
 """How an execution of a cell found its run."""
@@ -124,7 +124,7 @@ def _after(takeovers: Sequence[tuple[Block, int]], blocks: Sequence[Block]) -> t
         # No record announces a request to a model or a safe step: the first one afterwards may have been under way.
         first = [] if cut else [chip for chip in since.values() if chip.kind in _CALLS][:1]
         unseen += [chip for chip in first if chip.kind == "model" or _safe_step(chip)]
-        if first and at and _ends_in_long_row(block.rows[at - 1]):
+        if first and at and block.rows[at - 1].write_behind:
             unseen += list(takewhile(_safe_step, since.values()))[1:GROUP]
         settled = sum(chip.state in ("interrupted", "recorded") for chip in met) == len(cut)
         doubt = any(chip.state == "reran" or _safe_step(chip) for chip in since.values())
@@ -141,11 +141,6 @@ def _after(takeovers: Sequence[tuple[Block, int]], blocks: Sequence[Block]) -> t
 
 def _safe_step(chip: Chip) -> bool:
     return chip.kind == "step" and chip.declared != "unsafe"
-
-
-def _ends_in_long_row(row: Row) -> bool:
-    """True if its holder may have gone on from values that were never stored (journal/README.md, Groups)."""
-    return sum(_safe_step(chip) and own(chip, row) for chip in row.chips[-GROUP:]) == GROUP
 
 
 def _named(chips: Sequence[Chip]) -> str:

@@ -172,6 +172,7 @@ def _row(
         chips=chips,
         mark=mark(lane, chips, found, facts),
         fence=above,
+        write_behind=lane.claim in found.claims and found.claims[lane.claim].write_behind,
     )
 
 

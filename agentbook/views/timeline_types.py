@@ -133,6 +133,7 @@ class Row:
         note: the claim, its record and how the holder fares.
         seq: the record with which it took over.
         fence: what stands above the row.
+        write_behind: whether safe steps may have returned whose values it did not store.
     """
 
     claim: str
@@ -143,6 +144,7 @@ class Row:
     chips: tuple[Chip, ...]
     mark: Mark | None
     fence: Fence | None
+    write_behind: bool = False
 
 
 @dataclass(frozen=True, slots=True)

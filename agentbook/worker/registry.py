@@ -35,6 +35,7 @@ class Registration:
         transactional: the same, in a run that is a saga.
         undo: takes the place of `handler` once the run is rolled back, and ends in a commit that aborts.
         reconcile: by tool, the function that finds out how a call ended.
+        write_behind: the option of `workflow`.
     """
 
     type: str
@@ -45,6 +46,7 @@ class Registration:
     task: object = None
     transactional: frozenset[str] = frozenset()
     undo: HandlerFunction = TaskContext.abort
+    write_behind: bool = False
 
 
 def registration_of(what: Runnable) -> Registration:
@@ -57,7 +59,7 @@ def registration_of(what: Runnable) -> Registration:
             return Registration(what.name, what.function, what.code, task=what, undo=undo)
         case WorkflowFunction():
             turn, undo = partial(workflow_turn, flow=what), partial(workflow_undone, flow=what)
-            return Registration(what.name, turn, what.code, task=what, undo=undo)
+            return Registration(what.name, turn, what.code, task=what, undo=undo, write_behind=what.write_behind)
 
 
 def startables_in(namespace: Mapping[str, object]) -> dict[str, Runnable]:

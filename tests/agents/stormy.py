@@ -134,7 +134,7 @@ async def draw(before: int) -> int:
     return before + random.randrange(1, 1_000_000)
 
 
-@workflow("tally")
+@workflow("tally", write_behind=True)
 async def tally(run: WorkflowContext, id_: str) -> str:
     """Rows of safe steps, stored in groups. Each effect is named after the sum that it stands on."""
     total = 0

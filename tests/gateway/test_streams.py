@@ -22,7 +22,7 @@ pytestmark = pytest.mark.live
 PATHS = {"journal": "/runs/{}/steps/main/journal?from=1&follow=1", "events": "/runs/{}/events"}
 
 
-@workflow()
+@workflow(write_behind=True)
 async def writer(run, sizes):
     async def text(size):
         return "\u2028" + "x" * size

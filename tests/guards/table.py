@@ -512,7 +512,7 @@ _COMPOSITION = (
     Guard(
         "the tail is read before a safe step runs",
         "durable/steps.py",
-        "            await running.unless_cut(writer.confirm_soon() if running.in_row else writer.confirm_held())\n",
+        "            await running.unless_cut(writer.confirm_soon() if running.behind else writer.confirm_held())\n",
         "            pass\n",
         "live/test_compose_steps.py::test_a_fenced_holder_starts_no_step",
     ),
@@ -875,11 +875,11 @@ _GROUPS = (
         "live/test_journal_groups.py::test_a_group_whose_answer_is_lost_is_stored_once",
     ),
     Guard(
-        "groups: the first steps of a row wait",
+        "groups: by default a step that has returned is stored",
         "journal/writer.py",
-        "(row := self._row) >= GROUP",
-        "(row := self._row) >= 0",
-        "live/test_journal_groups.py::test_any_other_safe_step_waits_for_its_record[short]",
+        " and self.fold.holder.write_behind",
+        "",
+        "live/test_journal_groups.py::test_any_other_safe_step_waits_for_its_record[default]",
     ),
     Guard(
         "groups: only a step that nothing can overtake joins one",

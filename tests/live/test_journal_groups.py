@@ -1,7 +1,6 @@
-"""journal/README.md, Groups: in a long row of quick safe steps, values are stored behind the run."""
+"""journal/README.md, Groups: with `write_behind=True`, the values of safe steps are stored behind the run."""
 
 import asyncio
-import math
 
 import pytest
 from compose_runs import Runs, outcome
@@ -15,11 +14,6 @@ from agentbook.journal.writer import GROUP, Writer
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
 NAMES = [f"s{n}" for n in range(4 * GROUP)]
-
-
-@pytest.fixture(autouse=True)
-def quick_on_any_machine(monkeypatch):
-    monkeypatch.setattr("agentbook.durable.steps._QUICK", math.inf)
 
 
 @pytest.fixture
@@ -41,9 +35,10 @@ async def stuck(runs, server, settings):
     """The proxy of a holder that has run ahead as far as it may: the answer to its first value is lost."""
     async with through_proxy(server, settings) as (proxy, lossy):
         direct, runs.step = runs.step, runs.step.over(lossy)
-        await runs.holder("pauses")
+        await runs.holder("pauses", write_behind=True)
         runs.step = direct
         await row(runs, NAMES[:GROUP])
+        await runs.run.stored()
         proxy.lose_next_ack(cut=False)
         await row(runs, NAMES[GROUP : 2 * GROUP])
         await proxy.stored.wait()
@@ -87,7 +82,7 @@ async def test_a_holder_that_gives_its_run_back_stores_its_values_first(runs, st
 
 
 async def test_a_replay_sees_the_values_and_times_that_the_code_saw_and_no_secret(runs):
-    await runs.holder("pauses")
+    await runs.holder("pauses", write_behind=True)
     runs.journal.writer.redactor.add("sk-12345678", "KEY")
     does = runs.does
     runs.does = lambda name: does(name, f"{name} sk-12345678 {'x' * 1000}")
@@ -100,19 +95,32 @@ async def test_a_replay_sees_the_values_and_times_that_the_code_saw_and_no_secre
     assert runs.starts == NAMES
 
 
-@pytest.mark.parametrize("why", ["cell", "task", "slow", "large", "short"])
-async def test_any_other_safe_step_waits_for_its_record(runs, monkeypatch, why):
-    run = await runs.holder("in_place" if why == "cell" else "pauses")
-    if why == "slow":
-        monkeypatch.setattr("agentbook.durable.steps._QUICK", -1)
+@pytest.mark.parametrize("why", ["default", "task", "large"])
+async def test_any_other_safe_step_waits_for_its_record(runs, why):
+    run = await runs.holder("pauses", write_behind=why != "default")
     over = asyncio.Event()
     with run.code():
         beside = [asyncio.create_task(over.wait())] if why == "task" else []
-        for name in NAMES[: GROUP if why == "short" else GROUP + 2]:
+        for name in NAMES[: GROUP + 2]:
             await run.step(name, runs.does(name, "x" * 5000 if why == "large" else None), replay="safe")
             assert not runs.journal.writer.behind
     over.set()
     await asyncio.gather(*beside)
+
+
+@pytest.mark.parametrize("seconds", [0, 0.02])
+@pytest.mark.parametrize("options", [{}, {"write_behind": True}])
+def test_only_the_option_decides_whether_a_step_returns_before_it_is_stored(book, options, seconds):
+    @agentbook.workflow(**options)
+    async def flow(run, _):
+        behind = []
+        for name in ("first", "after a wait"):
+            await run.step(name, asyncio.sleep, seconds, replay="safe")
+            behind.append(run._journal.writer.behind)
+            await run.sleep(name, 0.01)
+        return behind
+
+    assert book.start(flow).wait(20) == [bool(options)] * 2
 
 
 async def echo(value):
@@ -135,7 +143,7 @@ async def test_a_call_of_a_book_waits_for_the_values_before_it(book, monkeypatch
     async def child(run, _):
         pass
 
-    @agentbook.workflow()
+    @agentbook.workflow(write_behind=True)
     async def parent(run, _):
         for name in NAMES[: GROUP + 2]:
             key = await run.step(name, echo, name, replay="safe")
@@ -183,7 +191,7 @@ async def test_a_holder_that_is_fenced_within_a_group_hands_no_lost_value_to_a_b
 async def test_views_streams_and_exports_show_each_step_of_a_group(book, tmp_path, monkeypatch):
     slow_groups(monkeypatch, 0.005)
 
-    @agentbook.workflow()
+    @agentbook.workflow(write_behind=True)
     async def echoes(run, _):
         for name in NAMES:
             await run.step(name, echo, name, replay="safe")
@@ -199,7 +207,7 @@ async def test_views_streams_and_exports_show_each_step_of_a_group(book, tmp_pat
 
 
 def test_a_time_limit_ends_an_endless_row(book):
-    @agentbook.workflow(timeout=0.3)
+    @agentbook.workflow(timeout=0.3, write_behind=True)
     async def endless(run, _):
         while True:
             await run.step("look", echo, 1, replay="safe")

@@ -65,9 +65,10 @@ class World:
         age: the seconds that have passed in it, up to `since` on the loop's clock.
         moments: the world before each write, as whoever finds it after a death there; None where nobody dies.
         numbered: whether a safe step says something else each time that it is done.
+        write_behind: the option of the workflow.
     """
 
-    numbered = False
+    numbered = write_behind = False
     settings, names, max_payload, server_life = Settings(), Names(None), 1 << 20, ""
 
     def __init__(self):
@@ -158,7 +159,9 @@ class Process:
 
     def asks(self):
         place, dispatch = Place("r", "main", 0, self.world.attempt), len(self.world.stored) + 1
-        return JournalRequest(place, dispatch=dispatch, delivery=1, worker="w", code="c")
+        return JournalRequest(
+            place, dispatch=dispatch, delivery=1, worker="w", code="c", write_behind=self.world.write_behind
+        )
 
     async def reopens(self):
         """Claim the journal again for the code that has waited here; False if that is to be run from its top."""
@@ -350,6 +353,7 @@ def test_a_program_whose_safe_steps_are_stored_in_groups_sees_again_what_it_saw(
         return [["step", f"{name}{n}", True, 0, 0] for n in range(6)]
 
     monkeypatch.setattr(World, "publish", slowly)
+    monkeypatch.setattr(World, "write_behind", True)
     monkeypatch.setattr("agentbook.journal.writer.GROUP", 3)
     for seed in range(PROGRAMS // 3):
         _, first, second = a_program(rng := random.Random(seed), "waits", "failures", "races", "equal")

@@ -340,12 +340,12 @@ def test_not_paid_twice_is_said_only_where_the_journal_shows_it(story, lead, new
     assert news in frame.news
 
 
-@pytest.mark.parametrize(("stored", "unseen"), [(15, "s15."), (16, "s16, s17, s18, s19 and 12 more.")])
-def test_after_a_long_row_each_safe_step_whose_value_may_be_lost_is_named(stored, unseen) -> None:
+@pytest.mark.parametrize(("write_behind", "unseen"), [(False, "s20."), (True, "s20, s21, s22, s23 and 12 more.")])
+def test_each_safe_step_whose_value_may_be_lost_is_named(write_behind, unseen) -> None:
     story = Story()
-    story.claim("kernel 1", "a1")
+    story.claim("kernel 1", "a1", write_behind=write_behind)
     for n in range(40):
-        if n == stored:
+        if n == 20:
             story.claim("kernel 2", "b2")
         story.add(StepValue(name=f"s{n}", value=n))
     assert build(story.records, FACTS).frame.news.endswith(f"if it was under way: {unseen}")
