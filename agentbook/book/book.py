@@ -227,8 +227,8 @@ class Book(InCells, Starting, Showing):
     def attach(self, run_id: str, *, force: bool = False) -> Run:
         """Take up a run that exists: watch it, and have it go on if nobody works on it.
 
-        A live holder is asked and left alone. A run of an agent that this book has not
-        registered waits for a worker that knows it.
+        A live holder is asked and left alone. A run of an agent that this book has neither
+        started nor registered waits for a worker that knows it.
 
         Args:
             force: take it over from a live holder, which is fenced; with the code that is here, as `Run.resume` does.
@@ -238,6 +238,7 @@ class Book(InCells, Starting, Showing):
         """
         self._check_open()
         check_any_run_id(run_id)
+        self._name_run(run_id)
         if force:
             self.renew(run_id, resumed=True, force=True)
         self.service.call(control.resume, self.connection, run_id, force=force)
@@ -294,7 +295,8 @@ class Book(InCells, Starting, Showing):
     def purge(self, run_id: str) -> None:
         """Remove an ended run for good: its records, values, memos, events and tasks.
 
-        Whoever still holds it can write nothing more. Its id is refused for 30 days.
+        Whoever still holds it can write nothing more. Its id is refused for 30 days, or permanently if the run
+        made an unsafe call.
 
         Raises:
             RunNotFound: there is no such run.

@@ -486,6 +486,7 @@ async def _in_block(
     """Do as `Book.run`; `agent` names the one that has the run to itself."""
     book._check_open()  # pyright: ignore[reportPrivateUsage] - the book's own part
     run = check_run_id(run_id)
+    was_held = book.cells.held.get(run)
     cell, block = await _when_free(
         book,
         run,
@@ -494,6 +495,8 @@ async def _in_block(
         wait=wait,
     )
     book.last_run = run
+    if cell is not was_held and (snapshot := cell.snapshot).starts_from is not None:
+        await awaited(book.service.submit(book._take_up_children(snapshot)), detached(run))  # pyright: ignore[reportPrivateUsage]
     entered, outer = CellRun(book, cell, block), _block.get()
     _block.set((entered, _place()))
     try:

@@ -152,6 +152,7 @@ class Run(Readable, Approving, Selecting):
     def cancel(self, reason: str | None = None) -> None:
         """End the run now. Tools that run are cut; what they had started is recorded as unknown."""
         why = self.book.redactor.text(reason) if reason else None
+        self.book._name_run(self.id)  # pyright: ignore[reportPrivateUsage] - a saga's rollback needs a worker
         self.book.service.call(control.cancel, self.book.connection, self.id, why)
 
     def fail(self, reason: str | None = None) -> None:

@@ -27,7 +27,7 @@ from agentbook.jetstream.connection import Connection
 from agentbook.journal.records import timestamp
 from agentbook.notices import AgentbookWarning
 from agentbook.runs import control, storage
-from agentbook.runs.children import note_start
+from agentbook.runs.children import note_start, open_descendants
 from agentbook.runs.control import start
 from agentbook.runs.inputs import as_it_stands
 from agentbook.runs.limits_and_retries import Budget
@@ -55,7 +55,8 @@ class Serving:
     def register(self, *what: Runnable | TheirAgent) -> None:
         """Work on the runs that any process has started with the same code, when that process is gone or busy.
 
-        Register what is made once for all runs, not an agent that is made for one customer.
+        This makes the book a worker. Any other book works only on the runs that it starts, resumes or answers, and on
+        their children. Register what is made once for all runs, not an agent that is made for one customer.
 
         Raises:
             ConfigError: something else; or a model's key is not set.
@@ -103,6 +104,7 @@ class Serving:
         current = book.service.call(storage.load, book.connection, root_of(run_id))
         if current is None or (run := current.snapshot).ended or run.driver != "worker":
             return
+        self._name_run(run.run)
         if (started := book.worker.known.runs.get(run.run)) is not None:
             what = self._mended(started, resumed) or (started.what if resumed else None)
         else:
@@ -114,9 +116,14 @@ class Serving:
         elif resumed and not run.suspended and whose(run.origin, here()) != "other":
             book.service.call(storage.change, book.connection, run.run, _for_any_code)
 
+    def _name_run(self, run_id: str) -> None:
+        """Allow this book to continue a run whose own book is gone, with the same code that was started here."""
+        self._open_book().worker.known.named.add(root_of(run_id))
+
     def _take_up_finished(self, run_id: str) -> None:
         """Have this kernel answer what is said to a finished ``%%turn`` of its notebook that no process has."""
         book = self._open_book()
+        self._name_run(run_id)
         if run_id in book.worker.known.runs or (now := here()) is None:
             return
         current = book.service.call(storage.load, book.connection, run_id)
@@ -161,12 +168,14 @@ class Serving:
     async def _take_up(self, run: str, started: Started, force: bool = False) -> None:
         book, what = self._open_book(), started.what
         current = await storage.load(book.connection, run)
+        if current is not None:
+            await self._take_up_children(current.snapshot)
         if current is None or (now := current.snapshot).ended:
-            book.worker.known.runs.pop(run, None)
+            book.worker.known.release(run)
             return
         foreign = whose(now.origin, started.origin) == "other" and now.book != book.id
         if foreign and not force and (now.finished or await ask_owner(book.connection, now) != "gone"):
-            book.worker.known.runs.pop(run, None)
+            book.worker.known.release(run)
             return
         book.worker.known.runs[run] = started
         await self._work_on(what)
@@ -175,6 +184,18 @@ class Serving:
         if force or stands or now.book == book.id or await ask_owner(book.connection, now) == "gone":
             noted = {"book": book.id, **_changed_hands(now, started)}
             await storage.change(book.connection, run, lambda there: there.with_code(what.pin).model_copy(update=noted))
+
+    async def _take_up_children(self, parent: RunSnapshot) -> None:
+        """Continue the runs that a run has started, and theirs: a replay does not repeat their `start`."""
+        book = self._open_book()
+        for child in await open_descendants(book.connection, parent):
+            self._name_run(child.run)
+            for what in _variables(child.type).values():
+                if what.pin == child.pin:
+                    prepare(what, book.redactor)
+                    await self._work_on(what)
+            if child.status == "running":
+                await control.resume(book.connection, child.run)
 
     async def _work_on(self, what: Runnable) -> None:
         worker = self._open_book().worker

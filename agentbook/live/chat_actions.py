@@ -30,6 +30,8 @@ async def act(run: Run, asked: Mapping[str, object], by: str | None = None) -> b
     subject = _text(asked, "subject")
     if (since := _text(asked, "since")) and any(each.since != since for each in await _waiting(run, subject)):
         raise MovedOn(f"run {run.id} has gone on since, and has halted there again: look at it, then decide anew")
+    if asked.get("type") in ("answer", "approve", "deny", "resolve", "raise", "stop"):
+        run.book._name_run(run.id)  # pyright: ignore[reportPrivateUsage] - of one package
     match asked.get("type"):
         case "say":
             await _say(run, _text(asked, "request"), _text(asked, "mode"), _said(asked), by)

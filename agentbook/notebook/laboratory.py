@@ -147,7 +147,7 @@ laboratory = Laboratory()
 
 
 async def _let_go(book: Book, run: str, agent: str) -> None:
-    book.worker.known.runs.pop(run, None)
+    book.worker.known.release(run)
     book.worker.known.registered.pop(agent, None)
 
 

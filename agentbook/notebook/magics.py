@@ -203,7 +203,7 @@ class TurnMagics(AgentbookMagics):
         --wait          the cell ends when the agent has answered, and its value is the answer
         --timeline      the timeline is open from the start
         --run ID        names the run, for other cells and programs; another text is then its next message
-        --again         begins anew if the run has finished; with --run, says the same text once more
+        --again         starts a new run if this one has finished or was purged; with --run, sends the text again
         --conversation  after an answer the run does not count as finished: it waits for you, and is never purged
         -o NAME         keeps the run under that name
         """

@@ -65,14 +65,16 @@ class TurnCell:
     def own_run(self, *, again: bool = False) -> tuple[Run, Found]:
         """Go on with the newest run of this cell and text, or begin one.
 
+        A purged run is only shown: running the notebook again must not repeat its calls.
+
         Args:
-            again: begin one also if that has finished.
+            again: begin one also if that has finished, or was purged.
         """
         runs = [run for name in self._ids().values() if (run := self._load(name)) is not None]
         newest = {"purged" if run.status == "purged" else whose(run.origin, self.origin): run for run in runs}
         run = newest.get("own") or newest.get("gone")
-        if run is None and "purged" in newest:
-            say("An earlier run of this cell was purged, so this is a new one.")
+        if run is None and "purged" in newest and not again:
+            return Run(self.book, newest["purged"].run), "purged"
         if run is None or (again and self._is_over(run)):
             return self.anew(), "new"
         return self._go_on(run)

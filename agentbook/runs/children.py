@@ -70,6 +70,19 @@ async def cancel_started(connection: Connection, run: RunSnapshot) -> AsyncItera
                 yield below
 
 
+async def open_descendants(connection: Connection, run: RunSnapshot) -> list[RunSnapshot]:
+    """Return the unfinished runs that a run's code has started, directly or through other runs."""
+    if run.starts_from is None:
+        return []
+    started_by: dict[str | None, list[RunSnapshot]] = {}
+    async for each in storage.every(connection, run.starts_from):
+        started_by.setdefault(each.started_by, []).append(each)
+    tree = [run]
+    for parent in tree:  # the list grows during the loop
+        tree += started_by.pop(parent.run, [])
+    return [each for each in tree[1:] if not each.ended]
+
+
 async def open_children(connection: Connection, run: RunSnapshot) -> list[str]:
     """Return the ids of the sub-agents of the turn under way."""
     try:

@@ -140,6 +140,11 @@ def refuse_purged(run: RunSnapshot) -> None:
     Raises:
         RunEnded: it is one; the text says until when.
     """
+    if run.reserved:
+        raise RunEnded(
+            f"run {run.run} was purged. It made unsafe calls, so its id cannot be used again. "
+            "To repeat its work, use another id"
+        )
     if run.status == "purged":
         free = datetime.fromisoformat((run.final and run.final.at) or run.created) + timedelta(hours=PURGED_HOURS)
         raise RunEnded(f"run {run.run} was purged, and its id is taken until {free:%Y-%m-%d %H:%M} UTC: use another id")

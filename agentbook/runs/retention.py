@@ -23,7 +23,7 @@ from agentbook.jetstream.refusals import PublishError
 from agentbook.jetstream.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, RUNS, TASKS, TIMERS
 from agentbook.journal.fold import Fold
 from agentbook.journal.reader import read_journal
-from agentbook.journal.records import Purged, decode
+from agentbook.journal.records import Purged, StepAttempt, ToolIntent, decode
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.writer import Place, TailMoved, Writer
 from agentbook.runs import storage
@@ -118,7 +118,10 @@ async def is_half_purged(connection: Connection, run: RunSnapshot) -> bool:
 
 
 async def purge(connection: Connection, run: str) -> None:
-    """Remove an ended run, or the journals of one whose snapshot is gone; its id stays refused for 30 days.
+    """Remove an ended run, or the journals of one whose snapshot is gone.
+
+    Its id stays refused for 30 days. If the run made an unsafe call, it stays refused permanently: a script or cell
+    that is run again would repeat that call.
 
     Harmless to repeat, also after a crash within.
 
@@ -144,10 +147,9 @@ async def _purge(connection: Connection, run: str) -> None:
             raise UsageError(f"run {run} is {snapshot.status}, only an ended run can be purged: cancel it first")
         if snapshot.status == "purged":
             break
-        if (
-            await storage.save(connection, _emptied(snapshot, now_of(connection)), current.seq, ttl=TOMBSTONE_TTL)
-            is not None
-        ):
+        reserved = snapshot.parent is None and await _made_unsafe_call(connection, snapshot)
+        emptied = _emptied(snapshot, now_of(connection)).model_copy(update={"reserved": reserved})
+        if await storage.save(connection, emptied, current.seq, ttl=None if reserved else TOMBSTONE_TTL) is not None:
             failpoint("after_save")
             break
     for child in children_in(await read_journal(connection, run, step)):
@@ -169,6 +171,22 @@ async def _purge(connection: Connection, run: str) -> None:
     await connection.blobs.remove(f"{run}/")
     # The last to go: while it is there, the reconciler knows a purge that was not finished (`is_half_purged`).
     await connection.purge(HISTORY, names.history(run))
+
+
+async def _made_unsafe_call(connection: Connection, run: RunSnapshot) -> bool:
+    """Return whether a run or one of its sub-agents started an unsafe call, or may have: by starting another run."""
+    records = None
+    with storage.unless_unreadable(run.run):
+        records = await read_journal(connection, run.run, run.step_name)
+    if records is None or run.starts_from is not None:
+        return True
+    if any(isinstance(record, ToolIntent | StepAttempt) and record.replay == "unsafe" for record in records):
+        return True
+    for child in children_in(records):
+        current = await storage.load(connection, child)
+        if current is not None and await _made_unsafe_call(connection, current.snapshot):
+            return True
+    return False
 
 
 async def _step_left(connection: Connection, run: str) -> str | None:

@@ -24,7 +24,7 @@ MAIN_STEP = "main"
 """The ``{step}`` of every other run."""
 
 PURGED_HOURS = 720
-"""For so long the id of a purged run stays taken."""
+"""For so long the id of a purged run stays taken, unless it is `reserved`."""
 
 TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "aborted", "purged"})
 
@@ -219,6 +219,7 @@ class RunSnapshot(_SnapshotPart):
         budget: what it may spend, where that was said of this run; its agent may have bounds of its own.
         suspended: why it does nothing here until a person resumes it: another copy of its book may go on with it.
         began_in: in a copy, the id of the book in which it began; its idempotency keys begin with that.
+        reserved: True for a purged run that made an unsafe call: its id stays taken permanently.
         final: how it ended; of a saga that is rolled back, how it will end.
     """
 
@@ -244,6 +245,7 @@ class RunSnapshot(_SnapshotPart):
     budget: Budget | None = None
     suspended: str | None = None
     began_in: str | None = None
+    reserved: bool = False
     status: Status = "running"
     final: Final | None = None
     created: str

@@ -16,7 +16,7 @@ from agentbook.views import words
 from agentbook.views.timeline import Timeline
 from agentbook.views.timeline_types import Block, Chip, own
 
-Found = Literal["new", "taken_up", "finished"]
+Found = Literal["new", "taken_up", "finished", "purged"]
 """How an execution of a cell found its run."""
 
 _CALLS = ("model", "tool", "agent", "step")
@@ -95,6 +95,8 @@ def as_found(frame: Frame, found: Found | None, at: str, *, timeline: bool, anew
         timeline: the cell asks for the timeline.
         anew: the cell can begin another run.
     """
+    if found == "purged":
+        return replace(frame, lead="", news=f"{words.PURGED} {words.ANEW_RUNS_ALL}", anew=anew)
     if found == "finished" and frame.ended is not None and frame.ended <= at:
         news = f"{words.NOTHING_RAN} {words.ANEW_RUNS_ALL}" if anew else words.NOTHING_RAN
         return replace(

@@ -47,14 +47,15 @@ class EndedCell:
 
     Attributes:
         run: the run's id.
+        snapshot: the run as it was entered.
         plain: its recorded steps.
         undoing: why it is rolled back: never.
     """
 
     undoing: ErrorInfo | None = None
 
-    def __init__(self, run: str, journal: Journal, status: str, connection: Connection) -> None:
-        self.run = run
+    def __init__(self, snapshot: RunSnapshot, journal: Journal, status: str, connection: Connection) -> None:
+        self.run, self.snapshot = snapshot.run, snapshot
         self.plain = WorkflowContext(journal, ExecutionContext(waiting="in_place", ended=status))
         self._journal = journal
         self._connection = connection
@@ -88,6 +89,7 @@ class HeldCell:
 
     Attributes:
         run: the run's id.
+        snapshot: the run as it was entered.
         turn: its one turn.
         plain: its steps, sleeps and questions.
         signal: what ended this claim from outside: a newer one, or the end of the run.
@@ -95,7 +97,7 @@ class HeldCell:
 
     def __init__(self, turn: TaskContext, journal: Journal, plain: WorkflowContext, book: str) -> None:
         self._book = book
-        self.run = turn.run
+        self.run, self.snapshot = turn.run, turn.task.snapshot
         self.turn = turn
         self.plain = plain
         self.signal: Signal | None = None
@@ -279,7 +281,7 @@ async def ended_cell(loops: Loops, snapshot: RunSnapshot) -> EndedCell:
     deadline = loops.user.settings.append_deadline
     writer = Writer(loops.user, place, new_claim_id(), fold, deadline=deadline, redactor=loops.redactor)
     status = snapshot.status if snapshot.ended else "completed"
-    return EndedCell(snapshot.run, Journal(writer), status, loops.user)
+    return EndedCell(snapshot, Journal(writer), status, loops.user)
 
 
 async def _held_by_nobody_else() -> bool:

@@ -234,8 +234,8 @@ class Execution:
             return Settlement.HAND_ON
         name = current.snapshot.type
         serves = name in self._known.registered and not self._known.is_foreign(current.snapshot)
-        if current.snapshot.origin is not None and not serves:
-            return Settlement.LEAVE  # nothing is wrong with it: it waits for its cell, or for a worker
+        if not serves and (current.snapshot.origin is not None or not self._known.is_named(current.snapshot)):
+            return Settlement.LEAVE  # nothing is wrong with it: it waits for its script, its cell or a worker
         why = (
             f"{OTHER_CODE} {name!r} than the running processes have (other code, or made with other values), and the "
             "process that started it has left it.\n"

@@ -2,6 +2,9 @@
 
 A name only says on which queue the tasks of a run are. **The run belongs to the object that was started**, in the book
 that started it. When that book is gone, the same code goes on with it; other code only once a person says so.
+
+**Only a worker takes runs that it was not asked for.** Equal code can behave differently in another process, for
+example under a ``--dry-run`` flag. So a book that has not registered the code works only on the runs that it names.
 """
 
 from __future__ import annotations
@@ -48,12 +51,14 @@ class KnownCode:
     Attributes:
         registered: by name, those that a person has declared to be for the runs of any process.
         runs: by run, what this book has started it with, until it ends.
+        named: other runs that this book was asked to continue: it has resumed or answered them, or their parent.
         notebook: the path of the notebook whose code this is, if it is one's.
     """
 
     def __init__(self, book: str) -> None:
         self.registered: dict[str, Runnable] = {}
         self.runs: dict[str, Started] = {}
+        self.named: set[str] = set()
         self.notebook: str | None = None
         self._book = book
         self._newest: dict[str, Runnable] = {}
@@ -63,7 +68,7 @@ class KnownCode:
         self._at_last_sweep: list[str] = []
 
     def note(self, task: Runnable) -> None:
-        """Remember something that is started: it may go on with an equal one's runs."""
+        """Remember a started object: it may continue a named run that has the same code."""
         if self._newest.get(task.name, task) is not task:
             self._several.add(task.name)
         self._newest[task.name] = self._by_pin[task.pin] = task
@@ -73,6 +78,15 @@ class KnownCode:
         self.registered.pop(name, None)
         self._newest.pop(name, None)
         self.runs = {run: started for run, started in self.runs.items() if started.what.name != name}
+
+    def release(self, run: str) -> None:
+        """Stop working on a run."""
+        self.runs.pop(run, None)
+        self.named.discard(run)
+
+    def is_named(self, run: RunSnapshot) -> bool:
+        """Return whether this book was asked to work on a run, or on the run that started it."""
+        return any(each in self.runs or each in self.named for each in (run.run, run.started_by))
 
     def own(self, run: RunSnapshot) -> Runnable | None:
         """Return what this book has started a run with, unless another one has since, with other code."""
@@ -99,7 +113,7 @@ class KnownCode:
         name, pin = run.type, run.pin
         if self.is_foreign(run):
             return None
-        if run.origin is not None and run.origin.turn:  # what other cells have started takes up no cell's run
+        if not self.is_named(run) or (run.origin is not None and run.origin.turn):  # a `%%turn` waits for its cell
             return self.registered.get(name) if pin is None else None
         if pin is None:
             return self.registered.get(name) or self.only(name)
@@ -120,19 +134,21 @@ class KnownCode:
 
         A start waits for this. So only those are looked at that were here the last time, and many at once.
         """
-        if len(self.runs) < self._sweep_at:
+        if len(self.runs) + len(self.named) < self._sweep_at:
             return
-        self._sweep_at = 2 * len(self.runs)
-        old, self._at_last_sweep = [run for run in self._at_last_sweep if run in self.runs], list(self.runs)
+        held = {*self.runs, *self.named}
+        self._sweep_at = 2 * (len(self.runs) + len(self.named))
+        old, self._at_last_sweep = [run for run in self._at_last_sweep if run in held], list(held)
         for first in range(0, len(old), _SWEEP_FROM):
             await asyncio.gather(*(self._drop_if_ended(connection, run) for run in old[first : first + _SWEEP_FROM]))
-        self._sweep_at = len(self.runs) + max(_SWEEP_FROM, sum(run in self.runs for run in old))
+        still_open = sum(run in self.runs or run in self.named for run in old)
+        self._sweep_at = len(self.runs) + len(self.named) + max(_SWEEP_FROM, still_open)
 
     async def _drop_if_ended(self, connection: Connection, run: str) -> None:
         with storage.unless_unreadable(run):
             current = await storage.load(connection, run)
             if current is not None and current.snapshot.ended:
-                self.runs.pop(run, None)
+                self.release(run)
 
 
 async def ask_owner(connection: Connection, run: RunSnapshot) -> Owner:

@@ -284,7 +284,7 @@ class Worker:
         except ValidationError:
             superseded = None
         if superseded is None:
-            self.known.runs.pop(run, None)
+            self.known.release(run)
             if run in self._loops.waiting:
                 asyncio.run_coroutine_threadsafe(end_waiting(self._loops, run), self._loops.user_loop)
         for execution in list(self._executions):

@@ -897,12 +897,37 @@ _GROUPS = (
     ),
 )
 
+_OWNERSHIP = (
+    Guard(
+        "ownership: only a worker takes a run that it has not named",
+        "worker/ownership.py",
+        "if not self.is_named(run) or (",
+        "if (",
+        "live/test_code_handed_on.py::test_a_book_that_is_no_worker_neither_takes_nor_halts_a_run_that_it_has_not_named",
+    ),
+    Guard(
+        "purge: the id of a run with an unsafe call stays taken",
+        "runs/retention.py",
+        "ttl=None if reserved else TOMBSTONE_TTL",
+        "ttl=TOMBSTONE_TTL",
+        "live/test_journal_purge.py::test_the_id_of_a_purged_run_that_made_an_unsafe_call_is_refused_permanently[sub-agent]",
+    ),
+    Guard(
+        "purge: a cell whose run was purged starts no new one",
+        "notebook/turns.py",
+        '"purged" in newest and not again',
+        "False",
+        "notebook/test_turn_cells.py::test_a_cell_whose_run_was_purged_offers_a_new_run_and_starts_none",
+    ),
+)
+
 GUARDS = (
     *_CELLS,
     *_JOURNAL,
     *_ERRORS,
     *_GATE,
     *_KEPT,
+    *_OWNERSHIP,
     *_ENGINE,
     *_INPUTS,
     *_WORKER,

@@ -1,5 +1,6 @@
 """Which code works on a run (runs/README.md, Whose code)."""
 
+import asyncio
 import gc
 import sys
 import weakref
@@ -9,8 +10,10 @@ import pytest
 from handler_runs import snapshot
 from processes import wait_until
 
-from agentbook import Agent, RunHalted, ScriptedModel, ToolCall, handler, sub_agent, tool
+import agentbook
+from agentbook import Agent, RunHalted, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.book.starting import first_snapshot
+from agentbook.jetstream.streams import TASKS
 
 pytestmark = pytest.mark.live
 
@@ -123,7 +126,7 @@ def test_another_customers_agent_never_inherits_a_run(new_book):
     assert two.start(clerk("Ada"), "?", run_id="ada", conversation=True).wait(20) == "Ada"
 
 
-def test_a_process_that_has_started_the_same_code_inherits_a_run(new_book):
+def test_a_process_that_has_started_the_same_code_continues_a_run_that_it_answers(new_book):
     one, two = new_book(), new_book()
     one.start(counter("one"), run_id="r")
     wait_until(lambda: one.get("r").status == "waiting")
@@ -131,6 +134,57 @@ def test_a_process_that_has_started_the_same_code_inherits_a_run(new_book):
     two.start(counter("one"))
     two.get("r").follow_up("go on")
     assert two.get("r").wait(20) == ["one", "one"]
+
+
+def held_up(book, run):
+    """Wait until a book has declined the run's task as often as it takes to halt a run without code."""
+    queue = book.connection.names.stream(TASKS), book.connection.names.stream("w-greeter")
+
+    def deliveries():
+        info = book.service.call(book.connection.api.call, "CONSUMER.INFO.{}.{}".format(*queue))
+        return info["delivered"]["consumer_seq"] - info["delivered"]["stream_seq"]
+
+    wait_until(lambda: deliveries() >= 5 or book.get(run).status != "running", 20)
+    return book.get(run).status == "running"
+
+
+def test_a_book_that_is_no_worker_neither_takes_nor_halts_a_run_that_it_has_not_named(new_book):
+    one, rehearsal, terminal = new_book(), new_book(ack_wait=1), new_book()
+    rehearsal.start(counter("one"), run_id="rehearsal")
+    one.start(counter("one"), run_id="r")
+    wait_until(lambda: one.get("r").status == "waiting")
+    one.close()
+    terminal.get("r").follow_up("go on")
+    wait_until(lambda: terminal.get("r").status != "waiting")
+    assert held_up(terminal, "r")
+    assert rehearsal.attach("r").wait(20) == ["one", "one"]
+
+
+@pytest.mark.parametrize("host", ["workflow", "cell"])
+def test_a_run_that_is_started_again_brings_its_children_along(new_book, monkeypatch, host):
+    monkeypatch.setattr(sys.modules["__main__"], "child", child := counter("one"), raising=False)
+
+    async def spawn():
+        await agentbook.current().astart(child, run_id="child")
+
+    @workflow()
+    async def parent(run, _):
+        await run.step("spawn", spawn)
+
+    async def cell():
+        async with agentbook.current().run("parent") as run:
+            await parent(run, None)
+
+    def start(book):
+        return asyncio.run(cell()) if host == "cell" else book.start(parent, run_id="parent").wait(20)
+
+    terminal = new_book()
+    start(one := new_book())
+    wait_until(lambda: one.get("child").status == "waiting")
+    one.close()
+    terminal.get("child").follow_up("go on")
+    start(two := new_book())
+    wait_until(lambda: two.get("child").status == "completed", 20)
 
 
 def test_a_variable_that_holds_the_next_customers_agent_mends_nothing(new_book, monkeypatch):

@@ -9,7 +9,7 @@ from engine_driver import eventually
 from live.journal_steps import LIMITS, Step, outcome, through_proxy
 from typer.testing import CliRunner
 
-from agentbook import Agent, ScriptedModel, ToolCall, failpoints, tool
+from agentbook import Agent, ScriptedModel, ToolCall, failpoints, sub_agent, tool, workflow
 from agentbook.cli.app import app
 from agentbook.durable.opening import Limits
 from agentbook.errors import Fenced, RunConflict, RunEnded, RunNotFound, UsageError
@@ -100,6 +100,27 @@ def test_the_id_of_a_purged_run_is_refused(book, large):
     for _ in range(2):
         with pytest.raises(RunEnded, match=r"is taken until .*: use another id"):
             book.start(large, "q", run_id="r")
+
+
+@pytest.mark.parametrize("caller", ["agent", "sub-agent", "step"])
+def test_the_id_of_a_purged_run_that_made_an_unsafe_call_is_refused_permanently(book, caller):
+    @tool(replay="unsafe")
+    def pay() -> str:
+        return "paid"
+
+    @workflow()
+    async def order(run, _):
+        await run.step("pay", pay)
+
+    payer = Agent("payer", model=ScriptedModel([ToolCall("pay"), "Done."]), tools=[pay])
+    delegates = ScriptedModel([ToolCall("payer", {"input": "q"}), "Done."])
+    desk = Agent("desk", model=delegates, tools=[sub_agent("payer", "Pays.", payer)])
+    what = {"agent": payer, "sub-agent": desk, "step": order}[caller]
+    book.start(what, "q", run_id="r").wait(20)
+    book.purge("r")
+    assert "Nats-TTL" not in book.service.call(book.connection.last, RUNS, book.connection.names.run("r")).headers
+    with pytest.raises(RunEnded, match="made unsafe calls, so its id cannot be used again"):
+        book.start(what, "q", run_id="r")
 
 
 def test_without_its_snapshot_the_tombstone_alone_refuses_the_id(book, large):

@@ -127,6 +127,16 @@ def test_an_answered_turn_is_finished_everywhere_until_it_is_asked_something_els
     assert kernel.value(f"book.purge({name!r}) or run.status") == "'purged'"
 
 
+def test_a_cell_whose_run_was_purged_offers_a_new_run_and_starts_none(kernel):
+    name = turn(kernel, "refund", cellId="a")
+    ran(kernel, "book.purge(run.id)")
+    cell = ran(kernel, "%%turn talker -o run\nrefund", cellId="a")
+    assert kernel.value("run.id, run.status") == repr((name, "purged"))
+    assert "its run was purged. Nothing ran now" in cell.outputs[-1].content["data"]["text/plain"]
+    assert "was purged" in kernel.execute("%%turn talker --wait\nrefund", cellId="a").text
+    assert turn(kernel, "refund", "--again", cellId="a") == f"{name}-2" == turn(kernel, "refund", cellId="a")
+
+
 def test_no_clock_runs_while_a_turn_is_finished(kernel):
     ran(kernel, "talker = Agent('talker', model=echo, max_duration=3)")
     turn(kernel, "one", "--run timed")
