@@ -364,6 +364,7 @@ class CellRun(_Here):
         Raises:
             RunEnded: it has ended with another output, or otherwise.
             ValueNotJournalable: the output has no stored form.
+            UsageError: a saga was interrupted, and has neither finished nor been rolled back.
         """
         await self._awaited(self._cell.complete(output))
 
@@ -645,11 +646,13 @@ class CellSaga(_Here):
 
     async def __aenter__(self) -> Self:
         await self._awaited(self._saga.__aenter__())
+        self._saga.enclose(True)
         return self
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        self._saga.enclose(False)
         await self._awaited(self._saga.__aexit__(kind, error, trace))
 
     do = _of_saga(Saga.do)

@@ -32,17 +32,16 @@ from agentbook.errors import (
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.check import CheckReport
 from agentbook.journal.error_places import place_in_user_code
-from agentbook.journal.reader import FoldCache, audit, read_fold, read_journal
+from agentbook.journal.reader import FoldCache, audit, read_fold
 from agentbook.journal.records import Record, Wait, usage_in
-from agentbook.journal.rollback import RollbackSummary, summarize
 from agentbook.runs import storage
-from agentbook.runs.children import children_in
+from agentbook.runs.children import children_in, rollback_summaries
 from agentbook.runs.control import refuse_suspended
 from agentbook.runs.effects import halts_of, raise_at_bound
 from agentbook.runs.inputs import queued
 from agentbook.runs.liveness import needs_caller
 from agentbook.runs.pending import Waiting, asked_by, questions_of, waiting_in
-from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
+from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.storage import Read, output_of
 from agentbook.usage import amounts
 from agentbook.views.untrusted_text import gist
@@ -368,7 +367,7 @@ async def raise_aborted(connection: Connection, run: RunSnapshot) -> NoReturn:
     Raises:
         SagaAborted: always.
     """
-    told = await _told(connection, run.run, run.step_name)
+    told = await rollback_summaries(connection, run.run, run.step_name)
     error = run.final.error if run.final is not None else None
     cause = error or next((each.cause for each in told if each.cause is not None), None)
     undone = sorted(one for each in told for one in each.undone)
@@ -379,12 +378,6 @@ async def raise_aborted(connection: Connection, run: RunSnapshot) -> NoReturn:
         uncompensated=[subject for each in told for subject in each.uncompensated],
         unknown=[subject for each in told for subject in each.unknown],
     ) from (ToolError(cause.type, cause.message) if cause is not None else None)
-
-
-async def _told(connection: Connection, run: str, step: str) -> list[RollbackSummary]:
-    records = await read_journal(connection, run, step)
-    below = [each for child in children_in(records) for each in await _told(connection, child, AGENT_STEP)]
-    return [summarize(records), *below]
 
 
 async def check_tree(connection: Connection, run: str) -> CheckReport:

@@ -334,6 +334,9 @@ class WorkflowContext:
     def saga(self, name: str = "saga") -> Saga:
         """Steps that are undone together, the latest first, if the block is left by an exception.
 
+        Every unsafe call in the block counts: `run.agent` is compensated through its tools' `compensate`, and
+        `run.step` is listed as uncompensated.
+
         Left without one, it has ended, and is never undone. Left by a halt, a cancellation or an interrupt, it goes on
         when it is entered again.
 
@@ -355,6 +358,11 @@ class WorkflowContext:
     async def undo_rest(self) -> None:
         """Wait for the sagas that are undone, and fail those that the code did not enter this time. Raises `Paused`."""
         await self._sagas.undo_rest()
+
+    def check_no_open_saga(self) -> None:
+        """Raise UsageError if completing the run would leave a saga's effects neither kept nor compensated."""
+        if self._made_sagas is not None or any(step.sagas for step in self._named.facts.steps.values()):
+            self._sagas.check_none_open()
 
     @property
     def within_saga(self) -> bool:
@@ -693,19 +701,21 @@ class WorkflowContext:
         return self._in_journal(call)
 
     def _in_journal(self, call: StepCall) -> StepCall:
-        now, saga, name = self._now, call.saga, call.asked.removeprefix(self._context.prefix)
+        now, name = self._now, call.asked.removeprefix(self._context.prefix)
         try:
             call = self._steps.find(call, now)
         except StepMismatch:
             self._checks.not_ended()
             raise
+        if self._made_sagas is not None:
+            call = self._made_sagas.enlist(call)
         if call.name in running_steps(self._journal):
             raise ConfigError(f"step {name!r} is asked for within its own function, and would wait for itself")
         step = self._named.facts.steps.get(call.name)
         recorded = step is not None and (
             step.final_record or self._named.facts.seen_error(call.name, call.since, call.went_on)
         )
-        if not recorded and (saga is None or saga not in self._named.facts.failed):
+        if not recorded and self._named.facts.failed.keys().isdisjoint(call.sagas):
             self._checks.not_ended()
         return call
 

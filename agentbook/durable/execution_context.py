@@ -10,6 +10,7 @@ from agentbook.clock import Clock, SystemClock
 from agentbook.durable.call_types import Answers, no_answers
 from agentbook.durable.functions import AgentLike
 from agentbook.journal.records import ErrorInfo
+from agentbook.journal.rollback import RollbackSummary
 from agentbook.settings import Settings
 
 StepProgressKind = Literal["started", "ran", "replayed", "joined", "resolved", "failed", "unknown"]
@@ -63,6 +64,14 @@ class AgentsPort(Protocol):
 
     async def cancel(self, run: str, reason: str) -> None:
         """End a child."""
+        ...
+
+    async def roll_back(self, run: str, agent: AgentLike, cause: ErrorInfo) -> None:
+        """Compensate the calls of a child, however it ended. Raises `Paused` if that needs an operator."""
+        ...
+
+    async def summaries(self, run: str) -> list[RollbackSummary]:
+        """Return the summaries of the rollbacks of a child and its sub-agents."""
         ...
 
 

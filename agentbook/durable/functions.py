@@ -100,6 +100,7 @@ class StepCall(NamedTuple):
         plain: the same of its arguments alone, as version 1 recorded it; empty if they have no stored form.
         returns: its function's return annotation, or None.
         saga: the saga it belongs to.
+        within: the other sagas whose blocks enclose it, if it is unsafe.
         told: how its record says that the code has asked for it.
         loose: what tells it from equal calls within one pass only (`held_values.py`).
         is_event: True if its run is there for this one call, whatever a redelivery calls it with.
@@ -126,6 +127,7 @@ class StepCall(NamedTuple):
     unknown_on: ErrorTypes | None = None
     failed_on: ErrorTypes | None = None
     saga: str | None = None
+    within: tuple[str, ...] = ()
     told: Asked = MappingProxyType({})
     loose: tuple[object, ...] = ()
     typed: JsonValue = None
@@ -148,6 +150,11 @@ class StepCall(NamedTuple):
             return NewCall(kind, described.role.name, self.replay, described.input, origin=described.origin)
         kind = "step" if self.agent is None else "agent"
         return NewCall(kind, self.asked.removeprefix(prefix), self.replay, self.input)
+
+    @property
+    def sagas(self) -> tuple[str, ...]:
+        """The sagas that account for it: its own, and those whose blocks enclose it."""
+        return self.within if self.saga is None else (*self.within, self.saga)
 
     @property
     def what(self) -> tuple[str, str]:

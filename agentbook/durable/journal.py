@@ -148,6 +148,7 @@ class Journal:
         self._unanswered: FailedRequest | None = None
         self._tools = False
         self._working = 0
+        self._saga_failed: Callable[[], bool] | None = None
         self._unknown_errors = unknown_errors
         self._drifted: JournalError | None = None
         self._stopped: Signal | None = None
@@ -175,7 +176,13 @@ class Journal:
     @property
     def busy(self) -> bool:
         """True while a positional call is under way that can go on."""
-        return self._busy and (not self._tools or self._working > self.runner.resting)
+        if self._saga_failed is not None and self._saga_failed():
+            return True  # the run must not pause for a sibling that is about to be cancelled
+        return self._busy and (not self._tools or self._tools_at_work)
+
+    @property
+    def _tools_at_work(self) -> bool:
+        return self._working > self.runner.resting
 
     @property
     def state(self) -> JsonValue:
@@ -332,11 +339,15 @@ class Journal:
         return (await self.tools([execution]))[0]
 
     @library
-    async def tools(self, executions: Sequence[PreparedCall], *, limit: int | None = None) -> list[ToolOutcome]:
+    async def tools(
+        self, executions: Sequence[PreparedCall], *, limit: int | None = None, failed: Callable[[], bool] | None = None
+    ) -> list[ToolOutcome]:
         """Run the tool calls of one response: positions in call order, then all at once.
 
         Args:
             limit: how many run at once; None for all.
+            failed: tells whether a call has failed the run's saga. Once the calls with effects have ended, the others
+                are cancelled, and have no outcome.
 
         Returns:
             Their outcomes, in call order.
@@ -354,18 +365,35 @@ class Journal:
                 await self._wait_for(answers)
             if len(places) == 1:
                 return [await self._outcome(*places[0], answers[0], asyncio.Semaphore())]
-            slots = asyncio.Semaphore(limit or len(places) or 1)
+            slots, self._saga_failed = asyncio.Semaphore(limit or len(places) or 1), failed
             try:
                 async with asyncio.TaskGroup() as group:
                     running = [
                         group.create_task(self._outcome(position, execution, answer, slots))
                         for (position, execution), answer in zip(places, answers, strict=True)
                     ]
+                    if failed is not None:
+                        await self._cancel_on_failure(failed, dict(zip(running, executions, strict=True)))
             except BaseExceptionGroup as several:
                 # A signal outranks what it caused in the siblings; either way the caller sees one cause.
                 signals = [error for error in several.exceptions if isinstance(error, Signal)]
                 raise (signals or several.exceptions)[0] from several
-            return [task.result() for task in running]
+            finally:
+                self._saga_failed = None
+            return [task.result() for task in running if failed is None or not task.cancelled()]
+
+    async def _cancel_on_failure(
+        self, failed: Callable[[], bool], calls: dict[asyncio.Task[ToolOutcome], PreparedCall]
+    ) -> None:
+        """Wait for the calls. After a failure, cancel those that only wait or have no effect: they delay a rollback."""
+        assert self.shared is not None, "every open journal has one"
+        await asyncio.sleep(0)  # let the calls start
+        while pending := [call for task, call in calls.items() if not task.done()]:
+            if failed() and not (self._tools_at_work and any(call.transactional or call.child for call in pending)):
+                for task in calls:
+                    task.cancel()
+                return
+            await self.shared.next_change()
 
     async def _outcome(
         self, position: int, execution: PreparedCall, answer: Settled, slots: asyncio.Semaphore

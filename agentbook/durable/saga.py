@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Protocol, Self, TypeVar, overload
@@ -25,6 +26,7 @@ from agentbook.errors import (
     ConfigError,
     JournalError,
     Parked,
+    Paused,
     RollingBack,
     RunEnded,
     SagaAborted,
@@ -53,6 +55,9 @@ _TURNS = 5
 Plan = Callable[[Sequence[Record]], list[CallToUndo]]
 """Decides what to do with each call, given the records that this rollback has written."""
 
+_enclosing: ContextVar[tuple[tuple[Sagas, str], ...]] = ContextVar("enclosing", default=())
+"""The sagas whose blocks enclose the current code, outermost first. Tasks inherit them from their parents."""
+
 
 class Saga:
     """Steps that are undone together. Made by `WorkflowContext.saga`; used as ``async with run.saga() as saga:``.
@@ -71,7 +76,14 @@ class Saga:
     async def __aenter__(self) -> Self:
         await self._sagas.enter(self._full)
         self._inside = True
+        self.enclose(True)
         return self
+
+    def enclose(self, inside: bool) -> None:
+        """Mark the current task as inside or outside the block. A cell's task does not run `__aenter__` itself."""
+        own = (self._sagas, self._full)
+        others = tuple(each for each in _enclosing.get() if each != own)
+        _enclosing.set((*others, own) if inside else others)
 
     @overload
     async def do(
@@ -132,6 +144,7 @@ class Saga:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._inside = False
+        self.enclose(False)
         await self._sagas.leave(self._full, error)
 
 
@@ -208,6 +221,7 @@ class SagaCode:
         steps: how each of its steps is called, by name.
         undos: how each is undone, and whether that takes the step's value.
         over: True once nothing of it is to be undone any more.
+        succeeded: True once its block was left without an error, even if that is not recorded yet.
     """
 
     steps: dict[str, StepCall] = field(default_factory=dict[str, StepCall])
@@ -215,6 +229,7 @@ class SagaCode:
         default_factory=dict[str, tuple[Callable[..., object], bool]]
     )
     over: bool = False
+    succeeded: bool = False
 
 
 class Sagas:
@@ -233,9 +248,41 @@ class Sagas:
     def open(self) -> bool:
         """True while something of one is to be undone should the run end otherwise than completed."""
         facts = self.within.named.facts
-        begun = {step.saga for step in facts.steps.values() if step.saga is not None}
+        begun = {saga for step in facts.steps.values() for saga in step.sagas}
         rest = begun.union(self.known) - {name for name, known in self.known.items() if known.over}
         return not all(rollback.saga_has_ended(facts, name) for name in rest)
+
+    def _enclosing(self) -> list[str]:
+        facts = self.within.named.facts
+        return [name for sagas, name in _enclosing.get() if sagas is self and not rollback.saga_has_ended(facts, name)]
+
+    def enlist(self, call: StepCall) -> StepCall:
+        """Return an unsafe call with the sagas whose blocks enclose it, so that their rollbacks account for it."""
+        sagas = self._enclosing() if call.replay == "unsafe" else []
+        if call.saga in sagas:
+            sagas = sagas[: sagas.index(call.saga)]  # `outer.do` in an inner block belongs to the outer saga only
+        if not sagas:
+            return call
+        call = call._replace(within=tuple(sagas), told={**call.told, "within": sagas})
+        for saga in sagas:
+            self.known[saga].steps[call.name] = call
+        return call
+
+    def check_none_open(self) -> None:
+        """Raise UsageError if a saga that does not enclose the caller has effects and no outcome."""
+        facts, enclosing = self.within.named.facts, self._enclosing()
+        for saga in (*rollback.open_sagas(facts), *filter(None, facts.failed)):
+            known = self.known.get(saga, SagaCode())
+            plan = rollback.plan_saga(facts, saga, known.undos.__contains__)
+            # A failed saga has reported its uncompensated steps in `SagaAborted`.
+            settled = ("skip", "done", "uncompensated") if saga in facts.failed else ("skip", "done")
+            steps = [each.subject for each in reversed(plan) if each.status not in settled]
+            if steps and not (known.succeeded or saga in enclosing):
+                raise UsageError(
+                    f"Cannot complete run {self.within.id}: saga {saga!r} is still open, and these steps are not "
+                    f"compensated: {', '.join(steps)}. Run the saga's block again to finish it, or call run.cancel() "
+                    "first to roll it back. In a cell, put a timeout inside the saga's block, so that it fails the saga"
+                )
 
     async def enter(self, saga: str) -> None:
         """Begin a saga, or go on with it.
@@ -300,6 +347,7 @@ class Sagas:
         if within.checks.ended and not back:
             return
         if error is None and not back:
+            self.known[saga].succeeded = True
             await within.named.writer.held_back()  # a saga whose last step outlasts the time-out can still be undone
             within.journal.check()
             await within.named.store_value_once(saga, None, saga)
@@ -310,13 +358,14 @@ class Sagas:
             undone = await shielded(self._undo(saga, cause), within.journal.check)
             while await self._waited_for(undone):
                 undone = await shielded(self._undo(saga, cause), within.journal.check)
+            aborted = await self._aborted(saga, undone)
         if undone.halted or undone.error is not None:
-            raise self._aborted(saga, undone) from self._cause(saga, error)
+            raise aborted from self._cause(saga, error)
         await self._over(saga)
         if given_up:
             return  # the time-out is what the code is told
         if undoing is None:
-            raise self._aborted(saga, undone) from self._cause(saga, error)
+            raise aborted from self._cause(saga, error)
         if error is None or isinstance(error, Exception):
             raise RollingBack(f"saga {saga!r} of run {within.id} was rolled back") from error
 
@@ -348,6 +397,10 @@ class Sagas:
             # Where nothing is recorded any more, one branch of a block may come there before another has told what
             # undoes the steps that are.
             await asyncio.sleep(0)
+        for call in list(known.steps.values()):
+            if call.agent is not None and not within.checks.ended:
+                await within.steps.give_up(call)  # it could wait for an answer, or start further calls
+                within.pausing.recheck()
         while in_flight := [running for name, running in within.steps.in_flight.items() if name in known.steps]:
             for running in in_flight:
                 await running.wait_ended()
@@ -361,6 +414,12 @@ class Sagas:
             return RollbackResult(rollback.plan_saga(within.named.facts, saga, lambda _: False))
 
         async def undo(made: CallToUndo) -> None:
+            if made.child is not None:
+                agent, agents = known.steps[made.start.name].agent, within.context.agents
+                assert agent is not None, "the step is a `run.agent`"
+                assert agents is not None, "the run has not ended"
+                await agents().roll_back(made.child, agent, within.named.facts.failed[saga].cause)
+                return
             function, takes_value = known.undos[made.start.name]
             value = codec.decode(made.value, known.steps[made.start.name].returns)
             await call_function(function, (value,) if takes_value else (), {})
@@ -374,7 +433,10 @@ class Sagas:
             call = known.steps.get(made.start.name)
             return None if call is None or call.reconcile is None else await within.steps.reconcile(call)
 
-        return await undo_all(within.journal, within.named, plan, undo, halted=halted, reconcile=reconcile)
+        try:
+            return await undo_all(within.journal, within.named, plan, undo, halted=halted, reconcile=reconcile)
+        except Paused as paused:  # the rollback of an agent needs an operator
+            return RollbackResult(plan(()), error=paused)
 
     async def _waited_for(self, undone: RollbackResult) -> bool:
         """Pause for a rollback that cannot go on; in a cell nothing is paused, and it waits for the next try.
@@ -387,6 +449,9 @@ class Sagas:
             return False
         if undone.halted:
             await within.halt(undone.halted, None)
+            return True
+        if isinstance(undone.error, Paused):
+            await within.pausing.wait(*(undone.error.together or (undone.error,)))
             return True
         if undone.error is None or undone.failed is None:
             return False
@@ -401,14 +466,23 @@ class Sagas:
         if self.within.context.undoing is None and not self.open:
             await self.within.context.sagas.left()
 
-    def _aborted(self, saga: str, undone: RollbackResult) -> SagaAborted:
-        failed = self.within.named.facts.failed[saga].cause
+    async def _aborted(self, saga: str, undone: RollbackResult) -> SagaAborted:
+        facts, agents = self.within.named.facts, self.within.context.agents
+        failed = facts.failed[saga].cause
+        done = [each for each in undone.made if each.status == "done" and not (each.child and agents)]
+        compensated = [(facts.compensated[each.start.seq].seq, each.subject) for each in done]
+        uncompensated, unknown = list(undone.subjects("uncompensated")), list(undone.subjects("unknown"))
+        for child in (each.child for each in undone.made if each.child is not None):
+            for summary in await agents().summaries(child) if agents else ():
+                compensated += summary.undone
+                uncompensated += summary.uncompensated
+                unknown += summary.unknown
         book = self.within.named.writer.book
         stopped = unpaused_halt(undone.halted[0], book=book) if undone.halted else undone.error
         return SagaAborted(
             self.within.id, saga, f"{failed.type}: {failed.message}",
-            compensated=_in_order(self.within, undone), uncompensated=undone.subjects("uncompensated"),
-            unknown=undone.subjects("unknown"), rollback_error=stopped,
+            compensated=[subject for _, subject in sorted(compensated)], uncompensated=uncompensated,
+            unknown=unknown, rollback_error=stopped,
         )  # fmt: skip
 
     def _cause(self, saga: str, error: BaseException | None) -> BaseException:
@@ -434,13 +508,6 @@ def _goes_back(error: BaseException | None) -> bool:
     if error is None or isinstance(error, RollingBack) or _fails(error):
         return True
     return isinstance(error, BaseExceptionGroup) and error.subgroup(RollingBack) is not None  # pyright: ignore[reportUnknownMemberType] - of whatever else
-
-
-def _in_order(within: SagaHost, undone: RollbackResult) -> tuple[str, ...]:
-    """What was undone, in the order in which it was."""
-    done = {each.start.seq: each.subject for each in undone.made if each.status == "done"}
-    records = sorted(within.named.facts.compensated.items(), key=lambda entry: entry[1].seq)
-    return tuple(done[of] for of, _ in records if of in done)
 
 
 @dataclass(frozen=True, slots=True)

@@ -296,7 +296,7 @@ class Steps:
             tracing.answered("replayed", {"agentbook.call": call.name})
             self._report(call.name, "replayed")
             return recorded
-        if self._context.undoing is not None or (call.saga is not None and call.saga in self.facts.failed):
+        if self._context.undoing is not None or not self.facts.failed.keys().isdisjoint(call.sagas):
             raise RollingBack(f"step {call.name!r} is not recorded, and nothing new begins in a rollback")
         running = self.in_flight[call.name] = InFlightStep(self._journal, call.name)
         running.behind = behind and call.replay == "safe" and call.described is None and call.saga is None

@@ -60,8 +60,8 @@ class PauseCoordinator:
     """
 
     __slots__ = (
-        "_blocked", "_calls", "_closed", "_in_flight", "_nested_halts", "_outer", "_pausing", "_signal", "_timers",
-        "_waits", "_watching", "journal", "slot",
+        "_blocked", "_calls", "_closed", "_in_flight", "_nested_halts", "_outer", "_pausing", "_rechecks", "_signal",
+        "_timers", "_waits", "_watching", "journal", "slot",
     )  # fmt: skip
 
     def __init__(
@@ -84,7 +84,7 @@ class PauseCoordinator:
         self._timers: list[CodeTimers] = [] if timers is None else [timers]
         if outer is not None:
             outer._timers += self._timers
-        self._calls = 0
+        self._calls = self._rechecks = 0
         self._blocked: list[Blocked] = []
         self._nested_halts: list[Halted] = []
         self._watching: list[asyncio.Future[None]] = []
@@ -165,7 +165,7 @@ class PauseCoordinator:
             return
         while self._signal is not None or self._pausing is not None:
             if self._signal is None:
-                await self._change()
+                await self.next_change()
             else:
                 await self.journal.stay(self._signal, early=True)
 
@@ -178,7 +178,7 @@ class PauseCoordinator:
         """
         if (inside := running_steps(self.journal)) and signals:
             raise ConfigError(f"what step {inside[-1]!r} does cannot wait: do it before or after, in the run itself")
-        blocked = Blocked(tuple(signals))
+        blocked, rechecks = Blocked(tuple(signals)), self._rechecks
         self._blocked.append(blocked)
         self.changed()
         try:
@@ -197,6 +197,8 @@ class PauseCoordinator:
                     await asyncio.sleep(0)
                 if self._closed:
                     raise asyncio.CancelledError("the turn has ended")
+                if self._signal is None and rechecks != self._rechecks:
+                    return None
                 if self._signal is None and await self._fires_soon():
                     continue
                 if self._signal is None and self._busy:
@@ -210,6 +212,10 @@ class PauseCoordinator:
         finally:
             self._blocked.remove(blocked)
             self.changed()
+
+    def recheck(self) -> None:
+        """Make the blocked calls check again before the run pauses: what they wait for may have been cancelled."""
+        self._rechecks += 1
 
     def add_nested_halt(self, halted: Halted) -> None:
         """Remember a halt of a step within another step: the run pauses for it once the outer one has ended."""
@@ -243,7 +249,7 @@ class PauseCoordinator:
         if self._outer is not None:
             self._outer.changed()
 
-    async def _change(self) -> None:
+    async def next_change(self) -> None:
         """Wait until something has changed. A light `asyncio.Event`: each run that waits has one."""
         change: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._watching.append(change)
@@ -252,7 +258,7 @@ class PauseCoordinator:
     async def idle(self) -> None:
         """Wait until every call has ended or is blocked."""
         while self._busy:
-            await self._change()
+            await self.next_change()
 
     async def ended(self) -> None:
         """Wait until every call has ended.
@@ -262,7 +268,7 @@ class PauseCoordinator:
         """
         while True:
             while self._busy or self._blocked:
-                await self._change()
+                await self.next_change()
             if self._signal is None:
                 return
             await self.journal.stay(self._signal)
@@ -304,7 +310,7 @@ class PauseCoordinator:
             raise asyncio.CancelledError("the turn has ended")
         while True:
             while self._pausing is not None or self._halted:
-                await self._change()
+                await self.next_change()
             if self._signal is None:
                 return
             # The code has something to do, although the run waits.
@@ -328,7 +334,7 @@ class PauseCoordinator:
                 timers.rearm()  # they were set by the loop's clock, which has stood still since
         with suppress(TimeoutError):
             async with asyncio.timeout(max(left, 0.0) + _SOON):
-                await self._change()
+                await self.next_change()
         return True
 
     async def _pause(self) -> None:

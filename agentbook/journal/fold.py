@@ -411,6 +411,12 @@ class NamedStep:
         """The saga it belongs to."""
         return (self.value and self.value.saga) or (self.marker and self.marker.saga) or None
 
+    @property
+    def sagas(self) -> list[str]:
+        """The sagas that account for it: its own, and those whose blocks enclose it."""
+        enclosing = (self.marker and self.marker.within) or []
+        return enclosing if self.saga is None else [*enclosing, self.saga]
+
     def records(self) -> Iterator[Record]:
         """Give the records that say all this."""
         for record in (self.marker, self.value, self.error, self.resolution):

@@ -303,6 +303,7 @@ class StepAttempt(_Named, frozen=True):
         after: the records of the errors that its branch could know of: it stands on them.
         function: what it calls, in a cell, where steps come in any order: a renamed one is known by that.
         child: the run of the agent that this step is. Its journal says what has happened, so it is `safe` to go on.
+        within: the sagas whose blocks enclose the call, other than `saga`. Their rollbacks account for it too.
         input: what it is called with, if its `role` is that of a tool.
         source: the interceptor that supplies its outcome; its function is not called.
     """
@@ -316,6 +317,7 @@ class StepAttempt(_Named, frozen=True):
     child: str | None = None
     source: str | None = None
     saga: str | None = None
+    within: list[str] | None = None
     role: Role | None = None
     input: JsonValue = None
 

@@ -33,7 +33,7 @@ _OWN = frozenset(
     {
         "kind", "run", "step", "claim", "at", "name", "replay", "key", "action", "reason", "outcome", "mode",
         "code", "request", "subjects", "id", "request_id", "inputs", "args", "wake_at", "wait", "classes",
-        "asked", "saga",
+        "asked", "saga", "within",
     }
 )  # fmt: skip
 """Fields by which a record is read and its calls are told apart: no values of a tool, a model or a person."""

@@ -8,10 +8,10 @@ not only those that returned:
 | failed, did not start, or did not happen | ``skip`` |
 | may or may not have happened | ``unknown``: the rollback stops until a person says which, never undoing blindly |
 | completed, and has an undo | ``undo``, or ``done`` once that has run |
-| completed, and has no undo | ``uncompensated`` |
+| completed, and has no undo, as any `run.step` inside the block | ``uncompensated`` |
 | completed, and the code does not come by it any more | ``missed``: the rollback stops until a person has seen to it |
 | safe when it was started, and has no undo | ``skip``, however it ended |
-| started a sub-agent | ``child``: that run is rolled back, however it ended |
+| started a sub-agent, or is a `run.agent` | ``child``: that run is rolled back, however it ended |
 
 Pure: `durable/saga.py` runs the undos.
 """
@@ -94,7 +94,7 @@ class CallToUndo:
     def child(self) -> str | None:
         """The run of the sub-agent that it started."""
         start = self.start
-        return start.child if isinstance(start, ToolIntent) else None
+        return None if isinstance(start, StepValue) else start.child
 
     def _step(self) -> NamedStep:
         assert isinstance(self.call, NamedStep)
@@ -163,25 +163,24 @@ def plan_run(records: Sequence[Record], undoable: Undoable) -> list[CallToUndo]:
 def plan_saga(
     facts: Facts, saga: str, undoable: Undoable, known: Callable[[str], bool] = lambda _: True
 ) -> list[CallToUndo]:
-    """Decide on every step of a saga, the latest first.
+    """Decide on every step that was started inside a saga, the latest first.
 
     Args:
         undoable: whether a step has an undo.
         known: whether the code has come by a step, and so has said how it is undone.
     """
-    steps = [step for step in facts.steps.values() if step.saga == saga and step.has_effect and not _is_end(step)]
-    made = [
-        _of_step(step, facts, undoable) for step in sorted(steps, key=lambda step: step.start_record.seq, reverse=True)
-    ]
-    return [
-        replace(each, status="missed") if each.status == "uncompensated" and not known(each.start.name) else each
-        for each in made
-    ]
+    steps = [step for step in facts.steps.values() if saga in step.sagas and step.has_effect and not _is_end(step)]
+    plan: list[CallToUndo] = []
+    for step in sorted(steps, key=lambda step: step.start_record.seq, reverse=True):
+        call = _of_step(step, facts, undoable)
+        needs_code = call.status == "child" or (call.status == "uncompensated" and step.saga == saga)
+        plan.append(replace(call, status="missed") if needs_code and not known(call.start.name) else call)
+    return plan
 
 
 def open_sagas(facts: Facts) -> list[str]:
     """Return the sagas that have made a step, and have neither ended nor failed, the latest first."""
-    begun = {step.saga: step.start_record.seq for step in facts.steps.values() if step.saga is not None}
+    begun = {saga: step.start_record.seq for step in facts.steps.values() for saga in step.sagas}
     names = [name for name in begun if not saga_has_ended(facts, name) and name not in facts.failed]
     return sorted(names, key=lambda name: begun[name], reverse=True)
 
@@ -199,6 +198,7 @@ def summarize(records: Sequence[Record]) -> RollbackSummary:
     for saga in facts.failed:
         if saga is not None and None not in facts.failed:
             made += plan_saga(facts, saga, lambda _: False)
+    made = list({each.start.seq: each for each in made}.values())  # nested sagas share their calls
     undone = {each.start.seq: each.subject for each in made if each.status == "done" and each.child is None}
     stopped = [record.error for record in facts.compensated.values() if record.error is not None]
     order = sorted((record.seq, of) for of, record in facts.compensated.items() if of in undone)
@@ -237,6 +237,9 @@ def _of_step(step: NamedStep, facts: Facts, undoable: Undoable) -> CallToUndo:
         ending = "returned"
     if any(ruling.ruling == "undone" and ruling.was == start.name for ruling in facts.rulings):
         return CallToUndo(step, "skip")
+    if isinstance(start, StepAttempt) and start.child is not None:
+        undo = facts.compensated.get(start.seq)
+        return CallToUndo(step, "child" if undo is None or undo.error is not None else "done")
     # Only an unsafe step has a marker; and the one that records what an agent was asked, which does nothing.
     safe = isinstance(start, StepValue) or (start.role is not None and start.role.kind in ("prompt", "internal"))
     return CallToUndo(step, _status(start.seq, safe, ending, undoable(start.name), facts.compensated))

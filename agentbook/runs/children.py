@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator, Iterable
 
 from agentbook.errors import JournalError, RunCancelledError, RunEnded
 from agentbook.jetstream.connection import Connection
-from agentbook.journal.reader import look_at_fold
+from agentbook.journal.reader import look_at_fold, read_journal
 from agentbook.journal.records import Record, StepAttempt, ToolIntent
+from agentbook.journal.rollback import RollbackSummary, summarize
 from agentbook.runs import storage
-from agentbook.runs.snapshots import Final, RunSnapshot
+from agentbook.runs.snapshots import AGENT_STEP, Final, RunSnapshot
 from agentbook.runs.storage import Versioned
 from agentbook.runs.timers import now_of
 from agentbook.runs.transitions import finish
@@ -92,6 +93,13 @@ async def open_children(connection: Connection, run: RunSnapshot) -> list[str]:
         return []
     called = (call.intent.child for call in fold.intents.values() if call.intent and call.intent.child)
     return list(dict.fromkeys([*called, *fold.facts.open_children()]))
+
+
+async def rollback_summaries(connection: Connection, run: str, step: str = AGENT_STEP) -> list[RollbackSummary]:
+    """Return the summaries of the rollbacks of a run and of every sub-agent below it."""
+    records = await read_journal(connection, run, step)
+    below = [each for child in children_in(records) for each in await rollback_summaries(connection, child)]
+    return [summarize(records), *below]
 
 
 def children_in(records: Iterable[Record]) -> list[str]:

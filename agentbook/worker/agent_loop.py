@@ -83,7 +83,8 @@ async def agent_turn(ctx: TaskContext, agent: Agent, sub_agents: SubAgents) -> N
         replace(_prepared(ctx, agent, sub_agents, wanted, alone=alone), origin=origin(index))
         for index, wanted in enumerate(calls)
     ]
-    outcomes = await journal.tools(prepared, limit=agent.max_concurrency)
+    failed = (lambda: _failure_of_saga(agent, journal.writer.fold, ctx.attempt) is not None) if ctx.saga else None
+    outcomes = await journal.tools(prepared, limit=agent.max_concurrency, failed=failed)
     if ctx.saga and (cause := _failure_of_saga(agent, journal.writer.fold, ctx.attempt)) is not None:
         await NamedRecords(journal.writer).fail_saga(cause)
         await _fail_saga(ctx, cause)

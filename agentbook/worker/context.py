@@ -197,6 +197,8 @@ class TaskContext(Turn):
         """End the step with its output."""
         value = codec.encode(output, "output")
         await self._idle()
+        if self._workflow is not None:
+            self._workflow.check_no_open_saga()
         if self.journaled:
             await self._end(await self._commit("complete", output=value))
         else:

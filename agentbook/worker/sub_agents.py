@@ -39,9 +39,11 @@ from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Commit, ErrorInfo, Pause, ToolIntent, decode
+from agentbook.journal.rollback import RollbackSummary
 from agentbook.journal.writer import Place, Writer
 from agentbook.runs import storage
 from agentbook.runs.answers import AnswersFromInputs
+from agentbook.runs.children import rollback_summaries
 from agentbook.runs.control import allow_as, end
 from agentbook.runs.effects import ensure
 from agentbook.runs.events import StepEvent, event_of
@@ -226,7 +228,7 @@ class SubAgents:
             why = "a later attempt of its parent did not call it again"
             if self._parent.saga:
                 assert call.intent is not None, "it names the child"
-                await self._undo(journal, call.intent, ErrorInfo(type="Superseded", message=why))
+                await self.undo(call.intent, ErrorInfo(type="Superseded", message=why))
             else:
                 await self._runs.cancel(child, why)
 
@@ -237,21 +239,28 @@ class SubAgents:
             Paused: a person must say how a call of it ended, or see to an undo that raised.
             ConfigError: its agent is not among the tools any more.
         """
-        await self._undo(await self._parent.journal(), intent, cause)
-
-    async def _undo(self, journal: Journal, intent: ToolIntent, cause: ErrorInfo) -> None:
         assert intent.child is not None, "it started a child"
         if await self._runs.find(intent.child) is None:
             return  # it never began
         wanted = self._toolbox.get(intent.name)
         if not isinstance(wanted, SubAgent):
             raise ConfigError(f"the sub-agent {intent.name} is not among the tools any more: bring it back and resume")
+        await self.roll_back(intent.child, wanted.agent, cause)
+
+    async def roll_back(self, run: str, agent: AgentLike, cause: ErrorInfo) -> None:
+        """As `AgentsPort.roll_back`."""
+        if await self._runs.find(run) is None:
+            return  # it never began
         # It may be claimed for the turn in which it was left.
-        self._open.pop(intent.child, None)
-        self._paused.pop(intent.child, None)
-        child = await self._runs.roll_back(intent.child, cause)
+        self._open.pop(run, None)
+        self._paused.pop(run, None)
+        journal, child = await self._parent.journal(), await self._runs.roll_back(run, cause)
         while not child.ended:
-            child = await self._execute_turn(journal, child, wanted.agent)
+            child = await self._execute_turn(journal, child, cast("BaseAgent", agent))
+
+    async def summaries(self, run: str) -> list[RollbackSummary]:
+        """As `AgentsPort.summaries`."""
+        return await rollback_summaries(self._parent.connection, run)
 
     async def _run(self, wanted: SubAgent, call: ToolCall) -> object:
         """Drive a child to its end.

@@ -636,9 +636,9 @@ async def test_no_saga_begins_in_a_run_that_is_rolled_back_or_has_ended(connecti
     for status in ("rolling_back", "cancelled"):
         final = Final(status="cancelled", at=AT)
         await storage.create(connection, a_run().model_copy(update={"run": status, "status": status, "final": final}))
-        mark = SagaMark(connection, status, "agent", marked=False)
+        mark = SagaMark(connection, status, marked=False)
         assert isinstance(await outcome(mark.entered()), Stale)
-        await SagaMark(connection, status, "agent", marked=True).left()
+        await SagaMark(connection, status, marked=True).left()
         assert not (await storage.load(connection, status)).snapshot.step.saga
 
 

@@ -1,0 +1,205 @@
+"""durable/README.md, Sagas: every unsafe call started inside a saga is compensated or listed as uncompensated."""
+
+
+
+import asyncio
+
+import pytest
+from processes import wait_until
+
+from agentbook import Agent, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
+from agentbook.errors import ResumeHalt, RunCancelledError, RunHalted, SagaAborted, UsageError
+
+pytestmark = pytest.mark.live
+
+FLIGHT, MAIL, SEAT = ToolCall("flight", {}), ToolCall("mail", {}), ToolCall("seat", {})
+
+
+class World:
+    """What is booked."""
+
+    def __init__(self):
+        self.held, self.undone = [], []
+
+    def book(self, what):
+        self.held.append(what)
+        return what
+
+    def undo(self, what):
+        self.undone.append(what)
+
+    def clerk(self, *script):
+        @tool(replay="unsafe", compensate=lambda result: self.undo(result))
+        def flight() -> str:
+            """Book."""
+            return self.book("flight")
+
+        @tool(replay="unsafe")
+        def mail() -> str:
+            """Send."""
+            return self.book("mail")
+
+        @tool(replay="unsafe", compensate=lambda result: self.undo(result))
+        def lost() -> str:
+            """Time out."""
+            raise TimeoutError
+
+        @tool(replay="safe")
+        async def seat(*, call: ToolCall) -> str:
+            """Ask."""
+            self.book("asked")
+            return await call.ask("Which seat?", str)
+
+        return Agent("clerk", model=ScriptedModel([*script, "Done."]), tools=[flight, mail, lost, seat])
+
+
+@pytest.fixture
+def world():
+    return World()
+
+
+def declined():
+    raise ValueError("declined")
+
+
+def aborted(run):
+    with pytest.raises(SagaAborted) as raised:
+        run.wait(20)
+    return raised.value
+
+
+async def book_everything(run, world):
+    await run.step("before", world.book, "before")
+    async with run.saga() as saga:
+        await saga.do("hotel", world.book, "hotel", undo=world.undo)
+        await run.step("step", world.book, "step")
+        await run.step("read", world.book, "read", replay="safe")
+        await run.parallel(Task("parallel", world.book, "parallel"))
+        await asyncio.create_task(run.step("task", world.book, "task"))
+        async with run.saga("inner") as inner:
+            await inner.do("nested", world.book, "nested", undo=world.undo)
+        await run.agent("clerk", world.clerk(FLIGHT, MAIL), "go")
+        await saga.do("card", declined)
+
+
+def assert_accounted(error, world):
+    assert world.undone == ["flight", "hotel"]
+    assert list(error.compensated) == ["r~main~agent~clerk.agent.0.1", "hotel"]
+    assert list(error.uncompensated) == ["nested", "task", "parallel", "step", "r~main~agent~clerk.agent.1.1"]
+
+
+def test_a_workflows_saga_accounts_for_every_unsafe_call_inside_it(book, world):
+    @workflow()
+    async def trip(run, _):
+        await book_everything(run, world)
+
+    assert_accounted(aborted(book.start(trip, None, run_id="r")), world)
+
+
+@pytest.mark.anyio
+async def test_a_cells_saga_accounts_for_every_unsafe_call_inside_it_and_repeats_none(book, world):
+    for _ in range(2):
+        async with book.run("r") as run:
+            with pytest.raises(SagaAborted) as raised:
+                await book_everything(run, world)
+        assert_accounted(raised.value, world)
+    assert len(world.held) == len(set(world.held))
+
+
+def test_cancelling_a_saga_compensates_an_agent_that_waits_for_an_answer(book, world):
+    @workflow()
+    async def trip(run, _):
+        async with run.saga():
+            await run.agent("clerk", world.clerk(FLIGHT, SEAT), "go")
+
+    run = book.start(trip, None)
+    wait_until(lambda: run.status == "waiting")
+    run.cancel()
+    with pytest.raises(RunCancelledError):
+        run.wait(20)
+    assert world.undone == ["flight"]
+
+
+def test_a_rollback_does_not_wait_for_an_agents_question_in_another_task(book, world):
+    async def declined_after_the_question():
+        await asyncio.to_thread(wait_until, lambda: "asked" in world.held)
+        declined()
+
+    @workflow()
+    async def trip(run, _):
+        try:
+            async with run.saga() as saga:
+                clerk = run.agent("clerk", world.clerk(FLIGHT, SEAT), "go")
+                await asyncio.gather(clerk, saga.do("card", declined_after_the_question))
+        except SagaAborted:
+            return "stayed at home"
+
+    assert (book.start(trip, None).wait(20), world.undone) == ("stayed at home", ["flight"])
+
+
+def test_an_agents_unknown_call_halts_the_rollback_until_it_is_resolved(book, world):
+    @workflow()
+    async def trip(run, _):
+        async with run.saga() as saga:
+            await saga.do("hotel", world.book, "hotel", undo=world.undo)
+            await run.agent("clerk", world.clerk(ToolCall("lost", {})), "go")
+            declined()
+
+    run = book.start(trip, None)
+    with pytest.raises(RunHalted) as halted:
+        run.wait(20)
+    assert isinstance(halted.value.halt, ResumeHalt)
+    assert world.undone == []
+    run.resolve(halted.value.halt.subject, value="car")
+    aborted(run)
+    assert world.undone == ["car", "hotel"]
+
+
+@pytest.mark.anyio
+async def test_a_run_with_an_open_saga_does_not_complete(book, world):
+    async def trip(run, limit):
+        async with run.saga() as saga:
+            await saga.do("hotel", world.book, "hotel", undo=world.undo)
+            if limit is not None:
+                limit.reschedule(0)
+                await asyncio.Event().wait()
+
+    async with book.run("r") as run:
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                await trip(run, limit)
+        with pytest.raises(UsageError, match=r"saga 'saga' is still open.*: hotel"):
+            await run.complete()
+    async with book.run("r") as run:
+        await trip(run, None)
+        await run.complete()
+    assert (world.held, world.undone) == (["hotel"], [])
+
+
+@pytest.mark.parametrize("sibling", ["seat", "slow", "clerk"])
+def test_an_agents_rollback_waits_for_unsafe_siblings_only(book, world, sibling):
+    @tool(replay="unsafe")
+    def card() -> None:
+        """Decline."""
+        declined()
+
+    @tool(replay="unsafe", compensate=lambda result: world.undo(result))
+    async def car() -> str:
+        """Book slowly."""
+        await asyncio.sleep(0.1)
+        return "car"
+
+    @tool(replay="safe")
+    async def slow() -> None:
+        """Never return."""
+        await asyncio.Event().wait()
+
+    clerk = world.clerk(SEAT)
+    tools = [*clerk.toolbox.values(), card, car, slow, sub_agent("clerk", "Asks.", clerk)]
+    calls = [
+        ToolCall("card", {}),
+        ToolCall("car", {}),
+        ToolCall(sibling, {"input": "go"} if sibling == "clerk" else {}),
+    ]
+    aborted(book.start(Agent("trip", model=ScriptedModel([FLIGHT, calls]), tools=tools), "go", saga=True))
+    assert world.undone == ["car", "flight"]
