@@ -75,4 +75,16 @@ tree = Agent(
 )
 """Five steps, two of them sub-agents with a step of their own; the last one fails, so all are undone."""
 
+
+@workflow("saga-mixed")
+async def mixed(run: WorkflowContext, given: object) -> None:
+    """The same five steps in a workflow's saga, two of them by `run.agent`."""
+    async with run.saga() as saga:
+        await saga.do("a", arrange, "a", undo=cancel)
+        await run.agent("left", clerk("left", "b"), "go")
+        await saga.do("c", arrange, "c", undo=cancel)
+        await run.agent("right", clerk("right", "d"), "go")
+        await saga.do("e", arrange, "e", undo=cancel)
+
+
 write_log()

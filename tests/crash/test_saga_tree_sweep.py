@@ -28,15 +28,15 @@ FORWARD = ["a", "b", "c", "d", "e"]
 UNDONE = ["d", "c", "b", "a"]
 
 
-def start(book, name):
-    book.service.call(book._start, first_snapshot(sagas.tree, name, "go", book=book.id, saga=True))
+def start(book, code, name):
+    book.service.call(book._start, first_snapshot(code, name, "go", book=book.id, saga=code is sagas.tree))
     return book.get(name)
 
 
-def dies_at_write(book, run, nth):
+def dies_at_write(book, kind, run, nth):
     """A worker that is killed right after its nth write; False if the run ended before that."""
     with crashlab.holder(
-        "agents.sagas:tree", engine=False, settings=book.settings, fault=Fault("after_append", nth=nth)
+        f"agents.sagas:{kind}", engine=False, settings=book.settings, fault=Fault("after_append", nth=nth)
     ) as victim:
         while victim.process.poll() is None:
             if run.info.ended is not None:
@@ -50,7 +50,7 @@ def records(run):
     """The records of a run and its sub-agents, in the order in which they were written."""
     found = list(run.journal())
     for record in run.journal():
-        if record.kind == "tool.intent" and record.child is not None:
+        if record.kind in ("tool.intent", "step.attempt") and record.child is not None:
             with suppress(RunNotFound):  # it died before the child was begun
                 found += run.book.get(record.child).journal()
     return sorted(found, key=lambda record: record.seq)
@@ -62,7 +62,7 @@ def done(ledger, what):
 
 def answer(run, halt, ledger):
     """What a person says who looks into the world: it happened, it failed, or it did not."""
-    (part,) = halt.input.values()
+    (part,) = halt.input.get("args") or halt.input.values()
     if part not in done(ledger, "do"):
         run.resolve(halt.subject, did_not_happen=True)
     elif part == "e":
@@ -85,12 +85,13 @@ def goes_on(run, ledger):
 
 
 @pytest.mark.timeout(600)
-def test_a_saga_over_sub_agents_killed_at_any_write_happens_once_and_is_undone_in_reverse(new_book, fleet_ledger):
-    engine, nth, met = new_book(), FIRST, Counter()
+@pytest.mark.parametrize("kind", ["tree", "mixed"])
+def test_a_saga_over_sub_agents_killed_at_any_write_happens_once_and_is_undone_in_reverse(new_book, fleet_ledger, kind):
+    engine, nth, met, code = new_book(), FIRST, Counter(), getattr(sagas, kind)
     while True:
         fleet_ledger.write_text("")
-        run = start(engine, f"s{nth}")
-        if not dies_at_write(engine, run, nth):
+        run = start(engine, code, f"s{nth}")
+        if not dies_at_write(engine, kind, run, nth):
             break
         assert run.info.ended is None, "the kill fell inside the run"
         dead = records(run)
@@ -100,7 +101,7 @@ def test_a_saga_over_sub_agents_killed_at_any_write_happens_once_and_is_undone_i
         # Handed on before anybody takes tasks: two who undo at once may each undo the same, which is allowed.
         run.resume()
         with new_book() as successor:
-            successor.register(sagas.tree)
+            successor.register(code)
             met["halts"] += goes_on(run, fleet_ledger)
         assert done(fleet_ledger, "do") == FORWARD, f"a step happened twice, or not at all: {nth}"
         assert done(fleet_ledger, "undo") == UNDONE, f"not each once, the latest first: {nth}"

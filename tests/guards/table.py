@@ -234,6 +234,58 @@ _JOURNAL = (
     ),
 )
 
+_SAGAS = (
+    Guard(
+        "late: a result after the timeout is recorded",
+        "durable/functions.py",
+        "outcome.add_done_callback(deliver_late)",
+        "pass",
+        "live/test_late_results.py::test_a_late_result_in_a_cell_is_recorded_without_fencing_the_cell",
+    ),
+    Guard(
+        "late: a result is not recorded once the model was told",
+        "worker/late_results.py",
+        " or model_was_told or ",
+        " or ",
+        "live/test_late_results.py::test_a_late_result_is_a_conflict_once_the_model_was_told",
+    ),
+    Guard(
+        "late: close gives unsafe calls a grace period",
+        "worker/worker.py",
+        "0 if execution.remote else self.grace",
+        "0",
+        "live/test_late_results.py::test_close_gives_an_unsafe_call_a_grace_period[as_workflow-pay_async]",
+    ),
+    Guard(
+        "late: a rollback's claim waits for the previous holder",
+        "worker/execution.py",
+        "await self._wait_for_previous_holder()",
+        "pass",
+        "live/test_late_results.py::test_the_rollback_of_a_cancelled_saga_waits_for_unsafe_calls_in_flight[as_saga-pay]",
+    ),
+    Guard(
+        "saga: every unsafe call inside the block is accounted for",
+        "durable/context.py",
+        "call = self._made_sagas.enlist(call)",
+        "pass",
+        "live/test_sagas_accounting.py::test_a_workflows_saga_accounts_for_every_unsafe_call_inside_it",
+    ),
+    Guard(
+        "saga: a run with an open saga does not complete",
+        "worker/context.py",
+        "self._workflow.check_no_open_saga()",
+        "pass",
+        "live/test_sagas_accounting.py::test_a_run_with_an_open_saga_does_not_complete",
+    ),
+    Guard(
+        "saga: a rollback does not wait for a sibling's question",
+        "worker/agent_loop.py",
+        ", failed=failed)",
+        ")",
+        "live/test_sagas_accounting.py::test_an_agents_rollback_waits_for_unsafe_siblings_only[seat]",
+    ),
+)
+
 _GATE = (
     Guard(
         "gate: a tool that requires an approval does not start without one",
@@ -589,7 +641,7 @@ _COMPOSITION = (
     Guard(
         "nothing new begins in a rollback",
         "durable/steps.py",
-        "        if self._context.undoing is not None or (call.saga is not None and call.saga in self.facts.failed):\n",
+        "        if self._context.undoing is not None or not self.facts.failed.keys().isdisjoint(call.sagas):\n",
         "        if False:\n",
         "live/test_sagas.py::test_a_run_that_is_rolled_back_undoes_what_is_recorded_and_begins_nothing",
     ),
@@ -932,6 +984,7 @@ GUARDS = (
     *_INPUTS,
     *_WORKER,
     *_COMPOSITION,
+    *_SAGAS,
     *_WAITS,
     *_OUTAGES,
     *_GROUPS,
