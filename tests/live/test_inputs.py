@@ -177,7 +177,7 @@ def test_what_is_queued_when_a_run_ends_is_unanswered_and_nothing_stays_queued(b
         ({"mode": "shout"}, ConfigError, "mode is 'steer' or 'follow_up'"),
         ({"request_id": ""}, ConfigError, "1 to 200 characters"),
         ({"request_id": "x" * 201}, ConfigError, "1 to 200 characters"),
-        ({"step": "nowhere"}, UsageError, "has no step 'nowhere': its steps are agent"),
+        ({"step": "nowhere"}, UsageError, "has no step 'nowhere': use 'agent'"),
         ({"content": object()}, Exception, "content"),
     ],
 )
