@@ -155,7 +155,7 @@ bench: setup
 bench-quick: setup
 	cd tests && ../$(BIN)/python -m bench --quick $(ARGS)
 
-# One line of JSON; ends with 1 if an unsafe step costs more than 1.35 times the floor's.
+# One line of JSON; ends with 1 if an unsafe step costs more than 1.35 times the floor's, or a safe one more than 0.8.
 bench-quick-ratios: setup
 	@cd tests && ../$(BIN)/python -m bench --quick --ratios $(ARGS)
 

@@ -1,6 +1,6 @@
 """`make bench`, `make bench-quick`, `make -s bench-quick-ratios`: ours and the floor, in turn, on one server.
 
-    python -m bench [--quick] [--ratios] [WORKLOAD …]
+python -m bench [--quick] [--ratios] [WORKLOAD …]
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from rich.console import Console
 
 from bench.workloads import FULL, QUICK, WORKLOADS, Figures
 
-LIMIT = 1.35
-"""Of an unsafe step over the floor's; `--ratios` ends with 1 above it."""
+LIMITS = {"unsafe": 1.35, "safe": 0.8}
+"""The cost of a step over the floor's; `--ratios` ends with 1 above either."""
 
 
 def machine() -> str:
@@ -75,7 +75,9 @@ def main() -> int:
         print(json.dumps(ratios))
     if failed:
         print(f"failed: {', '.join(failed)}", file=sys.stderr)
-    dear = asked.ratios and any(ratios.get(f"w1_unsafe_{each}", 0) > LIMIT for each in ("process", "disk"))
+    dear = asked.ratios and any(
+        ratios.get(f"w1_{replay}_{each}", 0) > limit for replay, limit in LIMITS.items() for each in ("process", "disk")
+    )
     return int(bool(failed) or dear)
 
 

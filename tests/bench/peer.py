@@ -16,7 +16,7 @@ from agentbook import ToolCall, handler, workflow
 from agentbook.durable.call_types import did_not_happen
 
 REPLAY = "safe" if os.environ.get("AGENTBOOK_BENCH_REPLAY") == "safe" else "unsafe"
-"""An unsafe step is two records, one before its function and one after; a safe step is one at most."""
+"""An unsafe step is two records, one before its function and one after; a safe step is one, after it."""
 
 
 async def step(run: str, index: int) -> dict[str, object]:

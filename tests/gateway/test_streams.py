@@ -22,7 +22,7 @@ pytestmark = pytest.mark.live
 PATHS = {"journal": "/runs/{}/steps/main/journal?from=1&follow=1", "events": "/runs/{}/events"}
 
 
-@workflow(write_behind=True)
+@workflow()
 async def writer(run, sizes):
     async def text(size):
         return "\u2028" + "x" * size
@@ -33,8 +33,11 @@ async def writer(run, sizes):
     return "done"
 
 
-def waiting(gateway, sizes=()):
-    run = gateway.book.start(writer, list(sizes))
+grouping_writer = workflow("grouping-writer", write_behind=True)(writer.function)
+
+
+def waiting(gateway, sizes=(), flow=writer):
+    run = gateway.book.start(flow, list(sizes))
     assert run.pending(30)
     return run
 
@@ -62,7 +65,7 @@ def consumers(book):
 
 @pytest.mark.parametrize("kind", PATHS)
 def test_a_stream_cut_100_times_has_each_record_once_in_order(gateway, kind):
-    run, chance = waiting(gateway, [10] * 150), random.Random(7)
+    run, chance = waiting(gateway, [10] * 150, grouping_writer), random.Random(7)
     path, got = PATHS[kind].format(run.id), []
     run.answer("go", True)
     for size in [*(chance.randrange(700) for _ in range(100)), None]:
