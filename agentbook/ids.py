@@ -15,7 +15,7 @@ _ANY_RUN = re.compile(r"[A-Za-z0-9_~-]{1,512}\Z")
 _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 
 FORMAT_VERSION = 3
-"""The version of the stored format: of a book, its records and inputs, a backup and an exported run."""
+"""The version of the stored format: of a book and each message in it, a backup and an exported run."""
 
 BOOK_PREFIX = r"[0-9a-f]{16}\."
 """The pattern of what `outside_key` puts before a key."""

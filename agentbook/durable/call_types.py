@@ -424,7 +424,6 @@ def pause_of(signals: Sequence[Paused], fold: Fold) -> tuple[Pause, Paused]:
     parked = next((each for each in signals if isinstance(each, Parked)), None)
     if parked is not None:
         pause = Pause(reason="parked", cause=parked.cause, head=head)
-        # Written only where it says something, as in the journals there are.
         return (pause.model_copy(update={"over": parked.over}) if parked.over is not None else pause), parked
     wait: dict[str, object] = {"until": sleeps[0].until} if sleeps else {}
     if questions:

@@ -473,9 +473,8 @@ class Journal:
     ) -> Pause:  # fmt: skip
         """Stop inside the iteration: the holder's last record."""
         head = self.writer.fold.head or 0
-        pause = Pause(reason=reason, wait=wait, subjects=list(subjects), cause=cause, head=head)
-        # Written only where it says something, as in the journals there are.
-        return await self._pause(pause if error is None else pause.model_copy(update={"error": error}))
+        pause = Pause(reason=reason, wait=wait, subjects=list(subjects), cause=cause, error=error, head=head)
+        return await self._pause(pause)
 
     async def _admitted(self) -> None:
         if self.shared is not None:

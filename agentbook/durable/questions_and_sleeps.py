@@ -82,8 +82,7 @@ class QuestionsAndSleeps:
         wanted, (now, branch) = waits.question_schema(name, schema), self._asker()
         asked = name if raw else self._context.prefix + check_name("question", name)
         id_ = self._find(self._questions, asked, self._question_digest(asked, prompt, wanted), now)
-        if id_ not in self._named.facts.questions:
-            waits.refuse_secret(name, schema)
+        waits.refuse_secret(name, schema)
         told = {**told_of(id_, asked, branch), "after": now.known_errors(branch)}
         async with self._pausing.under_way():
             self._journal.check()

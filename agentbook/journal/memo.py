@@ -137,7 +137,7 @@ def _load(stored: Json) -> Fold:
         upto=cast("int", stored["upto"]),
         head=cast("int | None", stored["head"]),
         began=cast("str", stored["began"]),
-        book=cast("str", stored.get("book", "")),
+        book=cast("str", stored["book"]),
         holder=cast("Claim | None", _as_record(stored["holder"])),
         fence=cast("str", stored["fence"]),
         closed_by=cast("Pause | Commit | None", _as_record(stored["closed_by"])),
@@ -194,8 +194,6 @@ def _as_call(stored: Json) -> PastCall:
 
 def _attempt(attempt: PastAttempt) -> Json:
     """An attempt; a call with an intent is named by it, since the fold holds it once."""
-    # Left out where there are none, as in the memos of those who did not know them.
-    failed = {"failed": [_record(failed) for failed in attempt.failed]} if attempt.failed else {}
     return {
         "calls": [
             _record(call)
@@ -206,7 +204,7 @@ def _attempt(attempt: PastAttempt) -> Json:
             for call in attempt.calls.values()
         ],
         "placed": [_record(placed) for placed in attempt.placed],
-        **failed,
+        "failed": [_record(failed) for failed in attempt.failed],
         "commit": _record(attempt.commit),
     }
 
@@ -225,6 +223,6 @@ def _as_attempt(stored: Json, intents: Mapping[int, PastCall]) -> PastAttempt:
     return PastAttempt(
         calls=calls,
         placed=[cast("InputPlaced", _as_record(placed)) for placed in cast("list[object]", stored["placed"])],
-        failed=[cast("FailedRequest", _as_record(failed)) for failed in cast("list[object]", stored.get("failed", []))],
+        failed=[cast("FailedRequest", _as_record(failed)) for failed in cast("list[object]", stored["failed"])],
         commit=cast("Commit | None", _as_record(stored["commit"])),
     )

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
-from agentbook.errors import FormatVersion
+from agentbook.ids import FORMAT_VERSION, other_format
 from agentbook.journal.records import (
     Commit,
     ErrorInfo,
@@ -20,8 +20,6 @@ from agentbook.journal.records import (
     Wait,
 )
 from agentbook.runs.snapshots import Status
-
-VERSION = 1
 
 StepEventType = Literal[
     "step.continue", "step.completed", "step.aborted", "step.failed", "step.paused", "step.resolved"
@@ -55,7 +53,7 @@ class StepEvent(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
 
-    v: int = VERSION
+    v: int = FORMAT_VERSION
     type: StepEventType
     run: str
     step: str
@@ -94,7 +92,7 @@ class RunEvent(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
 
-    v: int = VERSION
+    v: int = FORMAT_VERSION
     type: Literal["run.completed", "run.failed", "run.cancelled", "run.aborted"]
     run: str
     status: Status
@@ -127,8 +125,8 @@ def decode(data: bytes) -> StepEvent | RunEvent:
         FormatVersion: it was written by another version.
     """
     event = _adapter().validate_json(data)
-    if event.v != VERSION:
-        raise FormatVersion(f"event of run {event.run} has format version {event.v}, this agentbook reads {VERSION}")
+    if event.v != FORMAT_VERSION:
+        raise other_format(f"an event of run {event.run}", event.v)
     return event
 
 
@@ -175,7 +173,7 @@ class Dispatch(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
 
-    v: int = VERSION
+    v: int = FORMAT_VERSION
     run: str
     step: str
     dispatch: int
@@ -198,8 +196,6 @@ class Dispatch(BaseModel):
             FormatVersion: it was written by another version.
         """
         dispatch = cls.model_validate_json(data)
-        if dispatch.v != VERSION:
-            raise FormatVersion(
-                f"task of run {dispatch.run} has format version {dispatch.v}, this agentbook reads {VERSION}"
-            )
+        if dispatch.v != FORMAT_VERSION:
+            raise other_format(f"a task of run {dispatch.run}", dispatch.v)
         return dispatch
