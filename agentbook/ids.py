@@ -17,6 +17,9 @@ _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 FORMAT_VERSION = 3
 """The version of the stored format: of a book and each message in it, a backup and an exported run."""
 
+AGENT_STEP = "agent"
+"""The ``{step}`` in the subjects, keys and URLs of an agent's run."""
+
 BOOK_PREFIX = r"[0-9a-f]{16}\."
 """The pattern of what `outside_key` puts before a key."""
 

@@ -20,7 +20,7 @@ from agentbook import codec
 from agentbook.authoring.fingerprints import Declared
 from agentbook.codec.annotations import fault_of_result
 from agentbook.codec.scalars import spelled_out
-from agentbook.durable.call_types import ToolCall
+from agentbook.durable.call_types import ToolCall, fence_argument
 from agentbook.durable.functions import Reconcile, in_thread, name_of, returns
 from agentbook.durable.functions import call as call_function
 from agentbook.errors import ConfigError, InvalidInput, OutcomeUnknown
@@ -65,7 +65,7 @@ class Tool(Declared, Generic[P, R]):
         replay: ``safe`` or ``unsafe``: may a call without a recorded result run again?
         schema: JSON Schema of its arguments.
         timeout: seconds after which a safe call fails and an unsafe one is unknown, or None.
-        on_unknown: ``tell_model`` or ``halt``: who is told where nobody knows how a call ended?
+        on_unknown: what follows an unknown outcome: ``ask``, ``refuse``, ``tell_model`` or ``halt``.
         reconcile: finds out how an unsafe call ended where nobody knows, or None.
         compensation: how a call of it is undone in a run that is a saga, or None.
         function: the function as it was written.
@@ -79,7 +79,7 @@ class Tool(Declared, Generic[P, R]):
         name: str | None = None,
         description: str | None = None,
         timeout: float | None = None,
-        on_unknown: OnUnknown = "tell_model",
+        on_unknown: OnUnknown = "ask",
         approve: Approval = False,
         reconcile: Reconcile | None = None,
         compensate: Undo | None = None,
@@ -93,8 +93,8 @@ class Tool(Declared, Generic[P, R]):
             raise ConfigError(f"tool {self.name}: timeout is a positive number of seconds, not {timeout}")
         if on_unknown not in get_args(OnUnknown):
             raise ConfigError(
-                f"tool {self.name}: on_unknown={on_unknown!r} is neither 'tell_model' (the model reads that the call "
-                "may have happened) nor 'halt' (the run stops until a person says how it ended)"
+                f"tool {self.name}: invalid on_unknown={on_unknown!r}. Expected 'ask' (a repetition needs an "
+                "approval), 'refuse' (it is denied), 'tell_model' (it runs) or 'halt' (the run halts at once)."
             )
         if reconcile is not None and (replay == "safe" or not callable(reconcile)):
             raise ConfigError(
@@ -183,7 +183,7 @@ class Tool(Declared, Generic[P, R]):
             return False
         return await self._rule.needs(typed, input)
 
-    async def reconciled(self, input: JsonValue, key: str) -> object:  # noqa: A002 - the journal's word for it
+    async def reconciled(self, input: JsonValue, key: str, fence: int = 0) -> object:  # noqa: A002 - as in `run`
         """What `reconcile` finds out of a call; a plain function is called in a thread.
 
         Raises:
@@ -191,7 +191,7 @@ class Tool(Declared, Generic[P, R]):
         """
         assert self.reconcile is not None, "only a tool that has one is asked"
         async with asyncio.timeout(self.timeout):
-            return await call_function(self.reconcile, (input, key), {})
+            return await call_function(self.reconcile, (input, key), fence_argument(self.reconcile, fence))
 
     async def undo(self, input: JsonValue, result: JsonValue, call: ToolCall) -> None:  # noqa: A002 - as in `run`
         """Undo a call of it. It may run more than once for the same call.
@@ -255,7 +255,7 @@ def tool(
     name: str | None = None,
     description: str | None = None,
     timeout: float | None = None,
-    on_unknown: OnUnknown = "tell_model",
+    on_unknown: OnUnknown = "ask",
     approve: Approval = False,
     reconcile: Reconcile | None = None,
     compensate: Undo | None = None,
@@ -269,15 +269,17 @@ def tool(
         name: what the model calls it; the function's name if not given.
         description: what it does, for the model; the docstring if not given.
         timeout: seconds after which a safe call fails with TimeoutError, and an unsafe one is unknown.
-        on_unknown: what happens where nobody knows how a call ended, because its holder died or it said so.
-            ``tell_model``: the model reads that it may have happened. ``halt``: the run stops until a person
-            says how it ended (`Run.resolve`). An unsafe tool says so by raising `OutcomeUnknown`, a time-out or a lost
-            connection; any other error is its result, and `NotStarted` says that nothing happened.
+        on_unknown: what follows an unknown outcome: the worker died during the call, or the tool raised
+            `OutcomeUnknown`, a time-out or a connection error. Any other error is the call's result.
+            ``ask``: the model is told, and later calls of this tool need an approval until `Run.resolve` records the
+            outcome. ``refuse``: the same, but those calls are denied without waiting. ``tell_model``: the model is
+            told, and may call the tool again. ``halt``: the run halts until the outcome is recorded.
         approve: whether a person must say that a call may run (`Run.approve`, `Run.deny`) before any call of the turn
             does: True, or a function that tells, of the arguments it names or of the whole input.
         reconcile: ``reconcile(input, key)`` finds out how an unsafe call ended, before a person is asked or the model
             is told: it gives `happened(value)`, `did_not_happen` (the call runs again) or `unknown`. It has `timeout`
             seconds too. It must be sure: a call that is still on its way must be `unknown` to it.
+            If it declares a parameter `fence`, it receives the fencing token, to lock the old worker out first.
         compensate: undoes a call, in a run that is started with ``saga=True``. It names what it needs: arguments of
             the call, `result` (what it returned) and `call` (a `ToolCall`, of which the key is the call's with
             ``.undo``). It may run more than once, so that must not matter.

@@ -100,7 +100,9 @@ async def asks_of(connection: Connection, run: RunSnapshot) -> list[Ask]:
     """What waits for a person in a run and its sub-agents."""
     if run.ended:
         return []
-    return [_ask(each) async for each in waiting_in(connection, run)]
+    waiting = [each async for each in waiting_in(connection, run)]
+    unknown = {call.subject: call for each in waiting for call in each.unknown}
+    return [_ask(each) for each in (*waiting, *unknown.values())]
 
 
 async def _text_of(connection: Connection, given: StoredInput) -> str:

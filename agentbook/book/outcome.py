@@ -30,7 +30,7 @@ from agentbook.errors import (
     ToolError,
 )
 from agentbook.jetstream.connection import Connection
-from agentbook.journal.check import CheckReport
+from agentbook.journal.check import CheckReport, repetitions
 from agentbook.journal.error_places import place_in_user_code
 from agentbook.journal.reader import FoldCache, audit, read_fold
 from agentbook.journal.records import Record, Wait, usage_in
@@ -386,6 +386,15 @@ async def check_tree(connection: Connection, run: str) -> CheckReport:
     Raises:
         RunNotFound: there is no such run.
     """
+    audits = await _audits(connection, run)
+    violations = [violation for report, _ in audits for violation in report.violations]
+    if len(audits) > 1:
+        merged = sorted((record for _, records in audits for record in records), key=lambda record: record.seq)
+        violations += [violation for violation in repetitions(merged) if violation not in violations]
+    return CheckReport(sum(report.records for report, _ in audits), tuple(violations))
+
+
+async def _audits(connection: Connection, run: str) -> list[tuple[CheckReport, list[Record]]]:
     # The snapshot first: the journal may then be ahead of it, never behind.
     current = await storage.load(connection, run)
     if current is None:
@@ -393,9 +402,8 @@ async def check_tree(connection: Connection, run: str) -> CheckReport:
     snapshot = current.snapshot
     settled = snapshot.status == "completed"
     report, records = await audit(connection, run, snapshot.step_name, turns=snapshot.step.commits, settled=settled)
-    reports = [report]
+    audits = [(report, records)]
     for child in children_in(records):
         if await storage.load(connection, child) is not None:
-            reports.append(await check_tree(connection, child))
-    violations = tuple(violation for report in reports for violation in report.violations)
-    return CheckReport(sum(report.records for report in reports), violations)
+            audits += await _audits(connection, child)
+    return audits

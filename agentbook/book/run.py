@@ -218,6 +218,9 @@ class Run(Readable, Approving, Selecting):
         Args:
             step: ask for this failed step again instead, whatever the code has done because of its error.
             revision: as for `resume`.
+
+        Raises:
+            RunHalted: the turn has an unsafe call with an unknown outcome, its `halt`. `resolve` that call first.
         """
         seen = self.book.service.call(control.as_seen, self.book.connection, self.id, revision)
         if step is not None:
@@ -265,6 +268,8 @@ class Run(Readable, Approving, Selecting):
         """Say how a call ended of which nobody knows it; once each halted call is resolved, the run goes on.
 
         One record, and the first answer stands (journal/README.md, Resolution). The same answer again is fine.
+        A call that the model was told is unknown can be resolved whenever the run waits or is halted. That does not
+        answer a pending approval, and does not execute the call again.
 
         Args:
             subject: the call's key, as the halt says it.
@@ -279,7 +284,7 @@ class Run(Readable, Approving, Selecting):
         Raises:
             UsageError: not exactly one of value, error and did_not_happen.
             NotHalted: no such call is open.
-            HaltInFlight: the run is not halted for it now.
+            HaltInFlight: a worker is executing the run.
             HaltTooYoung: the call may still be running.
             AlreadyResolved: somebody has said something else, which stands.
             RunEnded: the run has ended.

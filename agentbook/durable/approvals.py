@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pydantic import JsonValue
 
 from agentbook.durable.call_types import Answers, Blocked, PreparedCall
-from agentbook.durable.gate import Admission, AskApproval, NewCall, Use
+from agentbook.durable.gate import Admission, AskApproval, NewCall, RepeatCheck, Use
 from agentbook.errors import JournalError, QuestionPending
 from agentbook.journal import replay_rules
 from agentbook.journal.named_records import NamedRecords
@@ -33,6 +33,11 @@ from agentbook.journal.replay_rules import (
     Unresolved,
 )
 from agentbook.journal.writer import Writer
+
+_REFUSED = (
+    "an earlier call of this tool may already have taken effect. Do not call it again. Tell the user that it must be "
+    "checked."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,9 +85,11 @@ class Approvals:
         self, places: Sequence[tuple[int, PreparedCall]], matches: Sequence[replay_rules.ToolDecision]
     ) -> list[Settled] | Blocked:
         """Pass the calls that would start through the gate. Return `Blocked` while any approval is pending."""
+        writer, positions = self._named.writer, [position for position, _ in places]
+        batch = replay_rules.same_reply(writer.fold, writer.place.attempt, positions, matches)
         results = [
-            await self._pass_gate(execution, match) if isinstance(match, RunNow | RunAgain) else match
-            for (_, execution), match in zip(places, matches, strict=True)
+            await self._pass_gate(*place, match, batch) if isinstance(match, RunNow | RunAgain) else match
+            for place, match in zip(places, matches, strict=True)
         ]
         pending = tuple(result for result in results if isinstance(result, QuestionPending))
         if not pending:
@@ -94,20 +101,27 @@ class Approvals:
                 await self._named.store_answer(replay_rules.approval_id(match.key), True, replay_rules.BY_RULE)
         return Blocked(pending)
 
-    async def _pass_gate(self, execution: PreparedCall, match: RunNow | RunAgain) -> Settled | QuestionPending:
+    async def _pass_gate(
+        self, position: int, execution: PreparedCall, match: RunNow | RunAgain, batch: frozenset[str]
+    ) -> Settled | QuestionPending:
         key, intent = match.key, match.intent if isinstance(match, RunAgain) else None
         kind, name = "agent" if execution.child else "tool", execution.call.name
         call = NewCall(kind, name, execution.replay or "unsafe", execution.call.input, key, origin=execution.origin)
         asked = self._is_asked(execution, key)
         if asked:
+            question = self._named.facts.questions[replay_rules.approval_id(key)]
+            if question.repeats and execution.on_unknown == "refuse":
+                await self._named.store_answer(question.id, False, "agentbook", _REFUSED)
             if (answer := await self._said(key)) is None:
-                question = self._named.facts.questions[replay_rules.approval_id(key)]
                 return QuestionPending(question.run, question.id, question.prompt)
             if not replay_rules.is_approval(answer):
                 return DeniedCall(key, answer, intent)
             call = call._replace(approved=answer.by != replay_rules.BY_RULE)
         elif isinstance(match, RunNow):  # an intent proves that the tool's own rule has let its call pass
-            call = call._replace(approval=await _required_approval(execution))
+            call = call._replace(
+                approval=await _required_approval(execution),
+                repeat_check=self._repeat_check(position, execution, batch),
+            )
         decision = await self._admit(call)
         if not isinstance(decision, AskApproval):
             return Admitted(key, intent, decision if isinstance(decision, Use) else None)
@@ -116,18 +130,26 @@ class Approvals:
                 f"Call {key} of {name} needs an approval ({decision.reason}), but the tool's own rule has already "
                 "answered that question. The call was not started. Use run.retry() to start the turn again."
             )
-        await self._ask(execution, key, decision.reason)
-        return await self._pass_gate(execution, match)
+        await self._ask(execution, key, decision.reason, decision.repeats)
+        return await self._pass_gate(position, execution, match, batch)
+
+    def _repeat_check(self, position: int, execution: PreparedCall, batch: frozenset[str]) -> RepeatCheck | None:
+        """Return `NewCall.repeat_check`: None if the tool allows repetitions, or can do nothing unsafe."""
+        if execution.on_unknown == "tell_model" or (execution.replay == "safe" and not execution.durable):
+            return None
+        writer = self._named.writer
+        siblings = replay_rules.siblings_by_id(writer.fold, writer.place.attempt, position, execution.call.id)
+        return RepeatCheck(self._recorded(execution), batch.union(siblings))
 
     def _is_asked(self, execution: PreparedCall, key: str) -> bool:
         name, value = execution.call.name, self._recorded(execution)
         return replay_rules.approval_question(self._named.facts, key, name, value) is not None
 
-    async def _ask(self, execution: PreparedCall, key: str, reason: str = "") -> None:
+    async def _ask(self, execution: PreparedCall, key: str, reason: str = "", repeats: Sequence[str] = ()) -> None:
         name, value = execution.call.name, self._recorded(execution)
         await self._named.put_question(
             replay_rules.approval_id(key), replay_rules.approval_prompt(name, value, reason),
-            replay_rules.APPROVAL_SCHEMA, digest=replay_rules.approval_digest(name, value),
+            replay_rules.APPROVAL_SCHEMA, digest=replay_rules.approval_digest(name, value), repeats=repeats,
         )  # fmt: skip
 
     async def _said(self, key: str) -> Answer | None:

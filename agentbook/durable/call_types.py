@@ -10,6 +10,7 @@ the call's siblings have ended and are recorded, because a pause is a holder's l
 from __future__ import annotations
 
 import asyncio
+import inspect
 import math
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
@@ -244,6 +245,14 @@ Reconcile = Callable[[JsonValue, str], Awaitable[object]]
 """Finds out how a call ended, from its input and key: `happened(value)`, `did_not_happen` or `unknown`."""
 
 
+def fence_argument(reconcile: Callable[..., object], fence: int) -> dict[str, object]:
+    """Return the keyword argument that passes the fencing token to a reconciler, if it declares `fence`."""
+    try:
+        return {"fence": fence} if "fence" in inspect.signature(reconcile).parameters else {}
+    except (TypeError, ValueError):
+        return {}  # some built-in functions have no signature
+
+
 @dataclass(frozen=True, slots=True)
 class PreparedCall:
     """One tool call of a handler, and how to run it.
@@ -264,7 +273,7 @@ class PreparedCall:
     call: ToolCall
     replay: Replay | None
     run: ToolFunction
-    on_unknown: OnUnknown = "tell_model"
+    on_unknown: OnUnknown = "ask"
     child: bool = False
     approve: Approve = False
     reconcile: Reconcile | None = None

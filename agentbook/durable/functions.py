@@ -41,7 +41,8 @@ _REPLAYS = frozenset(get_args(Replay))
 Reconcile = Callable[..., object]
 """``reconcile(input, key)``, async or not, gives `happened(value)`, `did_not_happen` or `unknown`.
 
-`input` is ``{"args": [...], "kwargs": {...}}``, `key` the step's idempotency key.
+`input` is ``{"args": [...], "kwargs": {...}}``, `key` the step's idempotency key. A reconciler that declares a
+parameter `fence` also receives the fencing token.
 """
 
 Function = Callable[..., object]

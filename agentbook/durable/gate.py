@@ -11,13 +11,31 @@ Pure: no clock, no network, no writing. `Journal.admit` is the one caller, and `
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from pydantic import JsonValue
+
+from agentbook import codec
+from agentbook.journal.earlier_calls import EarlierCall
+from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Replay
+from agentbook.journal.replay_rules import call_text
 
 CallKind = Literal["model", "tool", "step", "agent"]
+
+
+class RepeatCheck(NamedTuple):
+    """What is needed to tell whether a tool call repeats an earlier one.
+
+    Attributes:
+        input: the call's arguments, serialized as in an intent.
+        same_reply: the keys of the calls of the same model reply. The call repeats none of them.
+    """
+
+    input: JsonValue
+    same_reply: frozenset[str]
 
 
 class NewCall(NamedTuple):
@@ -32,6 +50,7 @@ class NewCall(NamedTuple):
         approval: set if the tool itself requires an approval: a note for the user, which may be empty.
         approved: True if the user has approved exactly this call.
         origin: the model request whose reply asked for a tool call, if an agent's loop knows it (`ToolOrigin`).
+        repeat_check: set for a tool call that needs an approval if it may repeat an earlier call.
     """
 
     kind: CallKind
@@ -42,6 +61,7 @@ class NewCall(NamedTuple):
     approval: str | None = None
     approved: bool = False
     origin: object = None
+    repeat_check: RepeatCheck | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +89,14 @@ class Use:
 
 @dataclass(frozen=True, slots=True)
 class AskApproval:
-    """Start the call only after the user has approved it. `reason` is shown with the request."""
+    """Start the call only after the user has approved it. `reason` is shown with the request.
+
+    Attributes:
+        repeats: the keys of the earlier calls that the call may repeat.
+    """
 
     reason: str
+    repeats: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,9 +128,13 @@ class GateState(NamedTuple):
 
     Attributes:
         interceptors: consulted first, in order.
+        earlier_calls: the unsafe calls in the run's tree that may have taken effect without the model knowing.
+        removed_tools: tools of those calls that the agent no longer has. They may have been renamed.
     """
 
     interceptors: tuple[Interceptor, ...] = ()
+    earlier_calls: Sequence[EarlierCall] = ()
+    removed_tools: Collection[str] = ()
 
 
 EXECUTE = Execute()
@@ -117,6 +146,29 @@ def admit(call: NewCall, state: GateState) -> Decision:
         decision = interceptor(call)
         if decision is not None and not (call.approved and isinstance(decision, AskApproval)):
             return decision
+    if not call.approved and (repeated := [each for each in state.earlier_calls if _may_repeat(call, each, state)]):
+        reasons = [call.approval or "", *map(_describe, repeated)]
+        return AskApproval(" ".join(filter(None, reasons)), tuple(each.key for each in repeated))
     if call.approval is not None and not call.approved:
         return AskApproval(call.approval)
     return EXECUTE
+
+
+def _may_repeat(call: NewCall, earlier: EarlierCall, state: GateState) -> bool:
+    """Return True if a call may do again what an earlier one did. Other arguments prove nothing: models reword them."""
+    check, intent = call.repeat_check, earlier.intent
+    if check is None or intent is None or intent.key in check.same_reply:
+        return False
+    if call.replay == "safe" and isinstance(earlier.call, PastCall):
+        return False  # a safe tool can only repeat an unsafe step inside it
+    if earlier.status == "resolved" and not codec.equal(intent.input, check.input):
+        return False
+    return intent.name == call.name or intent.name in state.removed_tools
+
+
+def _describe(earlier: EarlierCall) -> str:
+    assert earlier.intent is not None, "only a tool call is repeated"
+    text = f"It may repeat {call_text(earlier.intent.name, earlier.intent.input)}, call {earlier.key},"
+    if earlier.status == "unknown":
+        return f"{text} whose outcome is unknown. Check whether that call took effect, and resolve it."
+    return f"{text} which took effect. The model has not seen its result."

@@ -52,6 +52,7 @@ from agentbook.errors import (
 from agentbook.failpoints import failpoint
 from agentbook.journal import replay_rules
 from agentbook.journal.checkpoints import copied, store
+from agentbook.journal.earlier_calls import EarlierCall
 from agentbook.journal.fold import Fold, may_have_happened_in
 from agentbook.journal.records import (
     Action,
@@ -141,6 +142,10 @@ class Journal:
         """Decide about this run's new calls before the gate's own rules do."""
         self.record_late: Callable[[LateResult], None] | None = None
         """Records a late result in the background; None where there is no worker to do so."""
+        self.earlier_calls: Callable[[], Awaitable[list[EarlierCall]]] | None = None
+        """Finds the calls in this run's tree that a new one could repeat."""
+        self.tool_names: Collection[str] | None = None
+        """The tools that the run's agent has now; None for a handler."""
         self._max_calls = max_calls
         self._position = 0
         self._busy = False
@@ -191,7 +196,14 @@ class Journal:
 
     async def gate_state(self, call: gate.NewCall) -> gate.GateState:
         """Collect what the gate needs to know about this run to decide about `call`."""
-        return gate.GateState(interceptors=self.interceptors)
+        earlier = await self.earlier_calls() if call.repeat_check and self.earlier_calls else []
+        return gate.GateState(
+            interceptors=self.interceptors, earlier_calls=earlier, removed_tools=self._removed_tools(earlier)
+        )
+
+    def _removed_tools(self, earlier: Sequence[EarlierCall]) -> set[str]:
+        called = {each.intent.name for each in earlier if each.intent and each.intent.run == self.writer.place.run}
+        return set() if self.tool_names is None else called.difference(self.tool_names)
 
     async def admit(self, call: gate.NewCall) -> gate.Admission:
         """Pass a call through the gate: wait while the gate says so, and raise the reason of a `Halt`."""
@@ -310,7 +322,7 @@ class Journal:
     @library
     async def tool(
         self, call: ToolCall, replay: Replay, run: Callable[[ToolCall], object], *,
-        on_unknown: OnUnknown = "tell_model", approve: Approve = False, reconcile: Reconcile | None = None,
+        on_unknown: OnUnknown = "ask", approve: Approve = False, reconcile: Reconcile | None = None,
     ) -> ToolOutcome:  # fmt: skip
         """Run one tool call durably: its intent before, its result after.
 
@@ -321,7 +333,7 @@ class Journal:
             call: the tool's name and input.
             replay: ``safe`` if running it twice is harmless, else ``unsafe``.
             run: runs the tool, on the event loop, async or not; it is handed the call with its key.
-            on_unknown: ``halt`` if a person is to say how it ended when its outcome is unknown.
+            on_unknown: what follows an unknown outcome, as in `agentbook.tool`.
             approve: whether a person must say first that it may run: True, or a function of its input that tells.
             reconcile: finds out how it ended, before a person is asked: ``reconcile(input, key)``.
 

@@ -11,7 +11,7 @@ import asyncio
 from pydantic import JsonValue
 
 from agentbook import codec
-from agentbook.durable.call_types import Reconcile, Verdict, verdict_of
+from agentbook.durable.call_types import Reconcile, Verdict, fence_argument, verdict_of
 from agentbook.errors import PayloadTooLarge, Signal, ValueNotJournalable
 from agentbook.ids import outside_key
 from agentbook.journal.fold import PastCall
@@ -66,13 +66,13 @@ async def reconciled(
     if reconcile is None or call.intent.source is not None:
         return ""
     await writer.confirm_tail()
-    verdict = await _verdict(reconcile, value, outside_key(writer.book, call.intent.key))
+    verdict = await _verdict(reconcile, value, outside_key(writer.book, call.intent.key), writer.claimed_at)
     return await record_verdict(NamedRecords(writer), call.intent.seq, call.intent.name, verdict, live=live)
 
 
-async def _verdict(reconcile: Reconcile, value: JsonValue, key: str) -> Verdict | str:
+async def _verdict(reconcile: Reconcile, value: JsonValue, key: str, fence: int) -> Verdict | str:
     try:
-        return verdict_of(await reconcile(value, key))
+        return verdict_of(await reconcile(value, key, **fence_argument(reconcile, fence)))
     except Signal:
         raise
     except asyncio.CancelledError as error:

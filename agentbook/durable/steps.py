@@ -19,7 +19,7 @@ from typing import NamedTuple
 from agentbook import codec, tracing
 from agentbook.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.codec.exceptions import error_to_stored
-from agentbook.durable.call_types import verdict_of
+from agentbook.durable.call_types import fence_argument, verdict_of
 from agentbook.durable.execution_context import ExecutionContext, StepProgress, StepProgressKind
 from agentbook.durable.functions import (
     OnLate,
@@ -546,7 +546,8 @@ class Steps:
         assert step.marker is not None, "an unknown outcome is that of a marker"
         if call.reconcile is None or step.marker.source is not None:
             return StepOutcome(halted=self.halted(call, step))
-        result = await running.call(call.reconcile, (call.input, self.key(call.name)), {})
+        fence = fence_argument(call.reconcile, self._named.writer.claimed_at)
+        result = await running.call(call.reconcile, (call.input, self.key(call.name)), fence)
         if running.is_cut:
             return StepOutcome(error=asyncio.CancelledError(f"step {call.name} was cancelled"))
         verdict = verdict_of(result.value, result.error)

@@ -208,8 +208,8 @@ class ToolRunner:
             intended = intended.model_copy(update={"source": use.source})
         if execution.child:
             intended = intended.model_copy(update={"child": child_id(key)})
-        if execution.on_unknown == "halt" and intended.replay == "unsafe":
-            intended = intended.model_copy(update={"on_unknown": "halt"})
+        if execution.on_unknown != "ask":
+            intended = intended.model_copy(update={"on_unknown": execution.on_unknown})
         record = await self._writer.append(intended, what=f"the input of {call.name}")
         failpoint("after_intent", record.iteration, call.name)
         return record.seq
@@ -233,6 +233,7 @@ class ToolRunner:
             return await self._store(name, resolved_result(call), "resolved")
         why = f"{why}; {said}" if said else why
         if execution.on_unknown == "halt":
+            call.abandoned = True
             return Blocked((unpaused_halt(Halted(call, why), brief=True),))
         interrupted = Interruption(partial=list(call.partial), cause=why)
         record = ToolResult(position=call.position, intent=call.intent.seq, interrupted=interrupted, ms=ms)
@@ -242,7 +243,7 @@ class ToolRunner:
         self, position: int, execution: PreparedCall, key: str, intent: int, how: How, slots: asyncio.Semaphore | None
     ) -> ToolOutcome | Blocked:
         name, place = execution.call.name, self._writer.place
-        ended = False
+        past, ended = self._writer.fold.intents[intent], False
 
         async def emit(chunk: object) -> None:
             if ended:
@@ -293,6 +294,7 @@ class ToolRunner:
         except JournalError:
             raise  # of `emit`: the journal's own trouble is not the tool's
         except (Signal, asyncio.CancelledError):
+            past.abandoned = True
             raise
         except BaseException as error:  # noqa: BLE001 - what a tool raises is its result, SystemExit too
             if may_not_repeat and (why := why_unknown(error, self._unknown_errors)) is not None:

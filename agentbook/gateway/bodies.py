@@ -273,6 +273,8 @@ class Pending(_Told):
     """What a halted call was called with."""
     key: str
     """A halted call's idempotency key, as other services were given it."""
+    unknown: list[Pending]
+    """Calls with an unknown outcome that an approval's call may repeat, or that prevent a retry."""
 
 
 class PendingList(_Told):

@@ -174,7 +174,8 @@ def _commits(records: Sequence[Record]) -> Iterator[Violation]:
     of_attempt: dict[tuple[int, int], Commit] = {}
     for record in records:
         ended = advancing.get(record.iteration)
-        if ended is not None:
+        # A call that the model was told is unknown can be resolved after its iteration has ended.
+        if ended is not None and not isinstance(record, Resolution):
             text = f"iteration {record.iteration} had ended with the commit at record {ended.seq}"
             again = isinstance(record, Commit) and record.advancing
             rule = "one advancing commit per iteration" if again else "nothing of an iteration after its commit"
@@ -609,6 +610,49 @@ def approvals(records: Sequence[Record]) -> Iterator[Violation]:
                 pass
 
 
+def repetitions(records: Sequence[Record]) -> Iterator[Violation]:
+    """After an unknown outcome, a later reply starts the same unsafe tool only with an approval.
+
+    Args:
+        records: of one journal, or of all journals of a tree of runs in the order of their sequences.
+    """
+    reply_of = _replies(records)
+    reuses = {(each.intent, reply_of[each.seq]) for each in records if isinstance(each, ToolResult) and each.reused}
+    intents: dict[int, ToolIntent] = {}
+    unknown: dict[int, ToolResult] = {}
+    allowed: set[str] = set()
+    for record in records:
+        match record:
+            case Answer():
+                allowed.add(record.id.removeprefix("approve:"))  # `approvals` checks that a denied call does not run
+            case ToolResult() if record.intent in intents and (record.interrupted is not None or _unstored(record)):
+                unknown[record.intent] = record
+            case Resolution():
+                unknown.pop(record.of, None)
+            case ToolIntent(replay="unsafe"):
+                reply, intents[record.seq] = reply_of[record.seq], record
+                exempt = record.key in allowed or record.on_unknown == "tell_model"
+                for seq, result in () if exempt else unknown.items():
+                    later = reply_of[seq] != reply if result.run == record.run else result.seq < reply[-1]
+                    if later and intents[seq].name == record.name and (seq, reply) not in reuses:
+                        text = f"{record.name} was started, but the outcome of its call at record {seq} is unknown"
+                        yield Violation("no repetition without an approval", record.seq, text, (intents[seq], record))
+                allowed.add(record.key)
+            case _:
+                pass
+
+
+def _replies(records: Sequence[Record]) -> dict[int, tuple[int, int, int]]:
+    """Return the model reply that each record follows: iteration, attempt and the sequence of the response."""
+    newest: dict[str, int] = {}
+    found: dict[int, tuple[int, int, int]] = {}
+    for record in records:
+        if isinstance(record, ModelResponse):
+            newest[record.run] = record.seq
+        found[record.seq] = record.iteration, record.attempt, newest.get(record.run, 0)
+    return found
+
+
 def _is_elsewhere(intent: ToolIntent) -> bool:
     """True if the input is too large for its record."""
     return isinstance(intent.input, dict) and set(intent.input) == {"$blob"}
@@ -620,4 +664,5 @@ _OF_MESSAGES = (_head, _order, _fence, _numbers)
 _RULES: tuple[Rule, ...] = (
     _head, _order, _fence, _dispatches, _numbers, _commits, _iterations, _answers, _open_intents, _inputs, _keys,
     _reuse, _states, steps, facts, closed_questions, errors_stood_on, rulings, undos, resolutions, approvals,
+    repetitions,
 )  # fmt: skip

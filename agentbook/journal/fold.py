@@ -82,6 +82,10 @@ class Fold:
         preamble: digest of the instructions and tools that the model got last; empty if none are recorded.
         intents: the iteration's tool calls that have an intent, by its sequence.
         unknown_calls: tool calls of all iterations that have ended without a known outcome, by the same.
+        left_unmatched: what `unmatched_calls` found in the iterations that have ended.
+        step_owners: the intents of the tool calls that have started an unsafe step, by key.
+        children: the runs of the sub-agents that were started in any iteration.
+        checked_children: a cache of the completed ones in which `earlier_calls.py` found nothing; not stored in memos.
         facts: what the named records of all iterations say.
         spent: what the step's own models have spent, in all iterations and attempts.
         below: what its sub-agents have spent, up to the last commit.
@@ -107,6 +111,10 @@ class Fold:
     preamble: str = ""
     intents: dict[int, PastCall] = field(default_factory=dict[int, "PastCall"])
     unknown_calls: dict[int, PastCall] = field(default_factory=dict[int, "PastCall"])
+    left_unmatched: list[PastCall] = field(default_factory=list["PastCall"])
+    step_owners: dict[str, ToolIntent] = field(default_factory=dict[str, ToolIntent])
+    children: set[str] = field(default_factory=set[str])
+    checked_children: set[str] = field(default_factory=set[str], compare=False)
     facts: Facts = field(default_factory=lambda: Facts())
     spent: Spent = field(default_factory=Spent)
     below: Spent = field(default_factory=Spent)
@@ -126,6 +134,25 @@ class Fold:
         for number in sorted(self.attempts):
             if number < attempt:
                 yield from self.attempts[number].tool_calls()
+
+    def key_at(self, call: PastCall) -> str:
+        """Return the key of a tool call of the current iteration, including one that reuses an earlier result."""
+        intent = call.intent or (call.result and self.intents[call.result.intent].intent)
+        assert intent is not None, "a call has an intent, or reuses the result of one"
+        return intent.key
+
+    def unmatched_calls(self) -> list[PastCall]:
+        """Return the calls of replaced attempts that may have had an effect, and that no later attempt made again."""
+        attempt = 1 if self.holder is None else self.holder.attempt
+        if attempt == 1 or attempt not in self.attempts:
+            return self.left_unmatched
+        matched = {self.key_at(call) for call in self.attempts[attempt].tool_calls()}
+        return self.left_unmatched + [
+            call
+            for call in self.earlier_calls(attempt)
+            if (intent := call.intent) is not None and intent.key not in matched
+            if intent.replay == "unsafe" or intent.child is not None or intent.key in self.step_owners
+        ]
 
     def unsafe_under_way(self) -> bool:
         """Return whether the newest claim has started an unsafe call whose end is not recorded. Thread-safe."""
@@ -164,6 +191,8 @@ class Fold:
                 self.facts.add(record)  # most records, and each class that does not match takes its time
                 if type(record) is StepValue and record.role is not None and record.role.kind == "model":
                     self.spent += spent_by(record.role.usage)
+                elif type(record) is StepAttempt and (record.child or self.intents):
+                    self._note_owner(record)
             case Claim():
                 if self.holder is not None and record.attempt > self.holder.attempt:
                     self.facts.tried, resumed = record.seq, True
@@ -183,6 +212,8 @@ class Fold:
                 call = PastCall(record.position, record)
                 past.calls[record.position] = call
                 self.intents[record.seq] = call
+                if record.child is not None:
+                    self.children.add(record.child)
             case ToolPartial():
                 self.intents[record.intent].partial.append(record.output)
             case ToolResult(reused=None):
@@ -208,6 +239,16 @@ class Fold:
                 self.facts.add(record)
                 self.purged = self.purged or record.kind == "purged"
 
+    def _note_owner(self, marker: StepAttempt) -> None:
+        """Note the sub-agent that a step starts, or the tool call that an unsafe step belongs to."""
+        if marker.child is not None:
+            self.children.add(marker.child)
+            return
+        key = marker.name.partition("/")[0]
+        for call in self.intents.values():
+            if call.intent is not None and call.intent.key == key:
+                self.step_owners[key] = call.intent
+
     def _claims_in_row(self, record: Record) -> int:
         """Return the length of the row of claims that this record ends. Any progress of a holder breaks the row."""
         if type(record) is FailedRequest or type(record) is StepStarted:
@@ -232,6 +273,7 @@ class Fold:
         self.last_commit = light
         self.below = record.below or self.below
         # The iteration is over: no later call can match what is recorded in it.
+        self.left_unmatched = self.unmatched_calls()
         self.attempts = {}
         self.intents = {}
         if record.action == "abort":
@@ -281,6 +323,7 @@ class PastCall:
     Attributes:
         intent: its newest intent; None if it got the result of an earlier attempt's call.
         partial: what it emitted, in order.
+        abandoned: True if this process has stopped waiting for the call and recorded no result; not stored in memos.
     """
 
     position: int
@@ -288,6 +331,7 @@ class PastCall:
     result: ToolResult | None = None
     resolution: Resolution | None = None
     partial: list[JsonValue] = field(default_factory=list[JsonValue])
+    abandoned: bool = field(default=False, compare=False)
 
     @property
     def open(self) -> bool:
@@ -300,6 +344,20 @@ class PastCall:
         if self.resolution is not None:
             return False
         return self.result is None or leaves_unknown(self.result)
+
+    @property
+    def happened(self) -> bool:
+        """True if the call has returned a value, or was resolved with one."""
+        if self.resolution is not None:
+            return self.resolution.outcome == "happened"
+        return self.result is not None and self.result.error is None and self.result.interrupted is None
+
+    @property
+    def why_unknown(self) -> str:
+        """Why its outcome is unknown, if it is."""
+        if self.result is not None and self.result.interrupted is not None:
+            return self.result.interrupted.cause
+        return self.result.error.message if self.result is not None and self.result.error is not None else DIED
 
 
 def leaves_unknown(result: ToolResult) -> bool:

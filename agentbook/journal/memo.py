@@ -117,6 +117,9 @@ def _dump(fold: Fold) -> Json:
         "tried_at": fold.facts.tried_at,
         "intents": [_call(call) for call in fold.intents.values()],
         "uncertain": [seq if seq in fold.intents else _call(call) for seq, call in fold.unknown_calls.items()],
+        "unmatched": [_call(call) for call in fold.left_unmatched],
+        "step_owners": [_record(intent) for intent in fold.step_owners.values()],
+        "children": sorted(fold.children),
         "attempts": {str(number): _attempt(attempt) for number, attempt in fold.attempts.items()},
     }
 
@@ -133,6 +136,9 @@ def _load(stored: Json) -> Fold:
         by_seq[entry] if isinstance(entry, int) else _as_call(cast("Json", entry))
         for entry in cast("list[object]", stored["uncertain"])
     ]
+    unknown = {call.intent.seq: call for call in uncertain if call.intent is not None}
+    unmatched = [_as_call(call) for call in cast("list[Json]", stored["unmatched"])]
+    owners = [cast("ToolIntent", _as_record(intent)) for intent in cast("list[object]", stored["step_owners"])]
     return Fold(
         upto=cast("int", stored["upto"]),
         head=cast("int | None", stored["head"]),
@@ -150,7 +156,11 @@ def _load(stored: Json) -> Fold:
         bytes_since=cast("int", stored["bytes_since"]),
         preamble=cast("str", stored["preamble"]),
         intents=by_seq,
-        unknown_calls={call.intent.seq: call for call in uncertain if call.intent is not None},
+        unknown_calls=unknown,
+        # A later resolution must reach both, so a call that is in both is one object.
+        left_unmatched=[unknown.get(call.intent.seq, call) for call in unmatched if call.intent is not None],
+        step_owners={intent.key: intent for intent in owners},
+        children=set(cast("list[str]", stored["children"])),
         spent=Spent.model_validate(stored["spent"]),
         below=Spent.model_validate(stored["below"]),
         purged=cast("bool", stored["purged"]),

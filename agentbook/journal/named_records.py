@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import warnings
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 from pydantic import JsonValue
@@ -188,7 +188,7 @@ class NamedRecords:
 
     async def put_question(
         self, id: str, prompt: str, schema: JsonValue, *, digest: str | None = None,  # noqa: A002 - the record's word
-        asked: Asked | None = None,
+        asked: Asked | None = None, repeats: Sequence[str] = (),
     ) -> Question:  # fmt: skip
         """Return the recorded question of an id, or store this one.
 
@@ -202,6 +202,8 @@ class NamedRecords:
             fields: dict[str, object] = {"id": id, "prompt": prompt, "schema": schema, **(asked or {})}
             if digest is not None:
                 fields["digest"] = digest
+            if repeats:
+                fields["repeats"] = list(repeats)
             record = await self.writer.append(Question.model_validate(fields), what=f"the question {id}")
             assert isinstance(record, Question)
             return record

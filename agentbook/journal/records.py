@@ -20,7 +20,8 @@ from agentbook.ids import FORMAT_VERSION, other_format
 from agentbook.usage import Spent
 
 Replay = Literal["safe", "unsafe"]
-OnUnknown = Literal["tell_model", "halt"]
+OnUnknown = Literal["ask", "refuse", "tell_model", "halt"]
+"""What follows an unknown outcome of a tool call; see `agentbook.tool`."""
 Action = Literal["continue", "complete", "abort", "fail"]
 ErrorOutcome = Literal["not_started", "failed", "unknown"]
 """What an error says of the effect: it did not begin, it failed, or it may have happened."""
@@ -231,7 +232,7 @@ class ToolIntent(Envelope, frozen=True):
     call_id: str | None = None
     child: str | None = None
     source: str | None = None
-    on_unknown: OnUnknown = "tell_model"
+    on_unknown: OnUnknown = "ask"
 
 
 class ToolPartial(Envelope, frozen=True):
@@ -400,13 +401,18 @@ class TimerFired(Envelope, frozen=True):
 
 
 class Question(_Named, frozen=True):
-    """A person is asked; `after` as for a `StepAttempt`, `digest` of the call whose approval it is."""
+    """A person is asked; `after` as for a `StepAttempt`, `digest` of the call whose approval it is.
+
+    Attributes:
+        repeats: of an approval, the keys of the earlier calls that this call may repeat.
+    """
 
     kind: Literal["question"] = "question"
     id: str
     prompt: str
     schema_: JsonValue = Field(alias="schema")
     digest: str | None = None
+    repeats: list[str] = Field(default_factory=list[str])
     until: str | None = None
     after: list[int] = Field(default_factory=_no_numbers)
 

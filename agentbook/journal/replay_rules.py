@@ -161,7 +161,7 @@ def decide_tool_call(
     name: str,
     value: JsonValue,
     declared: Replay | None,
-    on_unknown: OnUnknown = "tell_model",
+    on_unknown: OnUnknown = "ask",
     *,
     batch: Sequence[ToolDecision] = (),
 ) -> ToolDecision:
@@ -231,6 +231,25 @@ def resolved_before(past: Fold, attempt: int) -> list[PastCall]:
     ]
 
 
+def same_reply(past: Fold, attempt: int, positions: Sequence[int], batch: Sequence[ToolDecision]) -> frozenset[str]:
+    """Return the keys of the calls of one batch, which do not repeat each other."""
+    calls = (call for call in past.attempt(attempt).tool_calls() if call.position in positions)
+    return frozenset((*map(past.key_at, calls), *_keys(past, batch)))
+
+
+def siblings_by_id(past: Fold, attempt: int, position: int, call_id: str | None) -> Iterator[str]:
+    """Yield the keys of the calls that a handler made one after the other for the same model reply as this one.
+
+    Only different ids from the model show that: without them, the second call may be the handler's own retry.
+    """
+    calls = past.attempt(attempt).calls
+    replies = [at for at, call in calls.items() if at < position and isinstance(call, ModelResponse)]
+    for at in range(max(replies) + 1, position) if replies and call_id else ():
+        call = calls.get(at)
+        if isinstance(call, PastCall) and call.intent is not None and call.intent.call_id not in (None, call_id):
+            yield call.intent.key
+
+
 def _decide_unrecorded(
     past: Fold, attempt: int, position: int, name: str, value: JsonValue, batch: Sequence[ToolDecision]
 ) -> ToolDecision:
@@ -246,6 +265,8 @@ def _decide_unrecorded(
         } | {answer.result.seq for answer in batch if isinstance(answer, Reuse)}
         for call in earlier:
             assert call.intent is not None, "only those are looked at"
+            if call.resolution is not None and call.resolution.outcome == "did_not_happen":
+                continue
             if call.result is not None and call.result.seq not in honoured and _matches(call.intent, name, value):
                 return Reuse(call.result)
     key = _key(past, attempt, position, name, value, batch)
@@ -404,8 +425,13 @@ def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
     Args:
         reason: why the approval is needed, if the tool's declaration does not explain it.
     """
+    return f"May {call_text(name, value)} run?" + (f" ({reason})" if reason else "")
+
+
+def call_text(name: str, value: JsonValue) -> str:
+    """Return a tool call with its arguments, as an approval shows it."""
     arguments = value if isinstance(value, dict) else {"input": value}
     shown = ", ".join(f"{each}={codec.canonical(of).decode('utf-8', 'replace')}" for each, of in arguments.items())
     if len(shown) > _SHOWN:
         shown = f"{shown[:_SHOWN]} … ({len(shown) - _SHOWN:,} more characters)"
-    return f"May {name}({shown}) run?" + (f" ({reason})" if reason else "")
+    return f"{name}({shown})"

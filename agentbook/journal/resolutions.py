@@ -1,12 +1,12 @@
 """Records what a person says of a halted call: it happened, it failed, or it did not happen.
 
-The first answer stands. A resolution is written only while the run is halted for that call, since a holder may be about
+The first answer stands. A resolution is written only while no worker is executing the run, since a holder may be about
 to find out otherwise; and it fences like a claim (journal/README.md, Resolution).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Literal
@@ -75,6 +75,7 @@ async def resolve(
     head: int | None = None,
     min_age: float | None = None,
     ended: str | None = None,
+    is_idle: Callable[[], Awaitable[bool]] | None = None,
 ) -> Resolution | None:
     """Record how a halted call ended. The first answer stands; the same one again is fine.
 
@@ -84,6 +85,7 @@ async def resolve(
         deadline: seconds for which an undecided append is tried again.
         min_age: refuse if the call was started less than so many seconds ago.
         ended: the run's status if it has ended: nothing new is written then.
+        is_idle: tells whether no worker is executing the run, for a journal that does not end in a pause or commit.
 
     Returns:
         The record that sets the step going again, once no call halts it any more; None while one does, or
@@ -101,8 +103,8 @@ async def resolve(
     while True:
         fold = await read_fold(connection, run, step, head, FoldCache())
         calls = _calls(fold, subject)
-        pause = halt_pause(fold)
-        if pause is None or subject not in [halt.subject for halt in open_halts(fold)]:
+        halts_run = subject in [halt.subject for halt in open_halts(fold)]
+        if not halts_run and not (_is_unknown(calls) and (fold.closed_by or (is_idle and await is_idle()))):
             recorded = _last_resolution(calls) or await _older_resolution(connection, place, subject, calls)
             if recorded is None:
                 raise _not_now(fold, run, subject, calls)
@@ -113,14 +115,15 @@ async def resolve(
             raise RunEnded(f"run {run} is {ended}: it needs no answer any more")
         start = start_of(next(call for call in reversed(calls) if call.outcome_unknown))
         _check_age(subject, start, min_age, connection.clock)
-        at = Place(run, step, pause.iteration, pause.attempt)
+        assert fold.holder is not None, "a call has a claim"
+        at = Place(run, step, fold.holder.iteration, fold.holder.attempt)
         writer = Writer(connection, at, new_claim_id(), fold, deadline=deadline, redactor=redactor)
         try:
             record = await writer.append_claim(answer.record(start.seq), what=f"the resolution of {start.name}")
         except TailMoved:
             continue
         assert isinstance(record, Resolution)
-        return None if open_halts(writer.fold) else record
+        return record if halts_run and not open_halts(writer.fold) else None
 
 
 async def rule(
@@ -207,6 +210,11 @@ def _calls(fold: Fold, subject: str) -> list[Call]:
     return calls if step is None else [*calls, step]
 
 
+def _is_unknown(calls: Sequence[Call]) -> bool:
+    """Return True if the newest start of a call is unsafe and has no known outcome."""
+    return bool(calls) and calls[-1].outcome_unknown and start_of(calls[-1]).replay == "unsafe"
+
+
 def _last_resolution(calls: Sequence[Call]) -> Resolution | None:
     """Return the last resolution of a call. There may be several: each ``did_not_happen`` leads to another start."""
     resolutions = [call.resolution for call in calls if call.resolution is not None]
@@ -223,12 +231,12 @@ def _not_now(fold: Fold, run: str, subject: str, calls: Sequence[Call]) -> NotHa
     if isinstance(newest, NamedStep):
         if not newest.outcome_unknown:
             return _ended(newest, subject, others)
-    elif newest.result is not None:
+    elif newest.result is not None and not _is_unknown(calls):
         return NotHalted(f"{start_of(newest).name} ({subject}) has its result, record {newest.result.seq}{others}")
     assert fold.holder is not None, "a call has a claim"
     return HaltInFlight(
         f"{start_of(newest).name} ({subject}) cannot be resolved now: the run is not halted for it, "
-        f"{fold.holder.worker} took it up at record {fold.holder.seq}. Resolve it once the run halts."
+        f"{fold.holder.worker} took it up at record {fold.holder.seq}. Resolve it once the run halts or waits."
     )
 
 

@@ -47,8 +47,8 @@ from agentbook.models.readable import as_text, readable
 from agentbook.usage import usage_of
 
 UNKNOWN_CALL = (
-    "It is not known whether this call happened ({cause}), and it was not run again. Find out before you repeat it, "
-    "or say so."
+    "Outcome unknown: this call may have taken effect ({cause}). Do not call it again. Tell the user that it must be "
+    "checked."
 )
 
 ADAPTER = PYDANTIC_AI

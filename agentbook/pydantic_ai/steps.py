@@ -41,7 +41,7 @@ from pydantic_core import to_jsonable_python
 
 from agentbook import codec
 from agentbook.book.cells import CellRun, Host
-from agentbook.durable.call_types import did_not_happen
+from agentbook.durable.call_types import did_not_happen, fence_argument
 from agentbook.durable.functions import Reconcile, StepCall
 from agentbook.durable.functions import call as call_function
 from agentbook.durable.gate import Use
@@ -115,7 +115,7 @@ class ToolPolicy:
     def __post_init__(self) -> None:
         if self.replay not in get_args(Replay):
             raise ConfigError(f"replay is 'safe' or 'unsafe', not {self.replay!r}")
-        if self.on_unknown not in get_args(OnUnknown):
+        if self.on_unknown not in ("tell_model", "halt"):
             raise ConfigError(f"on_unknown is 'tell_model' or 'halt', not {self.on_unknown!r}")
         if self.reconcile is not None and (self.replay == "safe" or not callable(self.reconcile)):
             raise ConfigError("reconcile is a function of (input, key), for an unsafe tool")
@@ -397,7 +397,9 @@ class AgentSteps:
 
         async def reconcile(_: object, key: str) -> object:
             assert policy.reconcile is not None, "only a tool that has one is asked"
-            return await call_function(policy.reconcile, (given, key), {})
+            return await call_function(
+                policy.reconcile, (given, key), fence_argument(policy.reconcile, self.host.run.fence)
+            )
 
         role = Role(kind="tool", name=tool, call_id=ctx.tool_call_id, form=PYDANTIC_AI)
         stored = codec.encode(given, f"the input of {tool}")

@@ -188,6 +188,12 @@ async def resolve(
     name = snapshot.step_name
     if subject.split(".")[:2] != [run, name]:
         raise NotHalted(f"run {run} has no call {subject!r}: a call's key looks like {run}.{name}.0.1")
+    root = await storage.load(connection, root_of(run)) if snapshot.parent is not None else current
+
+    async def is_idle() -> bool:
+        now = await storage.load(connection, root_of(run))
+        return snapshot.ended or (now is not None and now.snapshot.status in ("halted", "waiting"))
+
     record = await resolutions.resolve(
         connection,
         (run, name),
@@ -197,7 +203,8 @@ async def resolve(
         redactor=redactor,
         head=snapshot.step.head,
         min_age=min_age,
-        ended=snapshot.status if snapshot.ended else None,
+        ended=root.snapshot.status if root is not None and root.snapshot.ended else None,
+        is_idle=is_idle,
     )
     await resume_resolved(connection, snapshot, record)
 

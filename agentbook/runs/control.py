@@ -38,7 +38,7 @@ from agentbook.journal.redaction import Redactor
 from agentbook.journal.tool_results import shortened
 from agentbook.runs import storage
 from agentbook.runs.children import open_children
-from agentbook.runs.effects import ensure, overrun, raise_at_bound
+from agentbook.runs.effects import ensure, overrun, raise_at_bound, unknown_calls
 from agentbook.runs.events import event_of
 from agentbook.runs.inputs import as_it_stands, waking_input
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, Budget
@@ -463,6 +463,7 @@ async def retry(connection: Connection, run: str, seen: RunSnapshot | None = Non
         RunNotFound: there is no such run.
         RunEnded: it has ended.
         NotHalted: it is running or waiting.
+        RunHalted: the turn has an unsafe call with an unknown outcome, which must be resolved first.
         BoundReached: a bound allows no new attempt.
     """
     while True:
@@ -474,6 +475,10 @@ async def retry(connection: Connection, run: str, seen: RunSnapshot | None = Non
             raise RunEnded(f"run {run} is {snapshot.status}: {anew}")
         if snapshot.status != "halted":
             raise NotHalted(f"run {run} is {snapshot.status}, not halted: there is no round to begin again")
+        if unknown := await unknown_calls(connection, snapshot, this_turn=True):
+            call = unknown[0]
+            cause = f"cannot retry, because the outcome of {call.name} is unknown and a new attempt might repeat it"
+            raise RunHalted(run, cause, call)
         saved = await _dispatch_again(connection, current, new_attempt=True)
         if saved is not None:
             await ensure(connection, saved)

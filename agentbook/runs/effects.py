@@ -18,8 +18,9 @@ from agentbook.ids import run_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import SubjectFull
 from agentbook.jetstream.streams import HISTORY, TASKS
+from agentbook.journal.earlier_calls import earlier_calls
 from agentbook.journal.fold import Fold
-from agentbook.journal.halts import halt_pause, open_halts
+from agentbook.journal.halts import halt_pause, open_halts, start_of
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import Overrun, Pause
 from agentbook.runs.children import cancel_children, cancel_started
@@ -148,6 +149,14 @@ async def halts_of(connection: Connection, run: RunSnapshot) -> list[ResumeHalt]
     except JournalError:
         return []  # the journal itself is what halts it
     return None if not halts and run.step.over is None and halt_pause(fold) is not None else halts
+
+
+async def unknown_calls(connection: Connection, run: RunSnapshot, *, this_turn: bool = False) -> list[ResumeHalt]:
+    """Return the unsafe calls with an unknown outcome in a run and its sub-agents. For a run that is not executing."""
+    fold = await fold_of(connection, run)
+    since = fold.last_commit.seq if this_turn and fold.last_commit is not None else 0
+    calls = await earlier_calls(connection, fold, {})
+    return [each.as_halt(fold.book) for each in calls if each.status == "unknown" and start_of(each.call).seq > since]
 
 
 async def overrun(connection: Connection, run: RunSnapshot) -> tuple[Overrun, str] | None:

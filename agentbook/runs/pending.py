@@ -8,7 +8,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from pydantic import JsonValue
@@ -30,7 +30,7 @@ from agentbook.journal.replay_rules import APPROVAL_PREFIX, key_of_approval
 from agentbook.notices import one_message
 from agentbook.runs import inputs, storage
 from agentbook.runs.children import open_children
-from agentbook.runs.effects import halts_of
+from agentbook.runs.effects import halts_of, unknown_calls
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS
 from agentbook.runs.liveness import living_holder
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
@@ -61,6 +61,8 @@ class Waiting:
         until: of a question or approval, until when the run waits (RFC 3339); empty if it does for ever.
         do: the call that settles it, to be completed.
         command: the same in a shell.
+        unknown: calls with an unknown outcome, to be resolved: those that an approval's call may repeat, or those
+            that keep a parked run from being retried.
     """
 
     kind: WaitingKind
@@ -77,6 +79,7 @@ class Waiting:
     until: str = ""
     key: str = ""
     raised: str = ""
+    unknown: tuple[Waiting, ...] = ()
 
     def __str__(self) -> str:
         return one_message(f"run {self.run}, {self.kind} {self.name}: {self.prompt or self.cause}")
@@ -139,10 +142,22 @@ async def _waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator
             for halt in await halts_of(connection, child) or ():
                 yield _halt(run.run, halt)
     if run.status == "halted" and (parked := await _parked(connection, run)) is not None:
-        yield parked
+        yield await _with_unknown(connection, run, parked) if parked.kind == "parked" else parked
     for id_ in await _wanted(connection, run):
         if (question := await _open_question(connection, run, id_)) is not None:
-            yield _question(run.run, question, (run.step.wait and run.step.wait.until) or "")
+            asked = _question(run.run, question, (run.step.wait and run.step.wait.until) or "")
+            yield await _with_unknown(connection, run, asked, question.repeats) if question.repeats else asked
+
+
+async def _with_unknown(
+    connection: Connection, run: RunSnapshot, waiting: Waiting, keys: list[str] | None = None
+) -> Waiting:
+    """Add the unknown calls with these keys, or those of the current turn, and how to resolve them."""
+    halts = await unknown_calls(connection, run, this_turn=keys is None)
+    unknown = tuple(_halt(run.run, halt) for halt in halts if keys is None or halt.subject in keys)
+    do = "; ".join([waiting.do, *(each.do for each in unknown)])
+    command = "; ".join([waiting.command, *(each.command for each in unknown)])
+    return replace(waiting, do=do, command=command, unknown=unknown)
 
 
 async def _wanted(connection: Connection, run: RunSnapshot) -> list[str]:

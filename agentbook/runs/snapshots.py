@@ -10,6 +10,7 @@ from typing import Literal
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue
 
+from agentbook.ids import AGENT_STEP as AGENT_STEP
 from agentbook.ids import FORMAT_VERSION, is_made_up
 from agentbook.journal.records import ErrorInfo, Overrun, Wait
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
@@ -17,11 +18,8 @@ from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
 Status = Literal[
     "running", "waiting", "halted", "rolling_back", "completed", "failed", "cancelled", "aborted", "purged"
 ]  # fmt: skip
-AGENT_STEP = "agent"
-"""The ``{step}`` in the subjects, keys and URLs of an agent's run."""
-
 MAIN_STEP = "main"
-"""The ``{step}`` of every other run."""
+"""The ``{step}`` of every run but an agent's."""
 
 PURGED_HOURS = 720
 """For so long the id of a purged run stays taken, unless it is `reserved`."""

@@ -112,7 +112,8 @@ class TurnBlock:
             for each, above in zip(held, _fences(held, found), strict=True)
         )
         iteration, attempt = records[0].iteration, records[0].attempt
-        reached = outcome(held[-1], superseded=attempt < attempts)
+        last = _deciding(held)
+        reached = outcome(last, superseded=attempt < attempts)
         known = facts.step
         again = attempt < attempts or (known.iteration, known.attempt) > (iteration, attempt)
         tries = [_attempt(attempt, known)] if attempts > 1 or (again and reached == "failed") else []
@@ -121,7 +122,7 @@ class TurnBlock:
             iteration=iteration,
             attempt=attempt,
             title=" · ".join([f"round {iteration + 1}", *tries]),
-            headline=_failed(records) if again and reached == "failed" else headline(rows, held[-1], reached, facts),
+            headline=_failed(records) if again and reached == "failed" else headline(rows, last, reached, facts),
             line=_line(rows),
             quiet=attempts == 1 and _quiet(rows),
             outcome=reached,
@@ -458,6 +459,13 @@ def fence(lane: Lane, above: Lane | None, found: Index) -> Fence | None:
     if older == lane.holder:
         older = words.older_claim(short(claim))
     return Fence(False, words.fence(short(lane.claim), lane.seq, older), lane.seq)
+
+
+def _deciding(lanes: Sequence[Lane]) -> Lane:
+    """Return the row that tells how a turn stands. A resolution changes that only if the turn had halted for a call."""
+    holder = next((each for each in reversed(lanes) if each.said is None), lanes[-1])
+    halted = isinstance(holder.ending, Pause) and holder.ending.reason == "halt"
+    return lanes[-1] if halted or holder.ending is None else holder
 
 
 def outcome(lane: Lane, superseded: bool) -> Outcome:

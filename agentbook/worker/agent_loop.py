@@ -59,6 +59,7 @@ async def agent_turn(ctx: TaskContext, agent: Agent, sub_agents: SubAgents) -> N
     in the journal, so a turn that is executed again repeats none that has its result.
     """
     journal = await ctx.journal()
+    journal.tool_names = agent.toolbox
     if ctx.saga and (failed := journal.writer.fold.facts.failed.get(None)) is not None:
         await _fail_saga(ctx, failed.cause)
         return

@@ -83,7 +83,11 @@ class RemoteCall(RemoteBody):
     replay: Replay = Field("unsafe", description="`safe` if running it twice is harmless.")
     id: str | None = Field(None, description="The model's own id for the call.")
     approve: bool = Field(False, description="Whether a person must say first that it may run.")
-    on_unknown: OnUnknown = Field("tell_model", description="`halt`: if its worker dies, a person says how it ended.")
+    on_unknown: OnUnknown = Field(
+        "ask",
+        description="After an unknown outcome, a later call of the tool needs an approval (`ask`), is denied "
+        "(`refuse`) or runs (`tell_model`). With `halt`, the run halts if the worker dies during the call.",
+    )
 
 
 class CallResult(RemoteBody):

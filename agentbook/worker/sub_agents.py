@@ -37,6 +37,7 @@ from agentbook.errors import (
 from agentbook.ids import child_id, depth_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import JOURNAL
+from agentbook.journal.earlier_calls import EarlierCall
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Commit, ErrorInfo, Pause, ToolIntent, decode
 from agentbook.journal.rollback import RollbackSummary
@@ -113,6 +114,9 @@ class SubAgentContext(TaskContext):
                 await self._journal.writer.decide_pending()
                 if self._journal.writer.fold.closed_by is None:
                     await super().close_cut_calls()
+
+    async def _earlier_calls(self) -> list[EarlierCall]:
+        return await self._parent._earlier_calls()
 
     def _tally_above(self) -> Tally | None:
         return self._parent._tally

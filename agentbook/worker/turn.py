@@ -37,6 +37,7 @@ from agentbook.failpoints import failpoint
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.streams import JOURNAL
+from agentbook.journal.earlier_calls import EarlierCall, earlier_calls
 from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import Commit, ErrorInfo, Pause, Replay, decode
 from agentbook.journal.redaction import Redactor
@@ -313,6 +314,13 @@ class Turn:
         journal.inside = self._within_tool
         journal.record_late = partial(record_late_result, self._connection, asyncio.get_running_loop())
         journal.interceptors = (lambda call: answers_are().interceptor(call),)  # a recording may be named mid-run
+        journal.earlier_calls = self._earlier_calls
+
+    async def _earlier_calls(self) -> list[EarlierCall]:
+        """Find the calls that a new tool call could repeat, in the whole tree of runs."""
+        writers = self.writers()
+        live = {each.place.run: each.fold for each in writers if each.ended_by is None and each.fold.closed_by is None}
+        return await earlier_calls(self._connection, writers[0].fold, live)
 
     def _within_tool(self, key: str, name: str, declared: Replay) -> ToolContext:
         assert self._journal is not None, "a tool runs"

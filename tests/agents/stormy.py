@@ -51,7 +51,7 @@ async def read(what: str) -> str:
     return f"saw {what}"
 
 
-@tool(replay="unsafe")
+@tool(replay="unsafe", on_unknown="tell_model")  # the scripts pay different bills with this one tool
 async def pay(name: str, *, call: ToolCall) -> str:
     """Pay."""
     return await do(call.run, f"{name}-{call.iteration}")

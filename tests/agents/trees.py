@@ -7,7 +7,7 @@ from agents.fleet import note
 from agents.ledger import write_log
 
 
-@tool(replay="unsafe")
+@tool(replay="unsafe", on_unknown="tell_model")  # three runs of the tree charge, whichever of them is killed
 async def charge(cents: int, *, call: ToolCall) -> str:
     """Charge."""
     note("charge", call.subject)

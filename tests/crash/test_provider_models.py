@@ -139,7 +139,7 @@ def test_a_kill_between_two_parallel_tools_repeats_neither_them_nor_the_request(
     assert kinds(book, "between").count("tool.result") == 1
     book.register(provided.agent)
     answer = book.get("between").wait(30)
-    assert answer.startswith("order of ada / It is not known whether this call happened")
+    assert answer.startswith("order of ada / Outcome unknown: this call may have taken effect")
     assert server.replies() == [0, 1]
     assert [ledger.count(name) for name in ("search", "refund")] == [1, 1]
 

@@ -23,7 +23,7 @@ from agentbook.journal.records import Claim
 PAYMENTS = 5
 
 
-@tool(replay="unsafe")
+@tool(replay="unsafe", on_unknown="tell_model")  # five different payments, and no user to approve them
 async def pay(call: ToolCall, number: int) -> None:
     """Pay."""
     with Path("ledger").open("a", encoding="utf-8") as ledger:  # noqa: ASYNC230

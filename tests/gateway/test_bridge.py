@@ -354,17 +354,33 @@ def test_a_call_in_doubt_that_halts_goes_on_as_a_person_says(worker, happened):
         assert worker.take_over().put("calls/0/tools", calls) == (409, "waiting")
 
 
-def test_a_call_in_doubt_halts_a_new_attempt_too(worker):
+@pytest.mark.parametrize("on_unknown", ["ask", "refuse"])
+def test_a_remote_worker_cannot_repeat_a_call_whose_outcome_is_unknown(worker, on_unknown):
+    calls = [PAY | {"on_unknown": on_unknown}]
+    worker.start().put("calls/0/tools", calls)
+    task = worker.take_over()
+    assert task.put("calls/0/tools", calls)[0]["why"] == "interrupted"
+    if on_unknown == "refuse":
+        assert task.put("calls/1/tools", calls)[0]["why"] == "denied"
+        return
+    assert task.put("calls/1/tools", calls) == (409, "waiting")
+    (asked,) = worker.run.pending(20)
+    assert [call.name for call in asked.unknown] == ["pay"]
+    worker.run.approve(asked.subject)
+    task = worker.take()
+    assert [task.put(f"calls/{n}/tools", calls)[0]["do"] for n in (0, 1)] == ["use", "run"]
+
+
+def test_a_call_in_doubt_must_be_resolved_before_a_new_attempt(worker):
     calls = [PAY | {"on_unknown": "halt"}]
     task = worker.start()
     task.put("calls/0/tools", calls)
     task.post("pause", error=ERROR)
     wait_until(lambda: worker.run.status == "halted")
-    worker.run.retry()
-    assert worker.take().put("calls/0/tools", calls) == (409, "waiting")
-    with pytest.raises(RunHalted) as halted:
-        worker.run.wait(20)
+    with pytest.raises(RunHalted, match="cannot retry") as halted:
+        worker.run.retry()
     worker.run.resolve(halted.value.halt.subject, value="paid")
+    worker.run.retry()
     assert worker.take().put("calls/0/tools", calls) == [{"do": "use", "why": "resolved", "result": {"output": "paid"}}]
 
 
@@ -455,6 +471,10 @@ def test_a_retry_of_a_halted_turn_does_not_pay_again(worker, ended):
     assert task.post("pause", error=ERROR) == 204
     with pytest.raises(RunHalted, match="the bank says no"):
         worker.run.wait(20)
+    if not ended:
+        with pytest.raises(RunHalted, match="cannot retry") as refused:
+            worker.run.retry()
+        worker.run.resolve(refused.value.halt.subject, value="paid")
     worker.run.retry()
     again = worker.take()
     assert again["attempt"] == 2

@@ -807,6 +807,51 @@ _WAITS = (
     ),
 )
 
+_REPETITIONS = (
+    Guard(
+        "repetitions: a call that may repeat an earlier one needs an approval",
+        "durable/gate.py",
+        "    return intent.name == call.name or intent.name in state.removed_tools\n",
+        "    return False\n",
+        "live/test_repetitions.py::test_a_later_reply_needs_an_approval_that_shows_the_unknown_call",
+    ),
+    Guard(
+        "repetitions: a removed tool may have been renamed",
+        "durable/gate.py",
+        " or intent.name in state.removed_tools",
+        "",
+        "live/test_repetitions.py::test_a_renamed_tool_does_not_escape_the_approval",
+    ),
+    Guard(
+        "repetitions: a sub-agent sees the calls of the whole tree",
+        "worker/sub_agents.py",
+        "await self._parent._earlier_calls()",
+        "await super()._earlier_calls()",
+        "live/test_repetitions.py::test_the_scope_is_the_whole_tree_of_runs[child-parent]",
+    ),
+    Guard(
+        "repetitions: an unmatched call outlives its turn",
+        "journal/fold.py",
+        "        self.left_unmatched = self.unmatched_calls()\n",
+        "",
+        "live/test_repetitions.py::test_a_completed_call_that_a_new_attempt_does_not_match_needs_one_approval[1]",
+    ),
+    Guard(
+        "repetitions: a call that its handler gave up is unknown",
+        "journal/earlier_calls.py",
+        " or call.abandoned",
+        "",
+        "live/test_repetitions.py::test_a_handler_cannot_retry_an_unknown_call_by_itself[own timeout]",
+    ),
+    Guard(
+        "repetitions: no retry while the turn has an unknown call",
+        "runs/control.py",
+        "            raise RunHalted(run, cause, call)\n",
+        "",
+        "live/test_repetitions.py::test_retry_is_refused_until_the_unknown_call_of_the_turn_is_resolved",
+    ),
+)
+
 _OUTAGES = (
     Guard(
         "a second cancellation cuts no record",
@@ -986,6 +1031,7 @@ GUARDS = (
     *_COMPOSITION,
     *_SAGAS,
     *_WAITS,
+    *_REPETITIONS,
     *_OUTAGES,
     *_GROUPS,
 )

@@ -9,7 +9,7 @@ import pytest
 from live.journal_steps import Step, outcome, through_proxy
 from typer.testing import CliRunner
 
-from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
+from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, tool
 from agentbook.authoring import Tool
 from agentbook.cli.app import app
 from agentbook.durable.call_types import PreparedCall
@@ -346,13 +346,15 @@ async def test_what_is_not_halted_is_named(step):
 
 
 @pytest.mark.anyio
-async def test_a_parked_or_waiting_run_is_not_halted_for_a_call(step):
+async def test_a_call_of_a_parked_run_is_resolved_without_resuming_the_run(step):
     charges = Charges(DIES())
     journal = await step.open()
     await outcome(charges.call(journal))
-    await journal.pause("parked", cause="other code")
     with pytest.raises(HaltInFlight):
         await say(step, HAPPENED)
+    await journal.pause("parked", cause="other code")
+    assert await say(step, HAPPENED) is None
+    assert (await step.kinds())[-1] == "resolution"
 
 
 @pytest.mark.anyio
@@ -541,16 +543,14 @@ def test_a_resolution_whose_writer_died_before_its_event_is_finished_by_the_same
     assert reply_of(run)["output"] == "receipt 7"
 
 
-def test_retrying_a_halted_run_halts_again_until_somebody_says_how_the_call_ended(book):
+def test_retrying_a_halted_run_is_refused_until_the_call_is_resolved(book):
     charges = Charges(OutcomeUnknown("?"))
     run = charging_run(book, charges)
     with pytest.raises(RunHalted):
         run.wait(20)
-    run.retry()
-    with pytest.raises(RunHalted) as caught:
-        run.wait(20)
+    with pytest.raises(RunHalted, match="cannot retry") as caught:
+        run.retry()
     assert caught.value.halt.subject == "r.agent.0.1"
-    assert "died" in caught.value.halt.cause
     run.resolve("r.agent.0.1", value="receipt 7")
     assert run.wait(20) == "done"
     assert len(charges.started) == 1
@@ -594,17 +594,25 @@ def test_the_command_says_how_a_call_ended(book, monkeypatch):
 
 
 def test_a_handlers_call_in_doubt_halts_a_new_attempt_too(book):
-    charges = Charges(OutcomeUnknown("the bank did not answer"))
+    charges = Charges()
 
-    @handler("till")
+    async def hang(call):
+        charges.started.append(call.key)
+        limits[0].reschedule(0)
+        await asyncio.Event().wait()
+
+    limits = []
+
+    @handler("till", retry=RetryPolicy(max_attempts=2, delay=0.01))
     async def till(ctx):
-        await charges.call(await ctx.journal())
+        journal = await ctx.journal()
+        async with asyncio.timeout(None) as limit:
+            limits.append(limit)
+            await journal.tool(ToolCall("charge"), "unsafe", hang, on_unknown="halt")
         await ctx.complete("went on")
 
     run = book.start(till, None)
-    with pytest.raises(RunHalted):
+    with pytest.raises(RunHalted) as halted:
         run.wait(20)
-    run.retry()
-    with pytest.raises(RunHalted):
-        run.wait(20)
+    assert (halted.value.halt.name, run.journal()[-1].attempt) == ("charge", 2)
     assert len(charges.started) == 1

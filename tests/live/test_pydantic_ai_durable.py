@@ -301,7 +301,7 @@ async def retry_after_timeout():
 async def test_a_call_that_may_have_happened_is_told_to_the_model_and_stays_in_doubt(book, paying, timeout):
     shop = Shop("pay", tool={"timeout": timeout})
     shop.paying = paying
-    assert "It is not known whether this call happened" in (answer := await shop.run())
+    assert "Outcome unknown: this call may have taken effect" in (answer := await shop.run())
     assert (await shop.run(), shop.paid) == (answer, [5])
     assert may_have_happened(book.get("order").journal()) == ["pay-1.1"]
 

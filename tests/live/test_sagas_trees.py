@@ -171,6 +171,8 @@ def test_a_sub_agent_that_a_later_attempt_does_not_call_again_is_rolled_back_bef
     )  # fmt: skip
     run = book.start(boss, "go", run_id="r", saga=True)
     assert inside.wait(20)
+    (asked,) = run.pending(30)  # the train may be the sub-agent's booking in other words
+    run.approve(asked.subject)
     if unwilling:
         with pytest.raises(RunHalted, match="cannot cancel flight now"):
             run.wait(30)

@@ -301,7 +301,15 @@ class Desk:
             case replay_rules.RunNow(key):
                 stated = declared or "unsafe"
                 record = self._append(
-                    ToolIntent(position=position, name=ask.name, input=ask.input, replay=stated, key=key)
+                    # This model of the replay rules has no approvals, so it allows repetitions.
+                    ToolIntent(
+                        position=position,
+                        name=ask.name,
+                        input=ask.input,
+                        replay=stated,
+                        key=key,
+                        on_unknown="tell_model",
+                    )
                 )
                 row = rows[self.attempt, position] = Row(ask, stated, key, record.seq)
                 self._run(position, row)

@@ -127,7 +127,7 @@ def test_a_model_is_told_how_a_call_ended(provider, name):
     unknown = {"interrupted": Interruption(partial=["asked the bank"], cause="holder lost")}
     error, doubt = ask(model, after(ask(model), failed, unknown)).text.split("\n")
     assert "ValueError: no such order" in error
-    assert "not known whether this call happened (holder lost)" in doubt
+    assert "may have taken effect (holder lost). Do not call it again." in doubt
     assert "asked the bank" in doubt
 
 

@@ -1,0 +1,118 @@
+"""Finds the earlier unsafe calls in a tree of runs that a new tool call could repeat (journal/README.md, Repetitions).
+
+The gate decides what follows from them. `Run.retry` and the list of pending approvals use the unknown ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Literal, NamedTuple
+
+from agentbook.errors import ResumeHalt
+from agentbook.ids import AGENT_STEP
+from agentbook.jetstream.connection import Connection
+from agentbook.journal.fold import Fold, PastCall
+from agentbook.journal.halts import Call, Halted, key_of, start_of, started_calls, unpaused_halt
+from agentbook.journal.reader import look_at_fold, read_journal
+from agentbook.journal.records import Commit, ToolIntent
+from agentbook.journal.replay_rules import is_approval
+
+
+class EarlierCall(NamedTuple):
+    """An unsafe call that may have taken effect without the model knowing.
+
+    Attributes:
+        call: a tool call, or a step.
+        intent: the intent of that tool call, or of the safe tool that ran the step. None for a step outside tools.
+        status: ``unknown``: its outcome is unknown. ``unmatched``: it completed in an attempt that was replaced, and
+            no later attempt made it again. ``resolved``: it happened, but the model was told that this is unknown.
+    """
+
+    call: Call
+    intent: ToolIntent | None
+    status: Literal["unknown", "unmatched", "resolved"]
+
+    @property
+    def key(self) -> str:
+        """The key by which the call is resolved."""
+        return key_of(self.call)
+
+    def as_halt(self, book: str) -> ResumeHalt:
+        """Describe an unknown call as a halt is described."""
+        call = self.call
+        return unpaused_halt(Halted(call, call.why_unknown, self.intent and self.intent.input), book=book)
+
+
+async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, Fold]) -> list[EarlierCall]:
+    """Return the earlier calls of a run and all its sub-agents, oldest first.
+
+    Args:
+        root: the fold of the root's journal.
+        live: the folds of the runs that this process is executing, by run. Other journals are read.
+    """
+    found: list[EarlierCall] = []
+    approved: list[str] = []
+
+    async def visit(fold: Fold, *, is_live: bool, all_calls: list[PastCall] | None = None) -> None:
+        unmatched = fold.unmatched_calls() if all_calls is None else all_calls
+        found.extend(_calls_in(fold, unmatched, is_live=is_live))
+        approved.extend(_approved_in(fold))
+        replaced = {call.intent.child for call in unmatched if call.intent is not None}
+        for child in list(fold.children):
+            if child in fold.checked_children and child not in replaced and all_calls is None:
+                continue
+            before = len(found), len(approved)
+            below = live.get(child) or await look_at_fold(connection, child, AGENT_STEP, None)
+            calls = await _all_calls(connection, child) if child in replaced or all_calls is not None else None
+            await visit(below, is_live=child in live, all_calls=calls)
+            completed = below.last_commit is not None and below.last_commit.action == "complete"
+            if completed and before == (len(found), len(approved)):
+                fold.checked_children.add(child)
+
+    await visit(root, is_live=bool(live))
+    remaining = [each for each in found if each.status == "unknown" or each.key not in approved]
+    return sorted(remaining, key=lambda each: start_of(each.call).seq)
+
+
+def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool) -> Iterator[EarlierCall]:
+    """Yield the earlier calls of one journal. A call that a live holder is still executing is not one of them."""
+    running = fold.fence if is_live else None
+    replaced = {key_of(call): call for call in unmatched}
+    # A key can have several starts: `did_not_happen` leads to another one. Only the newest counts.
+    for key, call in (replaced | {key_of(call): call for call in started_calls(fold)}).items():
+        intent = call.intent
+        if intent is None or intent.replay == "safe" or intent.seq in fold.facts.compensated:
+            continue
+        if call.outcome_unknown:
+            if call.result is not None or call.abandoned or intent.claim != running:
+                yield EarlierCall(call, intent, "unknown")
+        elif call.happened and key in replaced:
+            yield EarlierCall(call, intent, "unmatched")
+        elif call.happened and intent.seq in fold.unknown_calls:
+            yield EarlierCall(call, intent, "resolved")
+    for name, step in fold.facts.steps.items():
+        if step.marker is None or step.marker.replay == "safe" or step.marker.seq in fold.facts.compensated:
+            continue
+        intent = fold.step_owners.get(name.partition("/")[0])
+        if step.outcome_unknown:
+            if step.error is not None or step.marker.claim != running:
+                yield EarlierCall(step, intent, "unknown")
+        elif intent is not None and intent.key in replaced and step.final_record is not None:
+            yield EarlierCall(step, intent, "unmatched")
+
+
+def _approved_in(fold: Fold) -> Iterator[str]:
+    """Yield the keys of the earlier calls that were shown with an approval which the user then gave."""
+    for id_, answer in fold.facts.answers.items():
+        if is_approval(answer) and id_ in fold.facts.questions:
+            yield from fold.facts.questions[id_].repeats
+
+
+async def _all_calls(connection: Connection, run: str) -> list[PastCall]:
+    """Read the tool calls of all turns of a sub-agent: its fold keeps only those of the current turn."""
+    fold, calls = Fold(), dict[int, PastCall]()
+    for record in await read_journal(connection, run, AGENT_STEP):
+        if not isinstance(record, Commit):
+            fold.add(record)
+            calls |= fold.intents
+    return list(calls.values())
