@@ -597,11 +597,14 @@ class RunCancelledError(AgentbookError):
     Attributes:
         run: the run's id.
         reason: what the canceller said, or None.
+        uncompensated: the calls that the rollback of its sagas has not compensated.
     """
 
-    def __init__(self, run: str, reason: str | None = None) -> None:
-        super().__init__(f"run {run} was cancelled" + (f": {reason}" if reason else ""))
+    def __init__(self, run: str, reason: str | None = None, uncompensated: Sequence[str] = ()) -> None:
+        left = f"; not undone: {', '.join(uncompensated)}" if uncompensated else ""
+        super().__init__(f"run {run} was cancelled" + (f": {reason}" if reason else "") + left)
         self.run = run
+        self.uncompensated = tuple(uncompensated)
         self.reason = reason
 
 

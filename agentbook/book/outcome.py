@@ -164,7 +164,10 @@ async def outcome_of(connection: Connection, run: str, *, until_pause: bool = Fa
         return await newest_answer(connection, snapshot, read)
     final = snapshot.final
     if snapshot.status == "cancelled":
-        raise RunCancelledError(run, final.reason if final else None)
+        rolled_back = final is not None and final.journal_seq is not None
+        summaries = await rollback_summaries(connection, run, snapshot.step_name) if rolled_back else []
+        uncompensated = [subject for each in summaries for subject in each.uncompensated]
+        raise RunCancelledError(run, final.reason if final else None, uncompensated)
     if snapshot.status == "aborted":
         await raise_aborted(connection, snapshot)
     if snapshot.status != "completed" or final is None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -43,6 +44,7 @@ from agentbook.journal.named_records import NamedRecords
 from agentbook.journal.records import ErrorInfo, Record, Replay
 from agentbook.journal.rollback import CallToUndo, UndoStatus
 from agentbook.journal.tool_results import error_info
+from agentbook.notices import AgentbookWarning
 
 T = TypeVar("T")
 
@@ -363,6 +365,8 @@ class Sagas:
             raise aborted from self._cause(saga, error)
         await self._over(saga)
         if given_up:
+            if aborted.uncompensated:
+                warnings.warn(str(aborted), AgentbookWarning, stacklevel=1)
             return  # the time-out is what the code is told
         if undoing is None:
             raise aborted from self._cause(saga, error)

@@ -125,7 +125,7 @@ async def _is_idle(connection: Connection, root: RunSnapshot, fold: Fold, claim:
         return root.driver == "cell" or root.status not in ("running", "rolling_back")
     if fold.holder is not None and fold.holder.claim != claim and not root.ended:
         return False
-    return all([await ask_holder(connection, root.run, step) is None for step in root.steps])
+    return await ask_holder(connection, root.run, root.step_name) is None
 
 
 async def _append(connection: Connection, run: RunSnapshot, fold: Fold, resolution: Resolution, old: Writer) -> bool:

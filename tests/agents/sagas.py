@@ -47,7 +47,7 @@ async def arrange(name: str) -> str:
     return name
 
 
-@tool(replay="unsafe", compensate=lambda result: note("undo", result), name="arrange")
+@tool(replay="unsafe", compensate=lambda result: note("undo", result), name="arrange", on_unknown="halt")
 async def arrange_it(name: str) -> str:
     """Arrange."""
     return await arrange(name)

@@ -62,7 +62,7 @@ def done(ledger, what):
 
 def answer(run, halt, ledger):
     """What a person says who looks into the world: it happened, it failed, or it did not."""
-    (part,) = halt.input.get("args") or halt.input.values()
+    part = halt.name if halt.input is None else halt.input["name"]
     if part not in done(ledger, "do"):
         run.resolve(halt.subject, did_not_happen=True)
     elif part == "e":

@@ -3,11 +3,12 @@
 
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 from processes import wait_until
 
-from agentbook import Agent, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
+from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
 from agentbook.errors import ResumeHalt, RunCancelledError, RunHalted, SagaAborted, UsageError
 
 pytestmark = pytest.mark.live
@@ -110,14 +111,27 @@ def test_cancelling_a_saga_compensates_an_agent_that_waits_for_an_answer(book, w
     @workflow()
     async def trip(run, _):
         async with run.saga():
-            await run.agent("clerk", world.clerk(FLIGHT, SEAT), "go")
+            await run.agent("clerk", world.clerk(FLIGHT, MAIL, SEAT), "go")
 
-    run = book.start(trip, None)
+    run = book.start(trip, None, run_id="r")
     wait_until(lambda: run.status == "waiting")
     run.cancel()
-    with pytest.raises(RunCancelledError):
+    with pytest.raises(RunCancelledError, match=r"not undone: r~main~agent~clerk\.agent\.1\.1$"):
         run.wait(20)
     assert world.undone == ["flight"]
+
+
+def test_a_timeout_around_a_saga_warns_about_uncompensated_steps(book, world):
+    @workflow()
+    async def trip(run, _):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit, run.saga():
+                await run.step("mail", world.book, "mail")
+                limit.reschedule(0)
+                await asyncio.Event().wait()
+
+    with pytest.warns(AgentbookWarning, match="not undone: mail"):
+        book.start(trip, None).wait(20)
 
 
 def test_a_rollback_does_not_wait_for_an_agents_question_in_another_task(book, world):
