@@ -16,8 +16,8 @@ from agentbook.book.loop_thread import process_kind
 from agentbook.book.outcome import outcome_of
 from agentbook.errors import AgentbookError
 from agentbook.jetstream.outages import be_patient
-from agentbook.jetstream.streams import JOURNAL, TASKS
-from agentbook.journal.records import FailedRequest, Record, StepAttempt, Timer, ToolIntent, decode
+from agentbook.jetstream.streams import TASKS
+from agentbook.journal.records import FailedRequest, Record, StepAttempt, Timer, ToolIntent
 from agentbook.notices import tell
 from agentbook.runs import storage
 from agentbook.runs.liveness import Stalled, ask_holder, holding_of
@@ -164,9 +164,8 @@ async def _nobody(book: Book, run: RunSnapshot) -> dict[str, str]:
 
 
 async def _newest(book: Book, run: str, step: str) -> Record | None:
-    """The newest record of a step, or of the sub-agent that it waits for."""
-    stored = await book.connection.last(JOURNAL, book.connection.names.journal(run, step))
-    record = None if stored is None else decode(stored.data, stored.seq)
+    """The newest record of a run, or of the sub-agent that it waits for."""
+    record = await storage.last_record(book.connection, run, step)
     if isinstance(record, ToolIntent | StepAttempt) and record.child is not None:
         return await _newest(book, record.child, AGENT_STEP) or record
     return record

@@ -169,7 +169,7 @@ async def approve(book: Book, run: str, call: str, approved: bool, by: str, reas
 
 
 async def journal(book: Book, run: str, step: str, first: int, limit: int) -> JournalPage:
-    """Return records of a step from a sequence on: fewer than `limit` if they are large."""
+    """Return records of a run from a sequence on: fewer than `limit` if they are large."""
     return await on_service(book, _journal(book.connection, run, step, first, limit))
 
 

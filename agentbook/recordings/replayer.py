@@ -170,7 +170,7 @@ async def _drift_of(turn: Replayer, registration: Registration) -> Drift | None:
 
 
 def _turns(records: list[Record]) -> Iterator[tuple[Place, Fold, Commit | None]]:
-    """Each turn of a step: its place, the journal as it was before its end, and that end."""
+    """Each turn of a run: its place, the journal as it was before its end, and that end."""
     fold = Fold()
     for record in records:
         if isinstance(record, Commit) and record.action in ("continue", "complete"):

@@ -33,13 +33,12 @@ from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.reader import FoldCache, read_fold
-from agentbook.journal.records import Commit, ErrorInfo, Overrun, Pause, Record, decode
+from agentbook.journal.records import Commit, ErrorInfo, Overrun, Pause
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.tool_results import shortened
 from agentbook.runs import storage
 from agentbook.runs.children import open_children
 from agentbook.runs.effects import ensure, overrun, raise_at_bound, unknown_calls
-from agentbook.runs.events import event_of
 from agentbook.runs.inputs import as_it_stands, waking_input
 from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, Budget
 from agentbook.runs.liveness import holding_of, living_holder
@@ -48,7 +47,6 @@ from agentbook.runs.storage import Versioned, store
 from agentbook.runs.timers import arm_timers, now_of
 from agentbook.runs.transitions import (
     Accepted,
-    Moment,
     advance,
     begun,
     dispatched,
@@ -352,17 +350,10 @@ async def _publish_last_event(connection: Connection, run: RunSnapshot) -> None:
     Else the next holder would do it, after the ack wait: half a minute later. An event is built from the record alone,
     and the server drops one that was published before.
     """
-    record = await _last_record(connection, run)
-    if isinstance(record, Commit | Pause) and record.seq > (run.step.accepted_seq or 0):
-        event = event_of(record)
+    if (event := await storage.unaccepted_event(connection, run)) is not None:
         history = connection.names.history(run.run)
         what = f"the event {event.type} of run {run.run}"
         await store(connection, history, event.encode(), what=what, msg_id=event.message_id)
-
-
-async def _last_record(connection: Connection, run: RunSnapshot) -> Record | None:
-    stored = await connection.last(JOURNAL, connection.names.journal(run.run, run.step_name))
-    return None if stored is None else decode(stored.data, stored.seq)
 
 
 async def allow(connection: Connection, run: str, bounds: Mapping[str, float]) -> None:
@@ -612,7 +603,7 @@ async def until_free(connection: Connection, run: str, book: str) -> None:
 
 async def _committed(connection: Connection, run: RunSnapshot) -> bool:
     """Return whether a cell's run has its last record, though no engine may have seen that yet."""
-    step, record = run.step, await _last_record(connection, run)
+    step, record = run.step, await storage.last_record(connection, run.run, run.step_name)
     return isinstance(record, Commit) and (record.iteration, record.attempt) == (step.iteration, step.attempt)
 
 
@@ -634,15 +625,14 @@ async def leave(connection: Connection, run: str, dispatch: int, pause: int) -> 
     """
     while (current := await storage.load(connection, run)) is not None:
         snapshot = current.snapshot
-        step = snapshot.step
-        if snapshot.ended or step.dispatch != dispatch:
+        if snapshot.ended or snapshot.step.dispatch != dispatch:
             return
-        left = waiting(Moment(snapshot, step.model_copy(update={"accepted_seq": pause}), now_of(connection)), None)
+        left = waiting(snapshot.with_step(accepted_seq=pause), None, now_of(connection))
         if await storage.save(connection, left.model_copy(update={"book": None}), current.seq):
             failpoint("after_save")
             return
 
 
 def _taken(run: RunSnapshot, book: str | None, at: str, *, forced: bool) -> RunSnapshot:
-    taken = wanted(Moment(run, run.step, at), supersedes=True, forced=forced)
+    taken = wanted(run, at, supersedes=True, forced=forced)
     return taken.model_copy(update={"book": book})

@@ -19,20 +19,19 @@ from pydantic import ValidationError
 from agentbook.failpoints import failpoint
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.reading import Delivery
-from agentbook.jetstream.streams import HISTORY, INPUTS, JOURNAL, TIMERS
+from agentbook.jetstream.streams import HISTORY, INPUTS, TIMERS
 from agentbook.journal.reader import RunCache
-from agentbook.journal.records import Commit, Pause, timestamp
-from agentbook.journal.records import decode as decode_record
+from agentbook.journal.records import timestamp
 from agentbook.runs import control, storage
 from agentbook.runs.consumer import SERVERS_FAULT, Consumer, Source, nap
 from agentbook.runs.effects import ensure
-from agentbook.runs.events import StepEvent, event_of
+from agentbook.runs.events import StepEvent
 from agentbook.runs.events import decode as decode_event
 from agentbook.runs.inputs import StoredInput, is_over, settle_late, waking_input
 from agentbook.runs.reconciler import Reconciler
 from agentbook.runs.retention import Ages
 from agentbook.runs.snapshots import RunSnapshot
-from agentbook.runs.storage import Versioned, store
+from agentbook.runs.storage import Versioned, store, unaccepted_event
 from agentbook.runs.timers import arm_all, cancel_wait, now_of, waker_of
 from agentbook.runs.transitions import Accepted, Again, Dropped, advance
 from agentbook.runs.waking import Arrival, Wake, later, timer_is_due
@@ -232,7 +231,7 @@ class Engine:
     def _put_off(self, wake: Wake, run: RunSnapshot) -> RunSnapshot:
         """Return the run with a time-out later by the time that was lost during its attempt."""
         step = run.step
-        if step.times_out is None or step.timeout is None or not timer_is_due(run, step, wake):
+        if step.times_out is None or step.timeout is None or not timer_is_due(run, wake):
             return run
         since = datetime.fromisoformat(step.times_out.put_off_at or later(wake.until, -step.timeout))
         until = timestamp(self._connection.server_clock.put_off(datetime.fromisoformat(wake.until), since))
@@ -242,7 +241,7 @@ class Engine:
         return run.with_step(times_out=times_out)
 
     async def _input(self, run: str, delivery: Delivery) -> None:
-        """Wake a step by an input: the stored input is the wake, there is no second message to lose."""
+        """Wake a run by an input: the stored input is the wake, there is no second message to lose."""
         try:
             given = StoredInput.decode(delivery.data, delivery.seq)
             if given.unread:
@@ -260,12 +259,8 @@ class Engine:
         """The event of a turn that ended before its time was up, and whose holder died before it said so."""
         if wake.purpose not in ("timeout", "duration"):
             return None
-        stored = await self._connection.last(JOURNAL, self._connection.names.journal(wake.run, wake.step))
-        record = decode_record(stored.data, stored.seq) if stored is not None else None
-        if not isinstance(record, Commit | Pause):
-            return None
         current = await storage.load(self._connection, wake.run)
-        return event_of(record) if current and record.seq > (current.snapshot.step.accepted_seq or 0) else None
+        return None if current is None else await unaccepted_event(self._connection, current.snapshot)
 
     async def _advance(self, happened: StepEvent | Wake | Arrival, *, again: bool = False) -> None:
         """Move the run, and see to the effects.
@@ -335,7 +330,7 @@ class Engine:
             await cancel_wait(self._connection, before.snapshot)
 
     async def _look_once_more(self, entered: Versioned) -> None:
-        """Wake a step that begins to wait by an input that came while its turn was still running, and woke nothing."""
+        """Wake a run that begins to wait by an input that came while its turn was still running, and woke nothing."""
         if (arrival := await waking_input(self._connection, entered.snapshot)) is not None:
             await self._advance(arrival)
 

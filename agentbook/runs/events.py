@@ -1,6 +1,6 @@
 """What engine and workers send each other: the events in which turns and runs end, and the dispatches of steps.
 
-An event of a step is built from one journal record alone, under a message id made of that record's number. So a
+An event of a run is built from one journal record alone, under a message id made of that record's number. So a
 successor can publish it again after its writer died, and the server drops the repeat.
 """
 
@@ -160,7 +160,7 @@ def event_of(record: Commit | Pause | Resolution) -> StepEvent:
 
 
 class Dispatch(BaseModel):
-    """One numbered dispatch of a step. The run's input is in the snapshot, not here.
+    """One numbered dispatch of a run. The run's input is in the snapshot, not here.
 
     Attributes:
         dispatch: its number `d` within the step: 1, 2, 3 …

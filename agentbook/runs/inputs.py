@@ -1,4 +1,4 @@
-"""Inputs: messages to a running step. Each is submitted once, and placed into its conversation once or never.
+"""Inputs: messages to a run. Each is submitted once, and placed into its conversation once or never.
 
 The journal's record `input.placed` is the truth. An input's own state says how far it has got, and is moved by
 compare-and-swap, so that of two holders and a withdrawal one wins:
@@ -172,7 +172,7 @@ async def submit(
     reason: str | None = None,
     redactor: Redactor,
 ) -> tuple[StoredInput, bool]:
-    """Queue an input for a step, once.
+    """Queue an input for a run, once.
 
     Args:
         step: the ``{step}`` that a URL or request names, to be checked; None if it names none.
@@ -189,7 +189,7 @@ async def submit(
         UsageError: the run has no such step, or asks for no such approval.
         ConfigError: the mode, the id or the sender is none.
         ValueNotJournalable: the content has no stored form.
-        InputsFull: the step has as many queued inputs as it may have.
+        InputsFull: the run has as many queued inputs as it may have.
     """
     _check(request_id, mode, by)
     value = redactor.value(codec.encode(content, "content"))
@@ -245,7 +245,7 @@ async def find(connection: Connection, run: str, step: str | None, request_id: s
 
 
 async def listed(connection: Connection, run: str, step: str) -> list[StoredInput]:
-    """Return every input of a step, in the order of their submission.
+    """Return every input of a run, in the order of their submission.
 
     Raises:
         JournalUnavailable: what was read stayed behind what the stream's leader holds.
@@ -320,7 +320,7 @@ async def close_question(connection: Connection, run: str, step: str, question: 
 
 
 async def settle_one(connection: Connection, current: StoredInput) -> StoredInput:
-    """Mark an input of a step that has ended as unanswered, unless it is settled; an answer that was read is done."""
+    """Mark an input of a run that has ended as unanswered, unless it is settled; an answer that was read is done."""
     while not current.settled:
         read = current.mode == "answer" and current.state == "placed"
         moved = await move(connection, current, state="done" if read else "unanswered")
@@ -558,7 +558,7 @@ async def settle_ended(connection: Connection, run: RunSnapshot) -> None:
 
 
 async def settle_late(connection: Connection, run: str, step: str, request_id: str) -> None:
-    """Mark an input of a step that has ended as unanswered, unless it was read or is settled."""
+    """Mark an input of a run that has ended as unanswered, unless it was read or is settled."""
     current = await get(connection, run, step, request_id)
     if current is not None and current.unread:
         await settle_one(connection, current)
@@ -595,7 +595,7 @@ async def as_it_stands(connection: Connection, run: RunSnapshot) -> RunSnapshot:
 
 
 async def is_over(connection: Connection, run: str, step: str, request_id: str) -> bool:
-    """True if an input is read or taken back by now: then it is nothing to wake a step for."""
+    """True if an input is read or taken back by now: then it is nothing to wake a run for."""
     current = await get(connection, run, step, request_id)
     return current is not None and not current.unread
 

@@ -37,7 +37,7 @@ class Holder(BaseModel):
         worker: who it is, for people: ``kernel 4188``.
         claim: the id of its claim, which may not be appended yet.
         position: the call it is at.
-        since: when it took the step up (RFC 3339 UTC).
+        since: when it took the run up (RFC 3339 UTC).
     """
 
     model_config = ConfigDict(frozen=True, extra="ignore", defer_build=True)
@@ -93,7 +93,7 @@ class Stalled:
 
 
 async def ask_holder(connection: Connection, run: str, step: str) -> Holder | Stalled | None:
-    """Ask for the holder of a step; None if no process listens."""
+    """Ask for the holder of a run; None if no process listens."""
     try:
         answer = await connection.request(connection.names.holder(run, step), b"", SILENCE)
         return None if answer is None else Holder.model_validate_json(answer)
@@ -173,9 +173,9 @@ async def _may_return(connection: Connection, run: RunSnapshot) -> bool:
 
 
 async def _taker_died(connection: Connection, run: RunSnapshot) -> bool:
-    """Return whether the worker that took a step's task died before its claim.
+    """Return whether the worker that took a run's task died before its claim.
 
-    Then the step is dispatched at once, and not after the ack wait. A living worker answers from before it reads the
+    Then the run is dispatched at once, and not after the ack wait. A living worker answers from before it reads the
     run, and so learns of that later dispatch.
     """
     kind = run.type
@@ -193,7 +193,7 @@ async def _taker_died(connection: Connection, run: RunSnapshot) -> bool:
 
 
 async def open_claim(connection: Connection, run: RunSnapshot) -> Stored | None:
-    """Return the newest claim, if it is of the step's current dispatch and still open."""
+    """Return the newest claim, if it is of the run's current dispatch and still open."""
     step, subject = run.step, connection.names.journal(run.run, run.step_name)
     stored = await connection.last(JOURNAL, subject)
     if stored is None:

@@ -50,7 +50,7 @@ class Preview(BaseModel):
         attempt: the attempt of that turn.
         position: the call that the text comes from, or that comes after it.
         claim: the id of its holder's claim; empty without a journal.
-        holder: orders the holders of a step: the sequence of the claim, then dispatch and delivery. A later holder
+        holder: orders the holders of a run: the sequence of the claim, then dispatch and delivery. A later holder
             has a greater one.
         after: the record of the failed request that this one repeats; for the first, that of its holder's claim.
         name: the named step that the text comes from, if it does from one.
@@ -87,7 +87,7 @@ class Preview(BaseModel):
 
     @property
     def request(self) -> tuple[int, int, int, int]:
-        """Turn, attempt, position and request: later ones of a step are greater."""
+        """Turn, attempt, position and request: later ones of a run are greater."""
         return self.iteration, self.attempt, self.position, self.after
 
 

@@ -18,10 +18,10 @@ from agentbook.errors import JournalError
 from agentbook.ids import root_of, run_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import Stored
-from agentbook.jetstream.streams import HISTORY, JOURNAL, RUNS, TASKS
+from agentbook.jetstream.streams import HISTORY, RUNS, TASKS
 from agentbook.journal.halts import halt_pause, open_halts
 from agentbook.journal.reader import FoldCache, read_fold
-from agentbook.journal.records import Pause, Resolution, decode
+from agentbook.journal.records import Pause, Resolution
 from agentbook.runs import storage
 from agentbook.runs.consumer import SERVERS_FAULT
 from agentbook.runs.control import end, resume
@@ -136,7 +136,7 @@ class Reconciler:
                 await stand_in(self.connection, wake)
 
     async def _is_lost(self, run: RunSnapshot, subject: str) -> bool:
-        """True if no worker will be given the task of a step. One that only blocks its subject is removed.
+        """True if no worker will be given the task of a run. One that only blocks its subject is removed.
 
         A server that is killed may forget that a message is not acknowledged: it keeps it, and never delivers it again.
         """
@@ -169,8 +169,7 @@ class Reconciler:
 
     async def _see_to_halt(self, run: RunSnapshot) -> None:
         """Publish the event of a resolution whose writer died between the record and its event."""
-        tail = await self.connection.last(JOURNAL, self.connection.names.journal(run.run, run.step_name))
-        record = decode(tail.data, tail.seq) if tail is not None else None
+        record = await storage.last_record(self.connection, run.run, run.step_name)
         if isinstance(record, Pause) and any(run_of(subject) != run.run for subject in record.subjects):
             if await halts_of(self.connection, run) is None:
                 await resume(self.connection, run.run)

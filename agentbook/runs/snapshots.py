@@ -27,7 +27,7 @@ PURGED_HOURS = 720
 TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "aborted", "purged"})
 
 OTHER_CODE = "it was started with another definition of"
-"""How the halt of a step begins whose code no process has."""
+"""How the halt of a run begins whose code no process has."""
 
 _TITLE = 40
 
@@ -91,7 +91,7 @@ class Origin(_SnapshotPart):
 
 
 class Timeout(_SnapshotPart):
-    """When the attempt of a step times out.
+    """When the attempt of a run times out.
 
     Attributes:
         until: the instant (RFC 3339 UTC).
@@ -174,6 +174,16 @@ class StepSnapshot(_SnapshotPart):
     def lacks_code(self) -> bool:
         """True if it is halted because no process has its code. Its journal does not tell: nobody has claimed it."""
         return (self.halt or "").startswith(OTHER_CODE)
+
+    @property
+    def unjournaled(self) -> bool:
+        """True for a handler that has opened no journal, so that only the engine counts its turns."""
+        return self.accepted_dispatch is not None and self.head is None
+
+    @property
+    def max_attempts(self) -> int | None:
+        """The attempts that a turn may take; None without a retry policy."""
+        return None if self.retry is None else self.retry.max_attempts
 
     @property
     def commits(self) -> int | None:

@@ -37,7 +37,8 @@ from agentbook.jetstream.streams import ACCESS, JOURNAL, RUNS, exists
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import filled, spilled, unspilled
 from agentbook.journal.reader import look_at_fold
-from agentbook.journal.records import Commit, decode
+from agentbook.journal.records import Commit, Pause, Record, decode
+from agentbook.runs.events import StepEvent, event_of
 from agentbook.runs.snapshots import RunSnapshot
 
 log = logging.getLogger(__name__)
@@ -107,6 +108,20 @@ async def change(connection: Connection, run: str, changed: Callable[[RunSnapsho
 async def fold_of(connection: Connection, run: RunSnapshot) -> Fold:
     """Read the journal of a run, which must hold all that its snapshot knows of. Raises as `read_fold`."""
     return await look_at_fold(connection, run.run, run.step_name, run.step.head, run.step.accepted_seq)
+
+
+async def last_record(connection: Connection, run: str, step: str) -> Record | None:
+    """Read the last record of a journal from the stream's leader; None if it is empty."""
+    stored = await connection.last(JOURNAL, connection.names.journal(run, step))
+    return None if stored is None else decode(stored.data, stored.seq)
+
+
+async def unaccepted_event(connection: Connection, run: RunSnapshot) -> StepEvent | None:
+    """Return the event of a turn that has ended in the journal but not in the snapshot: its holder may have died."""
+    record = await last_record(connection, run.run, run.step_name)
+    if isinstance(record, Commit | Pause) and record.seq > (run.step.accepted_seq or 0):
+        return event_of(record)
+    return None
 
 
 @contextmanager

@@ -8,7 +8,7 @@ event that counts does to its step. The status of the run follows from that of t
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal
 
@@ -60,38 +60,36 @@ def advance(run: RunSnapshot, happened: StepEvent | Wake | Arrival, *, at: str, 
     """
     if happened.step != run.step_name:
         return Dropped("unknown_step")
-    step = run.step
     match happened:
         case StepEvent():
-            return _event(run, step, happened, at, legacy)
+            return _event(run, happened, at, legacy)
         case _ if run.suspended:  # its timers are armed, and its inputs looked at, when it is released
             return Dropped("suspended")
         case Wake():
-            return _wake(run, step, happened, at)
+            return _wake(run, happened, at)
         case Arrival():
-            return _arrival(run, step, happened, at)
+            return _arrival(run, happened, at)
 
 
-def _event(run: RunSnapshot, step: StepSnapshot, event: StepEvent, at: str, legacy: bool) -> Decision:
+def _event(run: RunSnapshot, event: StepEvent, at: str, legacy: bool) -> Decision:
+    step = run.step
     # Before the question whether the run ended: this very event may have ended it, and
     # whoever saved that may have died before it was published.
     if _accepted_before(step, event):
         return Again()
-    refusal = _refusal(run, step, event, legacy)
+    refusal = _refusal(run, event, legacy)
     if refusal is not None:
         return Dropped(refusal)
-    accepted = step.model_copy(
-        update={
-            "accepted_seq": step.accepted_seq if event.journal_seq is None else event.journal_seq,
-            "accepted_dispatch": step.accepted_dispatch if event.dispatch is None else event.dispatch,
-            "head": step.head if event.head is None else event.head,
-            "turns": step.turns + event.advancing,
-            "placed": event.inputs or [],
-            "halt": None,
-            "over": None,
-        }
+    accepted = run.with_step(
+        accepted_seq=step.accepted_seq if event.journal_seq is None else event.journal_seq,
+        accepted_dispatch=step.accepted_dispatch if event.dispatch is None else event.dispatch,
+        head=step.head if event.head is None else event.head,
+        turns=step.turns + event.advancing,
+        placed=event.inputs or [],
+        halt=None,
+        over=None,
     )
-    return Accepted(_NEXT[event.type](Moment(run, accepted, at), event))
+    return Accepted(_NEXT[event.type](accepted, event, at))
 
 
 def _accepted_before(step: StepSnapshot, event: StepEvent) -> bool:
@@ -100,7 +98,8 @@ def _accepted_before(step: StepSnapshot, event: StepEvent) -> bool:
     return event.dispatch is not None and event.dispatch == step.accepted_dispatch
 
 
-def _refusal(run: RunSnapshot, step: StepSnapshot, event: StepEvent, legacy: bool) -> Reason | None:
+def _refusal(run: RunSnapshot, event: StepEvent, legacy: bool) -> Reason | None:
+    step = run.step
     if run.ended:
         return "run_ended"
     if event.journal_seq is not None:
@@ -120,74 +119,72 @@ def _refusal(run: RunSnapshot, step: StepSnapshot, event: StepEvent, legacy: boo
     return None
 
 
-def _wake(run: RunSnapshot, step: StepSnapshot, wake: Wake, at: str) -> Decision:
+def _wake(run: RunSnapshot, wake: Wake, at: str) -> Decision:
     if run.ended:
         return Dropped("run_ended")
-    if not timer_is_due(run, step, wake):
+    if not timer_is_due(run, wake):
         # Of this dispatch or the one before: it may be the very timer that led to where the step stands, and whoever
         # saved that may have died before the effects.
-        return Again() if wake.dispatch >= step.dispatch - 1 else Dropped("stale_timer")
-    now = Moment(run, step, at)
+        return Again() if wake.dispatch >= run.step.dispatch - 1 else Dropped("stale_timer")
     match wake.purpose:
         case "timeout":
-            return Accepted(out_of_time(now, "timeout"))
+            return Accepted(out_of_time(run, "timeout", at))
         case "duration":
-            return Accepted(out_of_time(now, "max_duration"))
+            return Accepted(out_of_time(run, "max_duration", at))
+        case "wait":
+            return Accepted(wanted(run, at, woken="timer"))
         case _:
-            if wake.purpose == "wait":
-                return Accepted(wanted(now, woken="timer"))
-            return Accepted(wanted(now, supersedes=wake.purpose == "retry"))
+            return Accepted(wanted(run, at, supersedes=wake.purpose == "retry"))
 
 
-def _arrival(run: RunSnapshot, step: StepSnapshot, arrival: Arrival, at: str) -> Decision:
+def _arrival(run: RunSnapshot, arrival: Arrival, at: str) -> Decision:
+    step = run.step
     if run.ended:
         return Dropped("run_ended")
     if not message_wakes(step, arrival):
         # As with a timer: it may have woken the step, and the effects may be missing.
         return Again() if step.woken == "input" and step.status == "running" else Dropped("not_waited_for")
     if arrival.mode != "answer":
-        step = step.model_copy(update={"answered": step.iteration})
+        run = run.with_step(answered=step.iteration)
     if run.finished:
-        run, step = run.model_copy(update={"finished_at": None}), step.model_copy(update={"first_dispatch": at})
-    return Accepted(wanted(Moment(run, step, at), woken="input"))
+        run = run.model_copy(update={"finished_at": None}).with_step(first_dispatch=at)
+    return Accepted(wanted(run, at, woken="input"))
 
 
-def _paused(now: Moment, event: StepEvent) -> RunSnapshot:
+def _paused(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
     if event.reason in ("halt", "parked"):
-        return halted(now, event.cause or event.reason)
-    return waiting(now, event.wait)
+        return halted(run, event.cause or event.reason)
+    return waiting(run, event.wait, at)
 
 
-def _failed(now: Moment, event: StepEvent) -> RunSnapshot:
+def _failed(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
     error = event.error or ErrorInfo(type="Error", message="no error was recorded")
     return failed(
-        now, error, retriable=event.retriable is not False, reason=event.reason,
+        run, error, at, retriable=event.retriable is not False, reason=event.reason,
         retry_after=event.retry_after, journal_seq=event.journal_seq,
     )  # fmt: skip
 
 
-def _aborted(now: Moment, event: StepEvent) -> RunSnapshot:
-    run = now.run
+def _aborted(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
     final = run.final or Final(status="aborted", reason=event.reason, error=event.error)
-    final = final.model_copy(update={"journal_seq": event.journal_seq, "at": now.at})
-    return finish(with_status(run, now.step), final, undone=True)
+    final = final.model_copy(update={"journal_seq": event.journal_seq, "at": at})
+    return finish(run, final, undone=True)
 
 
-def _seconds_gone(now: Moment) -> float:
-    """Return the seconds since the step's first dispatch; 0 before it."""
-    first = now.step.first_dispatch
-    return (datetime.fromisoformat(now.at) - datetime.fromisoformat(first or now.at)).total_seconds()
+def _seconds_gone(run: RunSnapshot, at: str) -> float:
+    """Return the seconds since the run's first dispatch; 0 before it."""
+    return (datetime.fromisoformat(at) - datetime.fromisoformat(run.step.first_dispatch or at)).total_seconds()
 
 
-def overrun_of(now: Moment, bound: str) -> tuple[Overrun, str]:
-    """Return the figures of a bound that a step has reached, and what to tell a person of it."""
-    run, step, limit = now.run, now.step, now.step.bounds[bound]
+def overrun_of(run: RunSnapshot, bound: str, at: str) -> tuple[Overrun, str]:
+    """Return the figures of a bound that a run has reached, and what to tell a person of it."""
+    step, limit = run.step, run.step.bounds[bound]
     if bound == "max_iterations":
         reached = step.iteration - step.answered
         told = f"{limit:.0f}, and it has taken {reached} round{'s'[: reached != 1]} without a final answer"
     elif bound == "max_duration":
         # A timer is due by the server's clock, which may be ahead of ours by a little.
-        reached = max(limit, round(_seconds_gone(now), 3))
+        reached = max(limit, round(_seconds_gone(run, at), 3))
         told = f"{limit:.10g} s, and {reached:.1f} s have passed since it began, waits included"
     else:
         reached = limit
@@ -196,32 +193,31 @@ def overrun_of(now: Moment, bound: str) -> tuple[Overrun, str]:
     return Overrun(run=run.run, bound=bound, limit=limit, reached=reached), f"{bound} of run {run.run}{part} is {told}"
 
 
-def _bound_reached(now: Moment, *, listens: bool = False) -> str | None:
-    """Return the bound that keeps a step from going on, if there is one. None stops a rollback.
+def _bound_reached(run: RunSnapshot, at: str, *, listens: bool = False) -> str | None:
+    """Return the bound that keeps a run from going on, if there is one. None stops a rollback.
 
     Args:
         listens: whether it waits for a message first, with which its turns are counted anew.
     """
-    step, loop = now.step, now.step.loop
-    if loop is None or now.run.rolling_back:
+    step, loop = run.step, run.step.loop
+    if loop is None or run.rolling_back:
         return None
     if loop.max_iterations is not None and not listens and step.iteration - step.answered >= loop.max_iterations:
         return "max_iterations"
-    return "max_duration" if loop.max_duration is not None and _seconds_gone(now) >= loop.max_duration else None
+    return "max_duration" if loop.max_duration is not None and _seconds_gone(run, at) >= loop.max_duration else None
 
 
-def _halted_at(now: Moment, bound: str) -> RunSnapshot:
-    """The run, halted until a person raises a bound. The step keeps its wait, which goes on then."""
-    over, cause = overrun_of(now, bound)
-    step = {"status": "halted", "over": over, "halt": cause, "times_out": None}
-    return with_status(now.run, now.step.model_copy(update=step))
+def _halted_at(run: RunSnapshot, bound: str, at: str) -> RunSnapshot:
+    """The run, halted until a person raises a bound. It keeps its wait, which goes on then."""
+    over, cause = overrun_of(run, bound, at)
+    return _with_status(run.with_step(over=over, halt=cause, times_out=None), "halted")
 
 
-def out_of_time(now: Moment, bound: str) -> RunSnapshot:
-    """The run once the time of a step is over, and no holder has said so: tried again, or halted."""
-    if bound == "timeout" and now.step.has_retry:
-        return failed(now, timeout_error(now.step), retriable=True, cut=True)
-    return _halted_at(_attempt_over(now) if now.step.status == "running" else now, bound)
+def out_of_time(run: RunSnapshot, bound: str, at: str) -> RunSnapshot:
+    """The run once its time is over, and no holder has said so: tried again, or halted."""
+    if bound == "timeout" and run.step.has_retry:
+        return failed(run, timeout_error(run.step), at, retriable=True, cut=True)
+    return _halted_at(_attempt_over(run) if run.step.status == "running" else run, bound, at)
 
 
 def timeout_error(step: StepSnapshot) -> ErrorInfo:
@@ -230,9 +226,9 @@ def timeout_error(step: StepSnapshot) -> ErrorInfo:
     return ErrorInfo(type="TimeoutError", message=told)
 
 
-def _attempt_over(now: Moment) -> Moment:
-    """The step at its next attempt, which stops a holder of this one."""
-    return replace(now, step=now.step.model_copy(update={"attempt": now.step.attempt + 1, "supersedes": True}))
+def _attempt_over(run: RunSnapshot) -> RunSnapshot:
+    """Return the run at its next attempt, which stops a holder of this one."""
+    return run.with_step(attempt=run.step.attempt + 1, supersedes=True)
 
 
 def with_bounds(run: RunSnapshot, bounds: Mapping[str, float], *, only_more: bool = False) -> RunSnapshot:
@@ -250,7 +246,7 @@ def with_bounds(run: RunSnapshot, bounds: Mapping[str, float], *, only_more: boo
     if before.times_out is not None and step.timeout is not None:
         until = later(before.times_out.until, step.timeout - old["timeout"])
         clock = before.times_out.model_copy(update={"until": until})
-    return run.model_copy(update={"step": step.model_copy(update={"times_out": clock})})
+    return run.model_copy(update={"step": step}).with_step(times_out=clock)
 
 
 def finish(run: RunSnapshot, final: Final, *, undone: bool = False) -> RunSnapshot:
@@ -264,8 +260,7 @@ def finish(run: RunSnapshot, final: Final, *, undone: bool = False) -> RunSnapsh
     dropped = run.suspended and final.status == "cancelled"
     if run.undoes and not undone and not dropped and final.status != "completed":
         return _rolled_back(run, final)
-    step = closed(run.step, final.status)
-    return run.model_copy(update={"status": final.status, "final": final, "step": step, "suspended": None})
+    return _closed(run, final.status).model_copy(update={"status": final.status, "final": final, "suspended": None})
 
 
 def _rolled_back(run: RunSnapshot, final: Final) -> RunSnapshot:
@@ -273,135 +268,105 @@ def _rolled_back(run: RunSnapshot, final: Final) -> RunSnapshot:
     if run.rolling_back:
         return run
     status = "aborted" if final.status == "failed" else final.status
-    step = closed(run.step, "running").model_copy(
-        update={"attempt": run.step.attempt + 1, "dispatch": run.step.dispatch + 1, "supersedes": True, "forced": False}
-    )
-    return run.model_copy(
-        update={"status": "rolling_back", "final": final.model_copy(update={"status": status}), "step": step}
-    )
+    run = run.model_copy(update={"final": final.model_copy(update={"status": status})})
+    run = _attempt_over(run).with_step(dispatch=run.step.dispatch + 1, forced=False)
+    return _closed(run, "running")
 
 
-def closed(step: StepSnapshot, status: Status) -> StepSnapshot:
-    """The step in this status; whatever it waited for is forgotten."""
-    return step.model_copy(
-        update={"status": status, "wait": None, "waits_for": None, "halt": None, "over": None, "times_out": None}
-    )
+def _closed(run: RunSnapshot, status: Status) -> RunSnapshot:
+    """Return the run in this status, without its wait, halt and time-out."""
+    return _with_status(run.with_step(wait=None, waits_for=None, halt=None, over=None, times_out=None), status)
 
 
-def with_status(run: RunSnapshot, step: StepSnapshot) -> RunSnapshot:
-    """Return the run with this step, and the status that follows from it."""
-    status = "rolling_back" if run.rolling_back and step.status != "halted" else step.status
-    return run.model_copy(update={"step": step, "status": status})
+def _with_status(run: RunSnapshot, status: Status) -> RunSnapshot:
+    """Return the run with this status of its step. During a rollback, the run's own only shows a halt."""
+    own = "rolling_back" if run.rolling_back and status != "halted" else status
+    return run.with_step(status=status).model_copy(update={"status": own})
 
 
-def turned(now: Moment, event: StepEvent) -> Moment:
-    """The step at its next iteration, which nobody has been asked for yet."""
-    step = now.step.model_copy(
-        update={
-            "iteration": now.step.iteration + 1, "attempt": 1, "woken": None, "failure": None, "times_out": None,
-            "state": event.state if event.journal_seq is None else None,
-            "answered": now.step.iteration + 1 if event.reason == "answered" else now.step.answered,
-        }
-    )  # fmt: skip
-    return Moment(now.run, step, now.at)
-
-
-@dataclass(frozen=True, slots=True)
-class Moment:
-    """A run and its next step snapshot, at an instant (RFC 3339 UTC)."""
-
-    run: RunSnapshot
-    step: StepSnapshot
-    at: str
-
-
-def continued(now: Moment, event: StepEvent) -> RunSnapshot:
+def continued(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
     """The run in its next iteration: at once, or after a wait."""
-    following, loop = turned(now, event), now.step.loop
-    if now.run.rolling_back:
-        return wanted(following)
-    if event.wait is not None and now.run.finishes:
+    iteration, loop = run.step.iteration + 1, run.step.loop
+    run = run.with_step(
+        iteration=iteration, attempt=1, woken=None, failure=None, times_out=None,
+        state=event.state if event.journal_seq is None else None,
+        answered=iteration if event.reason == "answered" else run.step.answered,
+    )  # fmt: skip
+    if run.rolling_back:
+        return wanted(run, at)
+    if event.wait is not None and run.finishes:
         # No clock runs while it is finished: `max_duration` counts anew from the next message.
-        step = following.step.model_copy(update={"first_dispatch": None, "doubts": event.doubts or []})
-        following = replace(following, run=now.run.model_copy(update={"finished_at": now.at}), step=step)
+        run = run.model_copy(update={"finished_at": at}).with_step(first_dispatch=None, doubts=event.doubts or [])
     if event.wait is not None:
-        return waiting(following, event.wait)
+        return waiting(run, event.wait, at)
     if loop is not None and loop.loop_delay is not None:
-        return waiting(following, Wait(until=later(now.at, loop.loop_delay)), "delay")
-    return wanted(following)
+        return waiting(run, Wait(until=later(at, loop.loop_delay)), at, "delay")
+    return wanted(run, at)
 
 
 def wanted(
-    now: Moment,
+    run: RunSnapshot,
+    at: str,
     *,
     woken: Literal["timer", "input"] | None = None,
     new_attempt: bool = False,
     supersedes: bool = False,
     forced: bool = False,
 ) -> RunSnapshot:
-    """The run with a next dispatch of the step, of the same iteration; or halted, if a bound allows none.
+    """The run with a next dispatch of the same iteration; or halted, if a bound allows none.
 
     Args:
         woken: what ended its wait.
         new_attempt: whether it begins the turn again.
         supersedes: whether a holder may still have the dispatch before.
-        forced: whether a person takes the step from a holder that is not known to be dead.
+        forced: whether a person takes the run from a holder that is not known to be dead.
     """
-    step = now.step
-    following = step.model_copy(
-        update={
-            "status": "running", "dispatch": step.dispatch + 1, "attempt": step.attempt + new_attempt,
-            "supersedes": supersedes, "forced": forced,
-            "wait": None, "waits_for": None, "woken": woken or step.woken, "halt": None, "over": None,
-        }
+    step = run.step
+    run = run.with_step(
+        attempt=step.attempt + new_attempt, supersedes=supersedes, forced=forced,
+        wait=None, waits_for=None, woken=woken or step.woken, halt=None, over=None,
     )  # fmt: skip
-    if (bound := _bound_reached(now)) is not None:
-        return _halted_at(replace(now, step=following.model_copy(update={"dispatch": step.dispatch})), bound)
-    clock = None if new_attempt else following.times_out
-    clock = clock or _clock(now.run, following, now.at)
-    return with_status(now.run, following.model_copy(update={"times_out": clock}))
+    if (bound := _bound_reached(run, at)) is not None:
+        return _halted_at(run, bound, at)
+    clock = (None if new_attempt else step.times_out) or _clock(run, at, step.dispatch + 1)
+    return _with_status(run.with_step(dispatch=step.dispatch + 1, times_out=clock), "running")
 
 
-def _clock(run: RunSnapshot, step: StepSnapshot, at: str) -> Timeout | None:
-    """When an attempt that begins now times out; a rollback is given all the time it takes."""
-    if run.rolling_back or step.timeout is None or step.self_timed:
+def _clock(run: RunSnapshot, at: str, dispatch: int) -> Timeout | None:
+    """Return when an attempt that begins now, with this dispatch, times out. A rollback has no time-out."""
+    if run.rolling_back or run.step.timeout is None or run.step.self_timed:
         return None
-    return Timeout(until=later(at, step.timeout), dispatch=step.dispatch)
+    return Timeout(until=later(at, run.step.timeout), dispatch=dispatch)
 
 
-def waiting(now: Moment, wait: Wait | None, purpose: Purpose = "wait") -> RunSnapshot:
+def waiting(run: RunSnapshot, wait: Wait | None, at: str, purpose: Purpose = "wait") -> RunSnapshot:
     """The run, waiting, or halted at a bound; no holder is kept. A wait does not stop the engine's clocks."""
-    step = now.step.model_copy(
-        update={
-            "status": "waiting", "wait": wait, "waits_for": purpose, "woken": None, "supersedes": False,
-            "waited": now.step.waited or (wait is not None and wait.until is not None), "halt": None, "over": None,
-        }
-    )  # fmt: skip
-    if (bound := _bound_reached(now, listens=wait is not None and bool(wait.modes))) is not None:
-        return _halted_at(replace(now, step=step), bound)
-    if step.times_out is None and purpose == "wait" and wait is not None:
+    waited = run.step.waited or (wait is not None and wait.until is not None)
+    run = run.with_step(wait=wait, waits_for=purpose, woken=None, supersedes=False, waited=waited, halt=None, over=None)
+    if (bound := _bound_reached(run, at, listens=wait is not None and bool(wait.modes))) is not None:
+        return _halted_at(run, bound, at)
+    if run.step.times_out is None and purpose == "wait" and wait is not None:
         # The attempt that follows the wait begins with it: its first dispatch is the next one.
-        clock = _clock(now.run, step, now.at)
-        later_ = None if clock is None else clock.model_copy(update={"dispatch": step.dispatch + 1})
-        step = step.model_copy(update={"times_out": later_})
-    return with_status(now.run, step)
+        run = run.with_step(times_out=_clock(run, at, run.step.dispatch + 1))
+    return _with_status(run, "waiting")
 
 
-def completed(now: Moment, event: StepEvent) -> RunSnapshot:
+def completed(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
     """Return the run, completed."""
-    step = now.step.model_copy(update={"output": event.output, "doubts": event.doubts or []})
-    return finish(with_status(now.run, step), Final(status="completed", journal_seq=event.journal_seq, at=now.at))
+    final = Final(status="completed", journal_seq=event.journal_seq, at=at)
+    return finish(run.with_step(output=event.output, doubts=event.doubts or []), final)
 
 
 def begun(run: RunSnapshot) -> RunSnapshot:
     """Return a new run with its clocks started at its creation."""
     first = run.step.first_dispatch or run.created
-    return run.with_step(first_dispatch=first, times_out=_clock(run, run.step, run.created))
+    return run.with_step(first_dispatch=first, times_out=_clock(run, run.created, run.step.dispatch))
 
 
 def failed(
-    now: Moment,
+    run: RunSnapshot,
     error: ErrorInfo,
+    at: str,
     *,
     retriable: bool,
     reason: str | None = None,
@@ -409,41 +374,39 @@ def failed(
     journal_seq: int | None = None,
     cut: bool = False,
 ) -> RunSnapshot:
-    """The run after a failed attempt: tried again as the step's policy says; else failed, or halted at a limit.
+    """The run after a failed attempt: tried again as its policy says; else failed, or halted at a limit.
 
     Args:
         cut: whether a holder may still be at it.
     """
-    run, step = now.run, now.step
+    step = run.step
     policy = _UNDOING if run.rolling_back else step.retry
     again = run.rolling_back or (retriable and step.has_retry)
     if not again and reason == "restart_limit":
-        return halted(_attempt_over(now), error.message)
+        return halted(_attempt_over(run), error.message)
     if policy is None or not again:
-        final = Final(status="failed", journal_seq=journal_seq, error=error, reason=reason, at=now.at)
-        return finish(with_status(run, step), final)
+        final = Final(status="failed", journal_seq=journal_seq, error=error, reason=reason, at=at)
+        return finish(run, final)
     seed = f"{run.run}.{run.step_name}.{step.iteration}.{step.attempt}"
     pause = policy.pause(step.attempt, seed, retry_after)
-    tried = step.model_copy(update={"failure": error, "times_out": None})
+    run = run.with_step(failure=error, times_out=None)
     if pause <= 0:
-        return wanted(Moment(run, tried, now.at), new_attempt=True, supersedes=cut)
-    tried = tried.model_copy(update={"attempt": step.attempt + 1})
-    return waiting(Moment(run, tried, now.at), Wait(until=later(now.at, pause)), "retry")
+        return wanted(run, at, new_attempt=True, supersedes=cut)
+    return waiting(run.with_step(attempt=step.attempt + 1), Wait(until=later(at, pause)), at, "retry")
 
 
-def halted(now: Moment, why: str) -> RunSnapshot:
+def halted(run: RunSnapshot, why: str) -> RunSnapshot:
     """The run, until a person or other code comes. The attempt's clock stops; the next dispatch starts it anew."""
-    step = {"status": "halted", "wait": None, "waits_for": None, "halt": why, "times_out": None}
-    return with_status(now.run, now.step.model_copy(update=step))
+    return _with_status(run.with_step(wait=None, waits_for=None, halt=why, times_out=None), "halted")
 
 
-_NEXT: dict[StepEventType, Callable[[Moment, StepEvent], RunSnapshot]] = {
+_NEXT: dict[StepEventType, Callable[[RunSnapshot, StepEvent, str], RunSnapshot]] = {
     "step.continue": continued,
     "step.completed": completed,
     "step.aborted": _aborted,
     "step.failed": _failed,
     "step.paused": _paused,
-    "step.resolved": lambda now, event: wanted(now),
+    "step.resolved": lambda run, _, at: wanted(run, at),
 }
 
 
@@ -452,7 +415,7 @@ def released(run: RunSnapshot, at: str) -> RunSnapshot:
     run = run.model_copy(update={"suspended": None})
     if run.step.status != "running" or run.driver != "worker":
         return run
-    return wanted(Moment(run, run.step.model_copy(update={"times_out": None}), at), supersedes=True)
+    return wanted(run.with_step(times_out=None), at, supersedes=True)
 
 
 def dispatched(run: RunSnapshot, at: str, *, new_attempt: bool = False, forced: bool = False) -> RunSnapshot:
@@ -463,7 +426,6 @@ def dispatched(run: RunSnapshot, at: str, *, new_attempt: bool = False, forced: 
     Args:
         forced: whether the user takes the run from a holder that is not known to be dead.
     """
-    now = Moment(run, run.step, at)
     if run.step.over is not None and run.step.waits_for is not None:
-        return waiting(now, run.step.wait, run.step.waits_for)
-    return wanted(now, new_attempt=new_attempt, supersedes=True, forced=forced)
+        return waiting(run, run.step.wait, at, run.step.waits_for)
+    return wanted(run, at, new_attempt=new_attempt, supersedes=True, forced=forced)

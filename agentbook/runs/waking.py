@@ -88,12 +88,13 @@ def message_wakes(step: StepSnapshot, message: Arrival) -> bool:
     return message.mode in (wait.modes or ())
 
 
-def timer_is_due(run: RunSnapshot, step: StepSnapshot, timer: Wake) -> bool:
+def timer_is_due(run: RunSnapshot, timer: Wake) -> bool:
     """Return whether a timer that fired wakes the step, or ends what it bounds.
 
     It does if the step waits for this very timer, or is bounded by it. A timer may fire late or twice, and one of an
     earlier wait must not cut a later one short: so its dispatch and its instant must be those of the step.
     """
+    step = run.step
     if step.status not in ("running", "waiting"):
         # A step that a person must see to has no clock, one that ended none either.
         return False

@@ -7,13 +7,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from pydantic import JsonValue
-from pydantic_core import to_json
 
 from agentbook.journal.records import (
     FENCING,
     Claim,
     Commit,
-    ErrorInfo,
     Pause,
     Purged,
     Record,
@@ -21,11 +19,9 @@ from agentbook.journal.records import (
     StepValue,
     ToolIntent,
     ToolResult,
-    Wait,
 )
-from agentbook.runs.snapshots import RunSnapshot, Status
+from agentbook.runs.snapshots import RunSnapshot, Status, StepSnapshot
 from agentbook.views.untrusted_text import visible
-from agentbook.views.words import waiting
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,36 +50,6 @@ class RefusedWrite:
 
     claim: str
     what: str
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class StepFacts:
-    """What the engine knows of a run's progress.
-
-    Attributes:
-        iteration: the turn it is at.
-        attempt: the attempt of that turn it is at.
-        turns: turns that ended.
-        attempts: attempts that a turn may take; None for one.
-        timeout: seconds that an attempt may take; None for ever.
-        waits: what it waits for, in words; empty if it does not wait.
-        wait: the same as it is stored.
-        failure: how its last attempt failed: while another one is tried, or because none is.
-        unjournaled: its handler opened no journal, so that its turns are counted by the engine alone.
-        state_bytes: of a handler without a journal, the size of what its last turn left.
-    """
-
-    status: Status = "running"
-    iteration: int = 0
-    attempt: int = 1
-    turns: int = 0
-    attempts: int | None = None
-    timeout: float | None = None
-    waits: str = ""
-    wait: Wait | None = None
-    failure: str | None = None
-    unjournaled: bool = False
-    state_bytes: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,7 +86,7 @@ class RunFacts:
     silent: bool = False
     violations: int | None = None
     refused: tuple[RefusedWrite, ...] = ()
-    step: StepFacts = StepFacts()
+    step: StepSnapshot = field(default_factory=StepSnapshot)
     saga: bool = False
     cause: str = ""
     input: JsonValue = None
@@ -151,7 +117,7 @@ def facts_of(
         nobody=nobody,
         silent=silent,
         refused=refused,
-        step=_step(run),
+        step=run.step,
         saga=run.undoes,
         cause=_cause(run),
         input=run.input,
@@ -171,29 +137,7 @@ def _cause(run: RunSnapshot) -> str:
         return (run.step.halt or "").partition("\n")[0]
     if final is None or final.status in ("completed", "purged"):
         return ""
-    return _told(final.error) or final.reason or ""
-
-
-def _told(error: ErrorInfo | None) -> str:
-    return "" if error is None else f"{error.type}: {error.message}"
-
-
-def _step(run: RunSnapshot) -> StepFacts:
-    step, ended_by = run.step, run.final.error if run.final is not None and run.ended else None
-    unjournaled = step.accepted_dispatch is not None and step.head is None
-    return StepFacts(
-        status=step.status,
-        iteration=step.iteration,
-        attempt=step.attempt,
-        turns=step.turns,
-        attempts=step.retry.max_attempts if step.retry is not None else None,
-        timeout=step.timeout,
-        waits=waiting(step, in_cell=run.driver == "cell"),
-        wait=step.wait if step.status == "waiting" else None,
-        failure=_told(ended_by or step.failure) or None,
-        unjournaled=unjournaled,
-        state_bytes=len(to_json(step.state)) if unjournaled and step.state is not None else 0,
-    )
+    return f"{final.error.type}: {final.error.message}" if final.error else final.reason or ""
 
 
 @dataclass(slots=True)

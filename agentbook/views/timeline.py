@@ -32,6 +32,7 @@ from typing import cast
 
 from pydantic import JsonValue
 from pydantic_core import from_json
+from pydantic_core import to_json as json_bytes
 
 from agentbook.journal.fold import may_have_happened
 from agentbook.journal.records import (
@@ -45,9 +46,9 @@ from agentbook.journal.records import (
     ungrouped,
 )
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.runs.snapshots import TERMINAL
+from agentbook.runs.snapshots import TERMINAL, StepSnapshot
 from agentbook.views import words
-from agentbook.views.run_facts import Index, RunFacts, StepFacts
+from agentbook.views.run_facts import Index, RunFacts
 from agentbook.views.step_calls import StepCalls
 from agentbook.views.timeline_turns import TurnBlock, waits_in_place
 from agentbook.views.timeline_types import Block, Chip, Outcome, outer_rows, to_json
@@ -177,7 +178,7 @@ class Growing:
             facts = replace(facts, live=replace(live, claim=claim, position=self._calls.cursor(claim, live.position)))
         blocks, purged = self._turns.blocks(facts), self._turns.purged
         if not blocks and not purged and (facts.step.unjournaled or facts.step.status == "failed"):
-            blocks = [_summary(facts.step)]
+            blocks = [_summary(facts)]
         return Timeline(_head(self._records, blocks, self._work, purged, facts), tuple(blocks))
 
 
@@ -248,7 +249,7 @@ class _Turns:
 
     def blocks(self, facts: RunFacts) -> list[Block]:
         """Return a block for each turn."""
-        told_of = (facts.status in TERMINAL, facts.refused, facts.saga, facts.step.attempts, facts.step.timeout)
+        told_of = (facts.status in TERMINAL, facts.refused, facts.saga, facts.step.max_attempts, facts.step.timeout)
         if self._told_of != told_of:
             self._told_of = told_of
             self._over.clear()
@@ -327,7 +328,7 @@ def _left(status: str, turns: Sequence[Block], facts: RunFacts) -> bool:
 def _attempts(status: str, facts: RunFacts) -> list[str]:
     """How often the turn that failed was tried: an attempt that never got a holder has no row of its own."""
     step = facts.step
-    return [words.attempt(step.attempt, step.attempts)] if status == "failed" and step.attempt > 1 else []
+    return [words.attempt(step.attempt, step.max_attempts)] if status == "failed" and step.attempt > 1 else []
 
 
 def _status(blocks: Sequence[Block]) -> str:
@@ -342,8 +343,8 @@ def _headline(status: str, known: str, blocks: Sequence[Block], facts: RunFacts)
     if known in (words.NEEDS_ANSWER, words.YOUR_TURN, words.FINISHED):
         wait = facts.step.wait
         return f"{known} · until {words.instant(wait.until)}" if wait and wait.questions and wait.until else known
-    if status == "waiting" and facts.step.waits:
-        return f"{known} · {facts.step.waits}"
+    if status == "waiting" and (waits := words.waiting(facts.step, in_cell=facts.in_cell)):
+        return f"{known} · {waits}"
     halted_by_engine = status == "halted" and (not blocks or blocks[-1].outcome not in ("halted", "settled"))
     if facts.cause and (halted_by_engine or status in ("failed", "cancelled", "aborted")):
         return f"{known} · {sentence(facts.cause, 200)}"
@@ -373,9 +374,9 @@ def _replay(block: Block, cursor: int) -> str:
     return words.replay(cursor, replayed, more=any(chip.state == "next" for chip in chips))
 
 
-def _summary(step: StepFacts) -> Block:
+def _summary(facts: RunFacts) -> Block:
     """Return the block that stands for the turns of a run without records."""
-    line = standing(step)
+    step, line = facts.step, _standing(facts)
     return Block(
         id="summary",
         iteration=-1,
@@ -392,24 +393,25 @@ def _summary(step: StepFacts) -> Block:
     )
 
 
-def standing(step: StepFacts) -> str:
-    """How a run stands, in one line."""
-    parts = [words.status(step.status)]
-    if step.waits:
-        parts[0] += f" {step.waits}"
+def _standing(facts: RunFacts) -> str:
+    """Describe the progress of a run in one line."""
+    step = facts.step
+    parts = [f"{words.status(step.status)} {words.waiting(step)}".rstrip()]
     if step.turns:
         parts.append(plural(step.turns, "round"))
     if step.attempt > 1 and step.status in ("failed", "running"):
-        parts.append(words.attempt(step.attempt, step.attempts))
-    if step.failure is not None:
-        parts.append(f"✗ {sentence(step.failure, 90)}")
+        parts.append(words.attempt(step.attempt, step.max_attempts))
+    if step.status == "failed" and facts.cause:
+        parts.append(f"✗ {sentence(facts.cause, 90)}")
+    elif step.failure is not None:
+        parts.append(f"✗ {sentence(f'{step.failure.type}: {step.failure.message}', 90)}")
     return " · ".join([*parts, *_unjournaled(step)])
 
 
-def _unjournaled(step: StepFacts) -> list[str]:
+def _unjournaled(step: StepSnapshot) -> list[str]:
     if not step.unjournaled:
         return []
-    state = [f"state {step.state_bytes:,} bytes"] if step.state_bytes else []
+    state = [] if step.state is None else [f"state {len(json_bytes(step.state)):,} bytes"]
     return [words.NOT_JOURNALED, *state]
 
 

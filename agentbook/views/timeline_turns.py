@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 
 from agentbook.journal.records import Claim, Commit, Pause, Record, Resolution, SagaFailed, StepRuling
-from agentbook.runs.snapshots import TERMINAL
+from agentbook.runs.snapshots import TERMINAL, StepSnapshot
 from agentbook.views import words
-from agentbook.views.run_facts import Index, RunFacts, StepFacts, short
+from agentbook.views.run_facts import Index, RunFacts, short
 from agentbook.views.timeline_chips import (
     Order,
     Slot,
@@ -148,9 +148,9 @@ def _failed(records: Sequence[Record]) -> str:
     return words.FAILED_AND_UNDONE if undone else words.FAILED_AND_RETRIED
 
 
-def _attempt(attempt: int, step: StepFacts) -> str:
+def _attempt(attempt: int, step: StepSnapshot) -> str:
     # More than the policy allows: a person asked for another one, or a rollback is one.
-    most = step.attempts if attempt <= (step.attempts or 0) else None
+    most = step.max_attempts if attempt <= (step.max_attempts or 0) else None
     return words.attempt(attempt, most)
 
 

@@ -215,8 +215,7 @@ class HeldCell:
         signal = current and superseded(current.snapshot, self.turn.task.request, journaled=True)
         if signal:
             return signal
-        tail = await connection.last(JOURNAL, connection.names.journal(self.run, MAIN_STEP))
-        record = None if tail is None else decode(tail.data, tail.seq)
+        record = await storage.last_record(connection, self.run, MAIN_STEP)
         return None if record is None or record.claim == self.turn.claim else fenced_by(record)
 
     async def _end(self, signal: Signal) -> None:

@@ -39,7 +39,7 @@ from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.reading import Delivery
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.jetstream.transport import Subscription
-from agentbook.journal.records import Record, decode
+from agentbook.journal.records import Record
 from agentbook.journal.writer import KEEPER, Place, Writer, fenced_by
 from agentbook.notices import tell
 from agentbook.runs import storage
@@ -49,6 +49,7 @@ from agentbook.runs.liveness import ASK_AGAIN, FencedNotice, Holder, Superseded,
 from agentbook.runs.snapshots import OTHER_CODE, RunSnapshot
 from agentbook.runs.storage import Versioned, input_of
 from agentbook.runs.timers import now_of
+from agentbook.runs.transitions import halted
 from agentbook.settings import Settings
 from agentbook.worker.attempt import attempt, end_raised, is_cancelled
 from agentbook.worker.context import TaskContext
@@ -496,9 +497,7 @@ class Execution:
         """The journal's last record, read from the stream's leader; None before this holder has claimed."""
         if self._claim() is None:
             return None
-        subject = self._loops.service.names.journal(self.run, self.dispatch.step)
-        stored = await self._loops.service.last(JOURNAL, subject)
-        return None if stored is None else decode(stored.data, stored.seq)
+        return await storage.last_record(self._loops.service, self.run, self.dispatch.step)
 
     def _claim(self) -> str | None:
         return None if self._context is None else self._context.claim
@@ -546,9 +545,7 @@ class Execution:
                 return
 
     async def _save_halted(self, current: Versioned, why: str) -> bool:
-        halted = current.snapshot.with_step(status="halted", halt=why, times_out=None)
-        halted = halted.model_copy(update={"status": "halted"})
-        return await storage.save(self._loops.service, halted, current.seq) is not None
+        return await storage.save(self._loops.service, halted(current.snapshot, why), current.seq) is not None
 
     async def _announce_fenced(self, fenced: Fenced) -> None:
         """Tell people who watch that this holder was fenced: the journal cannot, since it writes nothing more."""

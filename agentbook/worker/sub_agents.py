@@ -36,10 +36,9 @@ from agentbook.errors import (
 )
 from agentbook.ids import child_id, depth_of
 from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.earlier_calls import EarlierCall
 from agentbook.journal.fold import PastCall
-from agentbook.journal.records import Commit, ErrorInfo, Pause, ToolIntent, decode
+from agentbook.journal.records import ErrorInfo, ToolIntent
 from agentbook.journal.rollback import RollbackSummary
 from agentbook.journal.writer import Place, Writer
 from agentbook.runs import storage
@@ -47,12 +46,12 @@ from agentbook.runs.answers import AnswersFromInputs
 from agentbook.runs.children import rollback_summaries
 from agentbook.runs.control import allow_as, end
 from agentbook.runs.effects import ensure
-from agentbook.runs.events import StepEvent, event_of
+from agentbook.runs.events import StepEvent
 from agentbook.runs.inputs import settle_committed
 from agentbook.runs.snapshots import AGENT_STEP, Final, RunSnapshot, StepSnapshot
 from agentbook.runs.storage import Versioned, output_of
 from agentbook.runs.timers import clock_of, now_of
-from agentbook.runs.transitions import Accepted, Moment, advance, begun, wanted
+from agentbook.runs.transitions import Accepted, advance, begun, wanted
 from agentbook.worker.attempt import attempt
 from agentbook.worker.budget import Tally
 from agentbook.worker.context import TaskContext
@@ -496,8 +495,8 @@ class ChildRuns:
                 return child
             again = child.model_copy(update={"final": None}) if child.ended else child
             # The failed attempt is over; after a retry's pause the next one is counted already.
-            moment = Moment(again, step, now_of(self._connection))
-            saved = await storage.save(self._connection, wanted(moment, new_attempt=child.ended), current.seq)
+            following = wanted(again, now_of(self._connection), new_attempt=child.ended)
+            saved = await storage.save(self._connection, following, current.seq)
             if saved is not None:
                 return saved.snapshot
 
@@ -514,8 +513,8 @@ class ChildRuns:
             final = Final(status="aborted", error=cause)
             back = child.model_copy(update={"final": final, "saga": True})
             done = child.status == "completed"
-            after = step.model_copy(update={"iteration": step.iteration + 1, "attempt": 1}) if done else step
-            following = wanted(Moment(back, after, now_of(self._connection)), new_attempt=not done)
+            after = back.with_step(iteration=step.iteration + 1, attempt=1) if done else back
+            following = wanted(after, now_of(self._connection), new_attempt=not done)
             saved = await storage.save(self._connection, following, current.seq)
             if saved is not None:
                 return saved.snapshot
@@ -533,9 +532,5 @@ class ChildRuns:
 
     async def _caught_up(self, current: Versioned) -> RunSnapshot:
         """Move a child by the last record of its journal, if that is still to be done: its writer may have died."""
-        child = current.snapshot
-        tail = await self._connection.last(JOURNAL, self._connection.names.journal(child.run, AGENT_STEP))
-        record = None if tail is None else decode(tail.data, tail.seq)
-        if isinstance(record, Commit | Pause) and record.seq > (child.step.accepted_seq or 0):
-            return await self.move(event_of(record))
-        return child
+        event = await storage.unaccepted_event(self._connection, current.snapshot)
+        return current.snapshot if event is None else await self.move(event)

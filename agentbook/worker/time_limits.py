@@ -20,7 +20,7 @@ from agentbook.runs import control, storage
 from agentbook.runs.events import Dispatch
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.timers import now_of
-from agentbook.runs.transitions import Moment, out_of_time, overrun_of, timeout_error
+from agentbook.runs.transitions import out_of_time, overrun_of, timeout_error
 from agentbook.runs.waking import later, time_limit
 from agentbook.worker.context import TaskContext
 
@@ -55,7 +55,7 @@ async def in_time(context: TaskContext, work: Callable[[], Coroutine[object, obj
         return
     if context.code is None and limit[0] <= context.connection.clock.now():
         await context.journal()  # no worker came in time: nothing begins
-        await _end_turn(context, _now(context, context.task.snapshot), limit[1])
+        await _end_turn(context, context.task.snapshot, limit[1])
     working, clock = asyncio.create_task(work()), asyncio.create_task(_time_over(context, watch))
     try:
         await asyncio.wait({working, clock}, return_when=asyncio.FIRST_COMPLETED)
@@ -68,8 +68,8 @@ async def in_time(context: TaskContext, work: Callable[[], Coroutine[object, obj
         await asyncio.gather(working, clock, return_exceptions=True)  # what ends the turn is on its way
 
 
-async def _time_over(context: TaskContext, watch: Stopwatch) -> tuple[Moment, str] | None:
-    """Wait until the time is over. Returns the step then, and the bound; None if a person has lifted it meanwhile."""
+async def _time_over(context: TaskContext, watch: Stopwatch) -> tuple[RunSnapshot, str] | None:
+    """Wait until the time is over. Returns the run then, and the bound; None if a person has lifted it meanwhile."""
     connection, run, passed = context.connection, context.task.snapshot, False
     while (limit := time_limit(run, watch.began)) is not None:
         if (left := (limit[0] - connection.clock.now()).total_seconds()) > 0:
@@ -81,7 +81,7 @@ async def _time_over(context: TaskContext, watch: Stopwatch) -> tuple[Moment, st
         if passed:
             while context.claim is None:  # noqa: ASYNC110 - the work claims first of all
                 await asyncio.sleep(_LOOK)
-            return _now(context, run), limit[1]
+            return run, limit[1]
         for writer in context.writers():
             await writer.settled()  # a record that the server is slow to take shows only then how much time was lost
         current, passed = await storage.load(connection, context.run), True
@@ -91,16 +91,12 @@ async def _time_over(context: TaskContext, watch: Stopwatch) -> tuple[Moment, st
     return None
 
 
-def _now(context: TaskContext, run: RunSnapshot) -> Moment:
-    return Moment(run, run.step, now_of(context.connection))
-
-
-async def _end_turn(context: TaskContext, now: Moment, bound: str) -> None:
+async def _end_turn(context: TaskContext, run: RunSnapshot, bound: str) -> None:
     """Let nothing more begin, wait for the unsafe calls under way, and record that the time is over."""
     writers = context.writers()
-    (over, cause), head = overrun_of(now, bound), writers[0].fold.head or 0
-    if bound == "timeout" and now.step.has_retry:
-        last = Commit(action="fail", error=timeout_error(now.step), retriable=True, reason=bound, head=head)
+    (over, cause), head = overrun_of(run, bound, now_of(context.connection)), writers[0].fold.head or 0
+    if bound == "timeout" and run.step.has_retry:
+        last = Commit(action="fail", error=timeout_error(run.step), retriable=True, reason=bound, head=head)
     else:
         # A pause uses up no attempt: once the bound is raised, what is recorded is not paid for again.
         last = Pause(reason="parked", cause=cause, over=over, head=head)
@@ -113,7 +109,7 @@ async def _end_turn(context: TaskContext, now: Moment, bound: str) -> None:
 
 
 async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dispatch, watch: Stopwatch) -> None:
-    """Time a step out from the service loop, if its holder has failed to: the user's code may block its loop."""
+    """Time a run out from the service loop, if its holder has failed to: the user's code may block its loop."""
     claimed = watch.began
     limit = time_limit(run, claimed)
     if limit is None:
@@ -125,7 +121,7 @@ async def end_if_overdue(connection: Connection, run: RunSnapshot, dispatch: Dis
     def timed_out(run: RunSnapshot) -> RunSnapshot:
         if (run.step.status, run.step.dispatch, time_limit(run, claimed)) != ("running", dispatch.dispatch, limit):
             return run
-        return out_of_time(Moment(run, run.step, now_of(connection)), limit[1])
+        return out_of_time(run, limit[1], now_of(connection))
 
     await control.change(connection, run.run, timed_out)
 

@@ -165,7 +165,7 @@ def test_what_nobody_has_read_is_withdrawn(talk):
     until_chat(talk, comm, lambda now: any(entry.get("state") == "running" for entry in now["entries"]))
     ask(talk, comm, type="say", mode="follow_up", text="and more", request="w")
     assert "was not sent" in str(ask(talk, comm, type="say", mode="follow_up", text="or less", request="w"))
-    assert ask(talk, comm, type="withdraw", request="w", step="agent")["type"] == "done"
+    assert ask(talk, comm, type="withdraw", request="w")["type"] == "done"
     (gone,) = until_chat(talk, comm, lambda now: now["queue"] and not now["queue"][0].get("open"))["queue"]
     assert gone["fate"] == "withdrawn: nobody reads it"
     talk.open_gate("withdrawn")

@@ -23,10 +23,11 @@ from views_stories import (
 
 from agentbook import Image, codec
 from agentbook.journal.records import Answer, Question, Resolution, StepValue, Wait
+from agentbook.runs.snapshots import StepSnapshot
 from agentbook.views import chat_display, markdown
 from agentbook.views.card import as_found
 from agentbook.views.chat import SIGNS, Ask, Chat, Said, build, written
-from agentbook.views.run_facts import LiveExecution, RunFacts, StepFacts
+from agentbook.views.run_facts import LiveExecution, RunFacts
 from agentbook.views.words import input_note
 
 HOSTILE = "<img src=x onerror=alert(1)></div><script>"
@@ -150,7 +151,7 @@ def test_an_output_that_nobody_has_said_yet_is_said() -> None:
 
 
 QUESTION = Ask("question", "q", "Which one?")
-LISTENS = StepFacts(status="waiting", wait=Wait(modes=["steer", "follow_up"]))
+LISTENS = StepSnapshot(status="waiting", wait=Wait(modes=["steer", "follow_up"]))
 BOXES = [
     ("running", {}, (), "steer", "Tell it something while it works…"),
     ("running", {"listens": False}, (), None, ""),

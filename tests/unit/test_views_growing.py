@@ -8,6 +8,7 @@ import pytest
 import views_stories
 from views_stories import Story
 
+from agentbook import RetryPolicy
 from agentbook.journal.records import (
     Answer,
     FailedRequest,
@@ -22,9 +23,10 @@ from agentbook.journal.records import (
     TimerFired,
     ToolIntent,
 )
+from agentbook.runs.snapshots import StepSnapshot
 from agentbook.views import chat, timeline
 from agentbook.views.chat import Transcript
-from agentbook.views.run_facts import LiveExecution, RefusedWrite, RunFacts, StepFacts
+from agentbook.views.run_facts import LiveExecution, RefusedWrite, RunFacts
 
 BOOM = {"type": "Boom", "message": "no"}
 
@@ -41,7 +43,11 @@ def facts_of(story, knows):
         live=LiveExecution(newest.claim, getattr(newest, "position", 0) + knows % 2, "model") if knows & 8 else None,
         nobody=bool(knows & 16),
         refused=tuple(RefusedWrite(claim, "a result") for claim in sorted(refused)),
-        step=StepFacts(iteration=accepted.iteration, attempt=attempt, attempts=knows % 5 or None),
+        step=StepSnapshot(
+            iteration=accepted.iteration,
+            attempt=attempt,
+            retry=RetryPolicy(max_attempts=knows % 5) if knows % 5 else None,
+        ),
         input="go" if knows & 2 else None,
     )
 

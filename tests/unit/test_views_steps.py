@@ -9,7 +9,7 @@ from agentbook.runs.limits_and_retries import RetryPolicy
 from agentbook.runs.snapshots import Final, RunSnapshot, StepSnapshot
 from agentbook.views import html
 from agentbook.views.graph import draw
-from agentbook.views.run_facts import RunFacts, StepFacts, facts_of
+from agentbook.views.run_facts import RunFacts, facts_of
 from agentbook.views.text import render
 from agentbook.views.timeline import build
 from agentbook.views.words import waiting
@@ -109,7 +109,7 @@ def test_a_waiting_step_says_what_it_waits_for():
 def test_an_attempt_is_counted_against_the_policy_and_says_what_failed_and_when_it_was_tried_again():
     first = turn("agent", 1, action="fail", at=("2030-01-01T09:00:00.000Z", "2030-01-01T09:00:00.000Z"))
     second = turn("agent", 3, attempt=2, at=("2030-01-01T09:00:01.500Z", "2030-01-01T09:00:02.000Z"))
-    step = StepFacts(status="completed", attempts=3, attempt=2, turns=1)
+    step = StepSnapshot(status="completed", retry=RetryPolicy(max_attempts=3), attempt=2, turns=1)
     timeline = build(first + second, RunFacts(status="completed", step=step))
     assert [block.title for block in timeline.blocks] == ["round 1 · attempt 1 of 3", "round 1 · attempt 2 of 3"]
     assert [block.headline for block in timeline.blocks] == ["failed, tried again", "final answer"]
@@ -118,11 +118,17 @@ def test_an_attempt_is_counted_against_the_policy_and_says_what_failed_and_when_
 
 
 def test_an_attempt_that_is_to_be_tried_again_is_not_the_end():
-    step = StepFacts(status="waiting", attempts=3, attempt=2, waits="until then, then attempt 2 of 3")
+    step = StepSnapshot(
+        status="waiting",
+        retry=RetryPolicy(max_attempts=3),
+        attempt=2,
+        wait=Wait(until="2030-01-01T09:30:00.000Z"),
+        waits_for="retry",
+    )
     timeline = build(turn("agent", 1, action="fail"), RunFacts(status="waiting", step=step))
     assert timeline.blocks[0].headline == "failed, tried again"
-    assert timeline.head.headline == "waiting · until then, then attempt 2 of 3"
-    step = StepFacts(status="failed", attempts=1)
+    assert timeline.head.headline == "waiting · until 2030-01-01 09:30:00 UTC, then attempt 2 of 3"
+    step = StepSnapshot(status="failed", retry=RetryPolicy(max_attempts=1))
     timeline = build(turn("agent", 1, action="fail"), RunFacts(status="failed", step=step))
     assert (timeline.blocks[0].title, timeline.blocks[0].headline) == ("round 1", "failed")
 
@@ -133,7 +139,7 @@ def test_an_attempt_that_took_too_long_was_cut_off_and_did_not_die():
     story.tool(0, "look")
     story.turn(0, 2).claim("process 1", "bbbb")
     story.commit("complete")
-    step = StepFacts(status="completed", attempts=2, timeout=1.5)
+    step = StepSnapshot(status="completed", retry=RetryPolicy(max_attempts=2), timeout=1.5)
     timeline = build(story.records, RunFacts(status="completed", step=step))
     row = timeline.blocks[0].rows[0]
     assert row.mark.text == "✗ cut off here: it took over 1.5 s"
@@ -184,7 +190,7 @@ def test_the_head_counts_the_turns_there_are_however_the_run_stands(status):
 
 
 def test_a_handler_without_a_journal_is_said_to_be_not_journaled():
-    step = StepFacts(status="completed", turns=3, unjournaled=True, state_bytes=1234)
+    step = StepSnapshot(status="completed", turns=3, accepted_dispatch=3, state="x" * 1232)
     timeline = build([], RunFacts(run="r", status="completed", step=step))
     said = "3 rounds · not journaled: a crash repeats the whole round · state 1,234 bytes"
     assert said in render(timeline)
@@ -232,11 +238,6 @@ def test_a_cancelled_run_says_what_its_canceller_said():
     assert draw(timeline).nodes[-1].lines == ("cancelled", "the order was withdrawn")
 
 
-def test_what_the_engine_knows_of_a_step_is_read_from_its_snapshot():
-    plain = StepSnapshot(turns=2, iteration=2, accepted_dispatch=2, state={"seen": "x" * 10})
-    step = StepSnapshot(turns=2, accepted_seq=9, head=1, accepted_dispatch=2, retry=RetryPolicy(max_attempts=4))
-    run = RunSnapshot(run="r", what="handler", type="w", created="2030-01-01T00:00:00Z", step=plain)
-    facts = facts_of(run).step
-    assert (facts.unjournaled, facts.state_bytes, facts.iteration) == (True, 21, 2)
-    facts = facts_of(run.model_copy(update={"step": step})).step
-    assert (facts.unjournaled, facts.state_bytes, facts.attempts) == (False, 0, 4)
+def test_a_handler_that_opened_a_journal_in_a_later_turn_counts_as_journaled():
+    assert StepSnapshot(turns=2, accepted_dispatch=2).unjournaled
+    assert not StepSnapshot(turns=2, accepted_seq=9, head=1, accepted_dispatch=2).unjournaled

@@ -56,7 +56,7 @@ test("a view asks for a snapshot when it renders, and shows what was said, calle
 
 test("what a model, a tool or a person wrote is text", () => {
   const asks = [{ ...halt, title: HOSTILE, detail: HOSTILE }];
-  const queue = [{ id: "r", step: "agent", mode: "steer", text: HOSTILE, state: "queued", sign: "⋯", fate: HOSTILE, by: HOSTILE, open: true, unread: true }];
+  const queue = [{ id: "r", mode: "steer", text: HOSTILE, state: "queued", sign: "⋯", fate: HOSTILE, by: HOSTILE, open: true, unread: true }];
   const entries = [entry(1, HOSTILE), entry(3, "", { html: `${HOSTILE}<a href="javascript:go()" onclick="go()">a</a>` }), entry(2, "", { kind: "call", call: HOSTILE, how: HOSTILE, error: HOSTILE, state: "ran", given: HOSTILE, gave: HOSTILE })];
   const { model, el } = open({ asks, queue, entries, box: { mode: "steer", hint: HOSTILE } });
   model.tell({ type: "draft", draft: { id: "agent", where: HOSTILE, text: HOSTILE }, at: 0 });
@@ -258,8 +258,8 @@ test("a card in which somebody writes stays when another one comes", () => {
 
 test("a message that nobody has read can be withdrawn", () => {
   const queue = [
-    { id: "a", step: "agent", mode: "steer", text: "be brief", state: "done", sign: "✓", fate: "read by the model of round 2, position 0" },
-    { id: "b", step: "agent", mode: "follow_up", text: "and email me", state: "queued", sign: "⋯", fate: "waiting", open: true, unread: true },
+    { id: "a", mode: "steer", text: "be brief", state: "done", sign: "✓", fate: "read by the model of round 2, position 0" },
+    { id: "b", mode: "follow_up", text: "and email me", state: "queued", sign: "⋯", fate: "waiting", open: true, unread: true },
   ];
   const { model, el } = open({ queue });
   const cards = [...el.querySelectorAll(".ab-said")];
@@ -337,7 +337,7 @@ test("two views of one widget do not take each other's answers", () => {
 });
 
 test("every control has a name", () => {
-  const queue = [{ id: "b", step: "agent", mode: "steer", text: "x", state: "queued", sign: "⋯", fate: "waiting", open: true, unread: true }];
+  const queue = [{ id: "b", mode: "steer", text: "x", state: "queued", sign: "⋯", fate: "waiting", open: true, unread: true }];
   const { el } = open({ asks: [halt], queue });
   for (const control of el.querySelectorAll("button, textarea, input")) {
     assert.ok(control.getAttribute("aria-label") || control.textContent, control.outerHTML);
