@@ -1,8 +1,10 @@
 // What waits for a person: an unknown outcome, an approval, a question, a bound, a parked run. Each is a card with its answers.
 
-import { make, unsent } from "./dom.js";
+import { make, plural, unsent } from "./dom.js";
 
 const TOOLBARS = 100; // px at the top of a notebook's window
+const SETTLE = 700; // ms, longer than a double click
+const FOLDED = 400; // characters of an approval's row beyond which it is folded, as in agentbook/views/tables.py
 
 const HAPPENED = {
   label: "It happened…", ask: "what it returned: JSON, or plain text; empty for nothing", go: "Record that it happened",
@@ -25,15 +27,82 @@ const DENY = {
   message: (text) => ({ type: "deny", text }),
 };
 
+// A click must decide what was read. So the buttons of a card that appears or moves take no click until they have settled.
+// That state is kept in the DOM: each widget has its own copy of this module, and moves the cards of the others.
+
+function flag(answers, name, value) {
+  answers.toggleAttribute(name, value);
+  const disabled = answers.matches("[data-settling], [data-sending]");
+  // Not `disabled`, which would take the focus away.
+  for (const button of answers.querySelectorAll("button")) button.setAttribute("aria-disabled", disabled);
+}
+
+function settle(answers) {
+  flag(answers, "data-settling", true);
+  window.clearTimeout(answers.settled);
+  answers.settled = window.setTimeout(() => flag(answers, "data-settling", false), SETTLE);
+}
+
+// Call this before cards change: once they have, all that are somewhere else must settle.
+let positions;
+function settleMoved(root) {
+  if (positions) return;
+  const top = (answers) => answers.getBoundingClientRect().top;
+  positions = [...root.getRootNode().querySelectorAll(".ab-answers")].map((answers) => [answers, top(answers)]);
+  queueMicrotask(() => {
+    const moved = positions.filter(([answers, before]) => top(answers) !== before);
+    positions = undefined;
+    for (const [answers] of moved) settle(answers);
+  });
+}
+
+let pointer;
+const pointOf = (event) => `${event.clientX} ${event.clientY}`;
+const trackPointer = (event) => (pointer = pointOf(event));
+
+function argument(line) {
+  const characters = [...line];
+  if (characters.length <= FOLDED) return make("div", { class: "ab-argument" }, line);
+  const more = make("i", {}, `… show all ${plural(characters.length, "character")} …`);
+  const ends = make("span", {}, `${characters.slice(0, 160).join("")} `, more, ` ${characters.slice(-120).join("")}`);
+  return make("details", { class: "ab-argument" }, make("summary", {}, ends), line);
+}
+
 export class Asks {
   // `send` sends a message, and calls back once it is done or failed.
   constructor(send) {
     this.send = send;
     this.cards = new Map(); // key -> { said, node }
     this.root = make("div", { class: "ab-asks", "aria-live": "polite" });
+    this.root.addEventListener("click", (event) => this.guardClick(event), true);
+    this.root.addEventListener("keydown", (event) => this.guardKey(event), true);
+    this.root.addEventListener("input", () => (this.pressed = undefined));
+    // Whatever has moved a button under a resting pointer, the browser reports that the pointer has entered it.
+    document.addEventListener("pointermove", trackPointer, true);
+    this.root.addEventListener("pointerover", (event) => {
+      if (event.target.matches(".ab-answers button") && pointOf(event) === pointer) settle(event.target.parentNode);
+    });
+  }
+
+  // `detail` counts the clicks of a double click. It is 0 for a key, which acts on the focus wherever that has moved.
+  guardClick(event) {
+    const answers = event.target.closest(".ab-answers button")?.parentNode;
+    if (answers && (event.detail > 1 || (event.detail === 1 && answers.hasAttribute("data-settling")))) event.stopPropagation();
+  }
+
+  // A key that is held, or pressed twice, must not also confirm the form or answer the question that it has brought up.
+  guardKey(event) {
+    const decides = (event.key === "Enter" && !event.isComposing) || (event.key === " " && event.target.matches("button"));
+    const repeated = event.repeat || event.timeStamp - this.pressed < SETTLE;
+    this.pressed = decides ? event.timeStamp : undefined;
+    if (decides && repeated && event.target.closest(".ab-answers")) {
+      event.preventDefault();
+      event.stopPropagation();
+    }
   }
 
   show(asks) {
+    settleMoved(this.root);
     const kept = new Map();
     for (const ask of asks) {
       const key = `${ask.kind} ${ask.subject}`;
@@ -59,10 +128,12 @@ export class Asks {
   }
 
   card(ask) {
-    const title = make("b", { class: "ab-text" }, ask.title);
+    const [question, ...lines] = ask.kind === "approval" ? ask.title.split("\n") : [ask.title];
+    const title = make("b", { class: "ab-text" }, question);
+    const rows = lines.map((line) => argument(line.trim()));
     const detail = ask.detail ? make("div", { class: "ab-text" }, ask.detail) : undefined;
     const answers = make("div", { class: "ab-answers" });
-    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": ask.title }, title, detail, answers);
+    const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": question }, title, ...rows, detail, answers);
     if (ask.kind !== "unreadable") this.choices(ask, answers);
     return card;
   }
@@ -88,6 +159,7 @@ export class Asks {
     }
     // Of a call that nobody saw end, no answer is the likely one.
     if (ask.kind !== "halt") answers.querySelector("button").classList.add("ab-main");
+    settle(answers);
   }
 
   key(ask) {
@@ -114,17 +186,16 @@ export class Asks {
     });
     const button = make("button", { type: "button", class: "ab-main", onclick: act }, go);
     answers.replaceChildren(field ?? make("span", { class: "ab-dim" }, said), button, make("button", { type: "button", onclick: back }, "back"));
+    settle(answers);
     (field ?? button).focus();
   }
 
   go(ask, answers, message) {
-    if (answers.querySelector('[aria-disabled="true"]')) return;
-    // Not `disabled`, which would take the focus away.
-    const wait = (waits) => answers.querySelectorAll("button").forEach((each) => each.setAttribute("aria-disabled", waits));
-    wait(true);
+    if (answers.hasAttribute("data-sending")) return;
+    flag(answers, "data-sending", true);
     answers.querySelector(".ab-wrong")?.remove();
     this.send({ subject: ask.subject, ...(ask.since && { since: ask.since }), ...message }, (wrong) => {
-      wait(false);
+      flag(answers, "data-sending", false);
       if (wrong) answers.append(make("div", { class: "ab-wrong", role: "alert" }, `✗ ${wrong}`));
       else unsent().delete(this.key(ask));
     });

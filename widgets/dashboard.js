@@ -148,8 +148,9 @@ class Dashboard {
     const here = () => this.needs.contains(this.root.getRootNode().activeElement);
     const answered = here();
     const lines = this.order.map((run) => this.lines.get(run)).filter(({ asks }) => asks.length > 0);
-    for (const [run, { node }] of this.needy) {
+    for (const [run, { node, asks }] of this.needy) {
       if (lines.some((line) => line.run === run)) continue;
+      asks.show([]);
       node.remove();
       this.needy.delete(run);
     }

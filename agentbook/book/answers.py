@@ -10,7 +10,7 @@ from json import loads
 from typing import TYPE_CHECKING
 
 from agentbook import codec
-from agentbook.book.outcome import goes_on
+from agentbook.book.outcome import goes_on, summary
 from agentbook.errors import AlreadyAnswered, UsageError, WrongAnswer
 from agentbook.journal.records import ErrorInfo
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, approval_id
@@ -20,7 +20,6 @@ from agentbook.notices import one_message
 from agentbook.runs import inputs
 from agentbook.runs.inputs import StoredInput
 from agentbook.runs.liveness import needs_caller
-from agentbook.views.untrusted_text import gist
 from agentbook.views.words import LEFT_TO_CALLER, input_note
 
 if TYPE_CHECKING:
@@ -84,9 +83,7 @@ def what_next(run: Run, commands: str) -> list[str]:
     """
     lines: list[str] = []
     for each in run.pending():
-        lines.append(
-            f"run {each.run} {'asks next' if each.prompt else 'is halted'}: {gist(each.prompt or each.cause, 400)}"
-        )
+        lines.append(f"run {each.run} {'asks next' if each.prompt else 'is halted'}: {summary(each, 400)}")
         lines.append(f"    {each.command.replace('agentbook ', commands)}")
     if not lines and goes_on(run._snapshot()):  # pyright: ignore[reportPrivateUsage] - of one package
         lines.append(

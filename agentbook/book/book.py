@@ -32,7 +32,7 @@ from agentbook.book.cells import Cells, InCells
 from agentbook.book.code_loading import refuse_while_loading
 from agentbook.book.live_facts import FencedHolders
 from agentbook.book.loop_thread import LoopThread, closed, process_kind, refuse_on_our_loops
-from agentbook.book.outcome import RunInfo, info_now
+from agentbook.book.outcome import RunInfo, info_now, summary
 from agentbook.book.run import Run
 from agentbook.book.starting import Starting
 from agentbook.clock import Clock, SteadyClock
@@ -621,7 +621,11 @@ class WaitingList(list[Waiting]):
         rows = [_cells(each) for each in self]
         text = f"{headline}\n{views.tables.text(_COLUMNS, rows)}" if rows else headline
         columns = [column.lower() for column in _COLUMNS]
-        shown = views.tables.html("pending", headline, columns, rows)
+        # The arguments of a long approval do not fit into a cell.
+        long = [each for each in self if each.kind == "approval" and "\n" in each.prompt]
+        text += "".join(f"\n\n{each}" for each in long)
+        below = "".join(views.tables.approval(str(each)) for each in long)
+        shown = views.tables.framed("pending", headline, views.tables.table(columns, rows) + below)
         return {"text/html": shown, "text/plain": text}
 
 
@@ -637,6 +641,6 @@ def _line(info: RunInfo) -> RunLine:
 def _cells(each: Waiting) -> tuple[str, ...]:
     # The command is the same in a shell and as a magic.
     say = each.command.replace("agentbook ", "%")
-    about = gist(each.prompt or each.cause, 160) if each.prompt or each.cause else ""
-    about = " ".join(filter(None, (about, still_waits(each.until))))
+    about = summary(each, 160) if each.prompt or each.cause else ""
+    about = " ".join(filter(None, (about.partition("\n")[0], still_waits(each.until))))
     return each.kind, each.run, visible(each.name), instant(each.since), about, say

@@ -20,6 +20,7 @@ from agentbook.errors import UsageError
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.journal.payloads import is_blob
+from agentbook.notices import printable
 from agentbook.runs import inputs
 from agentbook.runs.inputs import StoredInput
 from agentbook.runs.liveness import FencedNotice, Holder, ask_holder
@@ -139,8 +140,8 @@ def _ask(waiting: Waiting) -> Ask:
             title = f"{name} may or may not have happened."
             return views.chat.Ask("halt", waiting.subject, title, detail, do=waiting.do, since=waiting.since)
         case "approval":
-            until = still_waits(waiting.until)
-            return views.chat.Ask("approval", waiting.subject, prose(waiting.prompt), until, do=waiting.do)
+            title, until = printable(waiting.prompt), still_waits(waiting.until)
+            return views.chat.Ask("approval", waiting.subject, title, until, do=waiting.do)
         case "question":
             choices = _choices(waiting.schema)
             described = schemas.described(waiting.schema)

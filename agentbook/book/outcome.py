@@ -156,6 +156,11 @@ async def info_now(connection: Connection, snapshot: RunSnapshot) -> RunInfo:
     return info
 
 
+def summary(waiting: Waiting, limit: int) -> str:
+    """Return what a run asks, or why it is halted, in at most `limit` characters. An approval is never shortened."""
+    return waiting.prompt if waiting.kind == "approval" else gist(waiting.prompt or waiting.cause, limit)
+
+
 async def outcome_of(connection: Connection, run: str, *, until_pause: bool = False, plain: bool = False) -> object:
     """What a run completed with, once it has; of a conversation its newest answer. Raises as `Run.wait`."""
     snapshot = await _settled(connection, run, until_pause)
@@ -205,7 +210,7 @@ async def _settled(connection: Connection, run: str, until_pause: bool) -> RunSn
         if _waits(snapshot):
             open_questions = tuple(await questions_of(connection, snapshot))
             if len(open_questions) == len(asked_by(snapshot)):
-                prompts = [gist(each.prompt, 200) async for each in waiting_in(connection, snapshot) if each.prompt]
+                prompts = [summary(each, 200) async for each in waiting_in(connection, snapshot) if each.prompt]
                 raise RunWaiting(run, info_of(snapshot).waits or "", open_questions, prompts)
             # One is answered, and the engine has not heard of it yet.
             await until(connection, run, lambda now, seen=snapshot: now != seen)

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from agentbook import system
 from agentbook.book.loop_thread import process_kind
-from agentbook.book.outcome import outcome_of
+from agentbook.book.outcome import outcome_of, summary
 from agentbook.errors import AgentbookError
 from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.streams import TASKS
@@ -25,7 +25,7 @@ from agentbook.runs.pending import waiting_in
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
 from agentbook.runs.timers import now_of
 from agentbook.settings import Settings, url_from_environment
-from agentbook.views.untrusted_text import gist, sentence
+from agentbook.views.untrusted_text import sentence
 from agentbook.views.words import instant, still_waits, waiting
 from agentbook.worker.turn import within_run
 
@@ -99,7 +99,7 @@ async def waiting_reasons(book: Book, run: str) -> dict[str, str]:
     snapshot = versioned.snapshot
     found: dict[str, str] = {}
     async for each in waiting_in(book.connection, snapshot):
-        asked = gist(each.prompt or each.cause, 200)
+        asked = summary(each, 200)
         until = f" {still_waits(each.until)}" if each.until else ""
         found[each.subject] = f"waits for a person: {asked}{until} Type: {_here(book, each.command)}"
     step = snapshot.step

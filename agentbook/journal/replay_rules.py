@@ -368,8 +368,8 @@ APPROVAL_SCHEMA: JsonValue = {"type": "boolean"}
 BY_RULE = "the tool's rule"
 """Who approves a call, in the record, if the tool's own rule let it pass."""
 
-_SHOWN = 2000
-"""Characters of a call's arguments that a person is shown."""
+_LINE = 200
+"""Characters that an approval shows on one line."""
 
 
 def approval_id(key: str) -> str:
@@ -420,18 +420,48 @@ def approvals_under(facts: Facts, prefix: str) -> Iterator[tuple[str, str | None
 
 
 def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
-    """Return what a person is asked.
+    """Return the text of an approval, which holds every argument in full.
+
+    A short call is one line. A longer one has a line for the reason and for each argument, long values last. Line
+    breaks and invisible characters are escaped, so a value can neither forge a line nor hide one.
 
     Args:
         reason: why the approval is needed, if the tool's declaration does not explain it.
     """
-    return f"May {call_text(name, value)} run?" + (f" ({reason})" if reason else "")
+    question, details = f"May {call_text(name, value)} run?", [reason] if reason else []
+    if len(question) > _LINE:
+        question = f"May {name} run with these arguments?"
+        arguments = [line for key, each in _arguments(value) for line in _argument_lines(key, each)]
+        details += sorted(arguments, key=lambda line: len(line) > _LINE)
+    elif reason and len(reason) <= _LINE:
+        question, details = f"{question} ({reason})", []
+    return "\n  ".join(map(_escaped, [question, *details]))
 
 
 def call_text(name: str, value: JsonValue) -> str:
-    """Return a tool call with its arguments, as an approval shows it."""
+    """Return a tool call with all its arguments, on one line."""
+    return f"{name}({', '.join(f'{key}={_json(each)}' for key, each in _arguments(value))})"
+
+
+def _arguments(value: JsonValue) -> list[tuple[str, JsonValue]]:
+    """Return the names and values of a call's arguments. An odd name is quoted: it could imitate another argument."""
     arguments = value if isinstance(value, dict) else {"input": value}
-    shown = ", ".join(f"{each}={codec.canonical(of).decode('utf-8', 'replace')}" for each, of in arguments.items())
-    if len(shown) > _SHOWN:
-        shown = f"{shown[:_SHOWN]} … ({len(shown) - _SHOWN:,} more characters)"
-    return f"{name}({shown})"
+    return [(key if key.isidentifier() else _json(key), each) for key, each in arguments.items()]
+
+
+def _argument_lines(path: str, value: JsonValue) -> list[str]:
+    """Return an argument as ``path=value``. A long structure is split, so that one long member hides no other."""
+    text = _json(value)
+    if len(text) > _LINE and isinstance(value, dict):
+        return [line for key, each in _arguments(value) for line in _argument_lines(f"{path}.{key}", each)]
+    if len(text) > _LINE and isinstance(value, list) and any(isinstance(v, str | dict | list) for v in value):
+        return [line for index, each in enumerate(value) for line in _argument_lines(f"{path}[{index}]", each)]
+    return [f"{path}={text}"]
+
+
+def _json(value: JsonValue) -> str:
+    return codec.canonical(value).decode("utf-8", "replace")
+
+
+def _escaped(text: str) -> str:
+    return text if text.isprintable() else "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text)

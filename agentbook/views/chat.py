@@ -153,7 +153,7 @@ class Ask:
             ``budget``: the run has spent what it may. ``bound``: it has used up its turns or its time.
             ``parked``: it needs other code, or a new attempt.
         subject: what to tell the run of.
-        title: what is the matter, in one line.
+        title: what is the matter, in one line. A long approval has a further line for each argument.
         detail: what a person needs to know to decide.
         choices: the answers there are, each as it is shown and in JSON, if the question has only so many.
         wanted: what the answer must be, in words; empty for any text.
@@ -258,7 +258,7 @@ def _asked_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry,
     """Mark the entries that say what an ask says: an open question, and the note of a halt."""
     if not asks:
         return entries
-    marked, titles = list(entries), [ask.title for ask in asks]
+    marked, titles = list(entries), [prose(ask.title) if ask.kind == "approval" else ask.title for ask in asks]
     halts = any(ask.kind not in ("question", "approval") for ask in asks)
     for at in reversed(range(len(entries))):
         entry = entries[at]

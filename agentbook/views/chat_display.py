@@ -41,6 +41,7 @@ from agentbook.notices import printable
 from agentbook.views import html, markdown, words
 from agentbook.views.chat import YOU, Ask, Chat, Draft, Entry, Said
 from agentbook.views.html import SCOPE, stylesheet
+from agentbook.views.tables import approval
 from agentbook.views.timeline import Message, Timeline
 from agentbook.views.timeline_types import kept, to_json
 from agentbook.views.words import STATES, plural, vocabulary
@@ -202,7 +203,8 @@ def _sign(entry: Entry) -> str:
 def _html_ask(ask: Ask) -> str:
     choices = " · ".join(label for label, _ in ask.choices)
     more = "".join(map(_lines, filter(None, (ask.detail, choices))))
-    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group"><b class="ab-text">{escape(ask.title)}</b>{more}</div>'
+    title = approval(ask.title) if ask.kind == "approval" else f'<b class="ab-text">{escape(ask.title)}</b>'
+    return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{more}</div>'
 
 
 def _said(said: Said) -> str:

@@ -64,6 +64,12 @@ _RULES = """
  .ab-title em,summary em{font-style:normal;color:var(--ab-fg)}
  p.ab-story{margin:0 0 8px;max-width:860px;font-size:13px;line-height:1.45;color:var(--ab-fg)}
  summary{cursor:pointer;font-size:12.5px;color:var(--ab-dim)}
+ .ab-argument{margin-top:4px;font:12.5px/1.5 var(--jp-code-font-family,monospace);white-space:pre-wrap;
+ overflow-wrap:anywhere;unicode-bidi:isolate;direction:ltr}
+ .ab-argument>summary{display:list-item;color:inherit}
+ .ab-argument i{color:var(--ab-rep)}
+ .ab-argument[open]>summary>span{display:none}
+ .ab-argument[open]>summary:after{content:"fold";color:var(--ab-rep)}
  summary:focus-visible{outline:2px solid var(--ab-rep);outline-offset:2px}
  .ab-legend{display:flex;flex-wrap:wrap;gap:3px 16px;padding:6px 14px;font-size:12px;
  border-bottom:1px solid var(--ab-line)}

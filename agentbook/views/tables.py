@@ -18,6 +18,9 @@ _NARROW = (
     f'{_LIST} td[title]:before{{content:attr(title) " ";color:var(--ab-dim)}}}}'
 )
 
+_FOLDED = 400
+"""Characters of an approval's row beyond which it is folded; `widgets/chat_asks.js` does the same."""
+
 Rows = Sequence[Sequence[str]]
 
 
@@ -66,6 +69,19 @@ def framed(label: str, headline: str, tables: str, alarm: str = "") -> str:
     shown += f'<div class="ab-turn ab-table">{tables}</div>' if tables else ""
     style = stylesheet(lists=True, of=shown) + _NARROW
     return f'<div class="{SCOPE}" role="figure" aria-label="{escape(label)}"><style>{style}</style>{shown}</div>'
+
+
+def approval(prompt: str) -> str:
+    """Render the text of an approval: its first line, then a row for each further line. Long rows are folded."""
+    title, *lines = prompt.split("\n")
+    return f'<b class="ab-text">{escape(title)}</b>{"".join(_argument(line.strip()) for line in lines)}'
+
+
+def _argument(line: str) -> str:
+    if len(line) <= _FOLDED:
+        return f'<div class="ab-argument">{escape(line)}</div>'
+    ends = f"{escape(line[:160])} <i>… show all {len(line):,} characters …</i> {escape(line[-120:])}"
+    return f'<details class="ab-argument"><summary><span>{ends}</span></summary>{escape(line)}</details>'
 
 
 def _one_line(text: str) -> str:

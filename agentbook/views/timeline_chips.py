@@ -52,6 +52,9 @@ SlotId = tuple[SlotKind, int | str]
 Order = tuple[int, ...]
 """Sorts columns: positions ascending, what has no position where it first happened."""
 
+_QUOTED = 60
+"""Characters of a question that a chip shows."""
+
 
 @dataclass(frozen=True, slots=True)
 class Visit:
@@ -589,11 +592,13 @@ def _called(visit: Visit, start: int) -> str:
 
 def _quoted(value: JsonValue) -> str:
     text = value if isinstance(value, str) else to_json(value).decode("utf-8", "replace")
-    return f"“{sentence(text, 60)}”"
+    return f"“{sentence(text, _QUOTED)}”"
 
 
 def _how_to_answer(question: Question) -> str:
     """The command that answers a question, of a sub-agent through its root."""
     key = key_of_approval(question.id)
+    if key is not None and len(question.prompt) > _QUOTED:
+        return "agentbook pending"  # which shows the arguments that the chip leaves out, and then the command
     words = ["answer", root_of(question.run), question.id] if key is None else ["approve", root_of(question.run), key]
     return visible(shlex.join(["agentbook", *words]) + (" VALUE" if key is None else ""), 400)

@@ -238,3 +238,42 @@ def test_a_hidden_page_closes_its_stream_and_catches_up(served, visit):
     page.evaluate(hide, False)
     shows(page, "Which size of tea?")
     assert sum("/stream" in url for url in asked) == 2
+
+
+@tool(replay="unsafe", approve=True)
+async def send_mail(body: str, to: str) -> str:
+    """Sends a letter."""
+    return "sent"
+
+
+def test_an_approval_shows_its_recipient_and_a_second_click_does_not_approve_the_next_one(served, visit, shoot):
+    book, letter = served.book, f"The figures are not public yet. {HOSTILE}\n" * 40
+    for name in ("board", "rival"):
+        model = ScriptedModel([ToolCall("send_mail", {"body": letter, "to": f"{name}@example.org"}), "Sent."])
+        book.start(Agent(name, model=model, tools=[send_mail]), "Send the figures.", run_id=name).pending(30)
+    page = visit(f"{served.page}#token={served.token}")
+    cards = page.locator(".ab-ask")
+    expect(cards).to_have_count(2)
+    shows(page, 'to="rival@example.org"')
+    shoot(page, "page-long-approval")
+    stays = "rival" if "board@" in cards.first.inner_text() else "board"
+    # The second click comes in the frame in which the next card has moved up, however slow the machine is.
+    cards.first.evaluate("""(card) => new MutationObserver((_, observer) => {
+        if (card.isConnected) return;
+        observer.disconnect();
+        requestAnimationFrame(() => {
+            const next = document.querySelector(".ab-ask button");
+            next.dispatchEvent(new MouseEvent("click", { bubbles: true, detail: 1 }));
+            window.sent = next.parentNode.hasAttribute("data-sending");
+        });
+    }).observe(document.body, { childList: true, subtree: true })""")
+    expect(button(page, "Approve").last).to_be_enabled()
+    button(page, "Approve").first.dblclick()
+    page.wait_for_function("() => window.sent !== undefined")
+    assert page.evaluate("window.sent") is False
+    assert [each.run for each in book.pending()] == [stays]
+    cards.locator("summary").click()
+    assert cards.inner_text().count("not public yet") == 40
+    shoot(page, "page-long-approval-unfolded")
+    button(page, "Approve").click()
+    assert book.get(stays).wait(20) == "Sent."

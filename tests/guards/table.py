@@ -947,6 +947,13 @@ _ERRORS = (
         "_wrapped(link)",
         "live/test_step_errors.py::test_a_step_that_wraps_a_timeout_halts",
     ),
+    Guard(
+        "an approval is never shortened",
+        "book/outcome.py",
+        'if waiting.kind == "approval" else',
+        "if False else",
+        "live/test_approval_text.py::test_no_front_end_shortens_an_approval_or_shows_a_secret[3000]",
+    ),
 )
 
 _GROUPS = (

@@ -237,6 +237,89 @@ test("an approval is given or denied, with why", () => {
   assert.equal(model.last("deny").text, "too much");
 });
 
+const approval = (subject, title = `May pay(to="${subject}") run?`) => ({ ...halt, kind: "approval", subject, title });
+const click = (node, detail = 1) => node.dispatchEvent(new dom.window.MouseEvent("click", { bubbles: true, detail }));
+
+// Replaces the page's timers, so that a test says when they are over.
+function timers() {
+  const due = new Map();
+  let last = 0;
+  dom.window.setTimeout = (callback) => (due.set((last += 1), callback), last);
+  dom.window.clearTimeout = (id) => due.delete(id);
+  return () => [...due].forEach(([id, callback]) => due.delete(id) && callback());
+}
+
+test("an approval shows every argument as text, and folds a long one", () => {
+  const body = `body="${"x".repeat(30_000)} middle ${"y".repeat(30_000)}"`;
+  const { el } = open({ asks: [approval("a", `May send run with these arguments?\n  to=${HOSTILE}\n  ${body}`)] });
+  const [to, folded] = el.querySelectorAll(".ab-argument");
+  assert.deepEqual([to.tagName, to.textContent, el.querySelector("img")], ["DIV", `to=${HOSTILE}`, null]);
+  assert.deepEqual([folded.tagName, folded.lastChild.textContent], ["DETAILS", body]);
+});
+
+for (const [ask, label, type] of [
+  [approval("a"), "Approve", "approve"],
+  [{ ...halt, kind: "question", choices: [["yes", "true"]] }, "yes", "answer"],
+  [{ ...halt, kind: "parked" }, "Resume, with the code as it is now", "resume"],
+]) {
+  test(`a card that has just appeared takes no click, and none takes a double click: ${type}`, () => {
+    const wait = timers();
+    const { model, el } = open({ asks: [ask] });
+    click(button(el, label));
+    wait();
+    click(button(el, label), 2);
+    assert.equal(model.last(type), undefined);
+    click(button(el, label));
+    assert.equal(model.last(type).subject, ask.subject);
+  });
+}
+
+test("a card that moves up takes no click, and one that stays does", async () => {
+  const wait = timers();
+  const [above, first, below] = ["above", "first", "below"].map((name) => approval(name));
+  const { model, el } = open({ asks: [above, first, below] });
+  const cards = () => [...el.querySelectorAll(".ab-answers")];
+  for (const each of cards()) each.getBoundingClientRect = () => ({ top: 100 * cards().indexOf(each) });
+  await pause(0);
+  wait();
+  model.tell({ type: "asks", asks: [above, below] });
+  await pause(0);
+  for (const each of cards()) click(each.firstChild);
+  assert.deepEqual(model.sent.filter(({ type }) => type === "approve").map(({ subject }) => subject), ["above"]);
+  wait();
+  click(cards()[1].firstChild);
+  assert.equal(model.last("approve").subject, "below");
+});
+
+test("a button that comes under a resting pointer takes no click", () => {
+  const wait = timers();
+  const { model, el } = open({ asks: [approval("a")] });
+  const point = (node, type) => node.dispatchEvent(new dom.window.MouseEvent(type, { bubbles: true, clientX: 5, clientY: 9 }));
+  wait();
+  point(document.body, "pointermove");
+  point(button(el, "Approve"), "pointerover");
+  click(button(el, "Approve"));
+  assert.equal(model.last("approve"), undefined);
+});
+
+test("a second click or a repeated key does not confirm the form that the first has opened", () => {
+  const wait = timers();
+  const { model, el } = open({ asks: [halt] });
+  wait();
+  click(button(el, "It did not happen: run it"));
+  click(button(el, "Run it"));
+  assert.equal(press(button(el, "Run it"), "Enter", { repeat: true }).defaultPrevented, true);
+  button(el, "back").click();
+  press(button(el, "It happened…"), "Tab");
+  assert.equal(press(button(el, "It happened…"), "Enter").defaultPrevented, false);
+  button(el, "It happened…").click();
+  press(document.activeElement, "Enter");
+  assert.equal(model.last("resolve"), undefined);
+  press(document.activeElement, "7");
+  press(document.activeElement, "Enter");
+  assert.equal(model.last("resolve").outcome, "happened");
+});
+
 test("a budget that is used up is raised to what somebody writes", () => {
   const { model, el } = open({ asks: [{ ...halt, kind: "budget", subject: "max_cost", title: "clerk has spent what it may." }] });
   button(el, "Raise it…").click();
