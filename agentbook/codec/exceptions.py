@@ -215,7 +215,8 @@ def _http_to_stored(name: str, value: Any) -> dict[str, object] | None:
             return {"headers": {key: each for key, each in headers.items() if key.lower() not in _CREDENTIALS}}
         if (status := http_status(value)) is not None:
             # The public properties of httpx, requests and aiohttp may read from the connection.
-            bodies = (vars(value).get(each) for each in ("_content", "_body", "content", "text"))
+            attributes = cast("dict[str, object]", vars(value))
+            bodies = (attributes.get(each) for each in ("_content", "_body", "content", "text"))
             body = next((each for each in bodies if isinstance(each, bytes | str)), "")
             # Redacted first: truncation could leave half of a secret, which would not be recognized.
             text = redacted(body.decode("utf-8", "replace") if isinstance(body, bytes) else body)
@@ -231,7 +232,7 @@ def _from_parts(cls: type[BaseException], stored: Fields) -> BaseException:
     if issubclass(cls, BaseExceptionGroup):
         errors = [error_from_stored(each) for each in cast("list[JsonValue]", stored["errors"])]
         error = cast("BaseException", cast(Any, BaseExceptionGroup).__new__(cls, decode(stored["message"]), errors))
-        vars(error).update(_state_from_stored(cls, stored))
+        vars(error).update(_state_from_stored(type(error), stored))
         return error
     args = cast("list[object]", decode(stored["args"]))
     builtin = cast(Any, next(each for each in cls.__mro__ if each.__module__ == "builtins"))
