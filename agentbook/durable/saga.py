@@ -361,9 +361,9 @@ class Sagas:
             while await self._waited_for(undone):
                 undone = await shielded(self._undo(saga, cause), within.journal.check)
             aborted = await self._aborted(saga, undone)
-        if undone.halted or undone.error is not None:
-            raise aborted from self._cause(saga, error)
-        await self._over(saga)
+            if undone.halted or undone.error is not None:
+                raise aborted from self._cause(saga, error)
+            await self._over(saga)  # inside the block, or a sibling's question would pause the run first
         if given_up:
             if aborted.uncompensated:
                 warnings.warn(str(aborted), AgentbookWarning, stacklevel=1)

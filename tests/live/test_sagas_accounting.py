@@ -151,6 +151,17 @@ def test_a_rollback_does_not_wait_for_an_agents_question_in_another_task(book, w
     assert (book.start(trip, None).wait(20), world.undone) == ("stayed at home", ["flight"])
 
 
+def test_a_failed_saga_aborts_its_workflow_although_a_sibling_asks_a_question(book, world):
+    @workflow()
+    async def trip(run, _):
+        async with run.saga() as saga:
+            await saga.do("hotel", world.book, "hotel", undo=world.undo)
+            await asyncio.gather(run.ask("seat", "Which seat?", str), saga.do("card", declined))
+
+    aborted(book.start(trip, None))
+    assert world.undone == ["hotel"]
+
+
 def test_an_agents_unknown_call_halts_the_rollback_until_it_is_resolved(book, world):
     @workflow()
     async def trip(run, _):
