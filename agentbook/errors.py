@@ -19,7 +19,7 @@ AgentbookError                      something a caller can handle
 ├── PayloadTooLarge
 ├── JournalError
 │   ├── ReplayMismatch              the code no longer does what the journal holds
-│   │   └── StepMismatch            a new step may be a recorded one under another name
+│   │   └── StepMismatch            an unsafe call might repeat or replace a recorded one
 │   ├── JournalTruncated            records that must be there are gone
 │   ├── JournalUnavailable          no answer until the append deadline
 │   ├── JournalFull
@@ -313,27 +313,20 @@ class ReplayMismatch(JournalError):
 
 
 class StepMismatch(ReplayMismatch):
-    """The code asks for a new unsafe step instead of one that is done, which may be the same: it would be done twice.
+    """An unsafe call was not started, because it might repeat or replace a recorded one.
 
     Attributes:
-        recorded: the name of the recorded step.
-        attempted: that of the step that the code asks for.
+        recorded: the name of the recorded step in the journal.
+        attempted: the name of the call that was not started; empty if the code ended without the recorded step.
+        timed_out: True if the recorded step was in flight when a timeout fired, and the code never got its result.
     """
 
-    def __init__(self, recorded: str, attempted: str) -> None:
-        same = recorded.partition("·")[0] == attempted
-        again = ", each time that they differ: take chance and the time of day from a safe step" if same else ""
-        JournalError.__init__(
-            self,
-            f"step {recorded!r} is recorded{' with other arguments' if same else ''}, and this code asks for "
-            f"{'it with these' if same else repr(attempted)} instead: that might do the same twice. Nothing was done. "
-            "Bring the old code back and resume, or say which it is, with run = book.get(…):\n"
-            f"  run.renamed({recorded!r}, {attempted!r})   it is the recorded one: its result is given\n"
-            f"  run.added({attempted!r})   it is a new one: it is done{again}",
-        )
+    def __init__(self, message: str, recorded: str, attempted: str, *, timed_out: bool = False) -> None:
+        JournalError.__init__(self, message)
         self.position = -1
         self.recorded = recorded
         self.attempted = attempted
+        self.timed_out = timed_out
 
 
 class JournalTruncated(JournalError):
@@ -840,11 +833,13 @@ class Parked(Paused):
         run: the run that is parked.
         cause: what stopped it.
         over: the bound that is reached (`Overrun`), if that is the cause.
+        mismatch: the call that the gate refused (`Mismatch`), if that is the cause.
         seq: the sequence of the pause.
     """
 
-    def __init__(self, run: str, cause: str, *, over: object = None, seq: int = 0) -> None:
+    def __init__(self, run: str, cause: str, *, over: object = None, mismatch: object = None, seq: int = 0) -> None:
         super().__init__(f"run {run} is parked: {cause}")
+        self.mismatch = mismatch
         self.over = over
         self.run = run
         self.cause = cause

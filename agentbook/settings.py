@@ -31,6 +31,7 @@ class Settings:
         ack_wait: seconds without a heartbeat after which a task is delivered to another worker.
         heartbeat: seconds between heartbeats; None means a third of `ack_wait`.
         append_deadline: seconds for which a call such as `start` waits for the server. Runs wait without a limit.
+        catch_up_timeout: seconds that an unsafe call waits for a replay without progress before the run halts.
         restart_limit: claims in a row without progress after which a run halts (1 to 1000).
         max_calls: calls within one iteration.
         loop_state_max_bytes: state of a handler without a journal, in bytes.
@@ -53,6 +54,7 @@ class Settings:
     ack_wait: float = 30.0
     heartbeat: float | None = None
     append_deadline: float = 30.0
+    catch_up_timeout: float = 15.0
     restart_limit: int = 5
     max_calls: int = 256
     loop_state_max_bytes: int = 256 * 1024
@@ -76,7 +78,7 @@ class Settings:
             raise ConfigError(f"restart_limit must be from 1 to 1000, not {self.restart_limit}")
         if not 1 <= self.replicas <= 5:
             raise ConfigError(f"replicas must be from 1 to 5, not {self.replicas}")
-        for name in ("ack_wait", "append_deadline", "retention", "server_grace"):
+        for name in ("ack_wait", "append_deadline", "catch_up_timeout", "retention", "server_grace"):
             if not 0 < getattr(self, name) < math.inf:
                 raise ConfigError(f"{name} is a positive number of seconds, not {getattr(self, name)}")
         if self.heartbeat is not None and not 0 < self.heartbeat < self.ack_wait:

@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from live.journal_steps import Step
 
 from agentbook import failpoints
+from agentbook.durable.code_tasks import asking, tracked_task
 from agentbook.durable.context import WorkflowContext
 from agentbook.durable.execution_context import ExecutionContext
-from agentbook.durable.passes import asking, branch_off
 from agentbook.journal.records import StepAttempt, StepError, StepValue
 
 
@@ -81,7 +81,7 @@ class Runs:
     async def holder(self, waiting="in_place", iteration=0, attempt=1, write_behind=False, **more):
         """A new holder, as after a death: a claim of the next dispatch."""
         asking.set(None)
-        asyncio.get_running_loop().set_task_factory(branch_off)
+        asyncio.get_running_loop().set_task_factory(tracked_task)
         self.dispatch += 1
         self.journal = await self.step.open(
             iteration, attempt, dispatch=self.dispatch, worker=f"kernel {self.dispatch}", write_behind=write_behind

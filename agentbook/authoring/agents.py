@@ -71,6 +71,11 @@ class BaseAgent(Declared):
         return {entry.name: entry for entry in self.tools}
 
     @property
+    def read_only(self) -> bool:
+        """True if the agent is known to have no tool with an effect."""
+        return False
+
+    @property
     def halting(self) -> frozenset[str]:
         """The tools of which a person is to say how a call ended when nobody knows."""
         return frozenset(entry.name for entry in self.tools if entry.on_unknown == "halt")
@@ -236,6 +241,12 @@ class Agent(BaseAgent):
         if isinstance(self.model, RemoteModel):
             for name, secret in self.model.secrets().items():
                 redactor.add(secret, name)
+
+    @property
+    def read_only(self) -> bool:
+        """True if all its tools are safe, and none can start an unsafe step or another agent."""
+        tools = self.toolbox.values()
+        return all(each.replay == "safe" and not (each.wants_call or isinstance(each, SubAgent)) for each in tools)
 
     def specs(self) -> list[ToolSpec]:
         """The tools as a model sees them; the last is the one for its answer, if that must have a form."""

@@ -36,7 +36,7 @@ from agentbook.book.outcome import RunInfo, info_now, summary
 from agentbook.book.run import Run
 from agentbook.book.starting import Starting
 from agentbook.clock import Clock, SteadyClock
-from agentbook.durable.passes import UserLoop
+from agentbook.durable.code_tasks import UserLoop
 from agentbook.errors import ConfigError, RunNotFound, UsageError
 from agentbook.ids import check_any_run_id, new_claim_id
 from agentbook.jetstream.connection import Connection, connect, parse

@@ -28,10 +28,11 @@ from agentbook.book.run import Run
 from agentbook.book.waiting_reasons import watch
 from agentbook.durable.adapter_calls import AdapterCalls
 from agentbook.durable.agent_calls import GIVEN_UP
+from agentbook.durable.code_execution import CodeExecution
+from agentbook.durable.code_tasks import CodeTask, asking, code_of
 from agentbook.durable.context import WorkflowContext
 from agentbook.durable.functions import StepCall, Task, identity, step_call
 from agentbook.durable.parallel import Completed
-from agentbook.durable.passes import Branch, Pass, asking, code_of
 from agentbook.durable.saga import Saga
 from agentbook.durable.waits import raise_overdue, seconds_of
 from agentbook.errors import Committed, ConfigError, Fenced, HeldElsewhere, JournalError, RollingBack, RunEnded, Stale
@@ -104,7 +105,7 @@ class Cells:
 
     async def begin_block(
         self, run: str, origin: Origin | None, *, takeover: bool, agent: str | None
-    ) -> tuple[HeldCell | EndedCell, Pass]:
+    ) -> tuple[HeldCell | EndedCell, CodeExecution]:
         """Enter a run for a block that runs from its top: a new try, in which failed steps are asked for again."""
         cell = await self.enter(run, takeover=takeover, origin=origin, agent=agent)
         return cell, cell.plain.new_try()
@@ -203,16 +204,16 @@ class Cells:
 class _Here:
     """Whatever belongs to a run that is held on the book's user loop, and is used from another one."""
 
-    def __init__(self, book: Book, cell: HeldCell | EndedCell, block: Pass) -> None:
+    def __init__(self, book: Book, cell: HeldCell | EndedCell, block: CodeExecution) -> None:
         self._book = book
         self._cell = cell
         self._block = block
-        block.branch_of(asyncio.current_task())  # before the tasks that it begins
+        block.cell_task()  # before the tasks that it begins
 
     @property
-    def _branch(self) -> Branch:
+    def _task(self) -> CodeTask:
         """The task of the block that asks now."""
-        return self._block.branch_of(asyncio.current_task())
+        return self._block.cell_task()
 
     async def _awaited(self, work: Coroutine[Any, Any, T]) -> T:
         return await awaited(self._book.user.submit(self._cell.call(work)), _detached(self._cell.run))
@@ -222,13 +223,13 @@ class _Here:
 
     async def _make(self, method: Callable[[], Awaitable[T]], *, can_detach: bool) -> T:
         """Make a call of the block. A time-out or a failing sibling does to it what it does in a workflow."""
-        branch, user, mine = self._branch, self._book.user, asyncio.current_task()
-        raise_overdue(branch)
+        caller, user, mine = self._task, self._book.user, asyncio.current_task()
+        raise_overdue(caller)
         there: list[asyncio.Task[Any] | None] = []
 
         async def call() -> T:
             there.append(asyncio.current_task())
-            return await self._cell.call(_started(branch, method))
+            return await self._cell.call(_started(caller, method))
 
         def cancel() -> None:
             with suppress(RuntimeError):  # the book is closed, and the call with it
@@ -239,7 +240,7 @@ class _Here:
 
         cancelled = mine.cancelling() if mine else 0
         value = await awaited(user.submit(call()), _detached(self._cell.run), cancel=cancel, can_detach=can_detach)
-        branch.overdue = mine is not None and mine.cancelling() > cancelled  # it may have come as the call ended
+        caller.overdue = mine is not None and mine.cancelling() > cancelled  # it may have come as the call ended
         return value
 
 
@@ -253,8 +254,8 @@ def _of_run(
     return call
 
 
-async def _started(branch: Branch, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
-    with code_of(branch):
+async def _started(caller: CodeTask, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    with code_of(caller):
         return await method(*args, **kwargs)
 
 
@@ -292,7 +293,7 @@ class CellRun(_Here):
         handle: the run as everybody sees it: its status and timeline, its inputs and questions.
     """
 
-    def __init__(self, book: Book, cell: HeldCell | EndedCell, block: Pass) -> None:
+    def __init__(self, book: Book, cell: HeldCell | EndedCell, block: CodeExecution) -> None:
         super().__init__(book, cell, block)
         self.id = cell.run
         self.handle = Run(book, cell.run)
@@ -335,14 +336,14 @@ class CellRun(_Here):
 
     async def as_completed(self, name: str, *tasks: Task) -> AsyncGenerator[Completed, None]:
         """Run steps at once, and go through them in the order in which they end: `WorkflowContext.as_completed`."""
-        with code_of(self._branch):
+        with code_of(self._task):
             order = self._cell.plain.as_completed(name, *tasks)
         while (done := await self._awaited(_next(order))) is not None:
             yield done
 
     def saga(self, name: str = "saga") -> CellSaga:
         """Steps that are undone together, latest first, if the block is left by an error: `WorkflowContext.saga`."""
-        with code_of(self._branch):
+        with code_of(self._task):
             return CellSaga(self._book, self._cell, self._block, self._cell.plain.saga(name))
 
     def key(self, name: str) -> str:
@@ -379,6 +380,10 @@ class CellRun(_Here):
     @functools.wraps(Run.added)
     def added(self, step: str) -> None:
         self.handle.added(step)
+
+    @functools.wraps(Run.removed)
+    def removed(self, step: str) -> None:
+        self.handle.removed(step)
 
     @functools.wraps(Run.resolve)
     def resolve(self, subject: str, **said: Any) -> None:
@@ -516,16 +521,16 @@ async def _in_block(
 
 
 def _place() -> object:
-    branch = asking.get()
-    return within_run(), branch and branch.of
+    caller = asking.get()
+    return within_run(), caller and caller.execution
 
 
 def enclosing_run() -> CellRun | WorkflowContext | None:
     """Return the innermost run whose own code the caller is; None outside of runs, and in the function of a step."""
     if (block := _block.get()) is not None and block[1] == _place():
         return block[0]
-    branch = asking.get()
-    return None if branch is None else branch.of.run
+    caller = asking.get()
+    return None if caller is None else caller.execution.run
 
 
 class Host:
@@ -559,7 +564,7 @@ async def visit(book: Book, run: str, agent: str) -> AsyncGenerator[CellRun]:
     def end(_: object = None) -> None:
         visits.pop(run).set_result(None)
 
-    branch, was_held = asking.get(), run in book.cells.held
+    caller, was_held = asking.get(), run in book.cells.held
     asking.set(None)  # within a workflow, too, it is a run of its own
     try:
         async with _in_block(book, run, agent=agent) as entered:
@@ -569,7 +574,7 @@ async def visit(book: Book, run: str, agent: str) -> AsyncGenerator[CellRun]:
             end()
         else:
             book.user.submit(book.cells.leave(run)).add_done_callback(end)
-        asking.set(branch)
+        asking.set(caller)
         await asyncio.wrap_future(mine)
 
 
@@ -639,7 +644,7 @@ class CellSaga(_Here):
         name: its name within the run.
     """
 
-    def __init__(self, book: Book, cell: HeldCell | EndedCell, block: Pass, saga: Saga) -> None:
+    def __init__(self, book: Book, cell: HeldCell | EndedCell, block: CodeExecution, saga: Saga) -> None:
         super().__init__(book, cell, block)
         self.name = saga.name
         self._saga = saga

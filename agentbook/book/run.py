@@ -243,8 +243,24 @@ class Run(Readable, Approving, Selecting):
         self._rule(StepRuling(name=now, ruling="renamed", was=recorded, by=person()))
 
     def added(self, step: str) -> None:
-        """Say that a step which the changed code asks for is new, and is to be done; raises as `renamed`."""
+        """Confirm that the calls of a step are new, so that they are executed.
+
+        It holds against the calls that are recorded so far, and not against later ones. Raises as `renamed`.
+
+        Args:
+            step: the name that the code asks for.
+        """
         self._rule(StepRuling(name=step, ruling="added", by=person()))
+
+    def removed(self, step: str) -> None:
+        """Confirm that the code no longer makes a recorded call, so that the run continues and ends without it.
+
+        The call's effect is not undone. Raises as `renamed`.
+
+        Args:
+            step: its name in the journal, such as ``pay·2``; or ``pay`` for all recorded calls of that name.
+        """
+        self._rule(StepRuling(name=step, ruling="removed", by=person()))
 
     def undone(self, step: str) -> None:
         """Say that you have undone a step of a saga yourself, which the code does not come by; raises as `renamed`."""

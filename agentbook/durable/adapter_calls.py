@@ -47,13 +47,14 @@ class AdapterCalls:
 
     def count(self, what: str) -> int:
         """Return how often the code has counted this since it began at its top, in any task; 1 the first time."""
-        return self._run._now.agents.count(what) + 1
+        counts = self._run._execution.counts
+        counts[what] += 1
+        return counts[what]
 
     async def step(self, make: Callable[[], StepCall]) -> tuple[str, object]:
         """Do as `WorkflowContext.step`, with a call that is made on the run's loop. Return its name and value."""
-        run, asked = self._run, make()
-        call = await run._found(lambda: run._in_journal(asked))
-        return call.name, await run._perform(call)
+        call = self._run._matched(make())
+        return call.name, await self._run._perform(call)
 
     def failure(self, name: str) -> StepError | None:
         """Return the error of an unsafe step that began and failed, unless a person wants it started again."""
@@ -64,7 +65,7 @@ class AdapterCalls:
 
     async def is_new_try(self, name: str, went_on: int) -> bool:
         """True if a failed step would be started again now; `went_on` as for `Facts.seen_error`."""
-        return not self.ended and self.facts.seen_error(name, self._run._now.since, went_on) is None
+        return not self.ended and self.facts.seen_error(name, self._run._execution.since, went_on) is None
 
     async def ask(self, id_: str, prompt: str, schema: object) -> Answer:
         """Do as `WorkflowContext.ask`, and return the whole record."""
@@ -72,7 +73,7 @@ class AdapterCalls:
 
     async def close_given_up(self) -> None:
         """Close the questions that this task of a cell has given up: it goes on without their answers."""
-        await self._run._waits.stand(*self._run._asker())
+        await self._run._waits.stand(self._run._caller())
 
     def has_given_up(self, id_: str) -> bool:
         """True if a cell went on without the answer to a question, maybe before that was recorded."""

@@ -7,9 +7,10 @@ import sys
 from typing import Any, Protocol, TypeVar, cast
 
 from agentbook import codec
+from agentbook.durable.code_tasks import CodeTask
 from agentbook.durable.execution_context import WaitMode
 from agentbook.durable.functions import AgentLike, StepCall, step_call
-from agentbook.durable.passes import Pass
+from agentbook.durable.step_matching import take_back
 from agentbook.durable.steps import StepOutcome, Steps
 from agentbook.durable.waits import PauseCoordinator
 from agentbook.errors import ConfigError, MissingExtra, Parked, Paused, ResumeHalt, RunHalted
@@ -66,7 +67,9 @@ def agent_call(name: str, agent: object, given: object) -> StepCall:
     return step_call(name, agent_call, (agent.name, given))._replace(agent=agent, returns=agent.returns)
 
 
-async def outcome(steps: Steps, pausing: PauseCoordinator, call: StepCall, now: Pass, waiting: WaitMode) -> StepOutcome:
+async def outcome(
+    steps: Steps, pausing: PauseCoordinator, call: StepCall, caller: CodeTask, waiting: WaitMode
+) -> StepOutcome:
     """Run the agent of a call to its end, through all that it waits for. To be called `under_way`.
 
     Raises:
@@ -75,7 +78,7 @@ async def outcome(steps: Steps, pausing: PauseCoordinator, call: StepCall, now: 
     try:
         if (step := steps.facts.steps.get(call.name)) is not None and step.final_record is None:
             # What is recorded comes first: it may be the time-out that has ended this call before.
-            await now.turn(step.error.seq if step.error else pausing.journal.writer.fold.upto + 1)
+            await caller.execution.turn(step.error.seq if step.error else pausing.journal.writer.fold.upto + 1)
         while isinstance(signal := (ended := await steps.run(call)).error, Paused):
             signals = signal.together or (signal,)
             halt = next((each for each in signals if isinstance(each, ResumeHalt | Parked)), None)
@@ -84,7 +87,7 @@ async def outcome(steps: Steps, pausing: PauseCoordinator, call: StepCall, now: 
             elif waiting == "in_place" and halt is None:
                 await asyncio.sleep(_LOOK_AGAIN)
             else:
-                steps.take_back(now.agents, [call])
+                take_back([call], caller)
                 if waiting == "in_place" and isinstance(halt, Parked):
                     raise RunHalted(halt.run, halt.cause)
                 raise halt or signal

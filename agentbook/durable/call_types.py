@@ -433,7 +433,8 @@ def pause_of(signals: Sequence[Paused], fold: Fold) -> tuple[Pause, Paused]:
     parked = next((each for each in signals if isinstance(each, Parked)), None)
     if parked is not None:
         pause = Pause(reason="parked", cause=parked.cause, head=head)
-        return (pause.model_copy(update={"over": parked.over}) if parked.over is not None else pause), parked
+        details = {"over": parked.over, "mismatch": parked.mismatch}
+        return pause.model_copy(update={name: value for name, value in details.items() if value is not None}), parked
     wait: dict[str, object] = {"until": sleeps[0].until} if sleeps else {}
     if questions:
         wait["questions"] = questions

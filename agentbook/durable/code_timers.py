@@ -38,7 +38,7 @@ class CodeTimer(asyncio.TimerHandle):
     Attributes:
         name: what tells it from the others of its run, in each pass the same.
         due: when it fires.
-        branch: whose code has set it.
+        owner: the task that has set it.
         sleeps: True if it ends a plain sleep, False for a time-out.
     """
 
@@ -48,7 +48,7 @@ class CodeTimer(asyncio.TimerHandle):
         super().__init__(when, work, (), loop)
         self.name = name
         self.due = due
-        self.branch: object = None
+        self.owner: object = None
         self.sleeps = False
         self.on_cancel: Callable[[CodeTimer], object] | None = None
         self._work = work
@@ -113,9 +113,9 @@ class CodeTimers:
         """True while one is to fire that has fired before: the run must not pause for what that gives up."""
         return None in self._armed.values()
 
-    def due_for(self, branch: object) -> datetime | None:
-        """Return when a time-out ends what a branch waits for: meanwhile its timers can only stand around that."""
-        return min((timer.due for timer in self._armed if timer.branch is branch), default=None)
+    def due_for(self, task: object) -> datetime | None:
+        """Return when a timeout ends what a task waits for: while it waits, its timers can only be around that."""
+        return min((timer.due for timer in self._armed if timer.owner is task), default=None)
 
     @property
     def earliest(self) -> datetime | None:

@@ -11,21 +11,23 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import AbstractContextManager, asynccontextmanager
 from contextvars import ContextVar
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Any, TypeVar, overload
 
 from agentbook import codec
-from agentbook.durable import agent_calls, parallel, waits
+from agentbook.durable import agent_calls, gate, parallel, waits
 from agentbook.durable.agent_calls import TheirAgent
+from agentbook.durable.code_execution import CodeExecution
+from agentbook.durable.code_tasks import CodeTask, asking, code_of, library
 from agentbook.durable.code_timers import CodeTimer
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.functions import AgentLike, Reconcile, StepCall, Task, check_name, check_unique, step_call
 from agentbook.durable.in_flight import running_steps
 from agentbook.durable.journal import Journal
 from agentbook.durable.parallel import Completed
-from agentbook.durable.passes import Branch, Pass, TimeMark, asking, code_of, library
 from agentbook.durable.questions_and_sleeps import QuestionsAndSleeps
 from agentbook.durable.saga import Saga, SagaHost, Sagas
+from agentbook.durable.step_matching import StepMatcher, mark_finished, take_back
 from agentbook.durable.steps import StepOutcome, Steps
 from agentbook.durable.waits import PauseCoordinator, UsageChecks
 from agentbook.errors import (
@@ -41,7 +43,7 @@ from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fold import NamedStep
 from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.named_records import Asked, NamedRecords
-from agentbook.journal.records import Replay, StepRuling
+from agentbook.journal.records import Mismatch, Replay, StepRuling
 from agentbook.journal.resolutions import StatedOutcome, named_in, resolve_as_holder
 from agentbook.journal.writer import Writer
 
@@ -94,16 +96,19 @@ class WorkflowContext:
         self._named = NamedRecords(journal.writer)
         self._steps = Steps(journal, self._named, self._context, self._changed)
         self._firing: dict[str, asyncio.Task[None]] = {}
-        self._pass = self.new_pass()
-        self._pass.run = self
-        self._pass.timers.expired = self._expired
+        self._in_cell = self._context.waiting == "in_place"
+        self._matcher = StepMatcher(self._named, self._context.prefix, in_cell=self._in_cell)
+        self._refused: CodeTask | None = None
+        self._main = CodeExecution(journal.writer, self._context)
+        self._main.run = self
+        self._main.timers.expired = self._expired
         shares = self._context.waiting == "pauses" and not self._context.prefix
-        self._pass.timers.changed = self._changed
+        self._main.timers.changed = self._changed
         outer = journal.shared if self._context.prefix else None
-        self.pausing = PauseCoordinator(journal, self._steps.in_flight, self._pass.timers, outer)
+        self.pausing = PauseCoordinator(journal, self._steps.in_flight, self._main.timers, outer)
         if shares:
-            journal.shared = self.pausing
-        self._waits = QuestionsAndSleeps(journal, self._named, self._context, self.pausing, self._checks, self._asker)
+            journal.shared, journal.execution = self.pausing, self._main
+        self._waits = QuestionsAndSleeps(journal, self._named, self._context, self.pausing, self._checks, self._caller)
         self._made_sagas: Sagas | None = None
 
     @property
@@ -118,94 +123,50 @@ class WorkflowContext:
             )  # fmt: skip
         return self._made_sagas
 
-    def new_pass(self, *, since: int = 0) -> Pass:
-        """Begin to run the code from its top: it is given again what it was given before.
-
-        Args:
-            since: where a new try of a cell begins; 0 where the journal tells.
-        """
-        facts, place = self._named.facts, self._journal.writer.place
-        turn = place.iteration
-        within = f"{place.run}.{place.step}."
-        prefix = self._context.prefix or None
-
-        def is_mine(name: str) -> bool:
-            name = name.removeprefix(f"approve:{within}@").removeprefix(f"{within}@")  # asked under a step's key
-            return name.startswith(prefix) if prefix else not name.startswith((within, "approve:"))
-
-        mine = {name: step for name, step in facts.steps.items() if is_mine(name)}
-        unasked = {
-            name: tuple(step.marker.branch)
-            for name, step in mine.items()
-            if step.marker is not None and step.marker.iteration == turn and step.may_have_begun
-        }
-        answered = [step.final_record or facts.seen_error(name, since) for name, step in mine.items()]
-        closed = {name: record for name, record in facts.closed.items() if facts.stands(record, turn)}
-        named = (facts.answers, closed, facts.slept)
-        others = [record for records in named for name, record in records.items() if is_mine(name)]
-        recorded = [record.seq for record in (*answered, *others) if record is not None]
-        own = self._context.prefix
-        own_timers = {
-            name: record for name, record in facts.fired.items() if is_mine(name) and facts.stands(record, turn)
-        }
-        fired = {name.removeprefix(own): record.seq for name, record in own_timers.items()}
-        began = datetime.fromisoformat(self._journal.writer.fold.began)
-        tried = datetime.fromisoformat(facts.tried_at) if facts.tried_at else None
-        questions = [record for name, record in facts.questions.items() if is_mine(name)]
-        timers = [record for name, record in facts.timers.items() if is_mine(name)]
-        begun = (*(step.marker for step in mine.values()), *questions, *timers)
-        marks = [
-            TimeMark(datetime.fromisoformat(record.at), begins)
-            for begins, records in ((True, begun), (False, (*answered, *others, *own_timers.values())))
-            for record in records
-            if record is not None and record.iteration == turn
-        ]
-        marks += [TimeMark(waits.wake_instant(each), False) for each in timers if marks and not each.limit]
-        asks = any(each.id not in facts.answers and each.id not in facts.closed for each in questions)
-        if marks and (asks or any(step.open_child for step in mine.values())):
-            marks.append(TimeMark(datetime.max.replace(tzinfo=UTC), False))
-        clock = self._context.clock
-        return Pass(recorded, unasked, since=since, fired=fired, clock=clock, began=began, tried=tried, marks=marks)
-
-    def new_try(self) -> Pass:
+    def new_try(self) -> CodeExecution:
         """Begin to run the code of a cell, under the same claim as before: failed steps are asked for again."""
         # A run that has ended tries nothing again, so its code is given the errors that it went on from.
-        return self.new_pass(since=0 if self._checks.ended else self._journal.writer.fold.upto)
+        writer = self._journal.writer
+        return CodeExecution(writer, self._context, since=0 if self._checks.ended else writer.fold.upto)
 
     def code(self) -> AbstractContextManager[None]:
         """What runs in this block is the run's own code, from its top: its tasks are told apart."""
-        return code_of(self._pass.root)
+        return code_of(self._main.root)
 
     def begin_here(self) -> None:
         """What the present task runs from now on is the run's own code: that of a handler."""
-        asking.set(self._pass.root)
+        asking.set(self._main.root)
 
     @property
-    def _now(self) -> Pass:
-        """The pass whose code asks: in a cell, that of its block."""
-        branch = asking.get()
-        return self._pass if branch is None else branch.of
+    def _execution(self) -> CodeExecution:
+        """The execution whose code is making a call: in a cell, that of its block."""
+        caller = asking.get()
+        return self._main if caller is None else caller.execution
 
     def now(self) -> datetime:
         """The time that the code has come to: when the last answer was recorded that it was given, in UTC.
 
         A replay sees the same, so ask this clock where a loop is to end by the time.
         """
-        return self._now.now
+        return self._execution.now
 
-    def _asker(self) -> tuple[Pass, Branch]:
-        """Return who asks now: the pass, and the branch of its code. To be called before the call is `under_way`."""
-        now = self._now
-        return now, self._steps.branch(now)
+    def _caller(self) -> CodeTask:
+        """Return the task that is making a call. Call it before the call is `under_way`."""
+        inside = running_steps(self._journal)
+        return self._execution.task_within(inside[-1]) if inside else self._execution.current_task
 
     def key(self, name: str) -> str:
         """The idempotency key of a named step: the same whenever it runs, and no other step's in any book.
 
-        Of several steps with one name it is the first one's; inside the function of one of them, that one's.
+        Inside the function of a step of this name, it is that step's key. Elsewhere it is the key of the first step of
+        this name, and a second one with other arguments is refused from then on.
         """
         asked = self._context.prefix + name
-        running = (each for each in reversed(running_steps(self._journal)) if each.rpartition("·")[0] == asked)
-        return self._steps.key(next(running, asked))
+        for running in reversed(running_steps(self._journal)):
+            if asked in (running, running.rpartition("·")[0]):
+                return self._steps.key(running)
+        self._matcher.keys_taken.add(asked)
+        return self._steps.key(asked)
 
     def stream(self, text: str) -> None:
         """Show a text to people who watch now, from the code or from a step's function. It is never recorded.
@@ -272,11 +233,9 @@ class WorkflowContext:
         Example:
             >>> invoice = await run.step("fetch-invoice", fetch, 42, replay="safe")  # doctest: +SKIP
         """
-        call = await self._found(
-            lambda: self._call(
-                name, fn, args, kwargs, replay=replay, timeout=timeout, reconcile=reconcile, unknown_on=unknown_on,
-                failed_on=failed_on,
-            )
+        call = self._call(
+            name, fn, args, kwargs, replay=replay, timeout=timeout, reconcile=reconcile, unknown_on=unknown_on,
+            failed_on=failed_on,
         )  # fmt: skip
         return await self._perform(call)
 
@@ -317,8 +276,7 @@ class WorkflowContext:
             >>> verdict = await run.agent("review", reviewer, text)  # doctest: +SKIP
         """
         self._checks.not_inside("agent", name)
-        call = await self._found(lambda: self._in_journal(agent_calls.agent_call(name, agent, input)))
-        return await self._perform(call)
+        return await self._perform(self._matched(agent_calls.agent_call(name, agent, input)))
 
     async def handle_event(
         self, fn: Callable[..., object], args: tuple[object, ...], *, replay: Replay, timeout: float | None
@@ -352,7 +310,7 @@ class WorkflowContext:
             ...     hotel = await trip.do("hotel", book_hotel, flight, undo=cancel_hotel)
         """
         asked = check_name("saga", name)
-        time = self._now.branch.count(("saga", asked))
+        time = self._execution.current_task.count(("saga", asked))
         return Saga(self._sagas, f"{asked}·{time + 1}" if time else asked)
 
     async def undo_rest(self) -> None:
@@ -391,10 +349,9 @@ class WorkflowContext:
             ...     Task("credit", check_credit, who, replay="safe"),
             ... )
         """
-        calls = await self._found(lambda: self._calls(tasks))
-        now, branch = self._asker()
+        calls, caller = self._calls(tasks), self._caller()
         async with self.pausing.under_way():
-            ends = await self._outcomes(now, branch, calls, lambda: parallel.run_all(self._steps, calls, limit))
+            ends = await self._outcomes(caller, calls, lambda: parallel.run_all(self._steps, calls, limit))
             if not return_exceptions or not all(isinstance(end.error, Exception | None) for end in ends):
                 parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
             return [
@@ -415,12 +372,11 @@ class WorkflowContext:
             ResumeHalt: in a cell: a person must say how one of them ended.
             TasksFailed: every one failed.
         """
-        calls = await self._found(lambda: self._calls(tasks, name))
-        now, branch = self._asker()
-        group = race, told = self._steps.find_group(self._context.prefix + check_name("race", name), calls, now)
+        calls, caller = self._calls(tasks, name), self._caller()
+        group = race, told = self._matcher.match_group(self._context.prefix + check_name("race", name), calls, caller)
         async with self.pausing.under_way():
             ends = await self._outcomes(
-                now, branch, calls, lambda: parallel.race(self._steps, self._named, race, calls, told), group
+                caller, calls, lambda: parallel.race(self._steps, self._named, race, calls, told), group
             )
             winner = parallel.winner_of(self._steps, race)
             if winner is None:
@@ -444,9 +400,9 @@ class WorkflowContext:
             >>> async for done in run.as_completed("offers", *tasks):  # doctest: +SKIP
             ...     print(done.name, done.value)
         """
-        calls, now = self._calls(tasks, name), self._now
-        order, told = self._steps.find_group(self._context.prefix + check_name("order", name), calls, now)
-        return self._in_order(order, calls, told, now, now.branch)
+        calls, caller = self._calls(tasks, name), self._caller()
+        order, told = self._matcher.match_group(self._context.prefix + check_name("order", name), calls, caller)
+        return self._in_order(order, calls, told, caller)
 
     async def sleep(self, name: str, seconds: float | timedelta) -> None:
         """Wait durably: a resume waits for the same instant, not once more.
@@ -521,7 +477,7 @@ class WorkflowContext:
         """
         length = timedelta(seconds=seconds, minutes=minutes, hours=hours, days=days)
         waits.seconds_of(f"time-out {name!r}", length)
-        left = await self._waits.set_limit(*self._asker(), name, length)
+        left = await self._waits.set_limit(self._caller(), name, length)
         async with asyncio.timeout(max(left, _OVERDUE)):
             yield
 
@@ -544,19 +500,34 @@ class WorkflowContext:
     async def rule(self, ruling: StepRuling) -> None:
         """Record how changed code goes on with a step, under the claim that holds the run."""
         await self._journal.writer.append(named_in(self._journal.writer.fold, ruling))
-        self._steps.learn_names()
+        self._matcher.read_journal()
+        refused, self._refused = self._refused, None
+        if refused is not None and (refusal := refused.execution.refusal) is not None:
+            refused.execution.refusal = None
+            if refusal.timed_out and (ruling.ruling, ruling.name) == ("added", refusal.attempted):
+                await self._waits.stand(refused)  # so that the cell times out again, and reaches the call
 
-    async def idle(self) -> None:
-        """Wait until no call of this run is under way and every function has ended.
+    async def idle(self, *, ends: bool = True) -> None:
+        """Wait until no call of this run is in flight and every function has ended.
+
+        Args:
+            ends: whether a workflow or a handler's turn ends here. It may not while an unsafe call is unmatched.
 
         Raises:
-            Paused: one of them could not go on, and the run is paused for it.
+            Paused: one of them could not continue, and the run is paused for it.
+            StepMismatch: an unsafe call is unmatched, and the code cannot be kept while the run is halted.
         """
-        if len(self._pass.alive) > 1:
+        if len(self._main.tasks) > 1:
             for _ in range(_TURNS):
                 await asyncio.sleep(0)  # a task that the code has just begun has asked for nothing yet
         await self.pausing.ended()
-        self._pass.over = True
+        replay_state = self._main.replay_state(self._journal, "")
+        while ends and not self._in_cell and (state := replay_state()).unmatched is not None:
+            async with self.pausing.under_way():
+                mismatch = gate.mismatch(state.unmatched, "")
+                await (self._refuse(mismatch, self._main.root) if state.stalled else asyncio.sleep(gate.POLL))
+            await self.pausing.ended()
+        self._main.over = True
 
     async def land(self) -> None:
         """Let no call begin, end those that wait, and wait until every running step has ended and is recorded."""
@@ -570,120 +541,138 @@ class WorkflowContext:
         await self._steps.cut()
 
     def _close(self) -> None:
-        self._pass.over = True
+        self._main.over = True
         self.pausing.close()
 
-    async def _found(self, find: Callable[[], T]) -> T:
-        """Return what the journal has of a call. Changed code stops here until a person says what is meant."""
-        while True:
-            try:
-                return find()
-            except StepMismatch as mismatch:
-                if self._waits.mode != "pauses" or self._journal.keeper is None:
-                    raise
-                async with self.pausing.under_way():
-                    await self.pausing.wait(Parked(self.id, f"{type(mismatch).__name__}: {mismatch}"))
-
     async def _perform(self, call: StepCall) -> object:
-        now, branch = self._asker()
+        caller = call.caller
+        assert caller is not None, "it has been matched"
+        execution = caller.execution
         # Only the workflow's own code, with no other task alive: an unstored value has no place in the replay order.
-        behind = self._journal.writer.writes_behind and asking.get() is now.root and now.alone
+        behind = self._journal.writer.writes_behind and asking.get() is execution.root and execution.alone
 
         async def run() -> list[StepOutcome]:
             if call.agent is not None:
-                return [await agent_calls.outcome(self._steps, self.pausing, call, now, self._waits.mode)]
+                return [await agent_calls.outcome(self._steps, self.pausing, call, caller, self._waits.mode)]
             return [await self._steps.run(call, behind=behind)]
 
-        told = False
+        received = False
         try:
             async with self.pausing.under_way():
-                (ended,) = await self._outcomes(now, branch, [call], run)
-                told = True
+                (ended,) = await self._outcomes(caller, [call], run)
+                received = True
                 if ended.error is not None:
                     raise ended.error
                 return parallel.step_value(self._steps, call)
         except asyncio.CancelledError:
-            if not told and call.replay == "safe" and self._context.waiting != "in_place":
-                # Given up, as by a time-out, maybe without a record: asked for again, it is the same one, or a replay
-                # would take the one for the other.
-                self._steps.take_back(branch, [call])
+            if not received and call.replay == "safe" and not self._in_cell:
+                # It may have no record. If the code repeats it, that must be the same step, or a replay would take
+                # the one for the other.
+                take_back([call], caller)
             raise
 
     async def _outcomes(
-        self, now: Pass, branch: Branch, calls: Sequence[StepCall], run: Callable[[], Awaitable[list[StepOutcome]]],
+        self, caller: CodeTask, calls: Sequence[StepCall], run: Callable[[], Awaitable[list[StepOutcome]]],
         group: tuple[str, Asked] | None = None,
     ) -> list[StepOutcome]:  # fmt: skip
-        """Run steps until a branch may be given how each ended. Where that is unknown, the run waits for a person.
+        """Run steps until their outcomes are released to the caller, through every halt.
 
         Args:
-            group: as for `Steps.take_back`.
+            group: as for `take_back`.
 
         Raises:
-            Signal, JournalError: the journal's own trouble, which comes first.
-            ResumeHalt: nobody keeps the code while it waits.
+            Signal, JournalError: the journal's own errors, which come first.
+            ResumeHalt, StepMismatch: as `_wait_if_blocked`.
         """
-        replays = [call.replay for call in calls]
-        if now.given_up and "unsafe" in replays:
-            await self._waits.stand(now, branch)
-        whole = group is None and "safe" not in replays and not (calls and calls[0].agent)
-        task = asyncio.current_task()
+        execution, task = caller.execution, asyncio.current_task()
         assert task is not None, "it is awaited in a task"
-        cancelled = task.cancelling()
+        unsafe = [call.name for call in calls if call.replay == "unsafe"]
+        whole = group is None and len(unsafe) == len(calls) and not (calls and calls[0].agent)
+        cancellations, returned = task.cancelling(), False
+        execution.abandoned.calls_started(unsafe, caller)
         try:
+            if execution.given_up and unsafe and execution.abandoned.blocking(self._named.facts, caller) is None:
+                await self._waits.stand(caller)
             if calls and self._named.facts.fired:
                 await self._waits.give_up_again(calls[0].name, whole=whole)
-            while True:
+            ends = await run()
+            while await self._wait_if_blocked(caller, calls, ends, group):
                 ends = await run()
-                if len(ends) == 1 and ends[0].record is not None:
-                    break
-                used_up = [end.error for end in ends if isinstance(end.error, Parked) and end.error.over is not None]
-                if used_up and self._waits.mode == "pauses":
-                    await self.pausing.wait(used_up[0])
-                    continue
-                parallel.failures(ends)
-                if not parallel.halts(ends):
-                    break
-                await self._halted(branch, calls, ends, group)
-            await self._give(now, branch, ends, whole=whole)
+            await self._give(caller, calls, ends, whole=whole)
+            returned = True
+            return ends
         finally:
-            if calls and task.cancelling() > cancelled:
-                self._waits.give_up(now, branch, calls[0].name)
-        # A time-out that came meanwhile ends the code's next call.
-        branch.overdue = task.cancelling() > cancelled
-        return ends
+            cancelled = task.cancelling() > cancellations
+            if cancelled and calls and self._in_cell:
+                self._waits.give_up(caller, calls[0].name)
+                execution.abandoned.cell_cancelled(unsafe, execution.root)
+            execution.abandoned.calls_ended(unsafe, caller, returned=returned, cancelled=cancelled)
+            caller.overdue = returned and cancelled  # the timeout ends the code's next call instead
 
-    async def _halted(
-        self, branch: Branch, calls: Sequence[StepCall], ends: Sequence[StepOutcome], group: tuple[str, Asked] | None
-    ) -> None:
-        """Wait until a person has said how steps ended. Raises as `_halt`."""
-        halted = parallel.halts(ends)
+    async def _wait_if_blocked(
+        self, caller: CodeTask, calls: Sequence[StepCall], ends: Sequence[StepOutcome], group: tuple[str, Asked] | None
+    ) -> bool:
+        """Halt the run if a step has no outcome for the code. Return True once it continues; False if all have one.
+
+        Raises:
+            Signal, JournalError: a step has raised one.
+            ResumeHalt, StepMismatch: the run cannot halt with its code kept, as in a cell.
+        """
+        if len(ends) == 1 and ends[0].record is not None:
+            return False  # the usual case, quickly
+        used_up = [end.error for end in ends if isinstance(end.error, Parked) and end.error.over is not None]
+        if used_up and self._waits.mode == "pauses":
+            await self.pausing.wait(used_up[0])
+            return True
+        parallel.failures(ends)
         try:
-            await self._halt(halted, next((end.error for end in ends if end.halted is halted[0]), None))
-        except ResumeHalt:
-            self._steps.take_back(branch, calls, group)
+            if halted := parallel.halts(ends):
+                await self._halt(halted, next(end.error for end in ends if end.halted is halted[0]))
+            elif refused := [end.refused for end in ends if end.refused is not None]:
+                await self._refuse(refused[0], caller)
+            else:
+                return False
+        except (ResumeHalt, StepMismatch):
+            take_back(calls, caller, group)
             raise
+        return True
 
-    async def _give(self, now: Pass, branch: Branch, ends: Sequence[StepOutcome], *, whole: bool = False) -> None:
-        """Wait until a branch may be given how some steps ended, and remember which errors it knows.
+    async def _refuse(self, mismatch: StepMismatch, caller: CodeTask) -> None:
+        """Halt the run for a call that the gate has refused; raise `mismatch` where the code cannot be kept."""
+        if self._waits.mode != "pauses" or self._journal.keeper is None:
+            caller.execution.refusal, self._refused = mismatch, caller
+            raise mismatch
+        after = caller.execution.visible_errors(caller) if mismatch.timed_out else []
+        details = Mismatch(
+            recorded=mismatch.recorded, attempted=mismatch.attempted, timed_out=mismatch.timed_out, after=after
+        )
+        await self.pausing.wait(Parked(self.id, f"{type(mismatch).__name__}: {mismatch}", mismatch=details))
+
+    async def _give(
+        self, caller: CodeTask, calls: Sequence[StepCall], ends: Sequence[StepOutcome], *, whole: bool = False
+    ) -> None:
+        """Wait until the outcomes of some steps are released to their caller, and note which errors it has seen.
 
         Args:
-            whole: wait to the end, although a time-out or a sibling cancels the branch.
+            whole: keep waiting even if a timeout or a sibling cancels the caller.
         """
+        execution = caller.execution
         last = ends[0] if len(ends) == 1 else max(ends, key=lambda end: end.seq, default=StepOutcome())
         given = not last.seq
         if given and last.at:
-            now.passed(datetime.fromisoformat(last.at))  # it is stored behind the run
+            execution.passed(datetime.fromisoformat(last.at))  # it is stored behind the run
             _ahead_of.set((self._journal.writer, asyncio.get_running_loop()))
         while not given:
             try:
-                await now.turn(last.seq, last.at)
+                await execution.turn(last.seq, last.at)
                 given = True
             except asyncio.CancelledError:
                 if not whole or self._journal.stopped:
                     raise
+        mark_finished(calls, caller)
         for end in ends:
             if end.error is not None and end.seq:
-                now.told(end.seq, branch)
+                execution.mark_observed(end.seq, caller)
 
     def _call(
         self, name: str, function: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object], *,
@@ -694,19 +683,16 @@ class WorkflowContext:
         call = step_call(
             name, function, args, kwargs, prefix=self._context.prefix, replay=replay, timeout=timeout,
             reconcile=reconcile, unknown_on=unknown_on, failed_on=failed_on, saga=saga, is_event=is_event,
-            in_cell=self._context.waiting == "in_place",
+            in_cell=self._in_cell,
         )  # fmt: skip
         if replay == "unsafe":
             self._checks.not_inside("unsafe step", name)
-        return self._in_journal(call)
+        return self._matched(call)
 
-    def _in_journal(self, call: StepCall) -> StepCall:
-        now, name = self._now, call.asked.removeprefix(self._context.prefix)
-        try:
-            call = self._steps.find(call, now)
-        except StepMismatch:
-            self._checks.not_ended()
-            raise
+    def _matched(self, call: StepCall) -> StepCall:
+        """Return a call under its name in the journal. Raises ConfigError or RunEnded if it cannot be made."""
+        name = call.asked.removeprefix(self._context.prefix)
+        call = self._matcher.match(call, self._caller())
         if self._made_sagas is not None:
             call = self._made_sagas.enlist(call)
         if call.name in running_steps(self._journal):
@@ -726,32 +712,36 @@ class WorkflowContext:
         return [self._call(task.name, task.function, task.args, task.kwargs, replay=task.replay) for task in tasks]
 
     async def _in_order(
-        self, name: str, calls: list[StepCall], told: Asked, now: Pass, branch: Branch
+        self, name: str, calls: list[StepCall], told: Asked, caller: CodeTask
     ) -> AsyncIterator[Completed]:
         ends: list[StepOutcome] = []
         given: set[str] = set()
+        abandoned, unsafe = caller.execution.abandoned, [call.name for call in calls if call.replay == "unsafe"]
         order = parallel.in_order(self._steps, self._named, name, calls, ends, told)
-        while True:
-            # Not under way while the caller's own code runs, which may never come back for more.
-            async with self.pausing.under_way():
-                done = await anext(order, None)
-                if done is None and parallel.halts(ends):
-                    parallel.failures(ends)
-                    await self._halted(branch, calls, ends, (name, told))
-                    ends.clear()
-                    order = parallel.in_order(self._steps, self._named, name, calls, ends, told)
-                    continue
-                if done is None:
-                    await self._give(now, branch, ends)
-                    parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
-                    return
-                if done.name in given:
-                    continue
-                given.add(done.name)
-                record = self._named.facts.steps[done.name].final_record
-                assert record is not None, "it has a value"
-                await now.turn(record.seq, record.at)
-            yield Completed(done.asked.removeprefix(self._context.prefix), parallel.step_value(self._steps, done))
+        abandoned.calls_started(unsafe, caller)
+        try:
+            while True:
+                # Not under way while the caller's own code runs, which may never come back for more.
+                async with self.pausing.under_way():
+                    done = await anext(order, None)
+                    if done is None and await self._wait_if_blocked(caller, calls, ends, (name, told)):
+                        ends.clear()
+                        order = parallel.in_order(self._steps, self._named, name, calls, ends, told)
+                        continue
+                    if done is None:
+                        await self._give(caller, calls, ends)
+                        parallel.raise_failures(self._steps, calls, ends, self._context.prefix)
+                        return
+                    if done.name in given:
+                        continue
+                    given.add(done.name)
+                    record = self._named.facts.steps[done.name].final_record
+                    assert record is not None, "it has a value"
+                    await caller.execution.turn(record.seq, record.at)
+                    abandoned.calls_ended([done.name], caller, returned=True, cancelled=False)
+                yield Completed(done.asked.removeprefix(self._context.prefix), parallel.step_value(self._steps, done))
+        finally:
+            abandoned.calls_ended(unsafe, caller, returned=False, cancelled=False)
 
     def _changed(self) -> None:
         self.pausing.changed()
@@ -763,9 +753,10 @@ class WorkflowContext:
         """
         if timer.name in self._firing:
             return  # it came due while the run was pausing, and once more now that it goes on
-        now = self._pass
-        alone = len(now.alive) == len(now.timers) == 1 and self.pausing.quiet
-        if not (now.caught_up or self.pausing.live or (alone and timer.sleeps)) and now.timers.put_off(timer):
+        execution = self._main
+        alone = len(execution.tasks) == len(execution.timers) == 1 and self.pausing.quiet
+        is_due = execution.caught_up or self.pausing.live or (alone and timer.sleeps)
+        if not is_due and execution.timers.put_off(timer):
             return
         if alone:
             timer.fire()
@@ -774,11 +765,11 @@ class WorkflowContext:
         firing.add_done_callback(lambda _: self._firing.pop(timer.name))
 
     async def _fire(self, timer: CodeTimer) -> None:
-        if not (self._journal.stopped or self._pass.over):  # else the code only cleans up
+        if not (self._journal.stopped or self._main.over):  # else the code only cleans up
             try:
                 async with self.pausing.under_way():
                     fired = await self._named.store_fired(code=self._context.prefix + timer.name)
-                    await self._pass.fire(timer, fired.seq, fired.at)
+                    await self._main.fire(timer, fired.seq, fired.at)
             except (Signal, JournalError):
                 pass  # the run has ended here: the code's next call is told why
             return

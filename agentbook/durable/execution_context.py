@@ -58,8 +58,8 @@ class AgentsPort(Protocol):
         """Have a child that has failed or was cancelled begin its last turn again."""
         ...
 
-    async def land(self, run: str) -> None:
-        """Let a child begin no further call, and wait for the unsafe ones that are under way."""
+    async def land(self, run: str) -> bool:
+        """Let a child start no further call, and wait for its unsafe calls. Return whether one was in flight."""
         ...
 
     async def cancel(self, run: str, reason: str) -> None:

@@ -19,7 +19,7 @@ import typing
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from types import MappingProxyType
-from typing import NamedTuple, Protocol, cast, get_args, runtime_checkable
+from typing import TYPE_CHECKING, NamedTuple, Protocol, cast, get_args, runtime_checkable
 
 from pydantic import JsonValue
 from pydantic_core import to_json
@@ -27,12 +27,15 @@ from pydantic_core import to_json
 from agentbook import codec
 from agentbook.codec.annotations import fault_of_result
 from agentbook.durable.gate import NewCall
-from agentbook.durable.held_values import has_stored_form, held_by
+from agentbook.durable.held_values import ARGUMENT, held_by, stable_form
 from agentbook.durable.step_roles import WithRole
 from agentbook.errors import ConfigError, ValueNotJournalable
 from agentbook.journal.error_outcomes import ErrorTypes, own_error_chain
 from agentbook.journal.named_records import Asked
 from agentbook.journal.records import OnUnknown, Replay
+
+if TYPE_CHECKING:
+    from agentbook.durable.code_tasks import CodeTask
 
 LONGEST_NAME = 200
 
@@ -90,6 +93,9 @@ class AgentLike(Protocol):
     @property
     def returns(self) -> object: ...
 
+    @property
+    def read_only(self) -> bool: ...
+
 
 class StepCall(NamedTuple):
     """A named step that is to run, or to be answered from the journal. Made by `step_call`, which checks it.
@@ -98,17 +104,17 @@ class StepCall(NamedTuple):
         name: its name in the journal, which no other call of the run has.
         asked: the name that the code asks by, with its prefix.
         digest: of its arguments, and of what its function holds.
-        plain: the same of its arguments alone, as version 1 recorded it; empty if they have no stored form.
+        plain: the digest of its arguments alone.
         returns: its function's return annotation, or None.
         saga: the saga it belongs to.
         within: the other sagas whose blocks enclose it, if it is unsafe.
         told: how its record says that the code has asked for it.
-        loose: what tells it from equal calls within one pass only (`held_values.py`).
+        mutable: the values that only separate it from equal calls, by name (`held_values.py`).
         is_event: True if its run is there for this one call, whatever a redelivery calls it with.
         typed: the stored form that `digest` is of, if that is more than JSON: its classes may change.
         agent: the agent that runs in place of a function; `args` are its name and its input.
         described: what it says that it is, if it does.
-        since: where the new try began that it is part of, if the journal does not tell: a cell's.
+        caller: the task that makes it; None until it is matched.
         went_on: as for `Facts.seen_error`.
         on_unknown: ``tell_model``: its caller is given an error in place of a halt.
         attached: True if its function ends with its caller in a cell, too: it runs on that caller's loop.
@@ -130,9 +136,9 @@ class StepCall(NamedTuple):
     saga: str | None = None
     within: tuple[str, ...] = ()
     told: Asked = MappingProxyType({})
-    loose: tuple[object, ...] = ()
+    mutable: Mapping[str, object] = MappingProxyType({})
     typed: JsonValue = None
-    since: int = 0
+    caller: CodeTask | None = None
     went_on: int = 0
     on_unknown: OnUnknown = "halt"
     attached: bool = False
@@ -156,6 +162,11 @@ class StepCall(NamedTuple):
     def sagas(self) -> tuple[str, ...]:
         """The sagas that account for it: its own, and those whose blocks enclose it."""
         return self.within if self.saga is None else (*self.within, self.saga)
+
+    @property
+    def since(self) -> int:
+        """For a cell, the sequence at which its present try started; else 0."""
+        return 0 if self.caller is None else self.caller.execution.since
 
     @property
     def what(self) -> tuple[str, str]:
@@ -210,11 +221,11 @@ def step_call(
     if timeout is not None and not 0 < timeout < math.inf:
         raise ConfigError(f"step {name!r}: timeout is a positive number of seconds, not {timeout}")
     kwargs = kwargs or {}
-    firm, loose = held_by(function, in_cell=in_cell)
-    digest, plain, unstored, typed = _told_apart_by(firm, args, kwargs)
+    stable, mutable = held_by(function, in_cell=in_cell)
+    digest, plain, typed = _digests(args, kwargs, stable, mutable)
     return StepCall(
         prefix + name, prefix + name, function, args, kwargs, replay, digest, plain, returns(function), timeout,
-        reconcile, unknown_on, failed_on, saga, loose=(*loose, *unstored), typed=typed, is_event=is_event,
+        reconcile, unknown_on, failed_on, saga, mutable=mutable, typed=typed, is_event=is_event,
         described=described,
     )  # fmt: skip
 
@@ -264,43 +275,38 @@ def shown_input(call: StepCall) -> JsonValue:
         return {"args": [_text(value) for value in call.args], "kwargs": {k: _text(v) for k, v in call.kwargs.items()}}
 
 
-def arguments_digest(call: StepCall) -> str:
-    """Return a digest of those arguments that have a stored form, as they are now; `plain`, if all have one."""
-    return _told_apart_by({}, call.args, call.kwargs)[0]
-
-
-def has_filled(call: StepCall, before: str, returned: object) -> bool:
-    """True if the `arguments_digest` of a call is not what it was, and its function returns none of the arguments."""
+def has_filled(call: StepCall, returned: object) -> bool:
+    """Return whether the function of a call has changed an argument, and returned none of the arguments."""
     mutable = [each for each in (*call.args, *call.kwargs.values()) if not isinstance(each, _SCALARS)]
     parts = cast("tuple[object, ...]", returned) if isinstance(returned, tuple) else (returned,)
     if not mutable or any(each is part for each in mutable for part in parts):
         return False
-    return arguments_digest(call) != before
+    return _digests(call.args, call.kwargs, {}, {})[1] != call.plain
 
 
-def _told_apart_by(
-    firm: dict[str, object], args: tuple[object, ...], kwargs: Mapping[str, object]
-) -> tuple[str, str, list[object], JsonValue]:
-    """Return what tells a call from others of its name: see `digest`, `plain`, `loose` and `typed` of `StepCall`."""
-    if not firm and not kwargs and all(map(_is_simple, args)):
+def _digests(
+    args: tuple[object, ...], kwargs: Mapping[str, object], stable: dict[str, object], mutable: dict[str, object]
+) -> tuple[str, str, JsonValue]:
+    """Return `digest`, `plain` and `typed` of a `StepCall`. Unserializable arguments are added to `mutable`."""
+    if not stable and not kwargs and all(map(_is_simple, args)):
         # As below, but quicker: every step pays it, also in a replay.
         digest = hashlib.sha256(to_json((args, {}))).hexdigest()
-        return digest, digest, [], None
+        return digest, digest, None
     given: object = [list(args), dict(kwargs)]
     try:
         stored = codec.encode(given, "arguments")
-        digest = plain = codec.digest(stored)
     except ValueNotJournalable:
-        stored, digest, plain = None, "", ""
-    unstored: list[object] = []
-    if firm or not plain:
-        named = {**{str(place): value for place, value in enumerate(args)}, **{f".{k}": v for k, v in kwargs.items()}}
-        kept = {name: value for name, value in named.items() if plain or has_stored_form(value)}
-        unstored = [value for name, value in named.items() if name not in kept]
-        given = [kept, firm]
+        given = [
+            [stable_form(f"{ARGUMENT}{number}", value, mutable) for number, value in enumerate(args, 1)],
+            {name: stable_form(ARGUMENT + name, value, mutable) for name, value in kwargs.items()},
+        ]
+        stored = codec.encode(given, "arguments")
+    digest = plain = codec.digest(stored)
+    if stable:
+        given = [given, stable]
         stored = codec.encode(given, "arguments")
         digest = codec.digest(stored)
-    return digest, plain, unstored, None if stored is given else stored
+    return digest, plain, None if stored is given else stored
 
 
 def _is_simple(value: object) -> bool:

@@ -18,12 +18,16 @@ from typing import Literal, NamedTuple
 from pydantic import JsonValue
 
 from agentbook import codec
+from agentbook.errors import StepMismatch
 from agentbook.journal.earlier_calls import EarlierCall
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Replay
 from agentbook.journal.replay_rules import call_text
 
 CallKind = Literal["model", "tool", "step", "agent"]
+
+POLL = 0.02
+"""Seconds after which a call that waits for the replay asks the gate again."""
 
 
 class RepeatCheck(NamedTuple):
@@ -123,6 +127,27 @@ Interceptor = Callable[[NewCall], Decision | None]
 """Decides about a call before the gate's own rules do, or returns None to leave the decision to them."""
 
 
+class ReplayState(NamedTuple):
+    """Where the execution of a run's code stands when it makes an unsafe call.
+
+    Attributes:
+        name: the name by which a ruling refers to that call.
+        unmatched: a recorded unsafe call that the execution has not asked for yet (`unmatched_calls.py`).
+        stalled: True if the execution cannot get any further, or has not for `Settings.catch_up_timeout`.
+        abandoned: an unsafe call whose result a timeout kept from the caller (`abandoned_calls.py`).
+        refusal: why an earlier call of the execution was refused.
+    """
+
+    name: str = ""
+    unmatched: str | None = None
+    stalled: bool = False
+    abandoned: str | None = None
+    refusal: StepMismatch | None = None
+
+
+CAUGHT_UP = ReplayState()
+
+
 class GateState(NamedTuple):
     """What the gate needs to know about the run of a call.
 
@@ -130,11 +155,13 @@ class GateState(NamedTuple):
         interceptors: consulted first, in order.
         earlier_calls: the unsafe calls in the run's tree that may have taken effect without the model knowing.
         removed_tools: tools of those calls that the agent no longer has. They may have been renamed.
+        replay: where the code's execution stands.
     """
 
     interceptors: tuple[Interceptor, ...] = ()
     earlier_calls: Sequence[EarlierCall] = ()
     removed_tools: Collection[str] = ()
+    replay: ReplayState = CAUGHT_UP
 
 
 EXECUTE = Execute()
@@ -146,6 +173,8 @@ def admit(call: NewCall, state: GateState) -> Decision:
         decision = interceptor(call)
         if decision is not None and not (call.approved and isinstance(decision, AskApproval)):
             return decision
+    if call.replay == "unsafe" and (decision := _check_replay(state.replay)) is not None:
+        return decision
     if not call.approved and (repeated := [each for each in state.earlier_calls if _may_repeat(call, each, state)]):
         reasons = [call.approval or "", *map(_describe, repeated)]
         return AskApproval(" ".join(filter(None, reasons)), tuple(each.key for each in repeated))
@@ -172,3 +201,47 @@ def _describe(earlier: EarlierCall) -> str:
     if earlier.status == "unknown":
         return f"{text} whose outcome is unknown. Check whether that call took effect, and resolve it."
     return f"{text} which took effect. The model has not seen its result."
+
+
+def _check_replay(replay: ReplayState) -> WaitForReplay | Halt | None:
+    """Hold an unsafe call back while it might repeat, or replace, one that has taken effect."""
+    if replay.refusal is not None:
+        return Halt(replay.refusal)
+    if replay.abandoned is not None:
+        return Halt(mismatch(replay.abandoned, replay.name, timed_out=True))
+    if replay.unmatched is not None:
+        return Halt(mismatch(replay.unmatched, replay.name)) if replay.stalled else WaitForReplay()
+    return None
+
+
+def mismatch(recorded: str, attempted: str, *, timed_out: bool = False) -> StepMismatch:
+    """Return the error for a refused call. The arguments are its attributes."""
+    message = _explain_mismatch(recorded, attempted, timed_out=timed_out)
+    return StepMismatch(message, recorded, attempted, timed_out=timed_out)
+
+
+def _explain_mismatch(recorded: str, attempted: str, *, timed_out: bool) -> str:
+    added = f"  run.added({attempted!r})   it is a new call: execute it"
+    removed = f"  run.removed({recorded!r})   the code no longer makes the recorded call"
+    if timed_out:
+        return (
+            f"step {recorded!r} was in flight when a timeout fired, and the code did not receive its result. "
+            f"{attempted!r} was not started: it may be a fallback for work that has been done. Resume the run, or run "
+            f"the cell again, to continue with that result. Or, with run = book.get(…):\n{added} regardless"
+        )
+    if not attempted:
+        return (
+            f"step {recorded!r} is recorded, and this code ends without calling it: its effect would go unnoticed. "
+            f"Restore the old code and resume, or confirm the change, with run = book.get(…):\n{removed}"
+        )
+    if recorded.partition("·")[0] == attempted:
+        what = "is recorded with other arguments, and this code asks for it with these instead"
+        hint = "Arguments must be the same in every execution: take random values and the time from a safe step. "
+    else:
+        what, hint = f"is recorded, and this code asks for {attempted!r} instead", ""
+    return (
+        f"step {recorded!r} {what}: that might do the same work twice, so nothing was started. {hint}A step that only "
+        "reads should be declared replay='safe'. Restore the old code and resume, or say what has changed, with "
+        f"run = book.get(…):\n  run.renamed({recorded!r}, {attempted!r})   it is the recorded call: use its result\n"
+        f"{added}\n{removed}"
+    )

@@ -1,11 +1,13 @@
-"""What a step's function brings along, and how that tells one call from another (durable/README.md).
+"""The values that identify a step besides its plain arguments (durable/README.md, A name may come again).
 
-``lambda: charge(customer)`` has no arguments, and means another call for each customer. What a function holds is
+``lambda: charge(customer)`` has no arguments, and is another call for each customer. A value that a function holds is
 
-- **firm** if it has a stored form, and the step cannot change it. It counts like an argument, in every process.
-- **loose** otherwise: a list that the step may fill, a counter that it assigns, a connection. A replay calls no
-  function, so it finds these otherwise than they were. They tell calls apart within one pass only (`LooseValues`); the
-  journal knows such calls by their order.
+- **stable** if it can be serialized and the step cannot change it. It counts like an argument, in every process.
+- **mutable** otherwise: a list that the step may fill, a counter that it assigns, a connection. A replay calls no
+  function, so it may find such a value in another state. It only separates calls that are otherwise equal.
+
+An argument that cannot be serialized is stable if it exposes its content, as an image or a tensor does. Otherwise it
+is treated as a mutable value.
 """
 
 from __future__ import annotations
@@ -13,10 +15,13 @@ from __future__ import annotations
 import dataclasses
 import dis
 import functools
+import hashlib
 import inspect
+import sys
 import types
-from collections.abc import Callable, Hashable, Iterator, MutableMapping, MutableSequence, MutableSet
-from typing import cast
+from collections.abc import Callable, Hashable, Iterator, Mapping, MutableMapping, MutableSequence, MutableSet
+from itertools import islice
+from typing import Any, cast
 
 from pydantic import BaseModel
 
@@ -32,55 +37,154 @@ _MAKERS = ("__init__", "__post_init__", "model_post_init")
 _DEPTH = 4
 """How many functions deep a function's values are looked for: a lambda in a decorator in a decorator."""
 
+_MAX_ATTRIBUTES = 1000
+"""How many values the digest of an object's attributes covers."""
 
-def held_by(function: Callable[..., object], *, in_cell: bool) -> tuple[dict[str, object], list[object]]:
-    """Return what a function brings along: the firm values by name, and the loose ones.
+_MAX_PARTS = 32
+"""A tuple or an object with more parts than this has one digest for all of them."""
+
+ARGUMENT = "argument "
+"""Begins the name of a mutable value that is an argument, or a part of one."""
+
+Digests = dict[str, str]
+"""A short digest of each mutable value of a call, by the value's name."""
+
+
+def held_by(function: Callable[..., object], *, in_cell: bool) -> tuple[dict[str, object], dict[str, object]]:
+    """Return the stable and the mutable values that a function holds, each by name.
 
     Args:
-        in_cell: whether the globals count that a lambda reads: the variables of a cell's loop are globals.
+        in_cell: whether to include the globals that a lambda reads: the variables of a cell's loop are globals.
     """
-    firm: dict[str, object] = {}
-    loose: list[object] = []
+    stable: dict[str, object] = {}
+    mutable: dict[str, object] = {}
     while isinstance(function, functools.partial):
         for value in (*function.args, *sorted(function.keywords.items())):
-            if has_stored_form(value):
-                firm[f"partial {len(firm)}"] = value
-            else:
-                loose.append(value)
+            name = f"partial {len(stable)}"
+            stable[name] = stable_form(name, value, mutable)
         function = cast("Callable[..., object]", function.func)
     for name, value in _variables(function, in_cell).items():
         if name == "self" or "<" in function.__qualname__:
-            firm.update(firm_parts(name, value, _assigned_by(function)))
-        if name not in firm:
-            loose.append(value)
-    return firm, loose
+            stable.update(firm_parts(name, value, _assigned_by(function)))
+        if name not in stable:
+            mutable[name] = value
+    return stable, mutable
 
 
-class LooseValues:
-    """Tells the loose values of one pass apart.
+def stable_form(name: str, value: object, mutable: dict[str, object], depth: int = _DEPTH) -> object:
+    """Return a serializable value that stands for an argument. Parts that have none are added to `mutable` instead."""
+    if has_stored_form(value):
+        return value
+    if (content := _content_digest(value)) is not None:
+        return content
+    if depth and type(value) in (list, tuple):
+        items = enumerate(cast("list[object]", value))
+        return [stable_form(f"{name}[{index}]", item, mutable, depth - 1) for index, item in items]
+    if depth and type(value) is dict and has_stored_form(list(parts := cast("dict[object, object]", value))):
+        return {key: stable_form(f"{name}[{key!r}]", item, mutable, depth - 1) for key, item in parts.items()}
+    mutable[name] = value
+    return None
 
-    One with a stored form is known by what it held when the pass met it first: a list that steps fill stays the same
-    list, and an event that comes twice is the same event. Anything else is known by its identity.
+
+class MutableValues:
+    """Identifies the mutable values of one execution by what they held when it first met them.
+
+    So a list that steps fill stays the same list, and an event that is delivered twice is the same event.
     """
+
+    __slots__ = ("_in_cell", "_met")
 
     def __init__(self, *, in_cell: bool) -> None:
         self._in_cell = in_cell
-        self._met: dict[int, tuple[object, Hashable]] = {}  # with the value, or another one might get its id
+        self._met: dict[int, tuple[object, Hashable, Digests]] = {}  # holds each value, or another could get its id
 
-    def key(self, value: object, depth: int = _DEPTH) -> Hashable:
-        """Return what is equal for two values if they mean the same call."""
-        if isinstance(value, tuple):
-            return tuple(self.key(each, depth) for each in cast("tuple[object, ...]", value))
+    def identify(self, values: Mapping[str, object], depth: int = _DEPTH) -> tuple[Hashable, Digests]:
+        """Return a key that is equal for the same values in this execution, and digests that hold in any process.
+
+        Functions and objects have a digest for each part, because one part may change while another identifies them.
+        """
+        keys: list[Hashable] = []
+        digests: Digests = {}
+        for name, value in values.items():
+            key, parts = self._identify(value, depth)
+            keys.append(key)
+            digests |= {f"{name}.{part}" if part else name: digest for part, digest in parts.items()}
+        return tuple(keys), digests
+
+    def _identify(self, value: object, depth: int) -> tuple[Hashable, Digests]:
+        if isinstance(value, tuple) and depth and len(items := cast("tuple[object, ...]", value)) <= _MAX_PARTS:
+            return self.identify({str(index): item for index, item in enumerate(items)}, depth - 1)
         if inspect.isroutine(value) or isinstance(value, functools.partial):
             function = cast("Callable[..., object]", value)
-            firm, loose = held_by(function, in_cell=self._in_cell) if depth else ({}, [])
-            return getattr(function, "__qualname__", ""), self.key((*firm.values(), *loose), depth - 1)
+            stable, mutable = held_by(function, in_cell=self._in_cell) if depth else ({}, {})
+            return self.identify({"": getattr(function, "__qualname__", ""), **stable, **mutable}, max(depth - 1, 0))
         if id(value) not in self._met:
-            try:
-                self._met[id(value)] = value, codec.digest(codec.encode(value))
-            except ValueNotJournalable:
-                self._met[id(value)] = value, id(value)
-        return self._met[id(value)][1]
+            content = _serialized_digest(value) or _content_digest(value)
+            attributes = _instance_dict(value)
+            if content is None and depth and 0 < len(attributes) <= _MAX_PARTS:
+                _, digests = self.identify(attributes, 0)
+            else:
+                digests = {"": (content or _attributes_digest(value))[:12]}
+            self._met[id(value)] = value, content or id(value), digests
+        return self._met[id(value)][1:]
+
+
+def _instance_dict(value: object) -> dict[str, object]:
+    """Return the attributes of an object whose whole state they are; else nothing."""
+    kind = type(value)
+    has_other_state = kind.__getstate__ is not object.__getstate__ or getattr(kind, "__slots__", ())
+    if has_other_state or issubclass(kind, dict | list | type | types.ModuleType):
+        return {}
+    return dict(getattr(value, "__dict__", {}))
+
+
+def _serialized_digest(value: object) -> str | None:
+    try:
+        return codec.digest(codec.encode(value))
+    except ValueNotJournalable:
+        return None
+
+
+def _content_digest(value: Any) -> str | None:
+    """Return a digest of what a value exposes as Arrow data, as an array or as a buffer; None if it exposes nothing."""
+    kind = cast("type[Any]", type(value))
+    try:
+        if hasattr(kind, "__arrow_c_stream__") and (arrow := sys.modules.get("pyarrow")):
+            return _serialized_digest(arrow.table(value).to_pydict())
+        if (hasattr(kind, "__array__") or hasattr(kind, "__array_interface__")) and (np := sys.modules.get("numpy")):
+            value = np.asarray(value)
+            if value.dtype.hasobject:  # its buffer holds addresses
+                return _serialized_digest(value.tolist())
+        with memoryview(value) as view:
+            return hashlib.sha256(f"{view.format} {view.shape}".encode() + view.tobytes()).hexdigest()
+    except Exception:  # noqa: BLE001 - user code; the value is identified by its attributes instead
+        return None
+
+
+def _attributes_digest(value: object) -> str:
+    """Return a digest of the first `_MAX_ATTRIBUTES` values that an object holds, the nearest first."""
+    found, seen = [value], set[int]()
+    parts: list[str] = []
+    for each in islice(found, _MAX_ATTRIBUTES):  # the list grows meanwhile
+        content = _serialized_digest(each) or _content_digest(each)
+        parts.append(content or getattr(each if isinstance(each, type) else type(each), "__qualname__", ""))
+        if content is None and id(each) not in seen:
+            seen.add(id(each))
+            found += _attributes(each)
+    return hashlib.sha256(" ".join(parts).encode()).hexdigest()
+
+
+def _attributes(value: Any) -> list[object]:
+    if isinstance(value, dict):
+        return [part for item in list(cast("dict[object, object]", value).items()) for part in item]
+    if isinstance(value, list | tuple):
+        return list(cast("list[object]", value))
+    if isinstance(value, type | types.ModuleType):
+        return []
+    try:
+        return [value.__getstate__()]
+    except Exception:  # noqa: BLE001 - user code; sockets and files refuse, and a file's name tells it from others
+        return [getattr(value, "__dict__", None), getattr(value, "name", None)]
 
 
 def has_stored_form(value: object) -> bool:

@@ -33,7 +33,7 @@ from agentbook.durable.call_types import (
     no_answers,
     pause_of,
 )
-from agentbook.durable.passes import library
+from agentbook.durable.code_tasks import library
 from agentbook.durable.step_roles import TallyPort
 from agentbook.durable.tool_calls import MakeToolContext, ToolRunner, ms_since
 from agentbook.errors import (
@@ -48,6 +48,7 @@ from agentbook.errors import (
     RollingBack,
     Signal,
     Stale,
+    StepMismatch,
 )
 from agentbook.failpoints import failpoint
 from agentbook.journal import replay_rules
@@ -72,12 +73,10 @@ from agentbook.journal.writer import Writer
 from agentbook.usage import Spent
 
 if TYPE_CHECKING:
+    from agentbook.durable.code_execution import CodeExecution
     from agentbook.durable.waits import PauseCoordinator
 
 Response = TypeVar("Response")
-
-_GATE_POLL = 0.02
-"""Seconds after which a call that waits for the replay asks the gate again."""
 
 _NOTHING = Fold()
 """In place of what a journal holds, while its code waits."""
@@ -136,6 +135,8 @@ class Journal:
         """Makes the `ToolContextPort` of a running tool, from its call's key, its name and declaration."""
         self.shared: PauseCoordinator | None = None
         """Pauses for named steps and tool calls together, where a handler has both."""
+        self.execution: CodeExecution | None = None
+        """That of the workflow or handler whose named steps are in this journal, once it has any."""
         self.keeper: CodeKeeper | None = None
         """Keeps the code where it stands while the run waits; None where signals are raised through it."""
         self.interceptors: tuple[gate.Interceptor, ...] = ()
@@ -205,20 +206,43 @@ class Journal:
         called = {each.intent.name for each in earlier if each.intent and each.intent.run == self.writer.place.run}
         return set() if self.tool_names is None else called.difference(self.tool_names)
 
-    async def admit(self, call: gate.NewCall) -> gate.Admission:
-        """Pass a call through the gate: wait while the gate says so, and raise the reason of a `Halt`."""
-        while isinstance(decision := gate.admit(call, await self.gate_state(call)), gate.WaitForReplay):
-            await asyncio.sleep(_GATE_POLL)
+    async def admit(self, call: gate.NewCall, replay: Callable[[], gate.ReplayState] | None = None) -> gate.Admission:
+        """Pass a call through the gate: wait while the gate says so, and raise the reason of a `Halt`.
+
+        Args:
+            replay: for an unsafe step, tells where its execution stands. Its caller handles a `StepMismatch`.
+        """
+        is_step = replay is not None
+        if not is_step and call.replay == "unsafe" and self.execution is not None:
+            replay = self.execution.replay_state(self, call.name)
+        while True:
+            state = await self.gate_state(call)
+            decision = gate.admit(call, state if replay is None else state._replace(replay=replay()))
+            if not isinstance(decision, gate.WaitForReplay):
+                break
+            await asyncio.sleep(gate.POLL)
             self.check()
         if not isinstance(decision, gate.Halt):
             return decision
-        if isinstance(decision.reason, JournalError):
+        if isinstance(decision.reason, JournalError) and not (is_step and isinstance(decision.reason, StepMismatch)):
             self._drifted = self._drifted or decision.reason
         raise decision.reason
 
-    async def admit_without_approval(self, call: gate.NewCall) -> gate.Use | None:
+    def unmatched_tool(self, after: int) -> str | None:
+        """Return an unsafe tool call of this attempt, later than the record `after`, that the code has not made yet."""
+        for call in self.writer.fold.attempt(self.writer.place.attempt).tool_calls():
+            intent, failed = call.intent, not call.outcome_unknown and call.result and call.result.error
+            if intent is None or intent.replay == "safe" or failed:
+                continue
+            if call.position >= self._position and intent.seq > after:
+                return intent.name
+        return None
+
+    async def admit_without_approval(
+        self, call: gate.NewCall, replay: Callable[[], gate.ReplayState] | None = None
+    ) -> gate.Use | None:
         """Admit a call that cannot wait for an approval. Return the outcome to use, or None to execute the call."""
-        decision = await self.admit(call)
+        decision = await self.admit(call, replay)
         if isinstance(decision, gate.AskApproval):
             raise JournalError(f"{call.name!r} was not started: it cannot wait for an approval ({decision.reason}).")
         return decision if isinstance(decision, gate.Use) else None

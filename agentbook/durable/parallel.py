@@ -106,7 +106,7 @@ async def race(
     winner = winner_of(steps, name)
     if winner is not None:
         # Nothing new starts. But the outcome of an unsafe loser that is running, or whose process died, must be known.
-        unsafe = [call for call in calls if call.name in steps.in_flight or _is_unknown(steps, call)]
+        unsafe = [call for call in calls if call.name in steps.in_flight or steps.is_unknown(call)]
         return await run_all(steps, [call for call in unsafe if call.name != winner], None)
     async with _tasks(_outcome(steps, call) for call in calls) as tasks:
         pending = set(tasks)
@@ -233,11 +233,6 @@ def winner_of(steps: Steps, name: str) -> str | None:
     """Return the name of the step that has won a race; None if none has a value."""
     step = steps.facts.steps.get(name)
     return str(step.value.value) if step is not None and step.value is not None else None
-
-
-def _is_unknown(steps: Steps, call: StepCall) -> bool:
-    step = steps.facts.steps.get(call.name)
-    return step is not None and step.outcome_unknown
 
 
 def _still_running(

@@ -16,10 +16,12 @@ from pydantic import JsonValue
 from agentbook.codec.scalars import spelled_out
 from agentbook.codec.schemas import takes_the_same
 from agentbook.durable import waits
+from agentbook.durable.code_execution import CodeExecution, GivenUp
+from agentbook.durable.code_tasks import CodeTask
 from agentbook.durable.execution_context import ExecutionContext, WaitMode
 from agentbook.durable.functions import check_name
 from agentbook.durable.journal import Journal
-from agentbook.durable.passes import Branch, GivenUp, Pass, Times, told_of
+from agentbook.durable.step_matching import NameIndex, caller_fields
 from agentbook.durable.tool_calls import running_tool
 from agentbook.durable.waits import PauseCoordinator, UsageChecks
 from agentbook.errors import (
@@ -40,38 +42,38 @@ class QuestionsAndSleeps:
     """The questions and sleeps of one `WorkflowContext`."""
 
     __slots__ = (
-        "_asker", "_askers", "_checks", "_context", "_journal", "_made_timers", "_named", "_pausing", "_questions",
+        "_askers", "_caller", "_checks", "_context", "_journal", "_made_timers", "_named", "_pausing", "_questions",
         "_writing",
     )  # fmt: skip
 
     def __init__(
         self, journal: Journal, named: NamedRecords, context: ExecutionContext, pausing: PauseCoordinator,
-        checks: UsageChecks, asker: Callable[[], tuple[Pass, Branch]],
+        checks: UsageChecks, caller: Callable[[], CodeTask],
     ) -> None:  # fmt: skip
         """Of a claim.
 
         Args:
-            asker: tells which pass asks now, and which branch of its code.
+            caller: returns the task that is making a call.
         """
         self._journal = journal
         self._named = named
         self._context = context
         self._pausing = pausing
         self._checks = checks
-        self._asker = asker
+        self._caller = caller
         facts = self._named.facts
-        self._questions = Times(
+        self._questions = NameIndex(
             (each.id, each.asked or each.id, waits.question_digest(each.prompt, each.schema_))
             for each in facts.questions.values()
         )
-        self._made_timers: Times | None = None
+        self._made_timers: NameIndex | None = None
         self._askers: list[str] = []
         self._writing: dict[str, asyncio.Task[object]] = {}
 
     @property
-    def _timers(self) -> Times:
+    def _timers(self) -> NameIndex:
         # Made for the runs that sleep.
-        self._made_timers = self._made_timers or Times(
+        self._made_timers = self._made_timers or NameIndex(
             (each.name, each.asked or each.name, str(each.branch)) for each in self._named.facts.timers.values()
         )
         return self._made_timers
@@ -79,27 +81,28 @@ class QuestionsAndSleeps:
     async def ask(self, name: str, prompt: str, schema: object, *, raw: bool = False) -> object:
         """As `WorkflowContext.ask`. If `raw`, the name is the question's whole id, and the `Answer` is returned."""
         self._checks.not_inside("ask", name)
-        wanted, (now, branch) = waits.question_schema(name, schema), self._asker()
+        wanted, caller = waits.question_schema(name, schema), self._caller()
+        execution = caller.execution
         asked = name if raw else self._context.prefix + check_name("question", name)
-        id_ = self._find(self._questions, asked, self._question_digest(asked, prompt, wanted), now)
+        id_ = self._find(self._questions, asked, self._question_digest(asked, prompt, wanted), execution)
         waits.refuse_secret(name, schema)
-        told = {**told_of(id_, asked, branch), "after": now.known_errors(branch)}
+        told = {**caller_fields(id_, asked, caller), "after": execution.visible_errors(caller)}
         async with self._pausing.under_way():
             self._journal.check()
             answer = self._named.facts.answers.get(id_)
             if answer is None and id_ not in self._named.facts.closed:
                 self._checks.not_ended()
                 self._checks.not_rolling_back("question", name)
-                await self.stand(now, branch)
-                if (due := now.timers.due_for(branch)) is not None:
+                await self.stand(caller)
+                if (due := execution.timers.due_for(caller)) is not None:
                     told["until"] = timestamp(due)
             self._askers.append(id_)
             try:
                 if id_ not in self._named.facts.questions:
                     await self._write(id_, self._named.put_question(id_, prompt, wanted, asked=told))
                 del told, wanted  # while the code waits, it keeps nothing alive that it does not need
-                answer = answer or await self._answer_to(id_, now)
-                await now.turn(answer.seq, answer.at)
+                answer = answer or await self._answer_to(id_, execution)
+                await execution.turn(answer.seq, answer.at)
             except asyncio.CancelledError:
                 # By a time-out of the code, or because a sibling has failed: the answer or that, whichever is first.
                 await self._pausing.admitted()
@@ -107,12 +110,12 @@ class QuestionsAndSleeps:
                     raise  # another task waits on for the same answer
                 answer = await self._last_answer(id_)
                 if answer is None:
-                    self.give_up(now, branch, id_)
+                    self.give_up(caller, id_)
                     if self.mode != "in_place" and (closed := self._named.facts.closed.get(id_)) is not None:
-                        now.told(closed.seq, branch)
-                        await now.turn(closed.seq, closed.at)  # closing took its time, and a replay takes none
+                        execution.mark_observed(closed.seq, caller)
+                        await execution.turn(closed.seq, closed.at)  # closing took its time, and a replay takes none
                     raise
-                await now.turn(answer.seq, answer.at)
+                await execution.turn(answer.seq, answer.at)
             finally:
                 self._askers.remove(id_)
             return answer if raw else waits.answer_value(answer, schema)
@@ -128,12 +131,12 @@ class QuestionsAndSleeps:
                 return waits.question_digest(each.prompt, each.schema_)
         return digest
 
-    async def _answer_to(self, id_: str, now: Pass) -> Answer:
+    async def _answer_to(self, id_: str, execution: CodeExecution) -> Answer:
         """Wait for the answer to a question that is asked."""
         facts = self._named.facts
         if (closed := facts.closed.get(id_)) is not None:
             # The code gave up here, and will again.
-            await now.turn(closed.seq, closed.at)
+            await execution.turn(closed.seq, closed.at)
             await asyncio.sleep(self._patience(id_) or 0)
             raise UsageError(
                 f"question {id_!r}: the run has given up waiting for its answer before, and now the code waits on. "
@@ -172,10 +175,11 @@ class QuestionsAndSleeps:
     async def sleep(self, name: str, until: datetime, at: datetime) -> None:
         """Sleep until the recorded instant, or else until this one; `at` is the present."""
         self._checks.not_inside("sleep", name)
-        now, branch = self._asker()
+        caller = self._caller()
+        execution = caller.execution
         asked = self._context.prefix + check_name("sleep", name)
         # Not by how long: that is computed anew each time, and the recorded instant holds.
-        timer_name = self._find(self._timers, asked, str(list(branch.path)), now)
+        timer_name = self._find(self._timers, asked, str(list(caller.path)), execution)
         async with self._pausing.under_way():
             self._journal.check()
             fired = self._named.facts.slept.get(timer_name)
@@ -186,19 +190,19 @@ class QuestionsAndSleeps:
                         return
                     self._checks.not_ended()
                     self._checks.not_rolling_back("sleep", name)
-                    told = told_of(timer_name, asked, branch)
+                    told = caller_fields(timer_name, asked, caller)
                     timer = await self._named.set_timer(timer_name, timestamp(until), told)
                 try:
                     await self.give_up_again(timer_name)
                     await self._sleep_until(timer, name)
                 except asyncio.CancelledError:
-                    self.give_up(now, branch, timer_name)
+                    self.give_up(caller, timer_name)
                     raise
-                if now.alone or self._checks.ended or self._context.undoing is not None:
-                    now.passed(waits.wake_instant(timer))
+                if execution.alone or self._checks.ended or self._context.undoing is not None:
+                    execution.passed(waits.wake_instant(timer))
                     return  # nothing could have overtaken it
                 fired = await self._named.store_fired(name=timer_name)
-            await now.turn(fired.seq, fired.at)
+            await execution.turn(fired.seq, fired.at)
 
     async def _sleep_until(self, timer: Timer, name: str) -> None:
         """Wait for the instant of a timer: in a cell here, elsewhere while the run is paused."""
@@ -213,27 +217,28 @@ class QuestionsAndSleeps:
                 await self._context.clock.wait_until(instant)
             self._journal.check()
 
-    async def set_limit(self, now: Pass, branch: Branch, name: str, length: timedelta) -> float:
+    async def set_limit(self, caller: CodeTask, name: str, length: timedelta) -> float:
         """Record when a block's time is over, once. Return the seconds that are left of it."""
-        asked, path = self._context.prefix + check_name("time-out", name), list(branch.path)
-        timer_name = self._find(self._timers, asked, str(path), now)
-        wake_at = timestamp(now.code_time() + length)
+        execution = caller.execution
+        asked, path = self._context.prefix + check_name("time-out", name), list(caller.path)
+        timer_name = self._find(self._timers, asked, str(path), execution)
+        wake_at = timestamp(execution.code_time() + length)
         async with self._pausing.under_way():
-            told = {**told_of(timer_name, asked, branch), "branch": path, "limit": True}
+            told = {**caller_fields(timer_name, asked, caller), "branch": path, "limit": True}
             timer = self._named.facts.timers.get(timer_name) or await self._named.set_timer(timer_name, wake_at, told)
-        return (waits.wake_instant(timer) - now.code_time()).total_seconds()
+        return (waits.wake_instant(timer) - execution.code_time()).total_seconds()
 
-    def _find(self, times: Times, asked: str, args: str, now: Pass) -> str:
+    def _find(self, times: NameIndex, asked: str, args: str, execution: CodeExecution) -> str:
         """Return the journal's name for a sleep or a question: equal ones are told apart by their order."""
-        now.changed()
+        execution.order.note_call()
         closed, stands = self._named.facts.closed, self._named.facts.stands
         turn = self._journal.writer.place.iteration
         # A new try asks anew what the code gave up, if nothing stands on that.
         names = [name for name in times.known(asked, args) if name not in closed or stands(closed[name], turn)]
         what = id(times), asked, args
-        time = now.branch.count(what)
-        while time < len(names) and names[time] in closed and now.was_told(closed[names[time]].seq):
-            time = now.branch.count(what)  # another branch has given this one up: it is asked once more
+        time = execution.current_task.count(what)
+        while time < len(names) and names[time] in closed and execution.was_observed(closed[names[time]].seq):
+            time = execution.current_task.count(what)  # another branch has given this one up: it is asked once more
         if time < len(names):
             return names[time]
         self._journal.writer.redactor.refuse_in_name(asked.removeprefix(self._context.prefix))
@@ -245,15 +250,16 @@ class QuestionsAndSleeps:
         in_tool = not self._context.prefix and running_tool(self._journal.writer) is not None
         return "raises" if in_tool and self._context.waiting == "pauses" else self._context.waiting
 
-    def give_up(self, now: Pass, branch: Branch, name: str) -> None:
+    def give_up(self, caller: CodeTask, name: str) -> None:
         """Note that a call of a cell was cancelled. Until something stands on that, the cell may be run anew."""
         if self._context.waiting == "in_place":
-            now.given_up += (GivenUp(name, branch, now.age),)
+            caller.execution.given_up += (GivenUp(name, caller, caller.execution.age),)
 
-    async def stand(self, now: Pass, branch: Branch) -> None:
+    async def stand(self, caller: CodeTask) -> None:
         """Record what a cell has given up, and close its questions: what is done now stands on that."""
-        known = [each for each in now.given_up if branch.knows(each.branch)]
-        now.given_up = tuple(each for each in now.given_up if each not in known)
+        execution = caller.execution
+        known = [each for each in execution.given_up if caller.can_see(each.task)]
+        execution.given_up = tuple(each for each in execution.given_up if each not in known)
         for name, _, waited in known:
             if self._patience(name) is None and name not in self._named.facts.answers:
                 await self._named.store_fired(code=f"around {name}", waited=waited)

@@ -12,33 +12,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import warnings
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable
 from time import perf_counter
 from typing import NamedTuple
 
 from agentbook import codec, tracing
-from agentbook.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.codec.exceptions import error_to_stored
+from agentbook.durable.abandoned_calls import TimedOutInUnsafeCall
 from agentbook.durable.call_types import fence_argument, verdict_of
 from agentbook.durable.execution_context import ExecutionContext, StepProgress, StepProgressKind
 from agentbook.durable.functions import (
     OnLate,
     StepCall,
-    arguments_digest,
-    check_returns,
     has_filled,
-    identity,
     name_of,
     shown_input,
 )
 from agentbook.durable.in_flight import FunctionResult, InFlightStep, running_steps
 from agentbook.durable.journal import Journal
-from agentbook.durable.passes import Branch, Pass, Times, told_of
 from agentbook.durable.reconciling import record_verdict
 from agentbook.durable.step_roles import step_span
 from agentbook.durable.tool_calls import ms_since
 from agentbook.errors import (
-    ConfigError,
     JournalError,
     Parked,
     PayloadTooLarge,
@@ -54,7 +49,7 @@ from agentbook.ids import named_child_id, outside_key, step_key
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted
-from agentbook.journal.named_records import Asked, NamedRecords, as_recorded, recorded_error
+from agentbook.journal.named_records import NamedRecords, as_recorded, recorded_error
 from agentbook.journal.records import Record, Resolution, Role, StepValue, usage_in
 from agentbook.journal.tool_results import loop_advice
 from agentbook.notices import AgentbookWarning
@@ -67,7 +62,7 @@ class Steps:
         in_flight: the steps whose functions run now, by name.
     """
 
-    __slots__ = ("_classes", "_context", "_detach", "_journal", "_named", "_on_end", "_times", "in_flight")
+    __slots__ = ("_context", "_detach", "_journal", "_named", "_on_end", "in_flight")
 
     def __init__(
         self, journal: Journal, named: NamedRecords, context: ExecutionContext, on_end: Callable[[], None]
@@ -84,194 +79,16 @@ class Steps:
         self._on_end = on_end
         # In a cell, an interrupted caller leaves its step running.
         self._detach = context.waiting == "in_place"
-        self._times = Times(())
-        self._classes: dict[str, list[Classes]] = {}
-        self.learn_names()
 
     @property
     def facts(self) -> Facts:
         """What the journal holds now."""
         return self._named.facts
 
-    def learn_names(self) -> None:
-        """Learn from the journal which steps there are, and by what code asks for them."""
-        steps = self.facts.steps
-        # Equal calls are numbered in their order: charge, charge·2. Records do not tell: one may be tried again.
-        recorded = [(name, step) for name in sorted(sorted(steps), key=len) if (step := steps[name]).saga != name]
-        self._times = Times([(name, step.asked, step.args) for name, step in recorded])
-        for _, step in recorded:
-            if classes := step.classes:
-                self._learn_classes(step.asked, classes)
-
-    def _learn_classes(self, asked: str, classes: Classes) -> None:
-        if classes and classes not in self._classes.setdefault(asked, []):
-            self._classes[asked].append(classes)
-
-    def _as_recorded(self, call: StepCall) -> tuple[StepCall, Classes]:
-        """Return a call with the digest that it had before the classes of its arguments changed, and those classes."""
-        classes = classes_in(call.typed)
-        for earlier in self._classes.get(call.asked, ()) if call.what not in self._times else ():
-            if earlier != classes and (call.asked, digest := codec.digest(as_of(call.typed, earlier))) in self._times:
-                return call._replace(digest=digest), earlier
-        self._learn_classes(call.asked, classes)
-        return call, classes
-
-    def find(self, call: StepCall, now: Pass) -> StepCall:
-        """Return a call under the name that the journal has for it, or that it gets there.
-
-        Equal calls are told apart by the order in which their branch asks for them.
-
-        Raises:
-            ConfigError: it is new, and its annotation says that its value could not be stored, or its name
-                holds a secret.
-            StepMismatch: it is new and unsafe, and may be a recorded one under another name.
-        """
-        if call.is_event:
-            if call.name not in self.facts.steps:
-                check_returns(call)
-            which = {"function": identity(call.function)} if call.replay == "unsafe" else {}
-            return call._replace(told={"args": call.digest, "after": [], **which}, since=now.since)
-        branch = self.branch(now)
-        now.changed()
-        call, classes = (call, None) if call.typed is None else self._as_recorded(call)
-        function = identity(call.function)
-        call, name = self._name(call, now, branch, (function, now.loose.key(call.loose) if call.loose else ()))
-        if name == call.name and (step := self.facts.steps.get(name)) is not None and step.value is not None:
-            return call  # nothing will be written of it
-        told = told_of(name, call.asked, branch)
-        told["args"] = call.digest
-        if classes:
-            told["classes"] = classes
-        if call.replay == "unsafe":
-            told["after"] = now.known_errors(branch)
-            if self._detach:
-                told["function"] = function
-        return call._replace(name=name, told=told, since=now.since)
-
-    def _name(self, call: StepCall, now: Pass, branch: Branch, work: tuple[str, Hashable]) -> tuple[StepCall, str]:
-        """Return a call as the journal knows it, and its name there.
-
-        Args:
-            work: its function and its loose values, as in `Pass.work`.
-        """
-        what, unsafe = call.what, call.replay == "unsafe"
-        names = self._first_version(call) or self._times.known(*what)
-        # Two agents of one name may be asked the same at once: they count over all branches, and are never one call.
-        counts = (branch if call.agent is None else now.agents).counts
-        time = counts.get(what, 0)
-        is_new = time >= len(names)
-        if unsafe and names and (before := now.work.get(names[0], work)[0]) != work[0]:
-            raise ConfigError(
-                f"step {call.asked!r} was asked for with {before} before, and now with {work[0]} and equal arguments: "
-                "give each of them a name of its own"
-            )
-        if not is_new and now.work.get(names[time], work) != work:
-            # Another branch has this one, and means other objects: only who asks tells the two apart in the journal.
-            own = codec.digest([call.digest, list(branch.path)])
-            return self._name(call._replace(digest=own, plain=call.plain and own), now, branch, work)
-        for name in names[:time] if unsafe and call.agent is None and (call.loose or is_new) else ():
-            if now.work.get(name) == work and self._is_repeated(name):
-                self._tell_repeated(call, name)
-                return call, name
-        if is_new:
-            if unsafe and now.unasked:
-                self._refuse_renamed(call, now, branch)
-            check_returns(call)
-            self._named.writer.redactor.refuse_in_name(call.asked.removeprefix(self._context.prefix))
-            if self._times.is_taken(call.asked) and not any(now.work.get(name) == work for name in names):
-                self._refuse_used_key(call)
-        name = self._times.add(*what) if is_new else names[time]
-        counts[what] = time + 1
-        now.work[name] = work
-        now.unasked.pop(name, None)
-        return call, name
-
     def key(self, name: str) -> str:
         """Return the idempotency key of the step that has this name in the journal."""
         writer = self._journal.writer
         return outside_key(writer.book, step_key(writer.place.run, writer.place.step, name))
-
-    def _refuse_used_key(self, call: StepCall) -> None:
-        """Refuse to give a step the key of the first one of its name: a service would drop it as a repetition."""
-        key = self.key(call.asked)
-        if any(isinstance(each, str) and each == key for each in (*call.args, *call.kwargs.values())):
-            raise ConfigError(
-                f"step {call.asked!r} comes again with other arguments and the same run.key({call.asked!r}), so a "
-                "service that knows the key would drop it. Give each step a name of its own, in run.step and in "
-                f'run.key: f"{call.asked} {{n}}". Or call run.key inside the function, where each step gets another key'
-            )
-
-    def take_back(self, branch: Branch, calls: Sequence[StepCall], group: tuple[str, Asked] | None = None) -> None:
-        """Count calls as not asked for, because one of them halts, and code is told nothing of any.
-
-        Once a person has said how that one ended, the code may ask again, and means the same ones.
-
-        Args:
-            group: what `find_group` has returned for them, if their winner or order is recorded.
-        """
-        counts = branch.counts
-        counts.subtract([call.what for call in calls])
-        for each in calls:
-            branch.of.work.pop(each.name, None)
-        if group is not None:
-            name, told = group
-            counts[told.get("asked", name), told["args"]] -= 1
-
-    def branch(self, now: Pass) -> Branch:
-        """Return who asks for a step: a branch of the code, or the function of another step."""
-        inside = running_steps(self._journal)
-        return now.within(inside[-1]) if inside else now.branch
-
-    def find_group(self, asked: str, calls: Sequence[StepCall], now: Pass) -> tuple[str, Asked]:
-        """Return the name in the journal of a race or an order of steps, and how its record says it was asked for."""
-        args, branch = codec.digest([[call.asked, call.digest] for call in calls]), now.branch
-        names, time = self._times.known(asked, args), branch.count((asked, args))
-        name = names[time] if time < len(names) else self._times.add(asked, args)
-        return name, {**told_of(name, asked, branch), "args": args}
-
-    def _is_repeated(self, name: str) -> bool:
-        """True if an unsafe step is under way, may have happened, or has its value and was not undone since."""
-        step, facts = self.facts.steps.get(name), self.facts
-        if step is None or step.final_record is None:
-            return name in self.in_flight or (step is not None and step.outcome_unknown)
-        return step.start_record.seq not in facts.compensated and (step.saga is None or step.saga not in facts.failed)
-
-    def _first_version(self, call: StepCall) -> list[str]:
-        """Return the names of a call as version 1 knew it: by its arguments alone, without what its function holds."""
-        if call.plain == call.digest:
-            return []
-        names = self._times.known(call.asked, call.plain)
-        marked = (step.marker for name in names if (step := self.facts.steps.get(name)) is not None)
-        return names if any(marker is not None and marker.v == 1 for marker in marked) else []
-
-    def _tell_repeated(self, call: StepCall, name: str) -> None:
-        """Warn a caller that asks for an equal unsafe step again: an event that comes twice is handled once."""
-        step = self.facts.steps.get(name)
-        if step is None or step.final_record is None:
-            return  # it is under way, or halts
-        asked = call.asked.removeprefix(self._context.prefix)
-        warnings.warn(
-            f"step {asked!r} is recorded with equal arguments: it is not done again, and its value is given. To "
-            f'do it once more, give it a name of its own, such as f"{asked} {{n}}"',
-            AgentbookWarning,
-            stacklevel=8,
-        )
-
-    def _refuse_renamed(self, call: StepCall, now: Pass, branch: Branch) -> None:
-        """Refuse new unsafe work that may be old work under a new name (journal/README.md, Changed code)."""
-        if any(ruling.ruling == "added" and ruling.name == call.asked for ruling in self.facts.rulings):
-            return
-        if self._detach and not call.plain:
-            left = None
-        elif self._detach:
-            # Cells add steps in any order, but a function with the same arguments may be the same work.
-            same = (call.digest, identity(call.function))
-            left = next((step for step in map(self.facts.steps.get, now.unasked) if step and step.work == same), None)
-        else:
-            behind = now.left_behind(branch)
-            left = None if behind is None else self.facts.steps[behind]
-        if left is not None:
-            raise StepMismatch(left.start_record.name, call.asked)
 
     async def run(self, call: StepCall, *, behind: bool = False) -> StepOutcome:
         """Return the recorded outcome of a step, wait for the step if it is running, or run it.
@@ -298,11 +115,43 @@ class Steps:
             return recorded
         if self._context.undoing is not None or not self.facts.failed.keys().isdisjoint(call.sagas):
             raise RollingBack(f"step {call.name!r} is not recorded, and nothing new begins in a rollback")
+        try:
+            call = await self._admit(call)
+        except StepMismatch as mismatch:
+            if self.is_unknown(call):  # it has to be resolved in any case
+                return StepOutcome(halted=self.halted(call, self.facts.steps[call.name]))
+            return StepOutcome(refused=mismatch)
+        except asyncio.CancelledError:
+            if not (self.is_unknown(call) and self.is_whole(call)):
+                raise
+            return await self.run(call)  # it has started before, so its caller must learn how it ended
+        if call.name in self.in_flight or self._recorded(call) is not None:
+            return await self.run(call)  # another task started it while this one waited at the gate
         running = self.in_flight[call.name] = InFlightStep(self._journal, call.name)
         running.behind = behind and call.replay == "safe" and call.described is None and call.saga is None
         run = self._run_agent if call.agent is not None else self._run_request if call.role == "model" else self._run
         running.start(run(call, running), self._ended)
         return await running.join(detach=detach, unsafe=lambda: self.is_whole(call))
+
+    async def _admit(self, call: StepCall) -> StepCall:
+        """Pass a call through the gate. Return it, with an interceptor's outcome in place of its function if need be.
+
+        Raises:
+            StepMismatch: it is unsafe, and might repeat or replace a recorded call.
+        """
+        assert call.caller is not None, "it has been matched"
+        unsafe = call.replay == "unsafe"
+        replay = call.caller.execution.replay_state(self._journal, call.asked, call) if unsafe else None
+        use = await self._journal.admit_without_approval(call.for_gate(self._context.prefix), replay)
+        if use is None:
+            return call
+        use = use if call.described is None else call.described.convert(use)
+        return call._replace(function=use.outcome, told={**call.told, "source": use.source} if unsafe else call.told)
+
+    def is_unknown(self, call: StepCall) -> bool:
+        """Return whether a step has started and its outcome is unknown."""
+        step = self.facts.steps.get(call.name)
+        return step is not None and step.outcome_unknown
 
     def is_whole(self, call: StepCall) -> bool:
         """True if a step must not be cut by its caller."""
@@ -356,14 +205,11 @@ class Steps:
                 return known
             if step.final_record is not None:
                 return recorded_outcome(step.final_record)
-        described, source = call.described, dict[str, str]()
-        if (use := await self._journal.admit_without_approval(call.for_gate(self._context.prefix))) is not None:
-            use = use if described is None else described.convert(use)
-            call, source = call._replace(function=use.outcome), {"source": use.source}
+        described = call.described
         stopped = self._why_stopped(running)
         if stopped is None and call.replay == "unsafe":
             told = call.told if described is None else {**call.told, **described.start}
-            await self._named.mark_started(call.name, {**told, **source}, call.saga)
+            await self._named.mark_started(call.name, told, call.saga)
             stopped = self._why_stopped(running)
             if stopped is not None:
                 await self._named.store_error(call.name, stopped, "not_started")
@@ -381,7 +227,6 @@ class Steps:
         if described is not None:
             self._reach(described.role, tool="after_intent")
         on_late = self._late_result_handler(call)
-        before = call.plain or arguments_digest(call)
         redact = self._named.writer.redactor.text
         with step_span(call.name, described, call.replay, redact) as opened:
             begun = perf_counter()
@@ -398,7 +243,7 @@ class Steps:
             self._reach(described.role, tool="inside_tool", model="inside_model")
         if result.error is not None:
             return await self._store_error(call, running, result, result.error)
-        filled = has_filled(call, before, result.value)
+        filled = has_filled(call, result.value)
         try:
             outcome = await self._store_value(call, result.value, behind=running.behind and not running.is_cut)
         except Signal:
@@ -447,15 +292,15 @@ class Steps:
         assert self._context.agents is not None, "whoever holds a run gives it them"
         agents, place, step = self._context.agents(), self._named.writer.place, self.facts.steps.get(call.name)
         child = named_child_id(place.run, place.step, call.name)
-        use = await self._journal.admit_without_approval(call.for_gate(self._context.prefix))
+        intercepted = "source" in call.told
         agents.prepare(call.agent)
         if step is None or step.open_child is None:
             if step is not None:
                 await agents.try_again(child)
-            runs = {"child": child} if use is None else {"source": use.source}
+            runs = {} if intercepted else {"child": child}
             await self._named.mark_started(call.name, {**call.told, "replay": "safe", **runs})
         self._report(call.name, "started")
-        result = await running.call(agents.run if use is None else use.outcome, (child, call.agent, call.args[1]), {})
+        result = await running.call(call.function if intercepted else agents.run, (child, call.agent, call.args[1]), {})
         if result.error is None:
             return await self._store_value(call, result.value)
         if isinstance(result.error, RunFailed):
@@ -468,14 +313,16 @@ class Steps:
             return
         agents, place = self._context.agents(), self._named.writer.place
         child = named_child_id(place.run, place.step, call.name)
+        error = asyncio.CancelledError
         if (running := self.in_flight.get(call.name)) is not None:
-            await agents.land(child)
+            if await agents.land(child):
+                error = TimedOutInUnsafeCall
             running.cut()
             await running.wait_ended()
         if (step := self.facts.steps.get(call.name)) is not None and step.open_child is not None:
             why = f"run {place.run} has given up waiting for it"
             await agents.cancel(child, why)
-            await self._named.store_error(call.name, asyncio.CancelledError(why), "failed")
+            await self._named.store_error(call.name, error(why), "failed")
 
     async def _store_value(self, call: StepCall, value: object, *, behind: bool = False) -> StepOutcome:
         try:
@@ -582,6 +429,7 @@ class StepOutcome(NamedTuple):
         record: its final record, if it has one: its value, or what a person said of it.
         error: what it raised.
         halted: set if it may or may not have happened, and a person must say which.
+        refused: set if the gate did not let it start.
         seq: the sequence of the record that its callers are answered with; 0 if none is stored.
         at: when that was written.
         name: the step's name in the journal, where it is one of several.
@@ -590,6 +438,7 @@ class StepOutcome(NamedTuple):
     record: StepValue | Resolution | None = None
     error: BaseException | None = None
     halted: Halted | None = None
+    refused: StepMismatch | None = None
     seq: int = 0
     at: str = ""
     name: str = ""

@@ -28,11 +28,11 @@ from agentbook.clock import LONGEST_WAIT
 from agentbook.codec import schemas
 from agentbook.codec.annotations import holds_secret
 from agentbook.durable.call_types import Blocked
+from agentbook.durable.code_tasks import CodeTask, asking
 from agentbook.durable.code_timers import CodeTimers
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.in_flight import running_steps
 from agentbook.durable.journal import Journal
-from agentbook.durable.passes import Branch, asking
 from agentbook.durable.tool_calls import running_tool
 from agentbook.errors import ConfigError, JournalError, Parked, Paused, ResumeHalt, RollingBack, RunEnded, Sleeping
 from agentbook.journal.halts import Halted, unpaused_halt
@@ -368,23 +368,25 @@ class UnderWay:
     A class and no generator: every step has one, and a generator costs more.
     """
 
-    __slots__ = ("_branch", "_coordinator", "_nested")
+    __slots__ = ("_caller", "_coordinator", "_nested")
 
     def __init__(self, coordinator: PauseCoordinator, nested: bool) -> None:
         self._coordinator = coordinator
         self._nested = nested
-        self._branch: Branch | None = None
+        self._caller: CodeTask | None = None
 
     async def __aenter__(self) -> None:
-        # What runs until the call has ended is our code, not the branch's.
-        self._branch = branch = asking.get()
-        if branch is not None and branch.overdue:
-            raise_overdue(branch)
+        # What runs until the call has ended is our code, not the caller's.
+        self._caller = caller = asking.get()
+        if caller is not None:
+            caller.callbacks = 0
+            if caller.overdue:
+                raise_overdue(caller)
         asking.set(None)
         try:
             await self._coordinator.begin(self._nested)
         except BaseException:
-            asking.set(self._branch)
+            asking.set(self._caller)
             raise
 
     async def __aexit__(self, kind: object, raised: BaseException | None, trace: object) -> None:
@@ -393,12 +395,12 @@ class UnderWay:
             if not self._nested:
                 await self._coordinator.journal.return_to_code(raised)
         finally:
-            asking.set(self._branch)
+            asking.set(self._caller)
 
 
-def raise_overdue(branch: Branch) -> None:
-    """End a branch's next call, if a time-out came during an unsafe step, and its task is still within that."""
-    overdue, branch.overdue = branch.overdue, False
+def raise_overdue(caller: CodeTask) -> None:
+    """End a caller's next call, if a time-out came during an unsafe step, and its task is still within that."""
+    overdue, caller.overdue = caller.overdue, False
     task = asyncio.current_task()
     if overdue and task is not None and task.cancelling():
         raise asyncio.CancelledError("the time was over while an unsafe step was under way")

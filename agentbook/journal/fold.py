@@ -384,10 +384,16 @@ class NamedStep:
     renamed: str | None = None
 
     @property
-    def asked(self) -> str:
-        """The name by which the code asks for it, which other calls may share."""
+    def first_record(self) -> StepAttempt | StepValue | StepError:
+        """The record that says how the code asked for it."""
         first = self.marker or self.value or self.error
         assert first is not None, "a step is known by a record"
+        return first
+
+    @property
+    def asked(self) -> str:
+        """The name by which the code asks for it, which other calls may share."""
+        first = self.first_record
         return self.renamed or first.asked or first.name
 
     @property
@@ -397,12 +403,6 @@ class NamedStep:
             return None
         marker, value, error = self.marker, self.value, self.error
         return (marker and marker.args) or (value and value.args) or (error and error.args) or None
-
-    @property
-    def classes(self) -> dict[str, list[str]]:
-        """The classes of what it was asked for with, each with its fields."""
-        first = self.marker or self.value or self.error
-        return first.classes or {} if first else {}
 
     @property
     def work(self) -> tuple[str | None, str | None]:
@@ -591,6 +591,11 @@ class Facts:
         """Return the step of a key, if it has a marker."""
         return next((step for step in self.steps.values() if step.marker is not None and step.key == key), None)
 
+    def added_at(self, name: str | None) -> int:
+        """Return the sequence of the newest ruling that calls of a name (None: any) are new; 0 if there is none."""
+        added = (each.seq for each in self.rulings if each.ruling == "added" and name in (None, each.name))
+        return max(added, default=0) if self.rulings else 0
+
     def seen_error(self, name: str, tried: int = 0, went_on: int = 0) -> StepError | None:
         """The error that the code was given for a step, and is given again.
 
@@ -618,6 +623,7 @@ class Facts:
 
     def _rule(self, record: StepRuling) -> None:
         self.rulings.append(record)
+        self.stood_on.update(record.after)
         if record.ruling == "renamed" and record.was is not None:
             self._step(record.was).renamed = record.name
         if record.ruling == "retried" and (error := self._step(record.name).error) is not None:

@@ -289,11 +289,15 @@ class _Named(Envelope, frozen=True):
         asked: what the code called it, where that is another name: a name may come again.
         branch: which task of the code asked for it; none for its first one.
         classes: of a step's arguments, each with its fields: the step is known again when they have gained one.
+        held: a digest of each of a step's mutable or unserializable values, by name.
+        distinct_by: those of them that tell the step from others with the same name and `args`.
     """
 
     asked: str | None = None
     branch: list[int] = Field(default_factory=_no_numbers)
     classes: dict[str, list[str]] | None = None
+    held: dict[str, str] | None = None
+    distinct_by: list[str] | None = None
 
 
 class StepAttempt(_Named, frozen=True):
@@ -473,6 +477,19 @@ class Overrun(Part, frozen=True):
     reached: float | None = None
 
 
+class Mismatch(BaseModel, frozen=True):
+    """An unsafe call that the gate refused, as in `StepMismatch`.
+
+    Attributes:
+        after: after a timeout, the errors and timeouts that led to the call. The ruling ``added`` pins them.
+    """
+
+    recorded: str
+    attempted: str
+    timed_out: bool = False
+    after: list[int] = Field(default_factory=_no_numbers)
+
+
 class Pause(Envelope, frozen=True):
     """A holder stopped inside an iteration; `over` says which bound is reached, `error` what user code raised."""
 
@@ -482,6 +499,7 @@ class Pause(Envelope, frozen=True):
     subjects: list[str] = Field(default_factory=list[str])
     cause: str | None = None
     over: Overrun | None = None
+    mismatch: Mismatch | None = None
     error: ErrorInfo | None = None
     head: int
 
@@ -503,14 +521,17 @@ class StepRuling(Envelope, frozen=True):
 
     Attributes:
         name: the name that the code asks for.
-        ruling: ``renamed``: it is the recorded step `was` under a new name. ``added``: it is new. ``retried``: it
-            failed, and is asked for again whatever stands on that. ``undone``: a person has undone it by hand.
+        ruling: ``renamed``: it is the recorded step `was` under a new name. ``added``: it is none of the calls that
+            are recorded so far. ``removed``: the code no longer makes the recorded calls of this name. ``retried``: it
+            failed, and runs again although its error is pinned. ``undone``: the user has compensated it by hand.
+        after: as in a `StepAttempt`.
     """
 
     kind: Literal["step.ruling"] = "step.ruling"
     name: str
-    ruling: Literal["renamed", "added", "retried", "undone"]
+    ruling: Literal["renamed", "added", "removed", "retried", "undone"]
     was: str | None = None
+    after: list[int] = Field(default_factory=_no_numbers)
     by: str
 
 

@@ -161,7 +161,9 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
         UsageError: no such step is recorded.
     """
     if ruling.ruling == "added":
-        return ruling
+        refused = fold.closed_by.mismatch if isinstance(fold.closed_by, Pause) else None
+        pins = refused is not None and refused.attempted == ruling.name and refused.after
+        return ruling.model_copy(update={"after": pins}) if pins else ruling
     meant, steps = ruling.was or ruling.name, fold.facts.steps
     failed = ruling.ruling == "retried"
     same = [name for name, step in steps.items() if step.asked == meant and (step.error is not None or not failed)]

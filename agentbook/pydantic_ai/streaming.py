@@ -28,7 +28,7 @@ from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
 
-from agentbook.durable.passes import UserLoop
+from agentbook.durable.code_tasks import UserLoop
 from agentbook.models.provider_client import on_this_loop
 
 Events = AsyncIterator[ModelResponseStreamEvent]

@@ -13,10 +13,10 @@ from pydantic import JsonValue
 
 from agentbook import codec, tracing
 from agentbook.durable.call_types import CallProgress
+from agentbook.durable.code_tasks import library
 from agentbook.durable.context import WorkflowContext
 from agentbook.durable.execution_context import AgentsPort, ExecutionContext
 from agentbook.durable.journal import Journal
-from agentbook.durable.passes import library
 from agentbook.errors import (
     AgentbookError,
     ConfigError,
@@ -250,7 +250,7 @@ class TaskContext(Turn):
         Raises:
             UsageError: there is nothing to wait for.
         """
-        await self._idle()
+        await self._idle(ends=False)
         wait = await self._wait(delay, until, until_input)
         if wait is None and until is not None:
             wait = Wait(until=now_of(self._connection))
@@ -406,12 +406,12 @@ class TaskContext(Turn):
         self._placement = self._placement or Placement(self._connection, journal.writer)
         return self._placement
 
-    async def _idle(self) -> None:
+    async def _idle(self, *, ends: bool = True) -> None:
         """Wait for the named steps of this turn, before it ends. Raises what pauses the run if one cannot go on."""
         if self.undoing is not None:
             raise RollingBack(f"run {self.run} is rolled back: no round of it ends otherwise any more")
         if self._workflow is not None:
-            await self._workflow.idle()
+            await self._workflow.idle(ends=ends)
 
     async def _commit(
         self, action: Literal["complete", "continue"], *, output: JsonValue = None, wait: Wait | None = None

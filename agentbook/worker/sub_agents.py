@@ -188,12 +188,15 @@ class SubAgents:
         if await self._runs.find(run) is not None:
             await self._runs.go_on(run, cancelled=True)
 
-    async def land(self, run: str) -> None:
+    async def land(self, run: str) -> bool:
         """As `AgentsPort.land`."""
-        if (context := self._open.get(run)) is not None:
-            context.stop(CancelSignal(f"run {run} is cancelled"))
-            while context.in_unsafe_call:  # noqa: ASYNC110 - rare, and spread over the journals of a tree
-                await asyncio.sleep(_LANDING)
+        if (context := self._open.get(run)) is None:
+            return False
+        context.stop(CancelSignal(f"run {run} is cancelled"))
+        was_in_flight = context.in_unsafe_call
+        while context.in_unsafe_call:  # noqa: ASYNC110 - rare, and spread over the journals of a tree
+            await asyncio.sleep(_LANDING)
+        return was_in_flight
 
     async def cancel(self, run: str, reason: str) -> None:
         """As `AgentsPort.cancel`."""

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from agentbook import tracing
 from agentbook.durable.call_types import CallProgress
+from agentbook.durable.code_tasks import library
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.journal import Journal
 from agentbook.durable.opening import JournalRequest, Limits, open_journal, reopen_journal
-from agentbook.durable.passes import library
 from agentbook.durable.tool_context import ToolContext
 from agentbook.errors import (
     CancelSignal,

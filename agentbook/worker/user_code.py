@@ -12,7 +12,7 @@ import asyncio
 import ctypes
 from collections.abc import Awaitable, Callable
 
-from agentbook.durable.passes import UserLoop
+from agentbook.durable.code_tasks import UserLoop
 
 
 class UserCode:

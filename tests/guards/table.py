@@ -297,8 +297,8 @@ _GATE = (
     Guard(
         "gate: a halt holds although the code catches it",
         "durable/journal.py",
-        "        if isinstance(decision.reason, JournalError):\n",
-        "        if False:\n",
+        "if isinstance(decision.reason, JournalError) and",
+        "if False and",
         "live/test_gate.py::test_a_halt_holds_although_the_code_catches_it",
     ),
     Guard(
@@ -590,16 +590,16 @@ _COMPOSITION = (
         "live/test_plain_python.py::test_a_new_try_asks_no_failed_step_again_on_whose_error_something_stands",
     ),
     Guard(
-        "new unsafe work is refused while only its branch could ask for what is recorded",
-        "durable/steps.py",
-        "        if left is not None:\n            raise StepMismatch",
-        "        if False:\n            raise StepMismatch",
+        "no unsafe call starts while a recorded one is unmatched",
+        "durable/gate.py",
+        "    if replay.unmatched is not None:\n",
+        "    if False:\n",
         "live/test_plain_python.py::test_a_person_says_what_has_changed_and_it_holds_from_then_on",
     ),
     Guard(
         "answers come in the order of the journal",
-        "durable/passes.py",
-        "        if self.alone and (self._cell is None or self._cell.all_known or not self._has_earlier(seq)):\n",
+        "durable/code_execution.py",
+        "        if self.alone and (self._cell is None or self._cell.all_known or not self.order.has_earlier(seq)):\n",
         "        if True:\n",
         "live/test_plain_python.py::test_who_came_first_in_a_cell_comes_first_however_often_it_is_run_again",
     ),
@@ -703,13 +703,13 @@ _WAITS = (
     Guard(
         "a time-out that comes is recorded before the code goes on from it",
         "durable/context.py",
-        "        if not (self._journal.stopped or self._pass.over):  # else the code only cleans up\n",
+        "        if not (self._journal.stopped or self._main.over):  # else the code only cleans up\n",
         "        if False:\n",
         "unit/test_replay_programs.py::test_a_program_that_waits_and_is_killed_at_any_record_does_nothing_twice_and_sees_again_what_it_saw",
     ),
     Guard(
         "a time-out that comes begins no branch of the code",
-        "durable/passes.py",
+        "durable/code_tasks.py",
         "        context.run(asking.set, None)\n        return super().call_at(",
         "        return super().call_at(",
         "unit/test_replay_programs.py::test_a_time_out_that_has_come_takes_no_number_from_the_tasks_of_the_code",
@@ -758,9 +758,9 @@ _WAITS = (
     ),
     Guard(
         "calls of two branches that mean other objects are two calls",
-        "durable/steps.py",
-        "if not is_new and now.work.get(names[time], work) != work:",
-        "if False:",
+        "durable/step_matching.py",
+        "            self._distinguish(call, digests, *first)\n",
+        "            pass\n",
         "live/test_plain_python_everywhere.py::test_it_pays_the_same_people_once_and_a_replay_sees_the_same",
     ),
     Guard(
@@ -773,7 +773,7 @@ _WAITS = (
     Guard(
         "a time-out that never came does not come in a replay",
         "durable/context.py",
-        "and now.timers.put_off(timer)",
+        "and execution.timers.put_off(timer)",
         "and False",
         "live/test_plain_python_everywhere.py::test_it_pays_the_same_people_once_and_a_replay_sees_the_same",
     ),
@@ -786,7 +786,7 @@ _WAITS = (
     ),
     Guard(
         "the timers of code that is not replayed count from the present",
-        "durable/passes.py",
+        "durable/code_execution.py",
         "        if self.caught_up:\n            return self._clock.now()",
         "        if self.caught_up:\n            return self.now",
         "live/test_plain_python_everywhere.py::test_the_timers_of_a_tool_count_from_when_it_sets_them_however_old_its_run_is",
@@ -988,8 +988,8 @@ _GROUPS = (
     Guard(
         "groups: only a step that nothing can overtake joins one",
         "durable/context.py",
-        " is now.root and now.alone",
-        " is now.root",
+        " is execution.root and execution.alone",
+        " is execution.root",
         "live/test_journal_groups.py::test_any_other_safe_step_waits_for_its_record[task]",
     ),
     Guard(

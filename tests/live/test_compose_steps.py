@@ -14,6 +14,7 @@ import pytest
 from compose_runs import Dies, Runs, cancelled, dies_at, outcome, same
 
 from agentbook.durable.call_types import did_not_happen, happened, unknown
+from agentbook.durable.code_tasks import code_of
 from agentbook.errors import (
     CancelSignal,
     ConfigError,
@@ -23,10 +24,11 @@ from agentbook.errors import (
     OutcomeUnknown,
     ResumeHalt,
     RunEnded,
+    StepMismatch,
     ToolError,
     ValueNotJournalable,
 )
-from agentbook.journal.records import ErrorInfo, Resolution, StepAttempt, StepError, StepValue
+from agentbook.journal.records import ErrorInfo, Resolution, StepAttempt, StepError, StepRuling, StepValue
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.settings import Settings
 
@@ -315,8 +317,10 @@ async def test_a_step_under_way_is_joined_and_only_the_last_who_leaves_cuts_it(r
     run = await runs.holder("pauses")
     entered, go = asyncio.Event(), asyncio.Event()
     charge = runs.held("charge", entered, go)
-    with run.code():
-        tasks = [asyncio.create_task(run.step("charge", charge, replay="safe")) for _ in range(2)]
+    tasks = []
+    for _ in range(2):  # two executions, as when a cell is run again
+        with code_of(run.new_try().root):
+            tasks.append(asyncio.create_task(run.step("charge", charge, replay="safe")))
     await entered.wait()
     await cancelled(tasks[0])
     go.set()
@@ -453,6 +457,9 @@ async def test_with_other_arguments_a_name_is_another_step(runs):
     run = await runs.holder()
     assert await run.step("charge", runs.does("charge", 1), 100, card="a") == 1
     assert await run.step("charge", runs.does("charge", 2), 100, card="a") == 1
+    with pytest.raises(StepMismatch):  # another cell, which has not asked for the first one
+        await run.step("charge", runs.does("charge", 2), 200, card="a")
+    await run.rule(StepRuling(name="charge", ruling="added", by="ada"))
     assert await run.step("charge", runs.does("charge", 2), 200, card="a") == 2
     assert [record.name for record in await runs.step.records() if isinstance(record, StepValue)] == [
         "charge", "charge·2",
@@ -469,14 +476,14 @@ async def test_a_name_that_two_functions_share_in_one_pass_is_refused_and_names_
         return "invoice"
 
     assert await run.step("fetch", fetch_order) == "order"
-    with pytest.raises(ConfigError, match=r"'fetch' was asked for with .*fetch_order before, and now with .*fetch_in"):
+    with pytest.raises(ConfigError, match=r"'fetch' was called with .*fetch_order before, and now with .*fetch_in"):
         await run.step("fetch", fetch_invoice)
 
 
 async def test_an_event_that_comes_again_is_handled_once_and_its_sender_is_told(runs):
     run = await runs.holder("pauses")
     assert await run.step("one", functools.partial(lambda: 1)) == 1
-    with pytest.warns(UserWarning, match="step 'one' is recorded with equal arguments: it is not done again"):
+    with pytest.warns(UserWarning, match="'one' is recorded with equal arguments: its result is returned"):
         assert await run.step("one", functools.partial(lambda: 1)) == 1
     assert await runs.told("one") == ["start", "value"]
 
@@ -635,7 +642,7 @@ async def test_a_step_within_a_step_that_halts_lets_the_outer_one_end_first(runs
 async def test_what_waits_or_may_not_run_again_is_refused_inside_a_step(runs, replay):
     run = await runs.holder()
 
-    async def inside(what):
+    async def inside(what, _):
         before = await runs.step.kinds()
         with pytest.raises(ConfigError, match="inside step 'outer"):
             await what()
@@ -646,7 +653,7 @@ async def test_what_waits_or_may_not_run_again_is_refused_inside_a_step(runs, re
         lambda: run.parallel(),
     ]):  # fmt: skip
         if number < 3:
-            await run.step(f"outer {number}", inside, what, replay=replay)
+            await run.step(f"outer {number}", inside, what, number, replay=replay)
     reads = await run.step("reads", lambda: run.step("inner", runs.does("inner"), replay="safe"), replay=replay)
     assert reads == "inner"
     with pytest.raises(ConfigError, match="wait for itself"):

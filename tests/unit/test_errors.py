@@ -9,6 +9,7 @@ import re
 import pytest
 
 from agentbook import errors
+from agentbook.durable import gate
 
 
 def documented_parents() -> dict[str, str | None]:
@@ -81,9 +82,9 @@ def test_a_payload_too_large_says_both_sizes() -> None:
 
 @pytest.mark.parametrize("recorded", ["pay", "pay·2"])
 def test_a_step_with_other_arguments_is_told_from_a_renamed_one_and_where_chance_comes_from(recorded: str) -> None:
-    changed, renamed = str(errors.StepMismatch(recorded, "pay")), str(errors.StepMismatch(recorded, "charge"))
+    changed, renamed = str(gate.mismatch(recorded, "pay")), str(gate.mismatch(recorded, "charge"))
     assert "with other arguments" in changed
-    assert "take chance and the time of day from a safe step" in changed
+    assert "take random values and the time from a safe step" in changed
     assert "asks for 'charge' instead" in renamed
     assert "argument" not in renamed
     assert f"run.renamed({recorded!r}, 'pay')" in changed

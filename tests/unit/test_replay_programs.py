@@ -14,10 +14,10 @@ from made_up_programs import a_program, perform
 
 from agentbook.book.loop_thread import LoopThread
 from agentbook.durable.call_types import GivenAnswer, did_not_happen, happened
+from agentbook.durable.code_tasks import UserLoop
 from agentbook.durable.context import WorkflowContext
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.opening import JournalRequest, Limits, open_journal, reopen_journal
-from agentbook.durable.passes import UserLoop
 from agentbook.errors import AgentbookError, Paused, Signal
 from agentbook.jetstream.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.streams import JOURNAL, Names
@@ -278,14 +278,16 @@ async def kill_everywhere(program, rng):
             async with asyncio.timeout(100_000):
                 end, seen = await play(program, world, lambda now=late: now is None or rng.random() < 0.5)
             assert seen[: len(before)] == before, at
-            assert not str(end).startswith("halted"), f"{end}, {at}"
+            abandoned = "was in flight when a timeout fired" in str(end)
+            assert abandoned or not str(end).startswith("halted"), f"{end}, {at}"
             assert len(set(world.effects)) == len(world.effects), at
             records = [decode(each.data, each.seq) for each in world.stored]
             assert (report := check(records)), f"{report}, {at}"
             closed = [record.id for record in records if record.kind == "question.closed"]
             assert not any(world.answered.get(each) for each in closed), f"an answer is taken and not read, {at}"
             heard = " ".join(world.seen)
-            assert str(end).startswith("failed") or all(f"{name} done" in heard for name in world.effects), at
+            stopped = abandoned or str(end).startswith("failed")
+            assert stopped or all(f"{name} done" in heard for name in world.effects), at
             kills += 1
     return kills
 

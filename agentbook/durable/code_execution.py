@@ -1,0 +1,305 @@
+"""`CodeExecution`: one execution of a run's code, from its first line.
+
+After a crash, or when a wait ends in another process, the code of a workflow is executed again. Every execution but the
+first is a replay. What an execution has to remember for that is here, or in one of its parts:
+
+| question | file |
+|---|---|
+| Which task of the code makes a call? | `code_tasks.py` |
+| Which recorded step does a call mean? | `step_matching.py` |
+| When does a task receive its result? | `replay_order.py` |
+| Has the replay caught up, so that an unsafe call may start? | `unmatched_calls.py` |
+| Has a timeout dropped the result of an unsafe call? | `abandoned_calls.py` |
+"""
+
+from __future__ import annotations
+
+import asyncio
+import bisect
+import contextvars
+import functools
+import time
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from agentbook.durable.abandoned_calls import AbandonedCalls
+from agentbook.durable.code_tasks import CellTasks, CodeTask, UserLoop, asking
+from agentbook.durable.code_timers import CodeTimer, CodeTimers
+from agentbook.durable.functions import StepCall
+from agentbook.durable.gate import CAUGHT_UP, ReplayState
+from agentbook.durable.replay_order import ReplayOrder
+from agentbook.durable.step_matching import MatchedSteps
+from agentbook.durable.unmatched_calls import UnmatchedCalls
+from agentbook.errors import StepMismatch
+from agentbook.journal.records import Record
+from agentbook.journal.writer import Writer
+
+if TYPE_CHECKING:
+    from agentbook.durable.context import WorkflowContext
+    from agentbook.durable.execution_context import ExecutionContext
+    from agentbook.durable.journal import Journal
+
+T = TypeVar("T")
+
+
+class TimeMark(NamedTuple):
+    """An instant at which an earlier execution started a call, or received a result."""
+
+    at: datetime
+    starts_call: bool
+
+
+class GivenUp(NamedTuple):
+    """A cancelled call of a cell: its name in the journal, its caller, and the age of the execution in seconds."""
+
+    name: str
+    task: CodeTask
+    waited: float
+
+
+class CodeExecution:
+    """One execution of a workflow, a cell's block, a handler or a safe tool.
+
+    Attributes:
+        run: what its code calls; None for the block of a cell.
+        root: its first task.
+        tasks: its tasks that have not ended.
+        since: for a cell, the sequence at which this try started; else 0.
+        now: the time of the last result that the code received.
+        over: True once the code and all its calls have ended.
+        timers: the timers that the code has set itself.
+        order: releases results to its tasks.
+        matched: the steps that it has asked for.
+        unmatched: the recorded unsafe steps that it has not asked for.
+        abandoned: the unsafe steps whose results a timeout has dropped.
+        counts: how often it has made a call, in any task.
+        given_up: the cancelled calls of a cell that are not recorded as such yet.
+        refusal: why the gate has refused one of its calls. It refuses all later unsafe calls for the same reason,
+            because code that caught the error might try a fallback.
+    """
+
+    __slots__ = (
+        "_catch_up_timeout", "_cell", "_clock", "_errors", "_fired", "_marks", "_started", "_started_monotonic",
+        "_tried", "_within", "abandoned", "counts", "given_up", "matched", "now", "order", "over", "refusal", "root",
+        "run", "since", "tasks", "timers", "unmatched",
+    )  # fmt: skip
+
+    def __init__(self, writer: Writer, context: ExecutionContext, *, since: int = 0) -> None:
+        """Start an execution on what the journal holds now; `since` as the attribute."""
+        recorded, turn = _OwnRecords(writer, context.prefix, since), writer.place.iteration
+        facts, in_cell = writer.fold.facts, context.waiting == "in_place"
+        self.run: WorkflowContext | None = None
+        self.root = CodeTask(self)
+        self.tasks = {self.root}
+        self.since = since
+        self.now = datetime.fromisoformat(writer.fold.began)
+        self.over = False
+        self.timers = CodeTimers(context.clock)
+        self.matched = MatchedSteps(in_cell=in_cell)
+        self.unmatched = UnmatchedCalls(facts, recorded.steps, turn, in_cell=in_cell)
+        self.abandoned = AbandonedCalls()
+        self.counts: Counter[Hashable] = Counter()
+        self.given_up: tuple[GivenUp, ...] = ()
+        self.refusal: StepMismatch | None = None
+        self._catch_up_timeout = context.settings.catch_up_timeout
+        patience = self._catch_up_timeout / 3 if context.undoing is None else 0
+        self.order = ReplayOrder((record.seq for record in recorded.results), self._unmatched_before, patience)
+        self._clock = context.clock
+        self._started, self._started_monotonic = context.clock.now(), time.monotonic()
+        self._marks = tuple(sorted(recorded.marks(turn)))
+        tried = datetime.fromisoformat(facts.tried_at) if facts.tried_at else self.now
+        self._tried = max(tried, self._marks[0].at if self._marks else self.now)
+        self._fired = {name.removeprefix(context.prefix): record.seq for name, record in recorded.fired.items()}
+        self._cell: CellTasks | None = None
+        self._within: dict[str, CodeTask] = {}
+        self._errors: list[tuple[int, CodeTask]] = []
+
+    @property
+    def age(self) -> float:
+        """Seconds since it started."""
+        return time.monotonic() - self._started_monotonic
+
+    @property
+    def current_task(self) -> CodeTask:
+        """The task that is making a call."""
+        task = asking.get()
+        return task if task is not None and task.execution is self else self.root
+
+    def task_within(self, step: str) -> CodeTask:
+        """Return the task that stands for the function of a step. It is outside the tree: a replay may not run it."""
+        return self._within.setdefault(step, CodeTask(self))
+
+    def cell_task(self) -> CodeTask:
+        """Return the task of a cell that is making a call. Call it on the kernel's loop."""
+        if self._cell is None:
+            self._cell = CellTasks(self.root, replays=bool(self.order.remaining or self.unmatched))
+            self.order.cell_loop = self._cell.loop
+        return self._cell.current()
+
+    def mark_observed(self, seq: int, task: CodeTask) -> None:
+        """Record that `task` observed the error, timeout or closed question at `seq`."""
+        self._errors.append((seq, task))
+
+    def was_observed(self, seq: int) -> bool:
+        """Return whether any task observed the error at `seq`."""
+        return any(observed == seq for observed, _ in self._errors)
+
+    def visible_errors(self, task: CodeTask) -> list[int]:
+        """Return the errors that `task` may know of. An unsafe step or a question that it starts now pins them."""
+        return [seq for seq, observer in self._errors if task.can_see(observer)]
+
+    @property
+    def alone(self) -> bool:
+        """True if no other task or timer of the code could receive a result first."""
+        return len(self.tasks) == 1 and not self.timers and self.order.empty
+
+    async def turn(self, seq: int, at: str = "") -> None:
+        """Wait until the result at `seq`, recorded at the time `at`, is released. Call it from library code."""
+        self.order.note_call()
+        if self.alone and (self._cell is None or self._cell.all_known or not self.order.has_earlier(seq)):
+            self.order.release(seq)
+        else:
+            await self.order.wait_for(seq)
+        if at:
+            self.passed(datetime.fromisoformat(at))
+
+    def _unmatched_before(self, seq: int) -> bool:
+        return not self.over and self._can_catch_up and self.unmatched.any_between(self.order.first_released, seq)
+
+    @property
+    def _can_catch_up(self) -> bool:
+        """True if code other than the caller can still run and match a call."""
+        hidden = self._cell is not None and not self._cell.all_known
+        return len(self.tasks) > 1 or self.timers.replaying or hidden
+
+    def replay_state(self, journal: Journal, name: str, call: StepCall | None = None) -> Callable[[], ReplayState]:
+        """Return a function that tells the gate, each time it asks, what keeps an unsafe call from starting.
+
+        Args:
+            name: the name by which the code asks for the call; empty for the end of the code.
+            call: the call, if it is a step; None for a handler's tool call.
+        """
+        clock, deadlines = asyncio.get_running_loop().time, dict[int, float]()
+
+        def state() -> ReplayState:
+            facts = journal.writer.fold.facts
+            if self.refusal is not None:
+                return ReplayState(refusal=self.refusal)
+            if name and (abandoned := self.abandoned.blocking(facts, (call and call.caller) or self.root)):
+                return ReplayState(name, abandoned=abandoned)
+            step = self.unmatched.blocking(journal.writer, name, call, self.order.first_released)
+            tool = journal.unmatched_tool(facts.added_at(name)) if call and journal.execution is self else None
+            if step is None and tool is None:
+                return CAUGHT_UP
+            remaining = len(self.unmatched) + self.order.remaining - journal.position
+            deadline = deadlines.setdefault(remaining, clock() + self._catch_up_timeout)  # progress extends it
+            # The tasks in which a handler makes its tool calls are not tracked.
+            can_catch_up = self._can_catch_up or (call is None and bool(name)) or tool is not None
+            return ReplayState(name, unmatched=step or tool, stalled=not can_catch_up or clock() >= deadline)
+
+        return state
+
+    def set_timer(
+        self, task: CodeTask, loop: UserLoop, when: float, work: Callable[..., object], args: tuple[Any, ...],
+        context: contextvars.Context | None,
+    ) -> CodeTimer:  # fmt: skip
+        """Set a timer of the code. One that fired in an earlier execution fires at the same place in the order."""
+        name = task.next_timer_name()
+        seq = self._fired.pop(name, None)
+        context = contextvars.copy_context() if context is None else context
+        sleeps = getattr(work, "__module__", None) == "asyncio.futures"  # `asyncio.sleep` only completes a future
+        due = self.code_time(around_calls=not sleeps) + timedelta(seconds=when - loop.time())
+        timer = CodeTimer(name, due, when, functools.partial(context.run, work, *args), loop)
+        timer.owner, timer.sleeps = task, sleeps
+        task.asyncio_task = task.asyncio_task or asyncio.current_task()
+        self.timers.add(loop, timer, recorded=seq is not None)
+        if seq is not None:
+            self.order.wait_for(seq).add_done_callback(lambda _: self._fire(timer, seq))
+        return timer
+
+    async def fire(self, timer: CodeTimer, seq: int, at: str) -> None:
+        """Fire a timer when its record, at `seq`, is released."""
+        await self.turn(seq, at)
+        self._fire(timer, seq)
+
+    def _fire(self, timer: CodeTimer, seq: int) -> None:
+        if not timer.cancelled() and isinstance(timer.owner, CodeTask):
+            self.mark_observed(seq, timer.owner)
+            if not timer.sleeps:
+                self.abandoned.timeout_fired(timer.owner)
+        timer.fire()
+
+    def passed(self, instant: datetime) -> None:
+        """Advance the code's time to an instant."""
+        self.now = max(self.now, instant)
+
+    @property
+    def caught_up(self) -> bool:
+        """True once the code's time has passed that of every earlier execution."""
+        reached = max(self.now, self._tried)
+        return not self._marks or reached >= min(self._started, self._marks[-1].at)
+
+    def code_time(self, *, around_calls: bool = True) -> datetime:
+        """Return the instant from which a new timer counts: in a replay, the time at which the code was here before.
+
+        Args:
+            around_calls: True for a timeout, which was set right before the next call started.
+        """
+        if self.caught_up:
+            return self._clock.now()
+        reached = max(self.now, self._tried)
+        following = self._marks[bisect.bisect_right(self._marks, TimeMark(reached, True))]
+        return following.at if following.starts_call and around_calls else reached
+
+
+class _OwnRecords:
+    """The named records that belong to some code: those of a tool call have its key as their prefix.
+
+    Attributes:
+        steps: its steps, by name.
+        fired: its own timers that fire again, by name.
+        results: every record that it may receive as a result.
+    """
+
+    def __init__(self, writer: Writer, prefix: str, since: int) -> None:
+        self._facts = facts = writer.fold.facts
+        self._prefix, self._keys = prefix, f"{writer.place.run}.{writer.place.step}."
+        turn = writer.place.iteration
+        self.steps = self._own(facts.steps)
+        self.fired = {name: record for name, record in self._own(facts.fired).items() if facts.stands(record, turn)}
+        outcomes = [step.final_record or facts.seen_error(name, since) for name, step in self.steps.items()]
+        self.results: list[Record] = [
+            *(record for record in outcomes if record is not None),
+            *(record for record in self._own(facts.closed).values() if facts.stands(record, turn)),
+            *self._own(facts.answers).values(),
+            *self._own(facts.slept).values(),
+            *self.fired.values(),
+        ]
+
+    def _own(self, named: Mapping[str, T]) -> dict[str, T]:
+        return {name: value for name, value in named.items() if self._owns(name)}
+
+    def _owns(self, name: str) -> bool:
+        name = name.removeprefix(f"approve:{self._keys}@").removeprefix(f"{self._keys}@")  # named after a step's key
+        return name.startswith(self._prefix) if self._prefix else not name.startswith((self._keys, "approve:"))
+
+    def marks(self, turn: int) -> Iterator[TimeMark]:
+        """Yield the instants at which earlier executions of a turn started calls and received results."""
+        facts = self._facts
+        questions, timers = self._own(facts.questions).values(), self._own(facts.timers).values()
+        starts = (*(step.marker for step in self.steps.values()), *questions, *timers)
+        marks = [
+            TimeMark(datetime.fromisoformat(record.at), starts_call)
+            for starts_call, records in ((True, starts), (False, self.results))
+            for record in records
+            if record is not None and record.iteration == turn
+        ]
+        if not marks:
+            return
+        yield from marks
+        yield from (TimeMark(datetime.fromisoformat(timer.wake_at), False) for timer in timers if not timer.limit)
+        is_open = any(each.id not in facts.answers and each.id not in facts.closed for each in questions)
+        if is_open or any(step.open_child for step in self.steps.values()):
+            yield TimeMark(datetime.max.replace(tzinfo=UTC), False)

@@ -1,0 +1,282 @@
+"""The tasks of a run's code, and the event loop that tracks them.
+
+A `CodeTask` stands for one asyncio task that a workflow, a cell, a handler or a tool has started. Its `path` is the
+same in every execution of deterministic code, so a record can say which task made a call.
+
+`UserLoop` reports every task, timer and callback of the code to its execution. A cell runs on its kernel's loop, which
+reports nothing: `CellTasks` learns of a task when that makes its first call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import bisect
+import contextvars
+import functools
+from collections.abc import Callable, Coroutine, Generator, Hashable, Iterator
+from contextvars import Context, ContextVar
+from itertools import count
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
+from weakref import WeakKeyDictionary, WeakSet
+
+from agentbook import system
+
+if TYPE_CHECKING:
+    from agentbook.durable.code_execution import CodeExecution
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+_MAX_CALLBACKS = 2000
+"""Callbacks after which a task that makes no durable call counts as spinning, and no longer delays the others."""
+
+logical_time = count(1).__next__
+"""Return a number that is greater than all before: it orders the starts and ends of tasks."""
+
+asking: ContextVar[CodeTask | None] = ContextVar("asking", default=None)
+"""The task whose own code is running; None in the library, in the functions of steps, and outside of runs."""
+
+
+class CodeTask:
+    """One task of a run's code.
+
+    Attributes:
+        execution: the execution that it belongs to.
+        parent: the task that started it; None for the root.
+        path: its place in the tree: ``(2, 1)`` is the first child of the root's second child.
+        started: the `logical_time` of its start.
+        ended: the `logical_time` of its end; None while it runs.
+        asyncio_task: the task that it stands for, while that runs and if it is known.
+        callbacks: how many callbacks it has scheduled since its last durable call.
+        overdue: True if it was cancelled during an unsafe step, which ran to its end regardless.
+    """
+
+    __slots__ = (
+        "_children", "_counts", "_timers", "asyncio_task", "callbacks", "ended", "execution", "overdue", "parent",
+        "path", "started",
+    )  # fmt: skip
+
+    def __init__(self, execution: CodeExecution, path: tuple[int, ...] = (), parent: CodeTask | None = None) -> None:
+        self.execution = execution
+        self.parent = parent
+        self.path = path
+        self.started = logical_time()
+        self.ended: int | None = None
+        self.asyncio_task: asyncio.Task[Any] | None = None
+        # Inherited, because a task can also spin by starting one short task after another.
+        self.callbacks: int = 0 if parent is None else parent.callbacks
+        self.overdue = False
+        self._children = 0
+        self._timers = 0
+        # For each call, the history of its count as (logical time, count): children read it and copy nothing.
+        self._counts: dict[Hashable, list[tuple[int, int]]] = {}
+
+    def start_child(self) -> CodeTask:
+        """Register a task that this one starts."""
+        self._children += 1
+        child = CodeTask(self.execution, (*self.path, self._children), self)
+        self.execution.tasks.add(child)
+        return child
+
+    def follow(self, task: asyncio.Task[Any]) -> None:
+        """Stand for an asyncio task until it ends."""
+        self.asyncio_task = task
+        task.add_done_callback(self._end)
+
+    def _end(self, _: object) -> None:
+        assert self.parent is not None, "the root follows no task"
+        self.ended, self.asyncio_task = logical_time(), None
+        self.execution.tasks.discard(self)
+        for call, history in self._counts.items():
+            self.parent._set_count(call, max(history[-1][1], self.parent._count(call)))
+        self.execution.order.note_call()
+
+    def next_timer_name(self) -> str:
+        """Return the name of the timer that this task sets now: its path, and the number of the timer."""
+        self._timers += 1
+        return f"{'.'.join(map(str, self.path))}:{self._timers}"
+
+    def count(self, call: Hashable, by: int = 1) -> int:
+        """Count a question, sleep, saga or race, and return how many equal ones came before.
+
+        A task continues the count that its parent had when it started, and that of its finished children.
+        """
+        before = self._count(call)
+        self._set_count(call, before + by)
+        return before
+
+    def _count(self, call: Hashable) -> int:
+        until = logical_time()
+        for task in self.lineage():
+            history = task._counts.get(call, ())
+            if known := bisect.bisect_left(history, (until, 0)):
+                return history[known - 1][1]
+            until = task.started
+        return 0
+
+    def _set_count(self, call: Hashable, number: int) -> None:
+        self._counts.setdefault(call, []).append((logical_time(), number))
+
+    def lineage(self) -> Iterator[CodeTask]:
+        """Yield this task and its ancestors, the root last."""
+        task: CodeTask | None = self
+        while task is not None:
+            yield task
+            task = task.parent
+
+    def can_see(self, other: CodeTask) -> bool:
+        """Return whether this task may know of an error that `other` received.
+
+        An error is visible to the task that received it and its descendants. Once that task has ended, the error is
+        also visible to its parent, and to the tasks that the parent starts afterwards.
+        """
+        lineage = list(self.lineage())
+        if other in lineage:
+            return True
+        while other.ended is not None and other.parent is not None:
+            ended, other = other.ended, other.parent
+            if other is self:
+                return True
+            sibling = next((task for task in lineage if task.parent is other), None)
+            if sibling is not None:
+                return sibling.started > ended
+        return False
+
+
+class code_of:  # noqa: N801 - used as a function
+    """Mark a block as the own code of a task. A class and not a generator, because thousands may be suspended."""
+
+    __slots__ = ("_before", "_task")
+
+    def __init__(self, task: CodeTask) -> None:
+        self._task = task
+        self._before: CodeTask | None = None
+
+    def __enter__(self) -> None:
+        self._before = asking.get()
+        asking.set(self._task)
+
+    def __exit__(self, *_: object) -> None:
+        asking.set(self._before)
+
+
+def library(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Mark a method that a run's code calls as library code: its tasks and timers are not tracked."""
+
+    @functools.wraps(method)
+    async def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        task = asking.get()
+        if task is None:
+            return await method(*args, **kwargs)
+        asking.set(None)
+        try:
+            return await method(*args, **kwargs)
+        finally:
+            asking.set(task)
+
+    return call
+
+
+class CellTasks:
+    """The tasks of a cell's block. Create and use it on the kernel's loop.
+
+    Attributes:
+        loop: the kernel's loop.
+        all_known: False while a task may exist that has made no call yet.
+    """
+
+    def __init__(self, root: CodeTask, *, replays: bool) -> None:
+        self.loop = asyncio.get_running_loop()
+        self.all_known = True
+        self._root = root
+        self._first = asyncio.current_task()
+        # Only a replay needs `all_known`, and a web service has thousands of tasks.
+        self._earlier = WeakSet(asyncio.all_tasks()) if replays else None
+        self._tasks: WeakKeyDictionary[asyncio.Task[Any], CodeTask] = WeakKeyDictionary()
+
+    def current(self) -> CodeTask:
+        """Return the task that is running. One that makes its first call becomes a child of the root."""
+        running = asyncio.current_task()
+        if running is None or running is self._first:
+            self.all_known = self._earlier is None or self._earlier.issuperset(asyncio.all_tasks())
+            return self._root
+        self.all_known = False
+        if running not in self._tasks:
+            self._tasks[running] = self._root.start_child()
+            self._tasks[running].follow(running)
+        return self._tasks[running]
+
+
+if TYPE_CHECKING:
+    _Loop = asyncio.SelectorEventLoop
+else:
+    _Loop = getattr(asyncio, system.EVENT_LOOP)
+
+
+class Code(Protocol):
+    """The code of a run.
+
+    Attributes:
+        over: True once it has ended.
+    """
+
+    over: bool
+
+
+class UserLoop(_Loop):
+    """The event loop of user code. It reports each task, timer and callback of a run's code to its execution."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.set_task_factory(tracked_task)
+        self._code_tasks: WeakKeyDictionary[asyncio.Task[Any], Code] = WeakKeyDictionary()
+
+    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> asyncio.Handle:
+        """Schedule a callback. While one of a run's code is queued, that run is given no further result."""
+        task = asking.get() if context is None else context.get(asking)
+        if task is not None and task.callbacks < _MAX_CALLBACKS:
+            task.callbacks += 1
+            task.execution.order.callbacks += 1
+        return _Loop.call_soon(self, callback, *args, context=context)
+
+    def call_at(
+        self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
+    ) -> asyncio.TimerHandle:
+        """Set a timer. One of a run's code is managed by its execution."""
+        task = asking.get()
+        if task is None or task.execution.over:
+            return super().call_at(when, callback, *args, context=context)
+        return task.execution.set_timer(task, self, when, callback, args, context)
+
+    def call_really_at(self, when: float, callback: Callable[[], object]) -> asyncio.TimerHandle:
+        """Set a timer of the library, even if a run's code is the caller."""
+        context = contextvars.copy_context()
+        context.run(asking.set, None)
+        return super().call_at(when, callback, context=context)
+
+    def keep(self, task: asyncio.Task[Any], code: Code) -> None:
+        """Do not cancel a task when the loop closes, unless its code has ended by then."""
+        self._code_tasks[task] = code
+        task.add_done_callback(self._code_tasks.pop)  # the code refers to its task, so the weak key never expires
+
+    def standing(self) -> set[asyncio.Task[Any]]:
+        """Return the tasks of code that has not ended: they may be suspended in a durable wait."""
+        return {task for task, code in self._code_tasks.items() if not code.over}
+
+
+def tracked_task(
+    loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, T] | Generator[Any, None, T], **options: Any
+) -> asyncio.Task[T]:
+    """Create a task. If a run's code starts it, it gets a `CodeTask`."""
+    context: Context | None = options.pop("context", None)
+    parent = asking.get() if context is None else context.get(asking)
+    if parent is None:
+        return asyncio.Task(work, loop=loop, context=context, **options)
+    context = contextvars.copy_context() if context is None else context
+    child = parent.start_child()
+    context.run(asking.set, child)
+    task = asyncio.Task(work, loop=loop, context=context, **options)
+    if isinstance(loop, UserLoop):
+        loop.keep(task, parent.execution)
+    child.follow(task)
+    return task

@@ -1,0 +1,160 @@
+"""The order in which a run's code receives its results: one at a time, in the order of the journal.
+
+The first execution and every replay follow the same rule, so the task that won a race wins it again. The next result
+is released when both conditions hold:
+
+- **The code is idle**: no callback of this run is queued.
+- **Every unsafe call that started before that result has been matched.** This covers a task that waits for a thread
+  or a socket, and so has no callback queued.
+
+The second condition is dropped for the rest of an execution once it has failed for some seconds, because after a new
+try the recorded order may be impossible. The gate still keeps a new unsafe call from starting (`unmatched_calls.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import heapq
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+
+_IDLE_TICKS = 12
+"""Iterations of a loop within which the library's own tasks pass a result on, and take the next call."""
+
+_POLL = 0.005
+"""Seconds between two checks whether an unsafe call has been matched."""
+
+
+class ReplayOrder:
+    """The results that the tasks of one execution wait for.
+
+    Attributes:
+        callbacks: how many callbacks the code has scheduled; `UserLoop` counts them.
+        cell_loop: the kernel's loop, if the code is a cell.
+        first_released: the sequence of the earliest record that was released; None before the first.
+    """
+
+    __slots__ = (
+        "_calls", "_patience", "_recorded", "_releasing", "_unmatched_before", "_unreleased", "_waiting", "callbacks",
+        "cell_loop", "first_released",
+    )  # fmt: skip
+
+    def __init__(self, recorded: Iterable[int], unmatched_before: Callable[[int], bool], patience: float) -> None:
+        """Create the order of an execution.
+
+        Args:
+            recorded: the sequences of the recorded results that the code may ask for.
+            unmatched_before: tells whether an unsafe call that started before a sequence is still unmatched.
+            patience: seconds for which a result waits for such a call.
+        """
+        self.callbacks = 0
+        self.cell_loop: asyncio.AbstractEventLoop | None = None
+        self.first_released: int | None = None
+        self._recorded = sorted(recorded)
+        self._unmatched_before = unmatched_before
+        self._patience = patience
+        self._unreleased = set(self._recorded)
+        self._waiting: list[tuple[int, int, asyncio.Future[None]]] = []
+        self._calls = 0
+        self._releasing: asyncio.Task[None] | None = None
+
+    @property
+    def remaining(self) -> int:
+        """How many recorded results the code may still ask for; it falls while a replay makes progress."""
+        return len(self._unreleased)
+
+    @property
+    def empty(self) -> bool:
+        """True if no task waits for a result."""
+        return self._releasing is None
+
+    def note_call(self) -> None:
+        """Record that the code has made a call or ended a task, so that it may soon ask for more."""
+        self._calls += 1
+
+    def has_earlier(self, seq: int) -> bool:
+        """Return whether a result that was recorded before `seq` has not been released."""
+        while self._recorded and self._recorded[0] not in self._unreleased:
+            heapq.heappop(self._recorded)
+        return bool(self._recorded) and self._recorded[0] < seq
+
+    def release(self, seq: int) -> None:
+        """Record that the code receives the result at `seq`."""
+        self.first_released = min(self.first_released or seq, seq)
+        self._unreleased.discard(seq)
+
+    def wait_for(self, seq: int) -> asyncio.Future[None]:
+        """Return a future that completes when the result at `seq` is released."""
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.note_call()
+        heapq.heappush(self._waiting, (seq, self._calls, future))
+        if self._releasing is None:
+            # In an empty context, so that the task does not count as one of the code's.
+            self._releasing = contextvars.Context().run(asyncio.create_task, self._release_all())
+        return future
+
+    async def _release_all(self) -> None:
+        try:
+            while self._waiting:
+                if await self._may_release():
+                    seq, _, future = heapq.heappop(self._waiting)
+                    self.release(seq)
+                    if not future.done():
+                        future.set_result(None)
+        finally:
+            self._releasing = None
+
+    async def _may_release(self) -> bool:
+        """Let the code run, then return whether the earliest result that a task waits for may be released."""
+        calls, callbacks = self._calls, self.callbacks
+        await self._let_code_run()
+        seq, _, future = self._waiting[0]
+        if self.callbacks != callbacks:
+            return False
+        # An earlier result delays this one only while the code makes calls: it may never ask for that result.
+        if self._calls != calls and self.has_earlier(seq):
+            return False
+        if self._patience and not future.done() and self._unmatched_before(seq):
+            await self._wait_for_match(seq, future)
+            return False
+        return True
+
+    async def _wait_for_match(self, seq: int, future: asyncio.Future[None]) -> None:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._patience
+        while self._waiting[0][2] is future and not future.done() and self._unmatched_before(seq):
+            if loop.time() >= deadline:
+                self._patience = 0
+                return
+            await asyncio.sleep(_POLL)
+
+    async def _let_code_run(self) -> None:
+        await _ticks()
+        if self.cell_loop is not None:
+            # The kernel's loop does not report its callbacks, so a cell gets a fixed number of iterations.
+            await _ticks_of(self.cell_loop)
+            await _ticks()
+
+
+async def _ticks() -> None:
+    for _ in range(_IDLE_TICKS):
+        await asyncio.sleep(0)
+
+
+async def _ticks_of(loop: asyncio.AbstractEventLoop) -> None:
+    """Wait for `_IDLE_TICKS` iterations of another thread's loop, or until that loop stops."""
+    here, done = asyncio.get_running_loop(), asyncio.Event()
+
+    def tick(remaining: int) -> None:
+        with suppress(RuntimeError):  # one of the loops is closed
+            if remaining:
+                loop.call_soon(tick, remaining - 1)
+            else:
+                here.call_soon_threadsafe(done.set)
+
+    with suppress(RuntimeError):
+        loop.call_soon_threadsafe(tick, _IDLE_TICKS)
+    while not done.is_set() and loop.is_running():
+        with suppress(TimeoutError):
+            await asyncio.wait_for(done.wait(), 0.1)

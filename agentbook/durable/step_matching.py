@@ -1,0 +1,374 @@
+"""Step matching: which step of the journal does a call of the code mean? (durable/README.md, A name may come again)
+
+A step is identified by its name and the digest of its arguments. Calls that are equal in both are told apart like this:
+
+| equal calls | are |
+|---|---|
+| with different mutable or unserializable values | different steps, identified by those values (`_Variants`) |
+| safe steps | different steps, identified by their task and their order in it |
+| agents | different steps, identified by their order |
+| unsafe steps | one step, until the code has seen it fail or be compensated |
+
+Each step has a name of its own in the journal: ``charge``, ``charge·2``. Matching only finds that name. Whether a step
+without a recorded outcome may start is decided by the gate.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Hashable, Iterable, Sequence
+from typing import NamedTuple
+
+from agentbook import codec
+from agentbook.codec.changed_classes import Classes, as_of, classes_in
+from agentbook.durable.code_tasks import CodeTask
+from agentbook.durable.functions import StepCall, check_returns, identity
+from agentbook.durable.held_values import ARGUMENT, Digests, MutableValues
+from agentbook.durable.unmatched_calls import may_have_effect
+from agentbook.errors import ConfigError
+from agentbook.journal.named_records import Asked, NamedRecords
+from agentbook.notices import AgentbookWarning
+
+
+class NameIndex:
+    """The names that calls of one kind have in the journal, by the name and digest that the code asks with."""
+
+    __slots__ = ("_names", "_taken")
+
+    def __init__(self, recorded: Iterable[tuple[str, str, str | None]]) -> None:
+        """Index recorded calls, given as (name in the journal, name in the code, digest).
+
+        A call without a digest matches the first unknown digest: the user has ruled that it was renamed.
+        """
+        self._names: dict[tuple[str, str | None], list[str]] = {}
+        self._taken: dict[str, int] = {}  # each name, with the highest number that was appended to it
+        for name, asked, digest in recorded:
+            self._names.setdefault((asked, digest), []).append(name)
+            self._taken[name] = 1
+
+    def __contains__(self, call: tuple[str, str]) -> bool:
+        return bool(self._names.get(call))
+
+    def known(self, asked: str, digest: str) -> list[str]:
+        """Return the names of the equal calls, in the order in which they were first made."""
+        names = self._names.setdefault((asked, digest), [])
+        if not names and (renamed := self._names.get((asked, None))):
+            names.append(renamed.pop(0))
+        return names
+
+    def add(self, asked: str, digest: str) -> str:
+        """Return a name for a new call: `asked` itself, unless another call has it."""
+        name, number = asked, self._taken.get(asked, 0)
+        while name in self._taken:
+            number += 1
+            name = f"{asked}·{number}"
+        self._taken[asked], self._taken[name] = number or 1, 1
+        self._names.setdefault((asked, digest), []).append(name)
+        return name
+
+
+def caller_fields(name: str, asked: str, task: CodeTask) -> dict[str, object]:
+    """Return the fields of a record that say which task made a call, and by which name, where that is not obvious."""
+    fields: dict[str, object] = {} if name == asked else {"asked": asked}
+    return fields | ({"branch": list(task.path)} if task.path else {})
+
+
+class _Request(NamedTuple):
+    """How an execution asked for a step.
+
+    Attributes:
+        function: the identity of its function.
+        arguments: equal for calls with equal arguments and the same mutable values.
+        counter: the key under which it was counted; None for an unsafe step, which is not counted.
+    """
+
+    function: str
+    arguments: Hashable
+    counter: Hashable | None
+
+
+class MatchedSteps:
+    """What matching remembers of one execution.
+
+    Attributes:
+        values: identifies the mutable and unserializable values of its calls.
+        requests: how it asked for each step, by name in the journal.
+        first_callers: the task that made a safe call first.
+        first_variants: the first call with mutable values among equal ones: its name in the journal, and its values.
+        finished: the unsafe steps whose outcomes the code has received.
+    """
+
+    __slots__ = ("finished", "first_callers", "first_variants", "requests", "values")
+
+    def __init__(self, *, in_cell: bool) -> None:
+        self.values = MutableValues(in_cell=in_cell)
+        self.requests: dict[str, _Request] = {}
+        self.first_callers: dict[Hashable, CodeTask] = {}
+        self.first_variants: dict[tuple[str, str], tuple[str, Digests]] = {}
+        self.finished: set[str] = set()
+
+
+class _Variants:
+    """Steps with an equal name and digest, and the mutable or unserializable values of each.
+
+    Such a value may differ in a replay although the call is the same, as a client or a list of results does. So only
+    the values that have differed between two of these calls within one execution identify a call.
+
+    Attributes:
+        distinct_by: the names of those values.
+        digests: the values of each step, by its name in the journal.
+    """
+
+    def __init__(self) -> None:
+        self.distinct_by: list[str] = []
+        self.digests: dict[str, Digests] = {}
+        self._groups: dict[Hashable, list[str]] = {}
+
+    def distinguish(self, names: Iterable[str]) -> None:
+        """Identify the steps by some more values from now on."""
+        if new := set(names).difference(self.distinct_by):
+            self.distinct_by, self._groups = sorted(new.union(self.distinct_by)), {}
+            for name, digests in self.digests.items():
+                self.like(digests).append(name)
+
+    def add(self, name: str, digests: Digests) -> None:
+        if name not in self.digests:
+            self.like(digests).append(name)
+        self.digests[name] = digests
+
+    def like(self, digests: Digests) -> list[str]:
+        """Return the steps whose identifying values are the same."""
+        return self._groups.setdefault(tuple(map(digests.get, self.distinct_by)), [])
+
+
+class StepMatcher:
+    """Matches the calls of a run's code with the steps of its journal, under one claim.
+
+    Attributes:
+        keys_taken: the names whose idempotency keys the code has read outside of their steps.
+    """
+
+    __slots__ = ("_classes", "_in_cell", "_index", "_named", "_prefix", "_variants", "keys_taken")
+
+    def __init__(self, named: NamedRecords, prefix: str, *, in_cell: bool) -> None:
+        self.keys_taken: set[str] = set()
+        self._named = named
+        self._prefix = prefix
+        self._in_cell = in_cell
+        self._classes: dict[str, list[Classes]] = {}
+        self._variants: dict[tuple[str, str | None], _Variants] = {}
+        self._index = NameIndex(())
+        self.read_journal()
+
+    def read_journal(self) -> None:
+        """Index the recorded steps. Call it again after a ruling, which may have renamed one."""
+        steps = self._named.facts.steps
+        # By their numbers and not by their records, because an earlier one may have been retried later.
+        recorded = [(name, step) for name in sorted(sorted(steps), key=len) if (step := steps[name]).saga != name]
+        self._index, self._variants = NameIndex((name, step.asked, step.args) for name, step in recorded), {}
+        for name, step in recorded:
+            record = step.first_record
+            if record.classes:
+                self._note_classes(step.asked, record.classes)
+            if record.held:
+                variants = self._variants.setdefault((step.asked, step.args), _Variants())
+                variants.distinguish(record.distinct_by or ())
+                variants.add(name, record.held)
+
+    def match(self, call: StepCall, task: CodeTask) -> StepCall:
+        """Return a call under its name in the journal, with the fields that its record will have.
+
+        Raises:
+            ConfigError: the call cannot be told from another one, would reuse another one's idempotency key, could not
+                store its value, or has a secret in its name.
+        """
+        execution, function = task.execution, identity(call.function)
+        if call.is_event:
+            return self._match_event(call._replace(caller=task), function)
+        execution.order.note_call()
+        call, classes = (call, None) if call.typed is None else self._with_recorded_classes(call)
+        same_values, digests = execution.matched.values.identify(call.mutable)
+        arguments = call.what, same_values
+        call, counter = self._counted(call, arguments, task)
+        request = _Request(function, arguments, counter)
+
+        names = self._equal_steps(call, request, digests, execution.matched)
+        spent = self._spent(call, names, execution.matched, execution.since) if counter is None else []
+        position = len(spent) if counter is None else execution.counts[counter]
+        name = names[position] if position < len(names) else self._new_name(call, request, execution.matched)
+
+        if counter is not None:
+            execution.counts[counter] += 1
+        execution.matched.requests[name] = request
+        execution.unmatched.match(name)
+        call = call._replace(name=name, caller=task)
+        fields = self._note_variant(call, digests, execution.matched) if digests else {}
+        if (step := self._named.facts.steps.get(name)) is not None and step.final_record is not None:
+            self._warn_if_reused(call, digests, execution.matched)
+        fields |= caller_fields(name, call.asked, task) | {"args": call.digest}
+        if classes:
+            fields["classes"] = classes
+        if call.replay == "unsafe":
+            fields["after"] = self._pinned_errors(task, spent)
+            if self._in_cell:
+                fields["function"] = function
+        return call._replace(told=fields)
+
+    def match_group(self, asked: str, calls: Sequence[StepCall], task: CodeTask) -> tuple[str, Asked]:
+        """Return the name in the journal of a race or an order of steps, and the fields of its record."""
+        digest = codec.digest([[call.asked, call.digest] for call in calls])
+        names, position = self._index.known(asked, digest), task.count((asked, digest))
+        name = names[position] if position < len(names) else self._index.add(asked, digest)
+        return name, {**caller_fields(name, asked, task), "args": digest}
+
+    def _match_event(self, call: StepCall, function: str) -> StepCall:
+        """Match the only step of an event's run, whatever its arguments."""
+        if call.name not in self._named.facts.steps:
+            check_returns(call)
+        assert call.caller is not None, "`match` has set it"
+        call.caller.execution.unmatched.match(call.name)
+        fields: dict[str, object] = {"args": call.digest, "after": []}
+        return call._replace(told=fields | {"function": function} if call.replay == "unsafe" else fields)
+
+    def _with_recorded_classes(self, call: StepCall) -> tuple[StepCall, Classes]:
+        """Return a call with the digest that it had before the classes of its arguments changed, and those classes."""
+        classes = classes_in(call.typed)
+        for earlier in self._classes.get(call.asked, ()) if call.what not in self._index else ():
+            if earlier != classes and (call.asked, digest := codec.digest(as_of(call.typed, earlier))) in self._index:
+                return call._replace(digest=digest), earlier
+        self._note_classes(call.asked, classes)
+        return call, classes
+
+    def _note_classes(self, asked: str, classes: Classes) -> None:
+        if classes and classes not in self._classes.setdefault(asked, []):
+            self._classes[asked].append(classes)
+
+    def _counted(self, call: StepCall, arguments: Hashable, task: CodeTask) -> tuple[StepCall, Hashable | None]:
+        """Return a call, and the key under which equal calls are counted; None for an unsafe step."""
+        if call.replay == "unsafe" and call.agent is None:
+            return call, None
+        if call.agent is not None or call.attached:
+            return call, arguments
+        # The first caller's digest does not depend on its task, so that a reordered list reuses its results. Nor does
+        # that of a step inside another step, whose function may not run in a replay.
+        is_nested = task.parent is None and task is not task.execution.root
+        if not is_nested and task.execution.matched.first_callers.setdefault(arguments, task) is not task:
+            call = call._replace(digest=codec.digest([call.digest, list(task.path)]))
+        return call, (arguments, task)
+
+    def _equal_steps(self, call: StepCall, request: _Request, digests: Digests, matched: MatchedSteps) -> list[str]:
+        """Return the names of the steps that equal a call, in order. Raises ConfigError as `match`."""
+        names = self._index.known(*call.what)
+        function = matched.requests.get(names[0], request).function if names else request.function
+        if request.counter is None and function != request.function:
+            raise ConfigError(
+                f"Step {self._shown(call)!r} was called with {function} before, and now with {request.function} and "
+                "equal arguments. Give each of them a name of its own."
+            )
+        if digests and (first := matched.first_variants.get(call.what)) is not None:
+            self._distinguish(call, digests, *first)
+        if (variants := self._variants.get(call.what)) is not None and variants.distinct_by:
+            names = variants.like(digests)
+        if digests and names and matched.requests.get(names[0], request).arguments != request.arguments:
+            raise self._indistinguishable(call, call.mutable)
+        return names
+
+    def _distinguish(self, call: StepCall, digests: Digests, first_name: str, first: Digests) -> None:
+        """Identify equal calls by the values in which one differs from the first of this execution."""
+        variants = self._variants[call.what]
+        differing = [name for name, digest in digests.items() if first.get(name) != digest]
+        recorded = variants.digests.get(first_name, first)
+        if any(recorded.get(name) != first.get(name) for name in differing):
+            # The first call got the result of a step with other values, and these turn out to matter.
+            raise self._indistinguishable(call, differing)
+        variants.distinguish(differing)
+
+    def _indistinguishable(self, call: StepCall, values: Iterable[str]) -> ConfigError:
+        name = self._shown(call)
+        return ConfigError(
+            f"Cannot tell the calls of step {name!r} apart: they differ only in values that are mutable or cannot be "
+            f"serialized ({', '.join(values)}), so a replay could give one the result of another. Pass an argument "
+            f'that identifies each call, such as an id, or give each a name of its own: f"{name} {{id}}".'
+        )
+
+    def _note_variant(self, call: StepCall, digests: Digests, matched: MatchedSteps) -> dict[str, object]:
+        """Remember the mutable values of a call, and return the fields that record them."""
+        variants = self._variants.setdefault(call.what, _Variants())
+        matched.first_variants.setdefault(call.what, (call.name, digests))
+        if call.name not in self._named.facts.steps or call.name not in variants.digests:
+            variants.add(call.name, digests)
+        return {"held": digests, "distinct_by": variants.distinct_by} if variants.distinct_by else {"held": digests}
+
+    def _spent(self, call: StepCall, names: Sequence[str], matched: MatchedSteps, since: int) -> list[str]:
+        """Return the first tries of an unsafe step, as far as the code has seen them fail or be compensated."""
+        facts, spent = self._named.facts, list[str]()
+        for name in names:
+            if name not in matched.finished or (step := facts.steps.get(name)) is None:
+                break
+            if step.final_record is None:
+                is_spent = facts.seen_error(name, since, call.went_on) is not None
+            else:
+                is_spent = step.marker is not None and not may_have_effect(facts, name)
+            if not is_spent:
+                break
+            spent.append(name)
+        return spent
+
+    def _pinned_errors(self, task: CodeTask, spent: Sequence[str]) -> list[int]:
+        """Return the errors that a replay must raise again once an unsafe call has started."""
+        visible = task.execution.visible_errors(task)
+        earlier_tries = (self._named.facts.steps[name].error for name in spent)
+        return visible + [error.seq for error in earlier_tries if error is not None and error.seq not in visible]
+
+    def _new_name(self, call: StepCall, request: _Request, matched: MatchedSteps) -> str:
+        """Check a call that is new, and return its name in the journal. Raises ConfigError as `match`."""
+        name = self._shown(call)
+        check_returns(call)
+        self._named.writer.redactor.refuse_in_name(name)
+        if call.asked in self.keys_taken:
+            first = matched.requests.get(call.asked)
+            if first.arguments != request.arguments if first else call.asked in self._named.facts.steps:
+                raise ConfigError(
+                    f"Step {name!r} is called again with other arguments after run.key({name!r}) was read outside of "
+                    "it. Both calls would use the same idempotency key, and a service would drop the second. Call "
+                    f'run.key inside the function, or give each step a name of its own: f"{name} {{id}}".'
+                )
+        return self._index.add(*call.what)
+
+    def _warn_if_reused(self, call: StepCall, digests: Digests, matched: MatchedSteps) -> None:
+        """Warn if the caller gets a recorded result although it may expect a new one."""
+        name, recorded = self._shown(call), self._named.facts.steps[call.name].first_record.held or {}
+        changed = [each for each in digests if each.startswith(ARGUMENT) and recorded.get(each) != digests[each]]
+        if call.name in matched.finished:
+            message = f"Step {name!r} is recorded with equal arguments: its result is returned, and it is not repeated."
+        elif changed and self._in_cell and call.replay == "safe":
+            message = f"Step {name!r} returns its recorded result, although {changed[0]} differs now."
+        else:
+            return
+        advice = f'To execute it again, give it a name of its own, such as f"{name} {{n}}".'
+        warnings.warn(f"{message} {advice}", AgentbookWarning, stacklevel=7)
+
+    def _shown(self, call: StepCall) -> str:
+        return call.asked.removeprefix(self._prefix)
+
+
+def mark_finished(calls: Iterable[StepCall], task: CodeTask) -> None:
+    """Record that a task has received the outcomes of some calls: an equal call after a failure is another try."""
+    task.execution.matched.finished.update(call.name for call in calls if call.replay == "unsafe")
+
+
+def take_back(calls: Iterable[StepCall], task: CodeTask, group: tuple[str, Asked] | None = None) -> None:
+    """Count calls as not made, because the code received no outcome: if it makes them again, it means the same steps.
+
+    Args:
+        group: what `StepMatcher.match_group` returned for them, if anything.
+    """
+    execution, matched = task.execution, task.execution.matched
+    for call in calls:
+        if (request := matched.requests.pop(call.name, None)) is not None and request.counter is not None:
+            execution.counts[request.counter] -= 1
+        if matched.first_variants.get(call.what, ("",))[0] == call.name:
+            del matched.first_variants[call.what]
+    if group is not None:
+        name, fields = group
+        task.count((fields.get("asked", name), fields["args"]), -1)

@@ -1,0 +1,109 @@
+"""The unsafe calls that the journal holds and an execution has not asked for yet.
+
+**While there is one, no unsafe call starts**: the new call might be the same work under another name, with other
+arguments, or in another task. The gate makes the call wait, and halts the run if the replay does not catch up
+(durable/README.md, Changed code).
+
+A cell is not a whole program, and other cells have made calls that it will never ask for. So in a cell only related
+calls count (`_relations`).
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Hashable, Mapping
+
+from agentbook.durable.functions import StepCall, identity
+from agentbook.journal.fold import Facts, NamedStep
+from agentbook.journal.records import Resolution, Role
+from agentbook.journal.writer import Writer
+
+_REPETITION = re.compile(r"·\d+")
+
+
+class UnmatchedCalls:
+    """The started unsafe steps of the current turn that one execution has not matched, by name in the journal."""
+
+    __slots__ = ("_in_cell", "_started")
+
+    def __init__(self, facts: Facts, steps: Mapping[str, NamedStep], turn: int, *, in_cell: bool) -> None:
+        started = [
+            (name, marker, _relations(step.asked, step.args, marker.function, marker.role) if in_cell else ())
+            for name, step in steps.items()
+            if (marker := step.marker) is not None and marker.iteration == turn and _counts(facts, name)
+        ]
+        started.sort(key=lambda entry: entry[1].seq)
+        self._in_cell = in_cell
+        self._started = {name: (marker, relations) for name, marker, relations in started}
+
+    def __len__(self) -> int:
+        return len(self._started)
+
+    def match(self, name: str) -> None:
+        """Record that the code has asked for a step."""
+        self._started.pop(name, None)
+
+    def any_between(self, first: int | None, seq: int) -> bool:
+        """Return whether one started before `seq`; in a cell, also after `first`, the first record it replayed."""
+        after = (first or seq) if self._in_cell else 0
+        return next((marker.seq for marker, _ in self._started.values() if marker.seq > after), seq) < seq
+
+    def blocking(self, writer: Writer, name: str, call: StepCall | None, first: int | None) -> str | None:
+        """Return a step that the code must ask for before an unsafe call starts, or before it ends.
+
+        Args:
+            name, call: as for `CodeExecution.replay_state`.
+            first: the sequence of the first record that the execution has replayed.
+        """
+        if not self._started:
+            return None
+        facts = writer.fold.facts
+        after, related = facts.added_at(name), None
+        is_retry = call is not None and any(r.ruling == "retried" and r.name == call.name for r in facts.rulings)
+        if self._in_cell and call is not None:
+            role = call.described and call.described.role
+            related = _relations(call.asked, call.digest, identity(call.function), role)
+            if (role and role.form) or (call.agent and call.agent.read_only):
+                # Until the block has replayed something, this is a new message to the agent and not a replay.
+                after = max(after, first or writer.fold.upto)
+        for recorded, (marker, relations) in self._started.items():
+            if marker.seq <= after or (related is not None and related.isdisjoint(relations)):
+                continue
+            if (not name or is_retry) and not facts.retried.isdisjoint(marker.after):
+                continue  # it followed an error that the user has retried: the code may take another path now
+            if name and call is None and marker.attempt != writer.place.attempt:
+                continue  # a new attempt asks the model again, whose tool calls may differ
+            if _counts(facts, recorded):
+                return recorded
+        return None
+
+
+def may_have_effect(facts: Facts, name: str) -> bool:
+    """Return False if an unsafe step is known to have failed, not to have started, or to have been compensated."""
+    step = facts.steps.get(name)
+    if step is None or step.marker is None or not step.may_have_begun:
+        return False
+    undo = facts.compensated.get(step.marker.seq)
+    if (undo and undo.error is None) or any(each.ruling == "undone" and each.was == name for each in facts.rulings):
+        return False
+    if isinstance(step.final_record, Resolution):
+        return step.final_record.outcome != "failed"
+    # An agent or an adapter's tool may have done part of its work before it raised.
+    return step.value is not None or step.outcome_unknown or bool(step.marker.child or step.marker.role)
+
+
+def _counts(facts: Facts, name: str) -> bool:
+    step = facts.steps[name]
+    for ruling in facts.rulings:
+        if ruling.ruling == "removed" and ruling.name in (name, step.asked) and ruling.seq > step.start_record.seq:
+            return False
+    return may_have_effect(facts, name)
+
+
+def _relations(name: str, digest: str | None, function: str | None, role: Role | None) -> set[Hashable]:
+    """Return the ways in which a call of a cell can be the same work as another. Related calls have one in common."""
+    if role is not None and role.form:
+        return {("agent and tool", _REPETITION.sub("", name.rpartition("/")[0]), role.name)}
+    if role is not None and role.kind != "tool":
+        return set()  # an adapter's marker for a prompt, which has no effect of its own
+    return {("name", name), ("function and arguments", function, digest)}
