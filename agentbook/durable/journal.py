@@ -203,8 +203,11 @@ class Journal:
         )
 
     def _removed_tools(self, earlier: Sequence[EarlierCall]) -> set[str]:
-        called = {each.intent.name for each in earlier if each.intent and each.intent.run == self.writer.place.run}
-        return set() if self.tool_names is None else called.difference(self.tool_names)
+        run = self.writer.place.run
+        own = [(each.intent, each.status) for each in earlier if each.intent and each.intent.run == run]
+        if self.tool_names is None:  # a handler lists no tools: one that a new attempt has dropped may be gone
+            return {intent.name for intent, status in own if status == "unmatched"}
+        return {intent.name for intent, _ in own}.difference(self.tool_names)
 
     async def admit(self, call: gate.NewCall, replay: Callable[[], gate.ReplayState] | None = None) -> gate.Admission:
         """Pass a call through the gate: wait while the gate says so, and raise the reason of a `Halt`.

@@ -51,7 +51,7 @@ async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, F
         live: the folds of the runs that this process is executing, by run. Other journals are read.
     """
     found: list[EarlierCall] = []
-    approved: list[str] = []
+    approved: list[tuple[str, int]] = []
 
     async def visit(fold: Fold, *, is_live: bool, all_calls: list[PastCall] | None = None) -> None:
         unmatched = fold.unmatched_calls() if all_calls is None else all_calls
@@ -70,7 +70,9 @@ async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, F
                 fold.checked_children.add(child)
 
     await visit(root, is_live=bool(live))
-    remaining = [each for each in found if each.status == "unknown" or each.key not in approved]
+    # The approved call may have been another one, so the model may still repeat the earlier call until it has answered.
+    settled = {key for key, seq in approved if seq < root.answered}
+    remaining = [each for each in found if each.status == "unknown" or each.key not in settled]
     return sorted(remaining, key=lambda each: start_of(each.call).seq)
 
 
@@ -101,11 +103,11 @@ def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool) -> It
             yield EarlierCall(step, intent, "unmatched")
 
 
-def _approved_in(fold: Fold) -> Iterator[str]:
-    """Yield the keys of the earlier calls that were shown with an approval which the user then gave."""
+def _approved_in(fold: Fold) -> Iterator[tuple[str, int]]:
+    """Yield the key of each earlier call that was shown with a given approval, and the sequence of that answer."""
     for id_, answer in fold.facts.answers.items():
         if is_approval(answer) and id_ in fold.facts.questions:
-            yield from fold.facts.questions[id_].repeats
+            yield from ((key, answer.seq) for key in fold.facts.questions[id_].repeats)
 
 
 async def _all_calls(connection: Connection, run: str) -> list[PastCall]:

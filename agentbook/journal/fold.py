@@ -83,6 +83,7 @@ class Fold:
         intents: the iteration's tool calls that have an intent, by its sequence.
         unknown_calls: tool calls of all iterations that have ended without a known outcome, by the same.
         left_unmatched: what `unmatched_calls` found in the iterations that have ended.
+        answered: the sequence of the newest commit that gave a final answer; 0 if there is none.
         step_owners: the intents of the tool calls that have started an unsafe step, by key.
         children: the runs of the sub-agents that were started in any iteration.
         checked_children: a cache of the completed ones in which `earlier_calls.py` found nothing; not stored in memos.
@@ -112,6 +113,7 @@ class Fold:
     intents: dict[int, PastCall] = field(default_factory=dict[int, "PastCall"])
     unknown_calls: dict[int, PastCall] = field(default_factory=dict[int, "PastCall"])
     left_unmatched: list[PastCall] = field(default_factory=list["PastCall"])
+    answered: int = 0
     step_owners: dict[str, ToolIntent] = field(default_factory=dict[str, ToolIntent])
     children: set[str] = field(default_factory=set[str])
     checked_children: set[str] = field(default_factory=set[str], compare=False)
@@ -272,6 +274,7 @@ class Fold:
             return
         self.last_commit = light
         self.below = record.below or self.below
+        self.answered = record.seq if record.reason == "answered" else self.answered
         # The iteration is over: no later call can match what is recorded in it.
         self.left_unmatched = self.unmatched_calls()
         self.attempts = {}

@@ -118,6 +118,7 @@ def _dump(fold: Fold) -> Json:
         "intents": [_call(call) for call in fold.intents.values()],
         "uncertain": [seq if seq in fold.intents else _call(call) for seq, call in fold.unknown_calls.items()],
         "unmatched": [_call(call) for call in fold.left_unmatched],
+        "answered": fold.answered,
         "step_owners": [_record(intent) for intent in fold.step_owners.values()],
         "children": sorted(fold.children),
         "attempts": {str(number): _attempt(attempt) for number, attempt in fold.attempts.items()},
@@ -159,6 +160,7 @@ def _load(stored: Json) -> Fold:
         unknown_calls=unknown,
         # A later resolution must reach both, so a call that is in both is one object.
         left_unmatched=[unknown.get(call.intent.seq, call) for call in unmatched if call.intent is not None],
+        answered=cast("int", stored["answered"]),
         step_owners={intent.key: intent for intent in owners},
         children=set(cast("list[str]", stored["children"])),
         spent=Spent.model_validate(stored["spent"]),

@@ -830,11 +830,25 @@ _REPETITIONS = (
         "live/test_repetitions.py::test_the_scope_is_the_whole_tree_of_runs[child-parent]",
     ),
     Guard(
+        "repetitions: approving another call does not release an unmatched one",
+        "journal/earlier_calls.py",
+        " if seq < root.answered}",
+        "}",
+        "live/test_repetitions.py::test_a_completed_call_that_a_new_attempt_does_not_match_needs_approvals_until_the_answer[0]",
+    ),
+    Guard(
+        "repetitions: a handler may have renamed the tool of an unmatched call",
+        "durable/journal.py",
+        ' if status == "unmatched"}',
+        " if False}",
+        "live/test_repetitions.py::test_a_new_attempt_of_a_handler_cannot_repeat_a_call_under_another_name",
+    ),
+    Guard(
         "repetitions: an unmatched call outlives its turn",
         "journal/fold.py",
         "        self.left_unmatched = self.unmatched_calls()\n",
         "",
-        "live/test_repetitions.py::test_a_completed_call_that_a_new_attempt_does_not_match_needs_one_approval[1]",
+        "live/test_repetitions.py::test_a_completed_call_that_a_new_attempt_does_not_match_needs_approvals_until_the_answer[1]",
     ),
     Guard(
         "repetitions: a call that its handler gave up is unknown",

@@ -236,7 +236,7 @@ def test_a_handler_may_make_the_calls_of_one_reply_one_after_the_other(book):
 
 
 @pytest.mark.parametrize("turn", [0, 1])
-def test_a_completed_call_that_a_new_attempt_does_not_match_needs_one_approval(book, turn):
+def test_a_completed_call_that_a_new_attempt_does_not_match_needs_approvals_until_the_answer(book, turn):
     bank = Bank(lost=0)
 
     def pay(journal, order):
@@ -245,8 +245,14 @@ def test_a_completed_call_that_a_new_attempt_does_not_match_needs_one_approval(b
     async def then(ctx, journal):
         if ctx.iteration < turn:
             await ctx.continue_()
-        else:
+        elif ctx.iteration == turn:
             await pay(journal, 2)
+            await ctx.continue_()
+        elif ctx.iteration == turn + 1:
+            await pay(journal, 1)
+            ctx.answered = True
+            await ctx.continue_()
+        else:
             await pay(journal, 3)
 
     run = book.start(fails_once(lambda _, journal: pay(journal, 1), then))
@@ -256,7 +262,24 @@ def test_a_completed_call_that_a_new_attempt_does_not_match_needs_one_approval(b
     whole = fold(run.journal())
     assert build(parse(Memo(whole.upto, "", 0, whole).encode())).fold == whole
     run.approve(asked.subject)
+    wait_until(lambda: len(bank.refunds) > 1)
+    wait_until(lambda: run.pending() or run.info.ended)
+    assert bank.refunds == [1, 2]
+    run.deny(approval_of(run).subject)
     assert (finish(run), bank.refunds) == ("done", [1, 2, 3])
+
+
+def test_a_new_attempt_of_a_handler_cannot_repeat_a_call_under_another_name(book):
+    bank = Bank(lost=0)
+
+    def pay_with(name):
+        return lambda _, journal: journal.tool(ToolCall(name, {"order": 1}), "unsafe", lambda _: bank.pay(1))
+
+    run = book.start(fails_once(pay_with("refund"), pay_with("pay_back")))
+    wait_until(lambda: run.pending() or run.info.ended)
+    assert bank.refunds == [1]
+    run.deny(approval_of(run).subject)
+    assert (finish(run), bank.refunds) == ("done", [1])
 
 
 @pytest.mark.parametrize("through", ["sub-agent", "step"])
