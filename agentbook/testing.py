@@ -22,7 +22,7 @@ import pytest
 from agentbook.authoring import Runnable
 from agentbook.book import Book, LoadedRun, Run, RunInfo, load
 from agentbook.book import open as open_book
-from agentbook.durable.agent_calls import TheirAgent, as_declared
+from agentbook.durable.fingerprints import TheirAgent, as_declared
 from agentbook.jetstream import embedded
 from agentbook.jetstream.messages import Target
 from agentbook.models.model import FORCED

@@ -13,12 +13,11 @@ from pydantic import JsonValue, TypeAdapter, ValidationError
 from pydantic.errors import PydanticUserError
 
 from agentbook import codec
-from agentbook.authoring.fingerprints import Declared
 from agentbook.authoring.tools import Tool, decoded, faults
 from agentbook.authoring.workflows import check_timeout
 from agentbook.codec.annotations import fault_of_output
-from agentbook.durable.agent_calls import TheirAgent, as_declared
 from agentbook.durable.call_types import Reconcile
+from agentbook.durable.fingerprints import Declared, TheirAgent, as_declared
 from agentbook.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.ids import check_name
 from agentbook.journal.records import Replay
@@ -254,14 +253,21 @@ class Agent(BaseAgent):
         return specs if self.output is None else [*specs, self.output.spec]
 
     @property
-    def made_of(self) -> list[object]:
+    def made_of(self) -> dict[str, object]:
         model: object = self.model
         if isinstance(model, FunctionModel):
             model = model.function
         elif type(model) is ScriptedModel:
             model = model.script
         output = None if self.output is None else codec.digest(self.output.spec.schema)
-        return [self.name, model, self.model.name, self.instructions, output, *self.tools]
+        return {
+            "name": self.name, "model": [model, self.model.name], "instructions": self.instructions, "output": output,
+            "tools": list(self.tools),
+        }  # fmt: skip
+
+    @property
+    def model_settings(self) -> object:
+        return getattr(self.model, "settings", None)
 
 
 def _check_tool(agent: str, entry: object) -> None:
@@ -303,8 +309,8 @@ class SubAgent(Tool[..., object]):
         return True
 
     @property
-    def made_of(self) -> list[object]:
-        return [self.name, self.description, self.agent]
+    def made_of(self) -> dict[str, object]:
+        return {"name": self.name, "description": self.description, "agent": self.agent}
 
 
 def sub_agent(name: str, description: str, agent: BaseAgent | TheirAgent) -> SubAgent:

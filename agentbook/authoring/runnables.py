@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from agentbook.authoring.agents import BaseAgent, SubAgent, WrappedAgent
 from agentbook.authoring.workflows import Handler, WorkflowFunction
-from agentbook.durable.agent_calls import if_declared
+from agentbook.durable.fingerprints import if_declared
 from agentbook.journal.redaction import Redactor
 
 Runnable = BaseAgent | Handler[Any] | WorkflowFunction

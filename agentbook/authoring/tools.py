@@ -17,10 +17,10 @@ from pydantic.errors import PydanticUserError
 from pydantic_core import to_json
 
 from agentbook import codec
-from agentbook.authoring.fingerprints import Declared
 from agentbook.codec.annotations import fault_of_result
 from agentbook.codec.scalars import spelled_out
 from agentbook.durable.call_types import ToolCall, fence_argument
+from agentbook.durable.fingerprints import Declared
 from agentbook.durable.functions import Reconcile, in_thread, name_of, returns
 from agentbook.durable.functions import call as call_function
 from agentbook.errors import ConfigError, InvalidInput, OutcomeUnknown
@@ -136,10 +136,10 @@ class Tool(Declared, Generic[P, R]):
         return module != "__main__" and getattr(sys.modules.get(module or ""), name, None) is self
 
     @property
-    def made_of(self) -> list[object]:
+    def made_of(self) -> dict[str, object]:
         undo = self.compensation.undo if self.compensation is not None else None
         functions = (self.function, self._approve, self.reconcile, undo)
-        return [self.name, self.replay, self.description, *functions]
+        return {"name": [self.name, self.replay], "description": self.description, "code": list(functions)}
 
     @property
     def transactional(self) -> bool:

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, get_type_hints
 from pydantic import JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
 from agentbook import codec
-from agentbook.authoring.fingerprints import Declared
 from agentbook.authoring.tools import decoded, faults
+from agentbook.durable.fingerprints import Declared
 from agentbook.errors import ConfigError, InvalidInput
 from agentbook.ids import check_name
 from agentbook.models.model import function_name, is_async
@@ -49,8 +49,8 @@ class Handler(Declared, Generic[Context]):
         return f"Handler({self.name})"
 
     @property
-    def made_of(self) -> list[object]:
-        return ["handler", self.name, self.function]
+    def made_of(self) -> dict[str, object]:
+        return {"name": ["handler", self.name], "code": self.function}
 
 
 def handler(
@@ -128,8 +128,8 @@ class WorkflowFunction(Declared):
         return f"workflow({self.name})"
 
     @property
-    def made_of(self) -> list[object]:
-        return ["workflow", self.name, self.function]
+    def made_of(self) -> dict[str, object]:
+        return {"name": ["workflow", self.name], "code": self.function}
 
     def input_from_json(self, given: JsonValue) -> object:
         """Return JSON as the type that the function's input is annotated with; as it is, if pydantic knows none.

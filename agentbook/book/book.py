@@ -37,6 +37,7 @@ from agentbook.book.run import Run
 from agentbook.book.starting import Starting
 from agentbook.clock import Clock, SteadyClock
 from agentbook.durable.code_tasks import UserLoop
+from agentbook.durable.provenance import ChangeWarnings
 from agentbook.errors import ConfigError, RunNotFound, UsageError
 from agentbook.ids import check_any_run_id, new_claim_id
 from agentbook.jetstream.connection import Connection, connect, parse
@@ -162,6 +163,8 @@ class Book(InCells, Starting, Showing):
         self._closing = threading.Lock()
         self._started = WeakKeyDictionary()
         self._named = {}
+        self._changes = ChangeWarnings()
+        self._replacements = WeakKeyDictionary()
         self.redactor = Redactor(settings.secrets)
         guard_log(self.redactor.text)
         self.refusals = FencedHolders()

@@ -608,6 +608,8 @@ def _difference(handled: NamedStep, delivery: StepCall) -> str:
     # Without its module, which is `__main__` in one process and imported in another.
     if function is not None and function.rpartition(".")[2] != identity(delivery.function).rpartition(".")[2]:
         return f"by another function ({function})"
+    if delivery.made_by and handled.value and (changes := delivery.made_by.changes(handled.value.made_by)):
+        return f"with other code (changed: {changes})"
     return "" if args in (None, delivery.digest, delivery.plain) else "with other arguments"
 
 

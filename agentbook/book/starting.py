@@ -7,6 +7,7 @@ import sys
 import warnings
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, cast
 from weakref import WeakKeyDictionary
 
@@ -16,11 +17,12 @@ from agentbook import codec, tracing
 from agentbook.authoring import Agent, BaseAgent, Handler, Runnable, WorkflowFunction
 from agentbook.authoring.agents import RemoteAgent
 from agentbook.authoring.runnables import declared_in, prepare
-from agentbook.book.loop_thread import refuse_on_our_loops
+from agentbook.book.loop_thread import process_kind, refuse_on_our_loops
 from agentbook.book.origins import here, name_now, warn_if_foreign, whose
 from agentbook.book.run import Run
 from agentbook.clock import SystemClock
-from agentbook.durable.agent_calls import TheirAgent, as_declared
+from agentbook.durable.fingerprints import TheirAgent, as_declared
+from agentbook.durable.provenance import ChangeWarnings, provenance_of, warn
 from agentbook.errors import ConfigError, MissingExtra, NotFound, ValueNotJournalable
 from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.jetstream.connection import Connection
@@ -49,6 +51,11 @@ class Serving:
     _named: dict[str, Runnable]
     """What is registered, by the name with which it can be started."""
 
+    _changes: ChangeWarnings
+
+    _replacements: WeakKeyDictionary[Runnable, set[str]]
+    """For each definition that has replaced another, the runs of the old one that were checked for a warning."""
+
     last_run: str | None = None
     """The id of the run that a notebook's cell has started or entered last in this book."""
 
@@ -69,6 +76,7 @@ class Serving:
             _ = each.pin  # read now: its files may change
             book.service.call(book.worker.register, each)
             self._named[each.name] = each
+        self._warn_of_replaced()
 
     def agents(self) -> dict[str, WhatKind]:
         """The names that `start` takes, each with its kind: what is registered, and the agents of remote workers.
@@ -142,6 +150,37 @@ class Serving:
                 return new
         return None
 
+    def _after_cell(self, _: object) -> None:
+        book = cast("Book", self)
+        self._changes.reset()
+        if book.service.closing:
+            sys.modules["IPython"].get_ipython().events.unregister("post_run_cell", self._after_cell)
+        elif not book.connection.trouble:
+            self._warn_of_replaced()
+
+    def _warn_of_replaced(self) -> None:
+        """Warn of unfinished runs whose definition was replaced, and say which one will continue them."""
+        book, by_start = self._open_book(), dict[Started, set[str]]()
+        for run, started in list(book.worker.known.runs.items()):
+            by_start.setdefault(replace(started, origin=None), set()).add(run)
+        for started, runs in by_start.items():
+            if (new := self._mended(started, resumed=True)) is None:
+                continue
+            checked = self._replacements.setdefault(new, set())
+            unchecked = sorted(runs - checked)
+            checked.update(runs)
+            if not unchecked or not (changes := provenance_of(new).changes(provenance_of(started.what).stored)):
+                continue
+            loaded = (book.service.call(storage.load, book.connection, run) for run in unchecked)
+            snapshots = (each.snapshot.shown for each in loaded if each is not None)
+            if waiting := [each.run for each in snapshots if each.status in ("running", "waiting")]:
+                more = f" (and {len(waiting) - 1} more)" if waiting[1:] else ""
+                answers = ", or answer it here" if new.fingerprint.mends(started.what.fingerprint) else ""
+                warn(
+                    f"`{new.name}` was redefined (changed: {changes}), but run {waiting[0]}{more} continues with the "
+                    f"old definition. To use the new one, call book.get({waiting[0]!r}).resume(){answers}."
+                )
+
     def _defined(self, run: RunSnapshot, begin: bool) -> Runnable | None:
         """Return what is defined or registered here for a run of another process, if it is plain which one."""
         worker = self._open_book().worker
@@ -212,6 +251,8 @@ class Serving:
         """Return the cell that is being run, and tell the worker which notebook's code it has."""
         if (origin := here()) is not None:
             self._open_book().worker.known.notebook = origin.notebook
+            if process_kind() == "kernel":
+                sys.modules["IPython"].get_ipython().events.register("post_run_cell", self._after_cell)
         return origin
 
     def unregister(self, *what: Runnable | TheirAgent) -> None:
@@ -400,6 +441,7 @@ class Starting(Serving):
         if started is not None and started.origin is not None:
             first = first.model_copy(update={"origin": started.origin})
         if started is not None:
+            first = first.model_copy(update={"made_by": provenance_of(started.what).stored})
             await known.sweep(book.connection)
             await self._work_on(started.what)
             known.runs.setdefault(first.run, started)  # before the run is there: its task may come at once
@@ -419,6 +461,11 @@ class Starting(Serving):
             return True
         if started is not None:
             warn_if_foreign(run.snapshot, first.origin)
+            if run.snapshot.shown.status in ("completed", "failed", "aborted") and not (
+                first.origin and first.origin.turn
+            ):
+                subject, advice = f"Run {first.run} of `{first.type}`", "For a new result, use a new run id."
+                self._changes.check(subject, provenance_of(started.what), run.snapshot.made_by, advice)
             await self._take_up(first.run, started)
             if first.run not in known.runs and not run.snapshot.ended:
                 return False  # it stays with another notebook, and so do its bounds

@@ -35,7 +35,7 @@ from agentbook.book.starting import check_startable
 from agentbook.clock import Clock
 from agentbook.crashlab.faults import Fault, parse_fault
 from agentbook.crashlab.fork_server import Forked, fork, tell
-from agentbook.durable.agent_calls import TheirAgent
+from agentbook.durable.fingerprints import TheirAgent
 from agentbook.errors import ConfigError, MissingExtra, UsageError
 from agentbook.ids import check_run_id, new_run_id
 from agentbook.jetstream import embedded

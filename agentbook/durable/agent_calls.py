@@ -3,51 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import sys
-from typing import Any, Protocol, TypeVar, cast
 
 from agentbook import codec
 from agentbook.durable.code_tasks import CodeTask
 from agentbook.durable.execution_context import WaitMode
+from agentbook.durable.fingerprints import as_declared
 from agentbook.durable.functions import AgentLike, StepCall, step_call
+from agentbook.durable.provenance import provenance_of
 from agentbook.durable.step_matching import take_back
 from agentbook.durable.steps import StepOutcome, Steps
 from agentbook.durable.waits import PauseCoordinator
-from agentbook.errors import ConfigError, MissingExtra, Parked, Paused, ResumeHalt, RunHalted
+from agentbook.errors import ConfigError, Parked, Paused, ResumeHalt, RunHalted
 
 GIVEN_UP = "the cell has given it up"
 """What a call of a cell is cancelled with, unless by the stop button: that leaves its agent at work."""
 
 _LOOK_AGAIN = 0.2
 """Seconds after which a cell looks again whether the wait of its agent is over."""
-
-
-T = TypeVar("T")
-
-
-class TheirAgent(Protocol):
-    """An agent of Pydantic AI, for type checkers: that library need not be installed."""
-
-    @property
-    def deps_type(self) -> object: ...
-
-
-def as_declared(what: T | TheirAgent) -> T:
-    """Return an agent of Pydantic AI as a `PydanticAgent`, and anything else as it is."""
-    # Whoever has such an agent has imported its library. Not `isinstance`: that would wake lazy proxies.
-    if not issubclass(type(what), getattr(sys.modules.get("pydantic_ai.agent"), "AbstractAgent", ())):
-        return cast("T", what)
-    from agentbook.pydantic_ai.agent import wrapper_of
-
-    return cast("T", wrapper_of(cast("Any", what)))
-
-
-def if_declared(value: object) -> object:
-    """As `as_declared`, for what is only come across: an agent of too old a Pydantic AI stops nothing else."""
-    try:
-        return as_declared(value)
-    except (ImportError, MissingExtra):
-        return value
 
 
 def agent_call(name: str, agent: object, given: object) -> StepCall:
@@ -64,7 +36,8 @@ def agent_call(name: str, agent: object, given: object) -> StepCall:
             'await run.agent("review", reviewer, text)'
         )
     codec.encode(given, f"the input of agent {agent.name}")
-    return step_call(name, agent_call, (agent.name, given))._replace(agent=agent, returns=agent.returns)
+    call = step_call(name, agent_call, (agent.name, given))
+    return call._replace(agent=agent, returns=agent.returns, made_by=provenance_of(agent))
 
 
 async def outcome(

@@ -16,15 +16,16 @@ from typing import Any, TypeVar, overload
 
 from agentbook import codec
 from agentbook.durable import agent_calls, gate, parallel, waits
-from agentbook.durable.agent_calls import TheirAgent
 from agentbook.durable.code_execution import CodeExecution
 from agentbook.durable.code_tasks import CodeTask, asking, code_of, library
 from agentbook.durable.code_timers import CodeTimer
 from agentbook.durable.execution_context import ExecutionContext
+from agentbook.durable.fingerprints import TheirAgent
 from agentbook.durable.functions import AgentLike, Reconcile, StepCall, Task, check_name, check_unique, step_call
 from agentbook.durable.in_flight import running_steps
 from agentbook.durable.journal import Journal
 from agentbook.durable.parallel import Completed
+from agentbook.durable.provenance import ChangeWarnings
 from agentbook.durable.questions_and_sleeps import QuestionsAndSleeps
 from agentbook.durable.saga import Saga, SagaHost, Sagas
 from agentbook.durable.step_matching import StepMatcher, mark_finished, take_back
@@ -95,6 +96,7 @@ class WorkflowContext:
         self._checks = UsageChecks(journal, self._context)
         self._named = NamedRecords(journal.writer)
         self._steps = Steps(journal, self._named, self._context, self._changed)
+        self._changes = ChangeWarnings()
         self._firing: dict[str, asyncio.Task[None]] = {}
         self._in_cell = self._context.waiting == "in_place"
         self._matcher = StepMatcher(self._named, self._context.prefix, in_cell=self._in_cell)
@@ -125,6 +127,7 @@ class WorkflowContext:
 
     def new_try(self) -> CodeExecution:
         """Begin to run the code of a cell, under the same claim as before: failed steps are asked for again."""
+        self._changes.reset()
         # A run that has ended tries nothing again, so its code is given the errors that it went on from.
         writer = self._journal.writer
         return CodeExecution(writer, self._context, since=0 if self._checks.ended else writer.fold.upto)
@@ -698,6 +701,8 @@ class WorkflowContext:
         if call.name in running_steps(self._journal):
             raise ConfigError(f"step {name!r} is asked for within its own function, and would wait for itself")
         step = self._named.facts.steps.get(call.name)
+        if step is not None and not call.is_event:  # `Book.once` has a warning of its own
+            self._changes.check_step(name, call.made_by, step.value)
         recorded = step is not None and (
             step.final_record or self._named.facts.seen_error(call.name, call.since, call.went_on)
         )

@@ -28,6 +28,7 @@ from agentbook import codec
 from agentbook.codec.annotations import fault_of_result
 from agentbook.durable.gate import NewCall
 from agentbook.durable.held_values import ARGUMENT, held_by, stable_form
+from agentbook.durable.provenance import Provenance, provenance_of
 from agentbook.durable.step_roles import WithRole
 from agentbook.errors import ConfigError, ValueNotJournalable
 from agentbook.journal.error_outcomes import ErrorTypes, own_error_chain
@@ -115,6 +116,7 @@ class StepCall(NamedTuple):
         agent: the agent that runs in place of a function; `args` are its name and its input.
         described: what it says that it is, if it does.
         caller: the task that makes it; None until it is matched.
+        made_by: the code that produces its value.
         went_on: as for `Facts.seen_error`.
         on_unknown: ``tell_model``: its caller is given an error in place of a halt.
         attached: True if its function ends with its caller in a cell, too: it runs on that caller's loop.
@@ -145,6 +147,7 @@ class StepCall(NamedTuple):
     is_event: bool = False
     agent: AgentLike | None = None
     described: WithRole[..., object] | None = None
+    made_by: Provenance | None = None
 
     @property
     def role(self) -> str | None:
@@ -226,7 +229,7 @@ def step_call(
     return StepCall(
         prefix + name, prefix + name, function, args, kwargs, replay, digest, plain, returns(function), timeout,
         reconcile, unknown_on, failed_on, saga, mutable=mutable, typed=typed, is_event=is_event,
-        described=described,
+        described=described, made_by=provenance_of(function),
     )  # fmt: skip
 
 

@@ -327,7 +327,9 @@ class Steps:
     async def _store_value(self, call: StepCall, value: object, *, behind: bool = False) -> StepOutcome:
         try:
             stored = codec.encode(value, f"the value of step {call.name}")
-            told = call.told if call.replay == "safe" else None
+            told = dict(call.told) if call.replay == "safe" else {}
+            if call.made_by is not None:
+                told["made_by"] = call.made_by.stored
             record = await self._named.store_value(call.name, stored, call.saga, told, behind=behind)
         except (ValueNotJournalable, PayloadTooLarge) as error:
             if call.replay == "unsafe":

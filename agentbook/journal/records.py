@@ -341,12 +341,14 @@ class StepValue(_Named, frozen=True):
 
     Attributes:
         args: a digest of what it was asked for with, if it is safe: it has no `StepAttempt` that says so.
+        made_by: digests of the code that produced it. They never decide a match.
     """
 
     kind: Literal["step.value"] = "step.value"
     name: str
     value: JsonValue
     args: str | None = None
+    made_by: str | None = None
     saga: str | None = None
     role: Role | None = None
 

@@ -83,10 +83,11 @@ class MCPTool(Tool[..., object]):
         )  # fmt: skip
 
     @property
-    def made_of(self) -> list[object]:
+    def made_of(self) -> dict[str, object]:
         """What it is told to be: how it is reached differs from machine to machine."""
         connection = object()  # may be one customer's, and cannot be compared
-        return [self.name, self.remote, self.replay, self.description, codec.digest(self.schema), connection]
+        described = [self.remote, self.description, codec.digest(self.schema)]
+        return {"name": [self.name, self.replay], "description": described, "deps": connection}
 
     async def _ask(self, arguments: dict[str, object]) -> object:
         from mcp import MCPError

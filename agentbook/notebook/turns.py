@@ -10,6 +10,7 @@ from agentbook.authoring import BaseAgent
 from agentbook.book import Book, Run
 from agentbook.book.origins import acting_for, here, name_now, whose
 from agentbook.crashlab import Fault
+from agentbook.durable.provenance import ChangeWarnings, provenance_of
 from agentbook.errors import RunConflict, RunEnded, UsageError
 from agentbook.ids import check_run_id, text_token
 from agentbook.notebook.laboratory import laboratory
@@ -77,6 +78,7 @@ class TurnCell:
             return Run(self.book, newest["purged"].run), "purged"
         if run is None or (again and self._is_over(run)):
             return self.anew(), "new"
+        self._warn_of_other_code(run)
         return self._go_on(run)
 
     def anew(self, agent: BaseAgent | None = None) -> Run:
@@ -123,6 +125,8 @@ class TurnCell:
         if later and run.digest != self.agent.code and not self._is_over(run):
             say(f"Run {name} is at a later cell's message, with another `{run.type}`. Run that cell to go on.")
             return handle, None
+        if not later:
+            self._warn_of_other_code(run)
         return self._go_on(run)
 
     def _check_own(self, run: RunSnapshot) -> None:
@@ -136,6 +140,16 @@ class TurnCell:
             raise RunConflict(f"Run {name} is a run of `{run.type}`, not of `{self.agent.name}`. {_leave_out(name)}")
         if began is not None and began.nameless and began.trail not in trail:
             say(f"Run {name} was begun by another notebook here, or by this one with other cells. {_leave_out(name)}")
+
+    def _warn_of_other_code(self, run: RunSnapshot) -> None:
+        """Warn if the cell is about to show an answer that another version of its agent gave."""
+        if self._is_over(run):
+            advice = "For a new answer, add --again."
+        elif run.conversation and run.step.wait is not None and run.step.wait.modes:
+            advice = "The next message goes to the new code."
+        else:
+            return
+        ChangeWarnings().check(f"Run {run.run} of `{run.type}`", provenance_of(self.agent), run.made_by, advice)
 
     def _go_on(self, run: RunSnapshot) -> tuple[Run, Found]:
         if not self._is_over(run):

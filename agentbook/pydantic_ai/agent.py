@@ -128,11 +128,24 @@ class PydanticAgent(WrappedAgent):
         return {name: each.get("replay", default) for name, each in said.items()}
 
     @property
-    def made_of(self) -> list[object]:
-        options = [[name, _comparable(value)] for name, value in sorted(self._options.items()) if name != "output_type"]
+    def made_of(self) -> dict[str, object]:
+        options = {name: _comparable(value) for name, value in sorted(self._options.items()) if name != "output_type"}
+        deps, settings = options.pop("deps", None), options.pop("model_settings", None)
+        (model, *tools), instructions = cast("list[list[object]]", _parts_of(self.agent))
         outputs = [_form_of(each) for each in _outputs(self._output_type)]
-        given = [self._deps_factory, self._prompt, *self._policy.values(), options]
-        return ["pydantic_ai", self.name, *_parts_of(self.agent), outputs, *given]
+        return {
+            "name": ["pydantic_ai", self.name, *self._policy.values()], "model": model, "tools": tools,
+            "instructions": instructions, "output": outputs, "deps": [deps, self._deps_factory], "settings": settings,
+            "options": [self._prompt, *map(list, options.items())],
+        }  # fmt: skip
+
+    @property
+    def model_settings(self) -> object:
+        return [
+            getattr(self._model, "settings", None),
+            getattr(self.agent, "model_settings", None),
+            self._options.get("model_settings"),
+        ]
 
     @property
     def lacks(self) -> str | None:

@@ -46,6 +46,7 @@ from agentbook.durable.functions import Reconcile, StepCall
 from agentbook.durable.functions import call as call_function
 from agentbook.durable.gate import Use
 from agentbook.durable.held_values import has_stored_form
+from agentbook.durable.provenance import Provenance, provenance_of
 from agentbook.durable.step_roles import WithRole
 from agentbook.errors import ConfigError, JournalError, OutcomeUnknown, RunConflict, ToolError
 from agentbook.journal.error_outcomes import classify, own_error_chain
@@ -138,6 +139,7 @@ class AgentSteps:
         self._scope = host.calls.prefix
         self._under_way: dict[asyncio.Task[Any], asyncio.Event] = {}
         self._over = False
+        self._made_by: Provenance | None = None
         self._outputs: dict[str, Any] = {}
         self._names: Counter[str] = Counter()
         self._brought = DeferredToolResults()
@@ -320,7 +322,10 @@ class AgentSteps:
             await self._act_on()
         self._round = ctx.run_step
         role = Role(kind="model", name=ctx.model.model_id, agent=self.agent, form=PYDANTIC_AI)
-        return await self._run(self._name(f"model-{ctx.run_step}"), WithRole(body, role, read=_cost_of))
+        if self._made_by is None and not self._calls.is_agents_run:  # an agent's own run has this in its snapshot
+            self._made_by = provenance_of(ctx.agent, model_id=ctx.model.model_id, settings=ctx.model_settings)
+        work = WithRole(body, role, read=_cost_of)
+        return await self._run(self._name(f"model-{ctx.run_step}"), work, made_by=self._made_by)
 
     async def other(self, what: str, ctx: RunContext[Any] | None, body: Body) -> object:
         """Do anything else that may be done twice, such as listing the tools of a server."""

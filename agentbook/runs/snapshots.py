@@ -227,6 +227,7 @@ class RunSnapshot(_SnapshotPart):
         budget: what it may spend, where that was said of this run; its agent may have bounds of its own.
         suspended: why it does nothing here until a person resumes it: another copy of its book may go on with it.
         began_in: in a copy, the id of the book in which it began; its idempotency keys begin with that.
+        made_by: digests of the code that has worked on it last (`Provenance`).
         reserved: True for a purged run that made an unsafe call: its id stays taken permanently.
         final: how it ended; of a saga that is rolled back, how it will end.
     """
@@ -253,6 +254,7 @@ class RunSnapshot(_SnapshotPart):
     budget: Budget | None = None
     suspended: str | None = None
     began_in: str | None = None
+    made_by: str | None = None
     reserved: bool = False
     status: Status = "running"
     final: Final | None = None

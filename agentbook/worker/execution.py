@@ -21,6 +21,7 @@ from agentbook import tracing
 from agentbook.authoring import BaseAgent, Runnable
 from agentbook.durable.call_types import CallProgress
 from agentbook.durable.opening import JournalRequest, Limits
+from agentbook.durable.provenance import provenance_of
 from agentbook.errors import (
     CancelSignal,
     Fenced,
@@ -181,8 +182,8 @@ class Execution:
         if isinstance(task, Settlement):
             return task
         self._registration = registration_of(task)
-        if versioned.snapshot.pin is None and not versioned.snapshot.by_name:
-            await storage.change(self._loops.service, self.run, lambda run: run.with_code(run.pin or task.pin))
+        if not versioned.snapshot.by_name:
+            await self._note_code(versioned.snapshot, task)
         if not first:
             if await self._held_elsewhere(self._loops.service):
                 # A worker that stops has not waited for the answer: the next one asks again.
@@ -200,6 +201,15 @@ class Execution:
                 await beating
             if self._context is not None and self._context.outcome == "step.completed":
                 self._known.runs.pop(self.run, None)
+
+    async def _note_code(self, run: RunSnapshot, task: Runnable) -> None:
+        """Save in the snapshot which code works on the run now, if that has changed."""
+        made_by = provenance_of(task)
+        if run.pin is None or made_by.changes(run.made_by):
+            noted = {"made_by": made_by.stored}
+            await storage.change(
+                self._loops.service, self.run, lambda now: now.with_code(now.pin or task.pin).model_copy(update=noted)
+            )
 
     async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
         """Return what works on the task here; if nothing may, pass the task to a process that has its code."""

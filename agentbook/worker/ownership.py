@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary
 
 from agentbook.authoring import Runnable
 from agentbook.authoring.agents import WrappedAgent
-from agentbook.durable.agent_calls import as_declared
+from agentbook.durable.fingerprints import as_declared
 from agentbook.jetstream.connection import Connection
 from agentbook.runs import storage
 from agentbook.runs.liveness import SILENCE

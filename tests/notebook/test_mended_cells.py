@@ -65,3 +65,34 @@ def test_a_run_goes_on_with_the_key_that_is_set_after_a_wrong_one_halted_it(kern
     assert cell.result["text/plain"] == "'Paid.'"
     assert ledger.count("pay") == paid + 1
     assert provider.asked[-1].key == "sk-which-is-accepted"
+
+
+LETTER = """
+import agentbook
+
+@agentbook.workflow()
+async def remind(run, _):
+    await run.sleep("until Monday", {seconds})
+    return {amount}
+"""
+
+
+def test_a_cell_that_redefines_the_workflow_of_a_sleeping_run_says_which_one_continues(kernel):
+    assert not kernel.execute(LETTER.format(seconds=2, amount=900) + "run = book.start(remind, run_id='letter')").errors
+    assert kernel.execute(LETTER.format(seconds=2, amount="900  # dollars")).text == ""
+    warned = kernel.execute(LETTER.format(seconds=2, amount=9)).text
+    assert "`remind` was redefined (changed: code), but run letter continues with the old definition" in warned
+    assert kernel.execute("book.get('letter').resume();").text == ""
+    assert kernel.value("await run") == "9"
+
+
+def test_a_turn_that_shows_the_answer_of_a_changed_agent_says_so_each_time(kernel):
+    define, turn = (
+        "poet = Agent('poet', model=ScriptedModel(['Roses.']), instructions={!r})",
+        "%%turn poet --wait\nWrite.",
+    )
+    kernel.execute(define.format("Rhyme."))
+    assert kernel.execute(turn, cellId="p").text == kernel.execute(turn, cellId="p").text == ""
+    kernel.execute(define.format("Do not rhyme."))
+    for _ in range(2):
+        assert "(changed: instructions). For a new answer, add --again." in kernel.execute(turn, cellId="p").text

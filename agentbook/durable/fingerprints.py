@@ -2,31 +2,65 @@
 
 from __future__ import annotations
 
+import bisect
 import dis
 import functools
 import inspect
 import linecache
+import sys
+import weakref
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from types import CodeType, FunctionType
-from typing import cast
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
 from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.codec.encoding import COLLECTIONS
-from agentbook.durable.agent_calls import if_declared
-from agentbook.errors import ValueNotJournalable
+from agentbook.errors import MissingExtra, ValueNotJournalable
+
+T = TypeVar("T")
+
+
+class TheirAgent(Protocol):
+    """An agent of Pydantic AI, for type checkers: that library need not be installed."""
+
+    @property
+    def deps_type(self) -> object: ...
+
+
+def as_declared(what: T | TheirAgent) -> T:
+    """Return an agent of Pydantic AI as a `PydanticAgent`, and anything else as it is."""
+    # Whoever has such an agent has imported its library. Not `isinstance`: that would wake lazy proxies.
+    if not issubclass(type(what), getattr(sys.modules.get("pydantic_ai.agent"), "AbstractAgent", ())):
+        return cast("T", what)
+    from agentbook.pydantic_ai.agent import wrapper_of
+
+    return cast("T", wrapper_of(cast("Any", what)))
+
+
+def if_declared(value: object) -> object:
+    """As `as_declared`, for what is only come across: an agent of too old a Pydantic AI stops nothing else."""
+    try:
+        return as_declared(value)
+    except (ImportError, MissingExtra):
+        return value
 
 
 class Declared:
     """Something that a person declares, and that runs depend on: an agent, a tool, a handler, a workflow."""
 
     @property
-    def made_of(self) -> list[object]:
-        """What it runs: plain values, functions, models, other declarations, and lists of these."""
+    def made_of(self) -> dict[str, object]:
+        """What it runs, by part: plain values, functions, models, other declarations, and lists of these."""
         raise NotImplementedError
+
+    @property
+    def model_settings(self) -> object:
+        """The settings of its model. They affect its results, but not which worker may continue its runs."""
+        return None
 
     @functools.cached_property
     def fingerprint(self) -> Fingerprint:
@@ -89,7 +123,7 @@ class _Reading:
             return list(self._seen).index(id(part))
         self._seen[id(part)] = part
         if isinstance(part, Declared):
-            return self.part(part.made_of)
+            return self.part(list(part.made_of.values()))
         if isinstance(part, FunctionType):
             return self._function(part)
         return self._other(part)
@@ -108,11 +142,11 @@ class _Reading:
     def _function(self, function: FunctionType) -> JsonValue:
         code, module = function.__code__, function.__module__
         name = f"{module}.{code.co_qualname}"
-        text, used = _read(code, id(code))
+        text, used = _read(code, id(code)), compiled(code).globals
         if code.co_name != "<lambda>":
             self.found.sources[name] = text
         self.origins.append(code.co_filename if module == "__main__" else module)
-        held = {each: self._held(f"{name} {each}", value) for each, value in _brought_along(function)}
+        held = {each: self._held(f"{name} {each}", value) for each, value in brought_along(function)}
         called = [
             value
             for value in (if_declared(function.__globals__.get(each)) for each in used)
@@ -136,12 +170,13 @@ class _Reading:
         return None
 
 
-def _brought_along(function: FunctionType) -> Iterator[tuple[str, object]]:
+def brought_along(function: FunctionType) -> Iterator[tuple[str, object]]:
     """Yield the values of a function's closure, and its defaults, which a loop may have set."""
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         with suppress(ValueError):  # the variable has no value yet
             yield name, cell.cell_contents
-    yield from ((str(place), value) for place, value in enumerate(function.__defaults__ or ()))
+    parameters = function.__code__.co_varnames[: function.__code__.co_argcount]
+    yield from zip(parameters[::-1], (function.__defaults__ or ())[::-1], strict=False)
     yield from (function.__kwdefaults__ or {}).items()
 
 
@@ -155,7 +190,7 @@ def _plain_values(value: object) -> JsonValue:
 def source(subject: object) -> JsonValue:
     """Return the text of a function or of an object's class; else its bytecode, or its name."""
     if isinstance(subject, FunctionType):
-        return _read(subject.__code__, id(subject.__code__))[0]
+        return _read(subject.__code__, id(subject.__code__))
     if inspect.isbuiltin(subject):
         return f"{subject.__module__}:{subject.__qualname__}"
     kind = type(subject)
@@ -166,13 +201,12 @@ def source(subject: object) -> JsonValue:
 
 
 @functools.lru_cache(maxsize=1024)
-def _read(code: CodeType, _identity: int) -> tuple[JsonValue, list[str]]:
-    """Return the source of code and the globals that it uses. Kept: a service makes an agent for each request."""
+def _read(code: CodeType, _identity: int) -> JsonValue:
+    """Return the source of code, or else a digest of its bytecode. Kept: a service makes an agent for each request."""
     try:
-        text = _source_of(code)
+        return _source_of(code)
     except OSError:
-        text = _bytecode(code)
-    return text, sorted(set(_globals_of(code)))
+        return compiled(code).digest
 
 
 def _source_of(code: CodeType) -> str:
@@ -183,21 +217,46 @@ def _source_of(code: CodeType) -> str:
     return "".join(inspect.getblock(lines)) if begins else inspect.getsource(code)
 
 
-def _globals_of(code: CodeType) -> Iterator[str]:
-    yield from (each.argval for each in dis.get_instructions(code) if each.opname == "LOAD_GLOBAL")
-    for inner in code.co_consts:
-        if isinstance(inner, CodeType):
-            yield from _globals_of(inner)
+class Compiled(NamedTuple):
+    """What the bytecode of a function says, with that of the functions inside it.
+
+    Attributes:
+        digest: of its instructions. Comments, docstrings, line numbers and file names do not change it.
+        globals: the global names that it reads, sorted.
+        assigned: the globals and closure variables that it assigns.
+    """
+
+    digest: str
+    globals: list[str]
+    assigned: frozenset[str]
 
 
-def _bytecode(code: CodeType) -> JsonValue:
-    return [code.co_code.hex(), list(code.co_names), [_constant(constant) for constant in code.co_consts]]
+def compiled(code: CodeType) -> Compiled:
+    """Read a code object, once."""
+    if (known := _compiled.get(id(code))) is not None:
+        return known
+    instructions = [each for each in dis.get_instructions(code) if each.opname not in ("NOP", "EXTENDED_ARG")]
+    offsets = [each.offset for each in instructions]
+    texts: list[JsonValue] = []
+    used = {each.argval for each in instructions if each.opname == "LOAD_GLOBAL"}
+    assigned = {each.argval for each in instructions if each.opname in ("STORE_GLOBAL", "STORE_DEREF")}
+    for each in instructions:
+        argument: object = each.argval
+        if isinstance(argument, CodeType):
+            argument, inner_used, inner_assigned = compiled(argument)
+            used.update(inner_used)
+            assigned |= inner_assigned
+        elif each.opname == "KW_NAMES":  # Python 3.11 does not resolve this one
+            argument = code.co_consts[each.arg or 0]
+        elif each.opcode in dis.hasjrel:
+            argument = bisect.bisect_left(offsets, each.argval)  # offsets depend on the layout of lines
+        elif isinstance(argument, frozenset):
+            argument = sorted(map(ascii, cast("frozenset[object]", argument)))  # its order differs between processes
+        texts.append(f"{each.opname} {argument!a}")
+    found = _compiled[id(code)] = Compiled(codec.digest(texts), sorted(used), frozenset(assigned))
+    weakref.finalize(code, _compiled.pop, id(code)).atexit = False
+    return found
 
 
-def _constant(constant: object) -> JsonValue:
-    if isinstance(constant, CodeType):
-        return _bytecode(constant)
-    if isinstance(constant, frozenset):
-        # The order of a set of text differs from process to process.
-        return [*sorted(repr(item) for item in cast(frozenset[object], constant))]
-    return repr(constant)
+_compiled: dict[int, Compiled] = {}
+"""By the id of a code object: hashing the object itself would take longer than the rest of a lookup."""

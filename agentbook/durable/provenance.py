@@ -1,0 +1,287 @@
+"""Provenance: which code produced a result, so that reusing it with other code gives a warning.
+
+It is stored as one short digest for each part of a function or an agent (durable/README.md, Results of other code).
+**It never decides whether a recorded result is used.** Unlike a `Fingerprint`, it is read at each call, covers global
+constants, and ignores comments.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import re
+import sys
+import sysconfig
+import warnings
+from collections.abc import Mapping
+from enum import Enum
+from types import BuiltinFunctionType, CellType, FunctionType, MethodType, ModuleType
+from typing import NamedTuple, cast
+
+from agentbook.durable.fingerprints import Declared, brought_along, compiled, if_declared
+from agentbook.journal.records import StepValue
+from agentbook.notices import AgentbookWarning, redacted
+
+_DIGITS = 6
+_MOST_FUNCTIONS = 32
+"""Limits the cost of a step whose function can reach a whole application. The nearest functions are read first."""
+
+_MOST_ITEMS = 100
+_MOST_CACHED = 256
+_PYTHON = chr(ord("a") + sys.version_info.minor - 11)
+"""Starts a stored provenance: the bytecode of two Python versions cannot be compared."""
+
+_LIBRARIES = ("<frozen", *{sysconfig.get_path(each) for each in ("stdlib", "purelib", "platlib")})
+_EMPTY = CellType()
+_SCALARS = frozenset({str, bytes, int, float, bool})
+_SECRET_NAME = re.compile(
+    r"(?<![a-z])(key|apikey|token|secret|passw\w+|pwd|pin|credentials?|auth|headers|dsn)(?![a-z])"
+)
+_URL_PASSWORD = re.compile(r"(?<=://)[^/@\s]+@")
+
+
+class Provenance(NamedTuple):
+    """The code that produces a result.
+
+    Attributes:
+        stored: the digests of its parts, as a record holds them.
+        parts: each part's contents, by its name for users, such as ``instructions`` or ``variable PROMPT``.
+        modules: the globals of its functions.
+    """
+
+    stored: str
+    parts: Mapping[str, list[object]]
+    modules: list[dict[str, object]]
+
+    def changes(self, recorded: str | None) -> str:
+        """Return the names of the parts that differ from a stored provenance; an empty string if none does."""
+        if not recorded or recorded == self.stored or recorded[0] != _PYTHON:
+            return ""
+        before = {recorded[at : at + _DIGITS] for at in range(1, len(recorded), _DIGITS)}
+        changed = [name for name, items in self.parts.items() if _digest(name, *items) not in before]
+        return ", ".join(name for name in changed if not self._is_counter(name))
+
+    def _is_counter(self, part: str) -> bool:
+        """Return whether a part is a number or a flag that another function assigns: a replay skips that function."""
+        if not part.startswith("variable ") or not isinstance(self.parts[part][0], int | float):
+            return False
+        values = [value for module in self.modules for value in list(module.values())]
+        functions = (vars(each).get("function") if issubclass(type(each), Declared) else each for each in values)
+        name = part.removeprefix("variable ")
+        return any(name in compiled(each.__code__).assigned for each in functions if type(each) is FunctionType)
+
+
+def provenance_of(subject: object, **more: object) -> Provenance:
+    """Read a step's function, or an agent, a handler or a workflow, as it is now.
+
+    Args:
+        more: further parts, by name.
+    """
+    function = subject.__func__ if type(subject) is MethodType else subject
+    last = _readings.get(id(function.__code__)) if type(function) is FunctionType else None
+    if last is not None and last.state == last.state_now(subject, cast("FunctionType", function)):
+        return last.result
+    reading = _Reading()
+    if isinstance(subject := if_declared(subject), Declared):
+        for part, value in {**subject.made_of, "settings": subject.model_settings, **more}.items():
+            if part not in ("name", "deps"):
+                reading.add(part, value)
+    else:
+        reading.add("code", subject)
+    reading.finish(function)
+    if type(function) is FunctionType and reading.is_reusable:
+        if len(_readings) >= _MOST_CACHED:
+            _readings.clear()
+        reading.state = reading.state_now(subject, function)
+        _readings[id(function.__code__)] = reading
+    return reading.result
+
+
+class ChangeWarnings:
+    """Warns that code has changed, once for each kind of change."""
+
+    def __init__(self) -> None:
+        self._given: set[tuple[str, ...]] = set()
+
+    def reset(self) -> None:
+        """Give each warning again: running a cell again erases its output."""
+        self._given.clear()
+
+    def check_step(self, name: str, now: Provenance | None, recorded: StepValue | None) -> None:
+        """Warn if a step returns a value that other code has produced."""
+        if now is not None and recorded is not None and recorded.made_by != now.stored:
+            advice = "To execute the step again with the new code, give it another name, or use a new run id."
+            self.check(f"Step {name!r}", now, recorded.made_by, advice)
+
+    def check(self, what: str, now: Provenance, recorded: str | None, advice: str) -> None:
+        """Warn if `what` returns a result that other code has produced."""
+        if not (changes := now.changes(recorded)):
+            return
+        # Without the variables: those of a cell's loop differ for each step.
+        key = (
+            changes,
+            *(_digest(name, *items) for name, items in now.parts.items() if not name.startswith("variable ")),
+        )
+        if key not in self._given:
+            self._given.add(key)
+            warn(f"{what} returns a result that was recorded with other code (changed: {changes}). {advice}")
+
+
+def warn(text: str) -> None:
+    """Give a warning, even if Python has shown the same text before."""
+    warnings.warn_explicit(text, AgentbookWarning, "agentbook", 0)
+
+
+class _Reading:
+    """One walk through the functions that some code can call, and the constants that they read.
+
+    Attributes:
+        is_reusable: True if `result` holds for every function of the same code object while `state` is equal.
+    """
+
+    result: Provenance
+
+    def __init__(self) -> None:
+        self.is_reusable = True
+        self.state: list[object] = []
+        self._variables: list[tuple[Mapping[str, object], str]] = []
+        self._functions: list[FunctionType] = []
+        self._kept: list[object] = []  # so that nothing else gets their ids
+        self._parts: dict[str, list[object]] = {}
+        self._queue: list[tuple[str, FunctionType]] = []
+        self._seen: dict[int, object] = {}  # with the object, or another one might get its id
+
+    def state_now(self, subject: object, function: FunctionType) -> list[object]:
+        """Return what the result depends on. That takes a fraction of the time of a walk."""
+        state: list[object] = [id(function.__globals__), id(function.__defaults__), id(function.__kwdefaults__)]
+        if subject is not function:
+            state.append(type(cast("MethodType", subject).__self__))
+        for cell in function.__closure__ or ():
+            state.append(None if cell == _EMPTY else type(cell.cell_contents))
+        for namespace, name in self._variables:
+            state.append(id(namespace.get(name)))
+        for called in self._functions:
+            state.append(id(called.__code__))
+        return state
+
+    def add(self, part: str, value: object) -> None:
+        """Add something that a part consists of."""
+        items = self._parts.setdefault(part, [])
+        if type(value) is not FunctionType and (constant := _constant(value)) is not None:
+            items.append(constant)
+        elif id(value) not in self._seen:
+            self._seen[id(value)] = value
+            if type(value) is FunctionType:
+                self._queue.append((part, value))
+            else:
+                self.is_reusable &= not isinstance(value, Declared)
+                for each in _contents(value):
+                    self.add(part, each)
+
+    def finish(self, root: object) -> None:
+        """Read the functions that were added and those that they call, and set `result`."""
+        modules: list[dict[str, object]] = []
+        assigned: set[str] = set()
+        for part, function in self._queue:  # the list grows during the loop
+            module = function.__globals__
+            if len(modules) == _MOST_FUNCTIONS or str(module.get("__name__")).startswith("agentbook."):
+                continue
+            code = compiled(function.__code__)
+            modules.append(module)
+            self._kept += function.__code__, function.__defaults__, function.__kwdefaults__
+            self._functions += [] if function is root else [function]
+            self._parts[part].append(code.digest)
+            assigned |= code.assigned
+            for name in code.globals:
+                self._variables.append((module, name))
+                self._read(part, name, module.get(name), function)
+            # The constants in a step's own closure identify the step, as its arguments do.
+            is_own = function is root and "<" in function.__qualname__
+            for name, value in brought_along(function):
+                if not (is_own and type(value) in _SCALARS):
+                    self._read(part, name, value, None)
+                    if function is root and function.__closure__ and (callable(value) or _constant(value)):
+                        self.is_reusable = False  # the next closure of this code may hold something else
+        for name in assigned:
+            self._parts.pop(f"variable {name}", None)
+        stored = _PYTHON + "".join([_digest(name, *items) for name, items in self._parts.items()])
+        self.result = Provenance(stored, self._parts, modules)
+        self._seen, self._queue = {}, []  # a cached walk must not keep the step's closure or object alive
+
+    def _read(self, part: str, name: str, value: object, reader: FunctionType | None) -> None:
+        """Add a variable if it is a constant or the user's code. `reader` is the function whose global it is."""
+        kind = type(value)
+        if kind is FunctionType:
+            function = cast("FunctionType", value)
+            is_near = reader is None or function.__globals__ is reader.__globals__
+            if is_near or not function.__code__.co_filename.startswith(_LIBRARIES):
+                self.add(part, function)
+        elif kind is ModuleType or kind is type:
+            if reader is not None and _is_users(value):
+                members = vars(value)
+                for each in reader.__code__.co_names:
+                    if each in members and (each.isupper() or type(members[each]) is FunctionType):
+                        self._variables.append((members, each))
+                        self._read(part, each, members[each], None)
+        elif (constant := _constant(value)) is not None:
+            self._kept.append(value)
+            if not _is_secret(name):
+                self._parts.setdefault(f"variable {name}", []).append(constant)
+        elif kind is functools.partial or issubclass(type(value := if_declared(value)), Declared):
+            self.add(part, value)
+
+
+_readings: dict[int, _Reading] = {}
+"""The last walk from each step's function, by the id of its code object."""
+
+
+def _contents(value: object) -> list[object]:
+    """Return what something other than a function or a constant consists of. An object's state is left out."""
+    if isinstance(value, Declared):
+        return list((value.made_of | {"deps": None, "settings": value.model_settings}).values())
+    if isinstance(value, list):
+        return cast("list[object]", value)
+    if isinstance(value, dict):
+        named = {str(name): each for name, each in cast("dict[object, object]", value).items()}
+        return [[name, named[name]] for name in sorted(named) if not _is_secret(name)]
+    if isinstance(value, functools.partial):
+        return [cast("object", value.func)]
+    if isinstance(value, BuiltinFunctionType):
+        return [value.__qualname__]
+    first, owner = ([value.__func__], value.__self__) if isinstance(value, MethodType) else ([], value)
+    members = vars(type(owner)).values() if _is_users(type(owner)) else ()
+    return [*first, *(each for each in members if type(each) is FunctionType)]
+
+
+def _constant(value: object) -> object:
+    """Return a hashable form of an immutable plain value that is equal in every process; None for any other value."""
+    kind = type(value)  # not `isinstance`: that would wake lazy proxies
+    if kind in _SCALARS:
+        return value
+    if issubclass(kind, Enum):
+        return cast("Enum", value).name
+    if issubclass(kind, tuple | frozenset) and len(members := cast("tuple[object, ...]", value)) <= _MOST_ITEMS:
+        items = [_constant(each) for each in members]
+        return tuple(sorted(items, key=ascii) if kind is frozenset else items)
+    return None
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_users(holder: object) -> bool:
+    """Return whether a module or a class belongs to the application, not to a library."""
+    module = vars(sys.modules.get(holder.__module__, sys) if isinstance(holder, type) else holder)
+    name, file = str(module.get("__name__")), module.get("__file__") or "<frozen"
+    return name == "__main__" or not (name.partition(".")[0] == "agentbook" or file.startswith(_LIBRARIES))
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_secret(name: str) -> bool:
+    return _SECRET_NAME.search(name.lower()) is not None
+
+
+@functools.lru_cache(maxsize=_MOST_CACHED, typed=True)
+def _digest(*items: object) -> str:
+    # In hexadecimal, because a very long integer has no `repr`.
+    spelled = " ".join(hex(each) if type(each) is int else repr(each) for each in items)
+    text = _URL_PASSWORD.sub("", redacted(spelled))
+    return hashlib.sha256(text.encode(errors="replace")).hexdigest()[:_DIGITS]
