@@ -78,23 +78,23 @@ def provenance_of(subject: object, **more: object) -> Provenance:
         more: further parts, by name.
     """
     function = subject.__func__ if type(subject) is MethodType else subject
-    last = _readings.get(id(function.__code__)) if type(function) is FunctionType else None
+    last = _walks.get(id(function.__code__)) if type(function) is FunctionType else None
     if last is not None and last.state == last.state_now(subject, cast("FunctionType", function)):
         return last.result
-    reading = _Reading()
+    walk = _Walk()
     if isinstance(subject := if_declared(subject), Declared):
         for part, value in {**subject.made_of, "settings": subject.model_settings, **more}.items():
             if part not in ("name", "deps"):
-                reading.add(part, value)
+                walk.add(part, value)
     else:
-        reading.add("code", subject)
-    reading.finish(function)
-    if type(function) is FunctionType and reading.is_reusable:
-        if len(_readings) >= _MOST_CACHED:
-            _readings.clear()
-        reading.state = reading.state_now(subject, function)
-        _readings[id(function.__code__)] = reading
-    return reading.result
+        walk.add("code", subject)
+    walk.finish(function)
+    if type(function) is FunctionType and walk.is_reusable:
+        if len(_walks) >= _MOST_CACHED:
+            _walks.clear()
+        walk.state = walk.state_now(subject, function)
+        _walks[id(function.__code__)] = walk
+    return walk.result
 
 
 class ChangeWarnings:
@@ -132,7 +132,7 @@ def warn(text: str) -> None:
     warnings.warn_explicit(text, AgentbookWarning, "agentbook", 0)
 
 
-class _Reading:
+class _Walk:
     """One walk through the functions that some code can call, and the constants that they read.
 
     Attributes:
@@ -231,7 +231,7 @@ class _Reading:
             self.add(part, value)
 
 
-_readings: dict[int, _Reading] = {}
+_walks: dict[int, _Walk] = {}
 """The last walk from each step's function, by the id of its code object."""
 
 

@@ -141,7 +141,7 @@ class HeldCell:
         """End the run with its output, once everything that it began has ended."""
         async with self._ending:
             if self.turn.ended:
-                ended_cell = EndedCell(self.turn.task.snapshot, self._journal, "completed", self.turn.connection)
+                ended_cell = EndedCell(self.snapshot, self._journal, "completed", self.turn.connection)
                 await ended_cell.complete(output)
                 return
             await self.turn.complete(output)

@@ -1017,6 +1017,27 @@ _GROUPS = (
 
 _OWNERSHIP = (
     Guard(
+        "provenance: a step's value from other code gives a warning",
+        "durable/provenance.py",
+        "recorded.made_by != now.stored:",
+        "False:",
+        "live/test_provenance.py::test_the_answer_of_a_changed_agent_within_a_run_is_labelled",
+    ),
+    Guard(
+        "provenance: a cached walk sees a changed global",
+        "durable/provenance.py",
+        "state.append(id(namespace.get(name)))",
+        "pass",
+        "live/test_provenance.py::test_an_event_that_other_code_has_handled_is_labelled",
+    ),
+    Guard(
+        "provenance: a run notes the code that worked on it last",
+        "worker/execution.py",
+        " or made_by.changes(run.made_by)",
+        "",
+        "live/test_provenance.py::test_a_workflow_warns_of_its_old_steps_and_then_counts_as_the_work_of_the_new_code",
+    ),
+    Guard(
         "ownership: only a worker takes a run that it has not named",
         "worker/ownership.py",
         "if not self.is_named(run) or (",

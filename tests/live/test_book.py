@@ -293,7 +293,8 @@ def test_a_finished_run_started_again_answers_from_the_journal_and_asks_no_model
     book.start(greeter(), "hi", run_id="r").wait(20)
     records = book.get("r").journal()
     model = ScriptedModel(["something else"])
-    again = new_book().start(Agent("greeter", model=model), "hi", run_id="r")
+    with pytest.warns(agentbook.AgentbookWarning, match=r"other code \(changed: model\)"):
+        again = new_book().start(Agent("greeter", model=model), "hi", run_id="r")
     assert again.wait(20) == HELLO
     assert model.requests == 0
     assert again.journal() == records

@@ -30,6 +30,7 @@ from agentbook.errors import (
 )
 from agentbook.journal.records import ErrorInfo, Resolution, StepAttempt, StepError, StepRuling, StepValue
 from agentbook.journal.resolutions import StatedOutcome
+from agentbook.notices import AgentbookWarning
 from agentbook.settings import Settings
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -412,7 +413,8 @@ async def test_a_value_that_is_not_what_the_annotation_says_is_kept_for_code_tha
 
     with pytest.raises(JournalError, match="int"):
         await run.step("charge", wrong)
-    assert await (await runs.holder()).step("charge", runs.does("charge")) == "no number"
+    with pytest.warns(AgentbookWarning, match="recorded with other code"):
+        assert await (await runs.holder()).step("charge", runs.does("charge")) == "no number"
     assert runs.starts == ["charge"]
 
 
