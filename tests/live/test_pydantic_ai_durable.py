@@ -53,6 +53,8 @@ from agentbook.journal.fold import may_have_happened
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
+changes_its_code = pytest.mark.filterwarnings("ignore:.*recorded with other code:agentbook.AgentbookWarning")
+
 
 class Shop:
     """An agent whose model calls the tools of each round, and then answers with all that it was told."""
@@ -142,6 +144,7 @@ async def test_a_tool_runs_on_its_callers_loop_and_knows_its_key(book):
     assert set(seen) == {(asyncio.get_running_loop(), f"order.main.@pay-1.{n}") for n in (1, 2)}
 
 
+@changes_its_code
 async def test_another_prompt_or_history_under_one_id_is_refused_and_other_settings_are_not(book):
     shop = Shop("pay")
     history = (await shop.agent.run("hello")).all_messages()
@@ -647,6 +650,7 @@ async def test_a_model_is_not_told_that_a_call_failed_which_a_replay_has_passed_
 
 
 @pytest.mark.parametrize("told", [False, True])
+@changes_its_code
 async def test_a_denied_call_stays_denied_when_its_tool_no_longer_asks(book, told):
     careful, changed = Shop("pay", tool={"requires_approval": True}), Shop("pay")
     script = asyncio.create_task(careful.run())
@@ -672,6 +676,7 @@ async def test_a_replay_does_not_start_a_call_that_the_model_was_told_had_been_r
     assert (await strict.run(), strict.paid, changed.paid) == ("go, not yet, paid", [5], [])
 
 
+@changes_its_code
 async def test_nobody_is_asked_to_approve_a_call_that_has_its_result(book):
     shop, careful = Shop("pay"), Shop("pay", tool={"requires_approval": True})
     with pytest.raises(UsageLimitExceeded):
@@ -681,6 +686,7 @@ async def test_nobody_is_asked_to_approve_a_call_that_has_its_result(book):
 
 
 @pytest.mark.parametrize("on_unknown", ["tell_model", "halt"])
+@changes_its_code
 async def test_a_call_that_raised_and_whose_tool_is_gone_is_not_passed_over(book, on_unknown):
     shop, renamed = Shop("pay"), Shop("pay", "charge", tool={"name": "charge"})
     shop.paying = no_receipt
@@ -691,6 +697,7 @@ async def test_a_call_that_raised_and_whose_tool_is_gone_is_not_passed_over(book
     assert (shop.paid, renamed.paid) == ([5], [])
 
 
+@changes_its_code
 async def test_a_denial_does_not_hide_that_the_call_had_begun_before_its_tool_asked(book):
     shop, careful = Shop("pay"), Shop("pay", tool={"requires_approval": True})
     shop.paying = no_receipt
@@ -732,6 +739,7 @@ async def test_an_output_function_does_not_run_twice_if_its_arguments_are_checke
 
 @pytest.mark.parametrize("in_block", [False, True])
 @pytest.mark.parametrize("approved", [False, True])
+@changes_its_code
 async def test_a_call_that_was_left_to_the_caller_is_not_started_when_its_tool_no_longer_asks(book, approved, in_block):
     either = [str, DeferredToolRequests]
     careful, changed = Shop("pay", "pay", tool={"requires_approval": True}, output_type=either), Shop("pay")
@@ -997,6 +1005,7 @@ async def test_results_that_were_forgotten_or_refused_may_be_brought_later(book)
     assert (await shop.run(None, **after(left, approve_all=True)), shop.paid) == ("go, paid", [5])
 
 
+@changes_its_code
 async def test_a_call_of_the_second_deferral_in_one_continuation_is_not_started_when_its_tool_no_longer_asks(book):
     async def order(cents: int):
         raise CallDeferred
