@@ -5,6 +5,7 @@ The gate decides what follows from them. `Run.retry` and the list of pending app
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
@@ -13,7 +14,7 @@ from agentbook.ids import AGENT_STEP
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.fold import Fold, PastCall
 from agentbook.journal.halts import Call, Halted, key_of, start_of, started_calls, unpaused_halt
-from agentbook.journal.reader import look_at_fold, read_journal
+from agentbook.journal.reader import FoldCache, read_fold, read_journal
 from agentbook.journal.records import Commit, ToolIntent
 from agentbook.journal.replay_rules import is_approval
 
@@ -48,28 +49,29 @@ async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, F
 
     Args:
         root: the fold of the root's journal.
-        live: the folds of the runs that this process is executing, by run. Other journals are read.
+        live: the folds of the runs that this process is executing, by run; empty if it does not hold the root.
+            Other journals are read.
     """
     found: list[EarlierCall] = []
     approved: list[tuple[str, int]] = []
+    held_since = root.holder.seq if live and root.holder is not None else math.inf
 
-    async def visit(fold: Fold, *, is_live: bool, all_calls: list[PastCall] | None = None) -> None:
+    async def visit(fold: Fold, all_calls: list[PastCall] | None) -> None:
         unmatched = fold.unmatched_calls() if all_calls is None else all_calls
+        is_live = fold.closed_by is None and fold.holder is not None and fold.holder.seq >= held_since
         found.extend(_calls_in(fold, unmatched, is_live=is_live))
         approved.extend(_approved_in(fold))
-        replaced = {call.intent.child for call in unmatched if call.intent is not None}
-        for child in list(fold.children):
-            if child in fold.checked_children and child not in replaced and all_calls is None:
-                continue
-            before = len(found), len(approved)
-            below = live.get(child) or await look_at_fold(connection, child, AGENT_STEP, None)
-            calls = await _all_calls(connection, child) if child in replaced or all_calls is not None else None
-            await visit(below, is_live=child in live, all_calls=calls)
-            completed = below.last_commit is not None and below.last_commit.action == "complete"
-            if completed and before == (len(found), len(approved)):
+        replaced = fold.children if all_calls is not None else {call.intent and call.intent.child for call in unmatched}
+        for child in [each for each in fold.children if each in replaced or each not in fold.checked_children]:
+            before = len(found), len(approved), fold.child_claims[child]
+            below = live.get(child) or await read_fold(connection, child, AGENT_STEP, None, FoldCache())
+            # A child that has stopped changes only if the holder claims it again, which clears its entry.
+            stopped = below.holder is None or below.closed_by is not None
+            await visit(below, await _all_calls(connection, child) if child in replaced else None)
+            if live and stopped and before == (len(found), len(approved), fold.child_claims[child]):
                 fold.checked_children.add(child)
 
-    await visit(root, is_live=bool(live))
+    await visit(root, None)
     # The approved call may have been another one, so the model may still repeat the earlier call until it has answered.
     settled = {key for key, seq in approved if seq < root.answered}
     remaining = [each for each in found if each.status == "unknown" or each.key not in settled]

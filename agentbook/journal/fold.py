@@ -12,6 +12,7 @@ Pure: no clock, no network. A memo stores a fold, so that opening a journal need
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
@@ -86,7 +87,8 @@ class Fold:
         answered: the sequence of the newest commit that gave a final answer; 0 if there is none.
         step_owners: the intents of the tool calls that have started an unsafe step, by key.
         children: the runs of the sub-agents that were started in any iteration.
-        checked_children: a cache of the completed ones in which `earlier_calls.py` found nothing; not stored in memos.
+        checked_children: the holder's cache of those in which `earlier_calls.py` found nothing; not stored in memos.
+        child_claims: how often this process has claimed each of them; not stored either.
         facts: what the named records of all iterations say.
         spent: what the step's own models have spent, in all iterations and attempts.
         below: what its sub-agents have spent, up to the last commit.
@@ -117,6 +119,7 @@ class Fold:
     step_owners: dict[str, ToolIntent] = field(default_factory=dict[str, ToolIntent])
     children: set[str] = field(default_factory=set[str])
     checked_children: set[str] = field(default_factory=set[str], compare=False)
+    child_claims: Counter[str] = field(default_factory=Counter[str], compare=False)
     facts: Facts = field(default_factory=lambda: Facts())
     spent: Spent = field(default_factory=Spent)
     below: Spent = field(default_factory=Spent)

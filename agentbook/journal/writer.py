@@ -345,7 +345,9 @@ class Writer:
             TailMoved: another record came first, so the caller reads it and decides again.
         """
         async with self._lock:
-            return await self._append(claim, what, ttl)
+            record = await self._append(claim, what, ttl)
+        self._tell_parent()
+        return record
 
     async def claim_again(self, claim: Claim, claim_id: str) -> None:
         """Store the first record of another claim, for code that has waited in this process.
@@ -355,6 +357,13 @@ class Writer:
         async with self._lock:
             self.claim, self.ended_by, self._next, self._ended = claim_id, None, 0, ""
             await self._append(claim, "the claim")
+        self._tell_parent()
+
+    def _tell_parent(self) -> None:
+        """Invalidate what the parent has cached about this sub-agent, which can make calls from now on."""
+        if self.parent is not None:
+            self.parent.fold.child_claims[self.place.run] += 1
+            self.parent.fold.checked_children.discard(self.place.run)
 
     async def confirm_held(self) -> None:
         """Make sure that no newer claim has the journal: a fenced holder must not spend a model call.

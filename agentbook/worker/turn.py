@@ -120,8 +120,8 @@ class Turn:
 
     __slots__ = (
         "_cache", "_connection", "_durable", "_ending", "_held_elsewhere", "_journal", "_observe", "_parent_writer",
-        "_paused", "_preview", "_redactor", "_signal", "_state", "_task", "attempt", "code", "ended", "iteration",
-        "outcome", "run", "step", "sub_agents", "traced",
+        "_paused", "_preview", "_redactor", "_searching", "_signal", "_state", "_task", "attempt", "code",
+        "ended", "iteration", "outcome", "run", "step", "sub_agents", "traced",
     )  # fmt: skip
 
     def __init__(
@@ -160,6 +160,7 @@ class Turn:
         self._signal: Signal | None = None
         self._durable = ExecutionContext()
         self._ending = asyncio.Lock()
+        self._searching = asyncio.Lock()
         self._paused = 0, ""
 
     @property
@@ -318,9 +319,10 @@ class Turn:
 
     async def _earlier_calls(self) -> list[EarlierCall]:
         """Find the calls that a new tool call could repeat, in the whole tree of runs."""
-        writers = self.writers()
-        live = {each.place.run: each.fold for each in writers if each.ended_by is None and each.fold.closed_by is None}
-        return await earlier_calls(self._connection, writers[0].fold, live)
+        async with self._searching:  # one search at a time: each fills the cache for the next
+            writers = self.writers()
+            live = {each.place.run: each.fold for each in writers if not (each.ended_by or each.fold.closed_by)}
+            return await earlier_calls(self._connection, writers[0].fold, live)
 
     def _within_tool(self, key: str, name: str, declared: Replay) -> ToolContext:
         assert self._journal is not None, "a tool runs"

@@ -809,6 +809,13 @@ _WAITS = (
 
 _REPETITIONS = (
     Guard(
+        "repetitions: a sub-agent that continues is searched again",
+        "journal/writer.py",
+        "            self.parent.fold.checked_children.discard(self.place.run)\n",
+        "",
+        "live/test_repetitions.py::test_a_sub_agent_is_checked_again_after_it_has_continued",
+    ),
+    Guard(
         "repetitions: a call that may repeat an earlier one needs an approval",
         "durable/gate.py",
         "    return intent.name == call.name or intent.name in state.removed_tools\n",

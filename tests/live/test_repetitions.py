@@ -197,6 +197,38 @@ def test_a_call_that_a_sibling_is_still_executing_is_not_unknown(book):
     assert finish(book.start(side_by_side)) == ["done", "done"]
 
 
+def test_agents_that_start_while_a_sibling_passes_the_gate_need_no_approval(book):
+    @tool(replay="unsafe", name="refund")
+    async def slow(order: int) -> None:
+        await asyncio.sleep(0.05)
+
+    @workflow()
+    async def many(run, _):
+        return await asyncio.gather(*(run.agent(f"a{n}", clerk([slow], refund(n)), "Go.") for n in range(20)))
+
+    assert finish(book.start(many)) == ["done"] * 20
+
+
+def test_a_sub_agent_is_checked_again_after_it_has_continued(book):
+    bank = Bank()
+
+    @workflow()
+    async def interleaved(run, _):
+        first = asyncio.create_task(run.agent("first", clerk([bank.tool(approve=True)], refund(1)), "Go."))
+        await run.ask("wait", "Is the first agent waiting?", bool)
+        await run.agent("other", clerk([Bank(lost=0).tool()], refund(2), name="other"), "Go.")
+        await first
+        await run.agent("last", clerk([bank.tool()], refund(3), name="last"), "Go.")
+
+    run = book.start(interleaved, run_id="r")
+    wait_until(lambda: len(run.pending()) == 2)
+    run.answer("wait", True)
+    wait_until(lambda: any(record.kind == "step.value" for record in run.journal()))
+    run.approve(approval_of(run).subject)
+    wait_until(lambda: run.info.ended or any(each.unknown for each in run.pending()))
+    assert bank.refunds == [1]
+
+
 @pytest.mark.parametrize("how", ["interrupted", "own timeout"])
 def test_a_handler_cannot_retry_an_unknown_call_by_itself(book, how):
     bank = Bank()
