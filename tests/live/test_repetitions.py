@@ -46,9 +46,9 @@ def clerk(tools, *replies, name="clerk", **options):
 
 def approval_of(run):
     wait_until(lambda: run.pending() or run.info.ended)
-    (waiting,) = run.pending()
-    assert waiting.kind == "approval"
-    return waiting
+    pending = run.pending()
+    assert [each.kind for each in pending] == ["approval"]
+    return pending[0]
 
 
 def finish(run):
@@ -378,7 +378,8 @@ def test_a_renamed_tool_does_not_escape_the_approval(book):
     assert book.start(clerk([bank.tool()], *replies), "Go.", run_id="r", conversation=True).wait(20) == "check it"
     run = book.start(clerk([bank.tool("pay_back")], *replies), "Go.", run_id="r", conversation=True)
     run.follow_up("Again.")
-    assert approval_of(run).unknown[0].name == "refund"
+    wait_until(lambda: run.pending() or len(bank.refunds) > 1)
+    assert [call.name for each in run.pending() for call in each.unknown] == ["refund"]
 
 
 def test_retry_is_refused_until_the_unknown_call_of_the_turn_is_resolved(book):
