@@ -69,5 +69,5 @@ async def outcome(
         if pausing.goes_on or (GIVEN_UP in cancelled.args and not pausing.journal.stopped):
             # By a time-out of the code, or because a sibling has failed.
             await pausing.admitted()
-            await steps.give_up(call)
+            await steps.cancel_agent(call)
         raise

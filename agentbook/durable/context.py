@@ -541,7 +541,7 @@ class WorkflowContext:
     async def cut(self) -> None:
         """Let no call begin, end those that wait, and stop every running step once what is known of it is recorded."""
         self._close()
-        await self._steps.cut()
+        await self._steps.cancel_all()
 
     def _close(self) -> None:
         self._main.over = True

@@ -19,54 +19,54 @@ log = logging.getLogger(__name__)
 
 
 class FunctionResult(NamedTuple):
-    """What a call of a function came to.
+    """The value or the exception of a function call.
 
     Attributes:
-        began: False if it was cut before the function was called.
-        late: True if the function took longer than its timeout.
+        started: False if the step was cancelled before the function was called.
+        timed_out: True if the function exceeded its timeout.
     """
 
     value: object = None
     error: BaseException | None = None
-    began: bool = True
-    late: bool = False
+    started: bool = True
+    timed_out: bool = False
 
 
 _running: ContextVar[tuple[tuple[object, str], ...]] = ContextVar("running", default=())
-"""The steps whose functions the present code runs in, each with its journal, the outermost first."""
+"""The steps whose functions enclose the current code, each with its journal, outermost first."""
 
 
 def running_steps(journal: object) -> tuple[str, ...]:
-    """Return the steps of one journal whose functions the present code runs in, the outermost first."""
+    """Return the names of the steps of `journal` whose functions enclose the current code, outermost first."""
     running = _running.get()
-    return tuple([name for of, name in running if of is journal]) if running else ()
+    return tuple([name for owner, name in running if owner is journal]) if running else ()
 
 
 class InFlightStep:
-    """A step that is running, from its marker to its outcome, in a task of its own.
+    """A running step, from its intent to its outcome, in a task of its own.
 
-    A caller that is cancelled does not end that task: only `cut` stops the function, and its outcome is recorded then.
+    Cancelling a caller does not cancel that task. Only `cancel` stops the function, and the outcome is still recorded.
 
     Attributes:
         name: the step's name.
-        is_cut: True once its function was told to stop.
-        ends_alone: True while the outcome of a safe one is being stored. No time-out waits for that: none would in a
-            replay.
-        behind: True if its value may be stored behind the run (journal/README.md, Groups).
+        cancelled: True once `cancel` was called.
+        storing_outcome: True while the outcome of a safe step is being stored. A timeout does not wait for that write,
+            because it would not wait in a replay either.
+        write_behind: True if the value may be returned before it is stored (journal/README.md, Groups).
     """
 
     def __init__(self, journal: object, name: str) -> None:
         self.name = name
-        self.is_cut = self.ends_alone = self.behind = False
+        self.cancelled = self.storing_outcome = self.write_behind = False
         self._journal = journal
         self._callers = 0
         self._waiters: list[asyncio.Future[None]] = []
         self._outcome: StepOutcome | BaseException | None = None
         self._task: asyncio.Task[None] | None = None
-        self._calling: asyncio.Task[object] | None = None
+        self._cancellable: asyncio.Task[object] | None = None
 
     def start(self, work: Coroutine[object, object, StepOutcome], on_end: Callable[[InFlightStep], None]) -> None:
-        """Start the step. `on_end` is called when it has ended, before any caller that waits goes on."""
+        """Start the step. `on_end` is called when the step has finished, before any waiting caller resumes."""
         self._task = asyncio.create_task(self._work(work, on_end), name=f"step {self.name}")
 
     async def _work(self, work: Coroutine[object, object, StepOutcome], on_end: Callable[[InFlightStep], None]) -> None:
@@ -74,24 +74,24 @@ class InFlightStep:
             self._outcome = await work
         except BaseException as error:  # noqa: BLE001 - `join` raises it
             self._outcome = error
-            # If no caller waits any more, this is the only trace of the error.
+            # If no caller is waiting, this is the only trace of the error.
             log.debug("step %s: %r", self.name, error)
         on_end(self)
-        # Here, and not by a callback of the task: the callers go on a turn of the loop earlier.
+        # A done callback of the task would wake the callers one loop iteration later.
         for waiter in self._waiters:
             if not waiter.done():
                 waiter.set_result(None)
 
-    async def join(self, *, detach: bool, unsafe: Callable[[], bool]) -> StepOutcome:
+    async def join(self, *, detach: bool, shielded: Callable[[], bool]) -> StepOutcome:
         """Wait for the outcome.
 
-        If the last caller that waits is cancelled, the function is cut, and what is known of the step is recorded
-        before the cancellation goes on. But neither a time-out nor a sibling that fails cuts an unsafe step: its effect
-        would be unknown, and the code might have it done elsewhere. Its caller is given the outcome, late.
+        If the last waiting caller is cancelled, the function is cancelled too, and its outcome is recorded before the
+        cancellation propagates. A shielded step ignores the cancellation and returns its outcome: interrupting it would
+        leave its effect unknown, and the code might repeat that effect in a fallback.
 
         Args:
-            detach: leave the function running instead.
-            unsafe: tells whether the step is an unsafe one of a run that goes on.
+            detach: leave the function running if the caller is cancelled.
+            shielded: tells whether the step is unsafe and its run is still active.
         """
         self._callers += 1
         try:
@@ -100,24 +100,24 @@ class InFlightStep:
                     await self.wait_ended()
                     break
                 except asyncio.CancelledError:
-                    if not unsafe():
+                    if not shielded():
                         raise
         except asyncio.CancelledError:
-            if self._callers == 1 and not (detach or self.ends_alone):
-                self.cut()
-                # Cancelled once more meanwhile, for example because the code does not stop: it is left alone.
+            if self._callers == 1 and not (detach or self.storing_outcome):
+                self.cancel()
+                # A second cancellation abandons this wait, for example if the function ignores the first.
                 await self.wait_ended()
             raise
         finally:
             self._callers -= 1
-        assert self._outcome is not None, "it has ended"
+        assert self._outcome is not None, "the step has finished"
         if isinstance(self._outcome, BaseException):
             raise self._outcome
         return self._outcome
 
     @property
     def shared(self) -> bool:
-        """True if several callers wait for it."""
+        """True if several callers are waiting for the step."""
         return self._callers > 1
 
     async def wait_ended(self) -> None:
@@ -127,52 +127,52 @@ class InFlightStep:
             self._waiters.append(waiter)
             await waiter
 
-    def cut(self) -> None:
-        """Tell the function to stop. A plain one goes on in its thread, but its result is not waited for."""
-        self.is_cut = True
-        if self._calling is not None:
-            self._calling.cancel()
+    def cancel(self) -> None:
+        """Cancel the function. A plain function keeps running in its thread, and may produce a late result."""
+        self.cancelled = True
+        if self._cancellable is not None:
+            self._cancellable.cancel()
 
-    async def unless_cut(self, work: Coroutine[object, object, None]) -> None:
-        """Wait for the journal, but not once the step is cut: its time-out would come later than in another pass."""
-        self._calling = self._task
+    async def unless_cancelled(self, work: Coroutine[object, object, None]) -> None:
+        """Await a journal operation unless the step is cancelled, so that a timeout fires as it would in a replay."""
+        self._cancellable = self._task
         try:
             await work
         except asyncio.CancelledError:
-            if not self.is_cut:
+            if not self.cancelled:
                 raise
         finally:
-            self._calling = None
+            self._cancellable = None
 
     async def call(
         self, function: Function, args: Sequence[object], kwargs: Mapping[str, object], timeout: float | None = None,
         on_late: OnLate | None = None,
     ) -> FunctionResult:  # fmt: skip
-        """Call a function, which `cut` can stop. Whatever it raises is returned."""
-        if self.is_cut:
-            return FunctionResult(error=asyncio.CancelledError(f"step {self.name} was cancelled"), began=False)
+        """Call a function, which `cancel` can interrupt. Return its exception instead of raising it."""
+        if self.cancelled:
+            return FunctionResult(error=asyncio.CancelledError(f"step {self.name} was cancelled"), started=False)
         task = asyncio.current_task()
-        assert task is not None, "it is awaited in a task"
-        cancelled = task.cancelling()
-        running = _running.set((*_running.get(), (self._journal, self.name)))
-        self._calling = task
+        assert task is not None, "a coroutine runs in a task"
+        cancellations = task.cancelling()
+        token = _running.set((*_running.get(), (self._journal, self.name)))
+        self._cancellable = task
         try:
-            result = await self._called(partial(call, function, args, kwargs, on_late), timeout)
+            result = await self._call_with_timeout(partial(call, function, args, kwargs, on_late), timeout)
         finally:
-            self._calling = None
-            _running.reset(running)
-        if task.cancelling() > cancelled:
+            self._cancellable = None
+            _running.reset(token)
+        if task.cancelling() > cancellations:
             if isinstance(result.error, asyncio.CancelledError) and task is not self._task:
-                raise result.error  # the caller that asks a reconciler here was cancelled, not the step
-            # Cancelled by `cut`, by the function itself, or by a library that never takes a cancellation back. The
-            # function has seen it, and the outcome is still to be recorded in this task.
-            while task.cancelling() > cancelled:
+                raise result.error  # the reconciler's caller was cancelled, not the step
+            # Cancelled by `cancel`, by the function itself, or by a library that never calls `uncancel`. The function
+            # has seen the cancellation, and this task still has to record the outcome.
+            while task.cancelling() > cancellations:
                 task.uncancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
         return result
 
-    async def _called(self, work: Callable[[], Awaitable[object]], timeout: float | None) -> FunctionResult:
+    async def _call_with_timeout(self, work: Callable[[], Awaitable[object]], timeout: float | None) -> FunctionResult:
         if timeout is None:
             try:
                 return FunctionResult(await work())
@@ -185,8 +185,8 @@ class InFlightStep:
         except TimeoutError as error:
             if not limit.expired():
                 return FunctionResult(error=error)
-            late = TimeoutError(f"step {self.name} took longer than its timeout of {timeout:g} s")
-            late.__cause__ = error
-            return FunctionResult(error=late, late=True)
+            expired = TimeoutError(f"step {self.name} took longer than its timeout of {timeout:g} s")
+            expired.__cause__ = error
+            return FunctionResult(error=expired, timed_out=True)
         except BaseException as error:  # noqa: BLE001 - as above
-            return FunctionResult(error=error, late=limit.expired())
+            return FunctionResult(error=error, timed_out=limit.expired())

@@ -88,7 +88,7 @@ async def run_all(steps: Steps, calls: Sequence[StepCall], limit: int | None) ->
         except asyncio.CancelledError:
             # Unsafe steps end all the same. If none is missing then, the code is given them, as for a single one.
             await _cancel(tasks)
-            if not all(map(steps.is_whole, calls)) or any(task.cancelled() for task in tasks):
+            if not all(map(steps.is_shielded, calls)) or any(task.cancelled() for task in tasks):
                 raise
         return [task.result() for task in tasks]
 
@@ -121,7 +121,7 @@ async def race(
             if winner is not None and call.replay == "safe" and not task.done():
                 running = steps.in_flight.get(call.name)
                 # If other callers wait for the step as well, only the wait of this race ends.
-                task.cancel() if running is None or running.shared else running.cut()
+                task.cancel() if running is None or running.shared else running.cancel()
         if tasks:
             await asyncio.wait(tasks)
         return [task.result() for task in tasks if not task.cancelled()]

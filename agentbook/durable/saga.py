@@ -403,7 +403,7 @@ class Sagas:
             await asyncio.sleep(0)
         for call in list(known.steps.values()):
             if call.agent is not None and not within.checks.ended:
-                await within.steps.give_up(call)  # it could wait for an answer, or start further calls
+                await within.steps.cancel_agent(call)  # it could wait for an answer, or start further calls
                 within.pausing.recheck()
         while in_flight := [running for name, running in within.steps.in_flight.items() if name in known.steps]:
             for running in in_flight:

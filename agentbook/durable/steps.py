@@ -1,10 +1,11 @@
-"""The named steps of a run: when a step's function runs, and when it does not (durable/README.md, step).
+"""The execution of named steps: replay a recorded outcome, or run the function and record it (durable/README.md, step).
 
-A step is known by its name and arguments. If its value is recorded, that is returned, and its function is not called.
+`step_matching.py` has already matched each call with the journal. If the step has a recorded outcome, its function is
+not called.
 
-An unsafe step writes a marker before its function starts. **If the marker is there and no outcome, the step is not
-started again**: its effect may have happened, for example if the process died right after it. The step's reconciler is
-asked then, or the run halts until a person says how the step ended. A safe step writes no marker, and runs again.
+An unsafe step records an intent (its `marker`) before its function starts. **A step with an intent and no outcome is
+never started again**, because its effect may have happened. Its reconciler is asked, or the run halts until an operator
+resolves the step. A safe step records no intent, and runs again.
 """
 
 from __future__ import annotations
@@ -50,16 +51,16 @@ from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted
 from agentbook.journal.named_records import NamedRecords, as_recorded, recorded_error
-from agentbook.journal.records import Record, Resolution, Role, StepValue, usage_in
+from agentbook.journal.records import ErrorOutcome, Record, Resolution, StepValue, usage_in
 from agentbook.journal.tool_results import loop_advice
 from agentbook.notices import AgentbookWarning
 
 
 class Steps:
-    """The named steps of one claim.
+    """Executes the named steps of one claim.
 
     Attributes:
-        in_flight: the steps whose functions run now, by name.
+        in_flight: the steps that are running, by name.
     """
 
     __slots__ = ("_context", "_detach", "_journal", "_named", "_on_end", "in_flight")
@@ -67,10 +68,10 @@ class Steps:
     def __init__(
         self, journal: Journal, named: NamedRecords, context: ExecutionContext, on_end: Callable[[], None]
     ) -> None:
-        """Make the steps of a claim.
+        """Create the executor.
 
         Args:
-            on_end: called each time that a step has ended.
+            on_end: called after each step has finished.
         """
         self.in_flight: dict[str, InFlightStep] = {}
         self._journal = journal
@@ -82,7 +83,7 @@ class Steps:
 
     @property
     def facts(self) -> Facts:
-        """What the journal holds now."""
+        """The current named records of the journal."""
         return self._named.facts
 
     def key(self, name: str) -> str:
@@ -93,20 +94,19 @@ class Steps:
     async def run(self, call: StepCall, *, behind: bool = False) -> StepOutcome:
         """Return the recorded outcome of a step, wait for the step if it is running, or run it.
 
-        What the function raises is part of the outcome. Raised are only signals, cancellation and the journal's own
-        errors.
+        An exception of the function is part of the outcome. Only signals, cancellation and journal errors are raised.
 
         Args:
             behind: whether the value of a plain safe step may be stored behind the run (journal/README.md, Groups).
         """
         if self._named.writer.behind and (step := self.facts.steps.get(call.name)) and step.value:
-            await self._named.writer.decide_pending()  # a second caller is answered in the order of the journal
+            await self._named.writer.decide_pending()  # a second caller must see the results in journal order
         self._journal.check()
-        detach = (self._detach and not call.attached) or call.agent is not None  # an agent is ended by `give_up`
+        detach = (self._detach and not call.attached) or call.agent is not None  # see `cancel_agent`
         running = self.in_flight.get(call.name)
         if running is not None:
             self._report(call.name, "joined")
-            return await running.join(detach=detach, unsafe=lambda: self.is_whole(call))
+            return await running.join(detach=detach, shielded=lambda: self.is_shielded(call))
         recorded = self._recorded(call)
         if recorded is not None:
             self._journal.replayed += 1
@@ -114,7 +114,7 @@ class Steps:
             self._report(call.name, "replayed")
             return recorded
         if self._context.undoing is not None or not self.facts.failed.keys().isdisjoint(call.sagas):
-            raise RollingBack(f"step {call.name!r} is not recorded, and nothing new begins in a rollback")
+            raise RollingBack(f"Cannot start step {call.name!r}: no new step starts during a rollback")
         try:
             call = await self._admit(call)
         except StepMismatch as mismatch:
@@ -122,16 +122,16 @@ class Steps:
                 return StepOutcome(halted=self.halted(call, self.facts.steps[call.name]))
             return StepOutcome(refused=mismatch)
         except asyncio.CancelledError:
-            if not (self.is_unknown(call) and self.is_whole(call)):
+            if not (self.is_unknown(call) and self.is_shielded(call)):
                 raise
             return await self.run(call)  # it has started before, so its caller must learn how it ended
         if call.name in self.in_flight or self._recorded(call) is not None:
             return await self.run(call)  # another task started it while this one waited at the gate
         running = self.in_flight[call.name] = InFlightStep(self._journal, call.name)
-        running.behind = behind and call.replay == "safe" and call.described is None and call.saga is None
+        running.write_behind = behind and call.replay == "safe" and call.described is None and call.saga is None
         run = self._run_agent if call.agent is not None else self._run_request if call.role == "model" else self._run
         running.start(run(call, running), self._ended)
-        return await running.join(detach=detach, unsafe=lambda: self.is_whole(call))
+        return await running.join(detach=detach, shielded=lambda: self.is_shielded(call))
 
     async def _admit(self, call: StepCall) -> StepCall:
         """Pass a call through the gate. Return it, with an interceptor's outcome in place of its function if need be.
@@ -153,12 +153,12 @@ class Steps:
         step = self.facts.steps.get(call.name)
         return step is not None and step.outcome_unknown
 
-    def is_whole(self, call: StepCall) -> bool:
-        """True if a step must not be cut by its caller."""
+    def is_shielded(self, call: StepCall) -> bool:
+        """Return whether a step runs to its end even if its caller is cancelled."""
         return call.replay == "unsafe" and call.agent is None and not self._journal.stopped
 
     def _recorded(self, call: StepCall) -> StepOutcome | None:
-        """Return what the code was given for this call before: a value or an error. None if the step is to run."""
+        """Return the recorded value or error of a call, or None if the step has to run."""
         step = self.facts.steps.get(call.name)
         if step is not None and step.final_record is not None:
             return recorded_outcome(step.final_record)
@@ -166,101 +166,102 @@ class Steps:
         return None if error is None else StepOutcome(error=recorded_error(error), seq=error.seq, at=error.at)
 
     async def reconcile(self, call: StepCall) -> Record | None:
-        """Ask the reconciler of a step whose outcome is unknown, and which is not running.
-
-        Returns:
-            The record of what it said; None if the step has no reconciler, or that does not know.
-        """
+        """Ask the reconciler of an unknown step that is not running. Return the resolution, if there is one now."""
         step = self.facts.steps[call.name]
         await self._ask_reconciler(call, InFlightStep(self._journal, call.name), step)
         return step.resolution
 
-    async def cut(self) -> None:
-        """Stop every function that is running, and wait until what is known of each step is recorded."""
+    async def cancel_all(self) -> None:
+        """Cancel every running function, and wait until the outcome of each step is recorded."""
         in_flight = list(self.in_flight.values())
         for running in in_flight:
-            running.cut()
+            running.cancel()
         for running in in_flight:
             await running.wait_ended()
 
     def halted(self, call: StepCall, step: NamedStep, reason: str = "") -> Halted:
-        """Describe a step that halts the run to a person.
-
-        Args:
-            reason: why the reconciler does not know either.
-        """
+        """Describe an unknown step for the operator. `reason` says why its reconciler could not decide."""
         why = step.why_unknown
         shown = self._named.writer.redactor.value(shown_input(call))
         return Halted(step, f"{why}; {reason}" if reason else why, shown)
 
     async def _run(self, call: StepCall, running: InFlightStep) -> StepOutcome:
-        """Run a step that has no final record: marker, function, outcome."""
-        step = self.facts.steps.get(call.name)
-        if step is not None and step.outcome_unknown:
-            # A record that this holder has sent may be stored by now, though its caller was cancelled.
-            await self._named.writer.decide_pending()
-            # Not started again: it may have happened.
-            known = await self._settle(call, running, step) if step.outcome_unknown else None
-            if known is not None:
-                return known
-            if step.final_record is not None:
-                return recorded_outcome(step.final_record)
-        described = call.described
-        stopped = self._why_stopped(running)
-        if stopped is None and call.replay == "unsafe":
-            told = call.told if described is None else {**call.told, **described.start}
-            await self._named.mark_started(call.name, told, call.saga)
-            stopped = self._why_stopped(running)
-            if stopped is not None:
-                await self._named.store_error(call.name, stopped, "not_started")
-        elif stopped is None and described is not None and call.role == "tool":
-            await running.unless_cut(self._named.announce(call.name, described.start))
-            stopped = self._why_stopped(running)
-        elif stopped is None:
-            # A safe step writes no marker, so nothing else would tell that a newer claim has taken the run over.
-            writer = self._named.writer
-            await running.unless_cut(writer.confirm_soon() if running.behind else writer.confirm_held())
-            stopped = self._why_stopped(running)
-        if stopped is not None:
+        """Execute a step that has no final record: record its start, call its function, and record the outcome."""
+        if self.is_unknown(call) and (recovered := await self._recover(call, running)) is not None:
+            return recovered
+        if (stopped := await self._start(call, running)) is not None:
             return StepOutcome(error=stopped)
-        self._report(call.name, "started")
-        if described is not None:
-            self._reach(described.role, tool="after_intent")
         on_late = self._late_result_handler(call)
-        redact = self._named.writer.redactor.text
-        with step_span(call.name, described, call.replay, redact) as opened:
-            begun = perf_counter()
-            result = await running.call(call.function, call.args, call.kwargs, call.timeout, on_late)
-            if described is not None and call.role != "tool":
-                role = described.ended(result.value, result.error, ms_since(begun))
-                call = call._replace(told={**call.told, "role": role})
-                tracing.used(opened, role.usage)
-            if result.error is not None:
-                tracing.failed(opened, result.error, redact)
-        running.ends_alone = call.replay == "safe" and not running.is_cut
-        failpoint("inside_step", self._named.writer.place.iteration, call.name)
-        if described is not None:
-            self._reach(described.role, tool="inside_tool", model="inside_model")
+        call, result = await self._call_function(call, running, on_late)
         if result.error is not None:
             return await self._store_error(call, running, result, result.error)
-        filled = has_filled(call, result.value)
+        mutated = has_filled(call, result.value)
         try:
-            outcome = await self._store_value(call, result.value, behind=running.behind and not running.is_cut)
+            outcome = await self._store_value(call, result.value, behind=running.write_behind and not running.cancelled)
         except Signal:
             if on_late is not None:
                 on_late(result.value)
             raise
-        if described is not None:
-            self._reach(described.role, tool="after_result", model="after_model")
-        if filled:
-            warnings.warn(
-                f"step {call.asked.removeprefix(self._context.prefix)!r}: {name_of(call.function)} has changed one of "
-                "its arguments. Only what a step returns is recorded, so the change will be missing when the code runs "
-                "again, as after a crash. Let the function return the data, and use that: `data = await run.step(…)`",
-                AgentbookWarning,
-                stacklevel=1,
-            )
+        self._role_failpoint(call, tool="after_result", model="after_model")
+        if mutated:
+            self._warn_of_mutation(call)
         return outcome
+
+    async def _recover(self, call: StepCall, running: InFlightStep) -> StepOutcome | None:
+        """Return the outcome of a step that was started before, or its halt. Return None if it may start again."""
+        step = self.facts.steps[call.name]
+        await self._named.writer.decide_pending()  # a record whose caller was cancelled may be stored by now
+        if step.outcome_unknown and (outcome := await self._handle_unknown(call, running, step)) is not None:
+            return outcome
+        return None if step.final_record is None else recorded_outcome(step.final_record)
+
+    async def _start(self, call: StepCall, running: InFlightStep) -> BaseException | None:
+        """Record the start of a step, which also checks the fence. Return the reason if its function must not run."""
+        if (stopped := self._stop_reason(running)) is not None:
+            return stopped
+        role_fields = {} if call.described is None else call.described.start
+        if call.replay == "unsafe":
+            await self._named.mark_started(call.name, {**call.told, **role_fields}, call.saga)
+            if (stopped := self._stop_reason(running)) is not None:
+                await self._named.store_error(call.name, stopped, "not_started")
+            return stopped
+        writer = self._named.writer
+        if call.role == "tool":
+            await running.unless_cancelled(self._named.announce(call.name, role_fields))
+        else:
+            # No record is written, so only a read can reveal that another worker has claimed the run.
+            await running.unless_cancelled(writer.confirm_soon() if running.write_behind else writer.confirm_held())
+        return self._stop_reason(running)
+
+    async def _call_function(
+        self, call: StepCall, running: InFlightStep, on_late: OnLate | None
+    ) -> tuple[StepCall, FunctionResult]:
+        """Call a step's function in a tracing span. Return the call, with a model's usage added, and the result."""
+        self._report(call.name, "started")
+        self._role_failpoint(call, tool="after_intent")
+        redact = self._named.writer.redactor.text
+        with step_span(call.name, call.described, call.replay, redact) as span:
+            started = perf_counter()
+            result = await running.call(call.function, call.args, call.kwargs, call.timeout, on_late)
+            if call.described is not None and call.role != "tool":
+                role = call.described.ended(result.value, result.error, ms_since(started))
+                call = call._replace(told={**call.told, "role": role})
+                tracing.used(span, role.usage)
+            if result.error is not None:
+                tracing.failed(span, result.error, redact)
+        running.storing_outcome = call.replay == "safe" and not running.cancelled
+        failpoint("inside_step", self._named.writer.place.iteration, call.name)
+        self._role_failpoint(call, tool="inside_tool", model="inside_model")
+        return call, result
+
+    def _warn_of_mutation(self, call: StepCall) -> None:
+        warnings.warn(
+            f"step {call.asked.removeprefix(self._context.prefix)!r}: {name_of(call.function)} has changed one of "
+            "its arguments. Only the return value is recorded, so the change will be missing in a replay, for example "
+            "after a crash. Return the data from the function instead: `data = await run.step(…)`",
+            AgentbookWarning,
+            stacklevel=1,
+        )
 
     def _late_result_handler(self, call: StepCall) -> OnLate | None:
         """Return the callback for a value that arrives after an unsafe step was interrupted; None for a safe step."""
@@ -268,28 +269,28 @@ class Steps:
             return None
         return lambda value: self._journal.late_result(marker, value, lambda: call.name in self.in_flight)
 
-    def _reach(self, role: Role, **by_kind: str) -> None:
-        """Reach the failpoint that the same call has in an `Agent`."""
-        if role.kind in by_kind:
+    def _role_failpoint(self, call: StepCall, **by_kind: str) -> None:
+        """Reach the failpoint that the same model request or tool call has in an `Agent`."""
+        if call.described is not None and (role := call.described.role).kind in by_kind:
             failpoint(by_kind[role.kind], self._named.writer.place.iteration, role.name)
 
     async def _run_request(self, call: StepCall, running: InFlightStep) -> StepOutcome:
-        """Run a step that asks a model, if the budgets cover it. Where nothing can wait, it is only counted."""
+        """Execute a model request if the budgets cover it. Where the run cannot pause, only count the request."""
         tally, can_wait = self._journal.tally, not (self._context.unsafe_tool or running_steps(self._journal))
         try:
             with tally.request() if tally is not None and can_wait else contextlib.nullcontext():
                 outcome = await self._run(call, running)
-        except Parked as used_up:
-            return StepOutcome(error=used_up)
+        except Parked as over_budget:
+            return StepOutcome(error=over_budget)
         if tally is not None and outcome.record is not None:
             tally.add(usage_in(outcome.record))
         return outcome
 
     async def _run_agent(self, call: StepCall, running: InFlightStep) -> StepOutcome:
-        """Begin the run of an agent or go on with it, until it ends or waits."""
+        """Start or resume the child run of an agent, and execute it until it ends or pauses."""
         await self._named.writer.confirm_held()
         assert call.agent is not None
-        assert self._context.agents is not None, "whoever holds a run gives it them"
+        assert self._context.agents is not None, "every active run can start agents"
         agents, place, step = self._context.agents(), self._named.writer.place, self.facts.steps.get(call.name)
         child = named_child_id(place.run, place.step, call.name)
         intercepted = "source" in call.told
@@ -305,10 +306,10 @@ class Steps:
             return await self._store_value(call, result.value)
         if isinstance(result.error, RunFailed):
             return await self._store_error(call._replace(failed_on=RunFailed), running, result, result.error)
-        return StepOutcome(error=result.error)  # it waits, or was cut: its own journal says where it stands
+        return StepOutcome(error=result.error)  # paused or cancelled: the child's journal has its state
 
-    async def give_up(self, call: StepCall) -> None:
-        """Cancel the agent of a call that the code waits for no longer, once its unsafe calls have ended."""
+    async def cancel_agent(self, call: StepCall) -> None:
+        """Cancel the agent of an abandoned call, after its unsafe calls in flight have finished."""
         if self._context.agents is None:
             return
         agents, place = self._context.agents(), self._named.writer.place
@@ -317,7 +318,7 @@ class Steps:
         if (running := self.in_flight.get(call.name)) is not None:
             if await agents.land(child):
                 error = TimedOutInUnsafeCall
-            running.cut()
+            running.cancel()
             await running.wait_ended()
         if (step := self.facts.steps.get(call.name)) is not None and step.open_child is not None:
             why = f"run {place.run} has given up waiting for it"
@@ -333,9 +334,9 @@ class Steps:
             record = await self._named.store_value(call.name, stored, call.saga, told, behind=behind)
         except (ValueNotJournalable, PayloadTooLarge) as error:
             if call.replay == "unsafe":
-                # It happened, so it must not run again: a person gives it a value that can be stored. The code sees no
-                # error, or it might have the same done elsewhere.
-                error.args = (f"{error}. So it did happen: resolve it with value=…, and mend what it returns",)
+                # The effect happened, so the step must not run again, and an operator supplies a value. The code must
+                # not see an error, or it might repeat the effect in a fallback.
+                error.args = (f"{error}. So it did happen: resolve it with value=…, and fix its return value",)
                 await self._named.store_error(call.name, error, "unknown")
                 return StepOutcome(error=error, halted=self.halted(call, self.facts.steps[call.name]))
             return StepOutcome(error=error)
@@ -346,69 +347,74 @@ class Steps:
     async def _store_error(
         self, call: StepCall, running: InFlightStep, result: FunctionResult, error: BaseException
     ) -> StepOutcome:
-        """Record what a step raised, and whether its effect failed, did not start, or may have happened."""
+        """Record the error of a step, and whether its effect failed, did not start, or is unknown."""
         if advice := loop_advice(error):
-            error.args = (f"{advice}{error}",)  # in a cell, the error itself is all that a person reads
-        outcome = "failed" if call.replay == "safe" else "not_started"
-        if call.replay == "safe" and running.is_cut:
+            error.args = (f"{advice}{error}",)  # in a cell, the user sees only the exception
+        if call.replay == "safe" and running.cancelled:
             self._report(call.name, "failed")
             return StepOutcome(error=error)
-        if result.began and call.replay == "unsafe":
-            outcome = classify(
-                error,
-                unknown_errors=self._context.settings.unknown_errors,
-                unknown_on=call.unknown_on,
-                failed_on=call.failed_on,
-            )
-            cut = running.is_cut or result.late
-            if cut and outcome == "failed" and not isinstance(error, call.failed_on or ()):
-                outcome = "unknown"  # what code raises because it was stopped says nothing of its effect
-        given = None if outcome == "unknown" or running.is_cut else error_to_stored(error)
-        told = call.told if call.replay == "safe" else None
-        record = await self._named.store_error(call.name, error, outcome, raised=given, asked=told)
+        outcome = self._classify(call, running, result, error)
+        raised = None if outcome == "unknown" or running.cancelled else error_to_stored(error)
+        metadata = call.told if call.replay == "safe" else None
+        record = await self._named.store_error(call.name, error, outcome, raised=raised, asked=metadata)
         self._report(call.name, "unknown" if outcome == "unknown" else "failed")
-        if given is not None:
+        if raised is not None:
             return StepOutcome(error=as_recorded(error, record), seq=record.seq, at=record.at)
-        if outcome != "unknown" or running.is_cut:
+        if running.cancelled:
             return StepOutcome(error=error)
-        known = await self._settle(call, running, self.facts.steps[call.name], live=True)
-        assert known is not None, "what may still be on its way is not started again"
-        return known if known.halted is None else known._replace(error=error)
+        handled = await self._handle_unknown(call, running, self.facts.steps[call.name], live=True)
+        assert handled is not None, "a call that may still be in flight is not started again"
+        return handled if handled.halted is None else handled._replace(error=error)
 
-    async def _settle(
+    def _classify(
+        self, call: StepCall, running: InFlightStep, result: FunctionResult, error: BaseException
+    ) -> ErrorOutcome:
+        """Return what an error implies about the step's effect."""
+        if call.replay == "safe":
+            return "failed"
+        if not result.started:
+            return "not_started"
+        unknown_errors = self._context.settings.unknown_errors
+        outcome = classify(error, unknown_errors=unknown_errors, unknown_on=call.unknown_on, failed_on=call.failed_on)
+        interrupted = running.cancelled or result.timed_out
+        if interrupted and outcome == "failed" and not isinstance(error, call.failed_on or ()):
+            return "unknown"  # an error caused by the interruption says nothing about the effect
+        return outcome
+
+    async def _handle_unknown(
         self, call: StepCall, running: InFlightStep, step: NamedStep, *, live: bool = False
     ) -> StepOutcome | None:
-        """Ask the reconciler of a step that may have happened; then halt, or tell its caller. As `_ask_reconciler`."""
-        known = await self._ask_reconciler(call, running, step, live=live)
-        if known is None or known.halted is None or call.on_unknown == "halt":
-            return known
-        return recorded_outcome(await self._named.store_unknown(step.start_record.seq, known.halted.why))
+        """Do as `_ask_reconciler`, but return an error in place of a halt if the step's `on_unknown` asks for that."""
+        outcome = await self._ask_reconciler(call, running, step, live=live)
+        if outcome is None or outcome.halted is None or call.on_unknown == "halt":
+            return outcome
+        return recorded_outcome(await self._named.store_unknown(step.start_record.seq, outcome.halted.why))
 
     async def _ask_reconciler(
         self, call: StepCall, running: InFlightStep, step: NamedStep, *, live: bool = False
     ) -> StepOutcome | None:
-        """Find out how a step ended whose outcome is unknown; `live` as for `record_verdict`.
+        """Ask the reconciler of a step whose outcome is unknown; `live` as for `record_verdict`.
 
         Returns:
-            Its outcome: what the reconciler says, or a halt. None if it did not happen, so that it may run now.
+            The reconciled outcome, or a halt. None if the step did not happen and may start again.
         """
-        assert step.marker is not None, "an unknown outcome is that of a marker"
+        assert step.marker is not None, "only a step with an intent can be unknown"
         if call.reconcile is None or step.marker.source is not None:
             return StepOutcome(halted=self.halted(call, step))
         fence = fence_argument(call.reconcile, self._named.writer.claimed_at)
         result = await running.call(call.reconcile, (call.input, self.key(call.name)), fence)
-        if running.is_cut:
+        if running.cancelled:
             return StepOutcome(error=asyncio.CancelledError(f"step {call.name} was cancelled"))
         verdict = verdict_of(result.value, result.error)
-        said = await record_verdict(self._named, step.marker.seq, f"step {call.name}", verdict, live=live)
-        if isinstance(said, str):
-            return StepOutcome(halted=self.halted(call, step, said))
+        resolution = await record_verdict(self._named, step.marker.seq, f"step {call.name}", verdict, live=live)
+        if isinstance(resolution, str):
+            return StepOutcome(halted=self.halted(call, step, resolution))
         self._report(call.name, "resolved")
-        return recorded_outcome(said) if said.outcome == "happened" else None
+        return recorded_outcome(resolution) if resolution.outcome == "happened" else None
 
-    def _why_stopped(self, running: InFlightStep) -> BaseException | None:
-        """Return why the function may not start any more; None if it may."""
-        if running.is_cut:
+    def _stop_reason(self, running: InFlightStep) -> BaseException | None:
+        """Return the reason why the function must not start, or None."""
+        if running.cancelled:
             return asyncio.CancelledError(f"step {running.name} was cancelled")
         try:
             self._journal.check()
@@ -425,16 +431,16 @@ class Steps:
 
 
 class StepOutcome(NamedTuple):
-    """How a step ended, for its callers.
+    """The outcome of a step, as its callers receive it.
 
     Attributes:
-        record: its final record, if it has one: its value, or what a person said of it.
-        error: what it raised.
-        halted: set if it may or may not have happened, and a person must say which.
-        refused: set if the gate did not let it start.
-        seq: the sequence of the record that its callers are answered with; 0 if none is stored.
-        at: when that was written.
-        name: the step's name in the journal, where it is one of several.
+        record: the final record, if there is one: the step's value or its resolution.
+        error: the exception that the step raised.
+        halted: set if the outcome is unknown, and an operator must resolve the step.
+        refused: set if the gate did not let the step start.
+        seq: the sequence of the record that holds this outcome; 0 if none is stored.
+        at: the time of that record.
+        name: the step's name in the journal, if the step is one of a group.
     """
 
     record: StepValue | Resolution | None = None
@@ -447,7 +453,7 @@ class StepOutcome(NamedTuple):
 
 
 def recorded_outcome(record: StepValue | Resolution) -> StepOutcome:
-    """Return the outcome that a final record holds. A failure that a person stated is raised as a `ToolError`."""
+    """Return the outcome in a final record. A resolution that states a failure becomes a `ToolError`."""
     if isinstance(record, Resolution) and record.outcome in ("failed", "unknown"):
         error = record.error
         stated = ("Failed", f"said by {record.by}") if error is None else (error.type, error.message)

@@ -557,22 +557,22 @@ _COMPOSITION = (
     Guard(
         "the marker of an unsafe step comes before its function",
         "durable/steps.py",
-        '        if stopped is None and call.replay == "unsafe":\n',
-        "        if False:\n",
+        '        if call.replay == "unsafe":\n            await self._named.mark_started(',
+        "        if False:\n            await self._named.mark_started(",
         "live/test_compose_steps.py::test_a_process_that_dies_leaves_the_step_unknown",
     ),
     Guard(
         "the tail is read before a safe step runs",
         "durable/steps.py",
-        "            await running.unless_cut(writer.confirm_soon() if running.behind else writer.confirm_held())\n",
-        "            pass\n",
+        "await running.unless_cancelled(writer.confirm_soon() if running.write_behind else writer.confirm_held())",
+        "pass",
         "live/test_compose_steps.py::test_a_fenced_holder_starts_no_step",
     ),
     Guard(
         "an open step halts, or its reconciler is asked",
         "durable/steps.py",
-        "            known = await self._settle(call, running, step) if step.outcome_unknown else None\n",
-        "            known = None\n",
+        "if self.is_unknown(call) and (recovered :=",
+        "if False and (recovered :=",
         "live/test_compose_steps.py::test_an_older_live_marker_halts_a_step_that_is_called_safe_now",
     ),
     Guard(
