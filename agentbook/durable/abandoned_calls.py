@@ -98,12 +98,15 @@ class AbandonedCalls:
         """Record that a task of a cell was cancelled while it waited for some unsafe steps."""
         self._late.update({name: _LateCall(root) for name in names})
 
-    def blocking(self, facts: Facts, task: CodeTask) -> str | None:
-        """Return an abandoned step that keeps `task` from starting an unsafe call, if there is one."""
+    def blocking(self, facts: Facts, task: CodeTask, call: str = "") -> str | None:
+        """Return an abandoned step that keeps `task` from starting an unsafe call, named `call`, if there is one."""
+        if call in self._late:
+            return None  # it was made before the timeout, so it is no fallback
         for name, late in list(self._late.items()):
-            if late.delivered and all(receiver.done() for receiver in late.receivers[:1]):
-                del self._late[name]
-            elif not late.delivered and late.concerns(task) and _matters(facts, name):
+            if late.delivered:
+                if late.receivers[0].done():
+                    del self._late[name]
+            elif late.concerns(task) and _matters(facts, name):
                 return name
         return None
 

@@ -182,15 +182,18 @@ class CodeExecution:
             call: the call, if it is a step; None for a handler's tool call.
         """
         clock, deadlines = asyncio.get_running_loop().time, dict[int, float]()
+        caller = (call and call.caller) or self.root
 
         def state() -> ReplayState:
             facts = journal.writer.fold.facts
             if self.refusal is not None:
                 return ReplayState(refusal=self.refusal)
-            if name and (abandoned := self.abandoned.blocking(facts, (call and call.caller) or self.root)):
+            if name and (abandoned := self.abandoned.blocking(facts, caller, call.name if call else "")):
                 return ReplayState(name, abandoned=abandoned)
-            step = self.unmatched.blocking(journal.writer, name, call, self.order.first_released)
-            tool = journal.unmatched_tool(facts.added_at(name)) if call and journal.execution is self else None
+            added = facts.added_at(name)
+            markers = self.unmatched.relevant_to(journal.writer, name, call, self.order.first_released)
+            step = next((marker.name for marker in markers if marker.seq > added), None)
+            tool = journal.unmatched_tool(added) if call and journal.execution is self else None
             if step is None and tool is None:
                 return CAUGHT_UP
             remaining = len(self.unmatched) + self.order.remaining - journal.position

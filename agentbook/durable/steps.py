@@ -140,13 +140,17 @@ class Steps:
             StepMismatch: it is unsafe, and might repeat or replace a recorded call.
         """
         assert call.caller is not None, "it has been matched"
-        unsafe = call.replay == "unsafe"
-        replay = call.caller.execution.replay_state(self._journal, call.asked, call) if unsafe else None
+        execution, fields = call.caller.execution, dict[str, object]()
+        replay = execution.replay_state(self._journal, call.asked, call) if call.replay == "unsafe" else None
         use = await self._journal.admit_without_approval(call.for_gate(self._context.prefix), replay)
-        if use is None:
-            return call
-        use = use if call.described is None else call.described.convert(use)
-        return call._replace(function=use.outcome, told={**call.told, "source": use.source} if unsafe else call.told)
+        if use is not None:
+            use = use if call.described is None else call.described.convert(use)
+            call, fields["source"] = call._replace(function=use.outcome), use.source
+        elif replay is not None and execution.unmatched:
+            first = execution.order.first_released
+            markers = execution.unmatched.relevant_to(self._named.writer, call.asked, call, first)
+            fields["unmatched"] = max((marker.seq for marker in markers), default=None)
+        return call._replace(told={**call.told, **fields}) if fields and replay is not None else call
 
     def is_unknown(self, call: StepCall) -> bool:
         """Return whether a step has started and its outcome is unknown."""

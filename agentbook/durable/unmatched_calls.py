@@ -11,11 +11,11 @@ calls count (`_relations`).
 from __future__ import annotations
 
 import re
-from collections.abc import Hashable, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 
 from agentbook.durable.functions import StepCall, identity
 from agentbook.journal.fold import Facts, NamedStep
-from agentbook.journal.records import Resolution, Role
+from agentbook.journal.records import Resolution, Role, StepAttempt
 from agentbook.journal.writer import Writer
 
 _REPETITION = re.compile(r"·\d+")
@@ -48,24 +48,24 @@ class UnmatchedCalls:
         after = (first or seq) if self._in_cell else 0
         return next((marker.seq for marker, _ in self._started.values() if marker.seq > after), seq) < seq
 
-    def blocking(self, writer: Writer, name: str, call: StepCall | None, first: int | None) -> str | None:
-        """Return a step that the code must ask for before an unsafe call starts, or before it ends.
+    def relevant_to(self, writer: Writer, name: str, call: StepCall | None, first: int | None) -> Iterator[StepAttempt]:
+        """Yield the steps that an unsafe call, or the end of the code, must wait for, unless ruled ``added``.
 
         Args:
             name, call: as for `CodeExecution.replay_state`.
             first: the sequence of the first record that the execution has replayed.
         """
         if not self._started:
-            return None
+            return
         facts = writer.fold.facts
-        after, related = facts.added_at(name), None
+        after, related = 0, None
         is_retry = call is not None and any(r.ruling == "retried" and r.name == call.name for r in facts.rulings)
         if self._in_cell and call is not None:
             role = call.described and call.described.role
             related = _relations(call.asked, call.digest, identity(call.function), role)
             if (role and role.form) or (call.agent and call.agent.read_only):
                 # Until the block has replayed something, this is a new message to the agent and not a replay.
-                after = max(after, first or writer.fold.upto)
+                after = first or writer.fold.upto
         for recorded, (marker, relations) in self._started.items():
             if marker.seq <= after or (related is not None and related.isdisjoint(relations)):
                 continue
@@ -74,8 +74,7 @@ class UnmatchedCalls:
             if name and call is None and marker.attempt != writer.place.attempt:
                 continue  # a new attempt asks the model again, whose tool calls may differ
             if _counts(facts, recorded):
-                return recorded
-        return None
+                yield marker
 
 
 def may_have_effect(facts: Facts, name: str) -> bool:

@@ -507,7 +507,7 @@ def errors_stood_on(records: Sequence[Record]) -> Iterator[Violation]:
                     yield Violation("no step again on whose error something stands", record.seq, text, (error, record))
             case _:
                 pass
-        for seq in record.after if isinstance(record, StepAttempt | Question) else ():
+        for seq in record.after if isinstance(record, StepAttempt | Question | StepRuling) else ():
             stands.setdefault(seq, record)
             if seq not in errors:
                 text = f"it stands on record {seq}, which is no error before it"
@@ -532,6 +532,21 @@ def rulings(records: Sequence[Record]) -> Iterator[Violation]:
                     yield Violation("a ruling is of a recorded step", record.seq, text, (record,))
             case _:
                 pass
+
+
+def replay_caught_up(records: Sequence[Record]) -> Iterator[Violation]:
+    """An unsafe step starts while an earlier one is unmatched only if the user has since ruled it ``added``."""
+    markers: dict[int, StepAttempt] = {}
+    added: dict[str, int] = {}
+    for record in records:
+        if isinstance(record, StepRuling) and record.ruling == "added":
+            added[record.name] = record.seq
+        elif isinstance(record, StepAttempt):
+            markers[record.seq] = record
+            if record.unmatched is not None and added.get(record.asked or record.name, 0) < record.unmatched:
+                text = f"step {record.name!r} started while the step at record {record.unmatched} was unmatched"
+                concerned = (markers.get(record.unmatched, record), record)
+                yield Violation("no unsafe call starts before the replay has caught up", record.seq, text, concerned)
 
 
 def undos(records: Sequence[Record]) -> Iterator[Violation]:
@@ -663,6 +678,6 @@ _OF_MESSAGES = (_head, _order, _fence, _numbers)
 
 _RULES: tuple[Rule, ...] = (
     _head, _order, _fence, _dispatches, _numbers, _commits, _iterations, _answers, _open_intents, _inputs, _keys,
-    _reuse, _states, steps, facts, closed_questions, errors_stood_on, rulings, undos, resolutions, approvals,
-    repetitions,
+    _reuse, _states, steps, facts, closed_questions, errors_stood_on, rulings, replay_caught_up, undos, resolutions,
+    approvals, repetitions,
 )  # fmt: skip

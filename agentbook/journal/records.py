@@ -306,6 +306,7 @@ class StepAttempt(_Named, frozen=True):
     Attributes:
         args: a digest of what it was asked for with.
         after: the records of the errors that its branch could know of: it stands on them.
+        unmatched: the marker of the newest unsafe step that the execution had not matched. For the audit only.
         function: what it calls, in a cell, where steps come in any order: a renamed one is known by that.
         child: the run of the agent that this step is. Its journal says what has happened, so it is `safe` to go on.
         within: the sagas whose blocks enclose the call, other than `saga`. Their rollbacks account for it too.
@@ -318,6 +319,7 @@ class StepAttempt(_Named, frozen=True):
     replay: Replay
     args: str
     after: list[int] = Field(default_factory=_no_numbers)
+    unmatched: int | None = None
     function: str | None = None
     child: str | None = None
     source: str | None = None

@@ -207,3 +207,20 @@ def test_a_step_that_is_done_again_though_something_stands_on_its_error(again):
 @pytest.mark.parametrize("ruling", [ruled(), ruled("renamed", "pay", was="charge"), ruled("undone", was="charge")])
 def test_what_is_said_of_a_step_that_is_not_recorded(ruling):
     broken("a ruling is of a recorded step", 3, entries=[paused(), ruling])
+
+
+def overtaking(unmatched=2):
+    return "b", StepAttempt(name="pay", replay="unsafe", args="d", unmatched=unmatched)
+
+
+@pytest.mark.parametrize("rulings", [[], [ruled("added", "another")]])
+def test_an_unsafe_step_that_started_while_another_was_unmatched_is_reported(rulings):
+    records = journal(START, mark(), value(), paused("parked"), *rulings, AGAIN, overtaking())
+    assert [each.rule for each in check(records).violations] == ["no unsafe call starts before the replay has caught up"]
+
+
+def test_a_ruling_added_excuses_only_the_steps_that_were_recorded_before_it():
+    excused = [START, mark(), value(), paused("parked"), ruled("added", "pay"), AGAIN]
+    assert check(journal(*excused, overtaking()))
+    later = ("b", mark("mail")[1]), ("b", value("mail")[1])
+    assert not check(journal(*excused, *later, overtaking(unmatched=7)))
