@@ -35,7 +35,17 @@ from agentbook.durable.functions import StepCall, Task, identity, step_call
 from agentbook.durable.parallel import Completed
 from agentbook.durable.saga import Saga
 from agentbook.durable.waits import raise_overdue, seconds_of
-from agentbook.errors import Committed, ConfigError, Fenced, HeldElsewhere, JournalError, RollingBack, RunEnded, Stale
+from agentbook.errors import (
+    Committed,
+    ConfigError,
+    Fenced,
+    HeldElsewhere,
+    JournalError,
+    RollingBack,
+    RunEnded,
+    Stale,
+    UsageError,
+)
 from agentbook.ids import check_run_id
 from agentbook.journal.fold import NamedStep
 from agentbook.journal.records import Replay, StepRuling
@@ -64,6 +74,9 @@ Event = Callable[[WorkflowContext], Awaitable[Handled]]
 
 _block: ContextVar[tuple[CellRun, object] | None] = ContextVar("block", default=None)
 """The innermost `book.run` block, and what `_place` was where it began: its steps and other runs inherit it."""
+
+_blocks: ContextVar[tuple[CodeExecution, ...]] = ContextVar("blocks", default=())
+"""The executions of all blocks that the present task is in, or was started in."""
 
 
 class Cells:
@@ -212,7 +225,12 @@ class _Here:
 
     @property
     def _task(self) -> CodeTask:
-        """The task of the block that asks now."""
+        """The task of the block that is making a call."""
+        if self._block.left and self._block not in _blocks.get():
+            raise UsageError(
+                f"The block of run {self._cell.run} has ended. Make the call inside `async with "
+                f"book.run({self._cell.run!r}) as run:`, so that running its cell again does not repeat it."
+            )
         return self._block.cell_task()
 
     async def _awaited(self, work: Coroutine[Any, Any, T]) -> T:
@@ -505,6 +523,7 @@ async def _in_block(
         await awaited(book.service.submit(book._take_up_children(snapshot)), detached(run))  # pyright: ignore[reportPrivateUsage]
     entered, outer = CellRun(book, cell, block), _block.get()
     _block.set((entered, _place()))
+    _blocks.set((*(around := _blocks.get()), block))
     try:
         with stop_button(_detached(run)):
             yield entered
@@ -518,6 +537,8 @@ async def _in_block(
         await _undone(book, cell)
     finally:
         _block.set(outer)
+        _blocks.set(around)
+        block.left = True
 
 
 def _place() -> object:

@@ -69,6 +69,7 @@ class CodeExecution:
         since: for a cell, the sequence at which this try started; else 0.
         now: the time of the last result that the code received.
         over: True once the code and all its calls have ended.
+        left: True once the block of a cell has been left. Tasks that it started may still make calls.
         timers: the timers that the code has set itself.
         order: releases results to its tasks.
         matched: the steps that it has asked for.
@@ -82,8 +83,8 @@ class CodeExecution:
 
     __slots__ = (
         "_catch_up_timeout", "_cell", "_clock", "_errors", "_fired", "_marks", "_started", "_started_monotonic",
-        "_tried", "_within", "abandoned", "counts", "given_up", "matched", "now", "order", "over", "refusal", "root",
-        "run", "since", "tasks", "timers", "unmatched",
+        "_tried", "_within", "abandoned", "counts", "given_up", "left", "matched", "now", "order", "over", "refusal",
+        "root", "run", "since", "tasks", "timers", "unmatched",
     )  # fmt: skip
 
     def __init__(self, writer: Writer, context: ExecutionContext, *, since: int = 0) -> None:
@@ -95,7 +96,7 @@ class CodeExecution:
         self.tasks = {self.root}
         self.since = since
         self.now = datetime.fromisoformat(writer.fold.began)
-        self.over = False
+        self.over = self.left = False
         self.timers = CodeTimers(context.clock)
         self.matched = MatchedSteps(in_cell=in_cell)
         self.unmatched = UnmatchedCalls(facts, recorded.steps, turn, in_cell=in_cell)

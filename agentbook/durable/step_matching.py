@@ -341,7 +341,7 @@ class StepMatcher:
         changed = [each for each in digests if each.startswith(ARGUMENT) and recorded.get(each) != digests[each]]
         if call.name in matched.finished:
             message = f"Step {name!r} is recorded with equal arguments: its result is returned, and it is not repeated."
-        elif changed and self._in_cell and call.replay == "safe":
+        elif changed and self._in_cell and call.replay == "safe" and f"{call.asked}·2" not in self._named.facts.steps:
             message = f"Step {name!r} returns its recorded result, although {changed[0]} differs now."
         else:
             return

@@ -17,6 +17,9 @@ from agentbook.journal.records import StepAttempt
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
+LIMIT = 1.0
+"""Seconds of a timeout: enough to start a step, or to replay one, on a busy machine."""
+
 
 @pytest.fixture
 def book(new_book):
@@ -217,12 +220,12 @@ def test_a_task_that_spins_does_not_block_the_others(book, spin):
 
 
 async def gathered(card):
-    async with asyncio.timeout(0.2):
+    async with asyncio.timeout(LIMIT):
         await asyncio.gather(card())
 
 
 async def grouped(card):
-    async with asyncio.timeout(0.2), asyncio.TaskGroup() as group:
+    async with asyncio.timeout(LIMIT), asyncio.TaskGroup() as group:
         group.create_task(card())
 
 
@@ -230,11 +233,11 @@ async def nested(card):
     async def helper():
         await asyncio.gather(card())
 
-    await asyncio.wait_for(asyncio.create_task(helper()), 0.2)
+    await asyncio.wait_for(asyncio.create_task(helper()), LIMIT)
 
 
 async def cancelled_by_hand(card):
-    _, pending = await asyncio.wait([asyncio.create_task(card())], timeout=0.2)
+    _, pending = await asyncio.wait([asyncio.create_task(card())], timeout=LIMIT)
     for task in pending:
         task.cancel()
     await asyncio.gather(*pending, return_exceptions=True)
@@ -243,21 +246,21 @@ async def cancelled_by_hand(card):
 
 
 async def shielded(card):
-    await asyncio.wait_for(asyncio.shield(card()), 0.2)
+    await asyncio.wait_for(asyncio.shield(card()), LIMIT)
 
 
 async def directly(card):
-    async with asyncio.timeout(0.2):
+    async with asyncio.timeout(LIMIT):
         await card()
 
 
 async def single_task(card):
-    async with asyncio.timeout(0.2):
+    async with asyncio.timeout(LIMIT):
         await asyncio.create_task(card())
 
 
 async def waited_for(card):
-    await asyncio.wait_for(asyncio.create_task(card()), 0.2)
+    await asyncio.wait_for(asyncio.create_task(card()), LIMIT)
 
 
 async def each_with_its_own(card):
@@ -266,14 +269,14 @@ async def each_with_its_own(card):
 
 async def polled(card):
     task = asyncio.create_task(card())
-    await asyncio.wait([task], timeout=0.2)
+    await asyncio.wait([task], timeout=LIMIT)
     await asyncio.gather(task)
 
 
 def checkout(bank, under_timeout):
     async def program(run, _=None):
         try:
-            await under_timeout(lambda: run.step("card", bank.charge, "card", 0.8))
+            await under_timeout(lambda: run.step("card", bank.charge, "card", LIMIT + 0.7))
         except TimeoutError:
             await asyncio.gather(run.step("invoice", bank.charge, "invoice"))
         await run.step("receipt", bank.charge, "receipt")
