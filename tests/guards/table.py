@@ -1108,14 +1108,14 @@ _REPLAY = (
         "durable/replay_order.py",
         "if self.callbacks != callbacks:",
         "if False:",
-        "live/test_replay_guards.py::test_the_winner_of_a_race_wins_the_replay_however_long_it_takes_to_say_so[1000 ticks and a safe step]",
+        "live/test_replay_guards.py::test_the_winner_of_a_race_wins_the_replay_despite_a_detour[safe]",
     ),
     Guard(
         "order: no result is released before an earlier unsafe call is matched",
         "durable/replay_order.py",
         "if self._patience and not",
         "if False and not",
-        "live/test_replay_guards.py::test_the_winner_of_a_race_wins_the_replay_however_long_it_takes_to_say_so[thread]",
+        "live/test_replay_guards.py::test_the_winner_of_a_race_wins_the_replay_despite_a_detour[thread]",
     ),
     Guard(
         "timeouts: no fallback starts after a dropped result",

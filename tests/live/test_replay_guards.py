@@ -175,9 +175,9 @@ async def ticks(count):
         (lambda: ticks(1000), "safe"),
         (lambda: asyncio.to_thread(time.sleep, 0.1), "unsafe"),
     ],
-    ids=["20 ticks", "1000 ticks", "1000 ticks and a safe step", "thread"],
+    ids=["20 ticks", "1000 ticks", "safe", "thread"],
 )
-def test_the_winner_of_a_race_wins_the_replay_however_long_it_takes_to_say_so(book, detour, replay):
+def test_the_winner_of_a_race_wins_the_replay_despite_a_detour(book, detour, replay):
     bank, paid = Bank(), threading.Event()
 
     def pay(who):

@@ -216,7 +216,8 @@ def overtaking(unmatched=2):
 @pytest.mark.parametrize("rulings", [[], [ruled("added", "another")]])
 def test_an_unsafe_step_that_started_while_another_was_unmatched_is_reported(rulings):
     records = journal(START, mark(), value(), paused("parked"), *rulings, AGAIN, overtaking())
-    assert [each.rule for each in check(records).violations] == ["no unsafe call starts before the replay has caught up"]
+    (violation,) = check(records).violations
+    assert violation.rule == "no unsafe call starts before the replay has caught up"
 
 
 def test_a_ruling_added_excuses_only_the_steps_that_were_recorded_before_it():
