@@ -44,7 +44,6 @@ from agentbook.errors import (
     RollingBack,
     RunEnded,
     Stale,
-    UsageError,
 )
 from agentbook.ids import check_run_id
 from agentbook.journal.fold import NamedStep
@@ -226,12 +225,9 @@ class _Here:
     @property
     def _task(self) -> CodeTask:
         """The task of the block that is making a call."""
-        if self._block.left and self._block not in _blocks.get():
-            raise UsageError(
-                f"The block of run {self._cell.run} has ended. Make the call inside `async with "
-                f"book.run({self._cell.run!r}) as run:`, so that running its cell again does not repeat it."
-            )
-        return self._block.cell_task()
+        task = self._block.cell_task()
+        task.after_block = self._block.left and self._block not in _blocks.get()
+        return task
 
     async def _awaited(self, work: Coroutine[Any, Any, T]) -> T:
         return await awaited(self._book.user.submit(self._cell.call(work)), _detached(self._cell.run))

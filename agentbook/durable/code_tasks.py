@@ -49,11 +49,12 @@ class CodeTask:
         asyncio_task: the task that it stands for, while that runs and if it is known.
         callbacks: how many callbacks it has scheduled since its last durable call.
         overdue: True if it was cancelled during an unsafe step, which ran to its end regardless.
+        after_block: True if it uses a cell's run outside of its block, which has ended.
     """
 
     __slots__ = (
-        "_children", "_counts", "_timers", "asyncio_task", "callbacks", "ended", "execution", "overdue", "parent",
-        "path", "started",
+        "_children", "_counts", "_timers", "after_block", "asyncio_task", "callbacks", "ended", "execution", "overdue",
+        "parent", "path", "started",
     )  # fmt: skip
 
     def __init__(self, execution: CodeExecution, path: tuple[int, ...] = (), parent: CodeTask | None = None) -> None:
@@ -65,7 +66,7 @@ class CodeTask:
         self.asyncio_task: asyncio.Task[Any] | None = None
         # Inherited, because a task can also spin by starting one short task after another.
         self.callbacks: int = 0 if parent is None else parent.callbacks
-        self.overdue = False
+        self.overdue = self.after_block = False
         self._children = 0
         self._timers = 0
         # For each call, the history of its count as (logical time, count): children read it and copy nothing.

@@ -195,7 +195,7 @@ class StepMatcher:
         names = self._equal_steps(call, request, digests, execution.matched)
         spent = self._spent(call, names, execution.matched, execution.since) if counter is None else []
         position = len(spent) if counter is None else execution.counts[counter]
-        name = names[position] if position < len(names) else self._new_name(call, request, execution.matched)
+        name = names[position] if position < len(names) else self._new_name(call, request, task)
 
         if counter is not None:
             execution.counts[counter] += 1
@@ -320,13 +320,18 @@ class StepMatcher:
         earlier_tries = (self._named.facts.steps[name].error for name in spent)
         return visible + [error.seq for error in earlier_tries if error is not None and error.seq not in visible]
 
-    def _new_name(self, call: StepCall, request: _Request, matched: MatchedSteps) -> str:
+    def _new_name(self, call: StepCall, request: _Request, task: CodeTask) -> str:
         """Check a call that is new, and return its name in the journal. Raises ConfigError as `match`."""
         name = self._shown(call)
         check_returns(call)
         self._named.writer.redactor.refuse_in_name(name)
+        if task.after_block and call.replay == "unsafe" and call.asked in self._named.facts.steps:
+            raise ConfigError(
+                f"Step {name!r} is recorded, and is called again outside of the run's block, where a cell that is run "
+                "again cannot be told from a new call. Make the call inside `async with book.run(…) as run:`."
+            )
         if call.asked in self.keys_taken:
-            first = matched.requests.get(call.asked)
+            first = task.execution.matched.requests.get(call.asked)
             if first.arguments != request.arguments if first else call.asked in self._named.facts.steps:
                 raise ConfigError(
                     f"Step {name!r} is called again with other arguments after run.key({name!r}) was read outside of "

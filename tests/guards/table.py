@@ -1097,11 +1097,11 @@ _REPLAY = (
         "live/test_replay_guards.py::test_a_handler_cannot_repeat_a_tool_call_as_a_step_nor_the_reverse",
     ),
     Guard(
-        "catching up: no call is made after its block",
-        "book/cells.py",
-        "if self._block.left and",
+        "catching up: no name is reused after its block",
+        "durable/step_matching.py",
+        "if task.after_block and",
         "if False and",
-        "live/test_replay_guards.py::test_a_run_is_refused_after_its_block_because_a_cell_that_is_run_again_could_not_be_told",
+        "live/test_replay_guards.py::test_a_name_is_not_reused_after_the_block_has_ended",
     ),
     Guard(
         "order: no result is released while a callback of the run is queued",

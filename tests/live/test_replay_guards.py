@@ -12,7 +12,7 @@ import pytest
 from live.test_plain_python import Bank, halted, of
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, handler, tool, workflow
-from agentbook.errors import ConfigError, RunWaiting, StepMismatch, UsageError
+from agentbook.errors import ConfigError, RunWaiting, StepMismatch
 from agentbook.journal.records import StepAttempt
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -127,13 +127,20 @@ async def test_a_cell_that_catches_the_refusal_cannot_start_a_fallback(book):
     assert bank.charged == ["ada"]
 
 
-async def test_a_run_is_refused_after_its_block_because_a_cell_that_is_run_again_could_not_be_told(book):
-    bank = Bank()
+async def test_a_name_is_not_reused_after_the_block_has_ended(book):
+    bank, go = Bank(), asyncio.Event()
+
+    async def outlives(run):
+        await go.wait()
+        await charges(bank, "ada", "ben")(run)
+
     async with book.run("cell") as run:
-        pass
-    with pytest.raises(UsageError, match=r"async with book\.run\('cell'\)"):
-        await run.step("charge", bank.charge, "ada")
-    assert bank.charged == []
+        task = asyncio.create_task(outlives(run))
+    go.set()
+    await task
+    with pytest.raises(ConfigError, match="outside of the run's block"):
+        await run.step("charge", bank.charge, "Ada")
+    assert bank.charged == ["ada", "ben"]
 
 
 @pytest.mark.parametrize(("replay", "is_refused"), [("safe", False), ("unsafe", True)])
