@@ -10,10 +10,6 @@ AgentbookError                      something a caller can handle
 │   ├── NotFound
 │   └── MovedOn
 ├── ServerError                     the nats-server cannot serve us
-│   ├── ServerNotFound
-│   ├── ServerTooOld
-│   ├── JetStreamDisabled
-│   └── StoreUnavailable
 ├── MissingExtra                    an optional dependency is not installed
 ├── ValueNotJournalable             a value has no stored form
 ├── PayloadTooLarge
@@ -37,13 +33,8 @@ AgentbookError                      something a caller can handle
 ├── HeldElsewhere
 ├── InputsQueued
 ├── InputsFull
-├── NotHalted                       why a resolution was refused
-├── HaltInFlight
-├── HaltTooYoung
-├── AlreadyResolved
-├── AlreadyAnswered                 why an answer was refused
-├── AnswerTooLate
-├── WrongAnswer
+├── ResolutionRejected              a decision about a halted run was rejected
+├── AnswerRejected                  an answer to a question was rejected
 ├── OutcomeUnknown                  raised by tools and steps to say what they know
 ├── NotStarted
 ├── InvalidInput                    the arguments are not what a tool takes
@@ -76,16 +67,24 @@ from collections.abc import Sequence
 
 from agentbook.notices import how_to_answer, how_to_resolve, one_message
 
+TYPE_CHECKING = False  # importing `typing` would take most of the time of ``import agentbook``
+if TYPE_CHECKING:
+    from typing import Literal
+
+    AnswerReason = Literal["wrong_answer", "already_answered", "answer_too_late"]
+    ResolutionReason = Literal["not_halted", "halt_in_flight", "halt_too_young", "already_resolved"]
+    ServerReason = Literal[
+        "server_error", "server_not_found", "server_too_old", "jetstream_disabled", "store_unavailable"
+    ]
+
 __all__ = [
-    "AgentbookError", "AlreadyAnswered", "AlreadyResolved", "AnswerTooLate", "BoundReached",
-    "BudgetExceeded", "CancelSignal",
-    "ConfigError", "Failure", "Fenced", "FormatVersion", "HaltInFlight", "HaltTooYoung", "HeldElsewhere",
-    "InputsFull", "InputsQueued", "InvalidInput", "InvalidOutput", "JournalError", "JournalFull", "JournalTruncated",
-    "JournalUnavailable", "MissingExtra", "ModelError", "MovedOn", "NotFound", "NotHalted", "NotRecorded", "NotStarted",
-    "OutcomeUnknown", "Paused", "PayloadTooLarge", "QuestionPending", "ReplayMismatch", "ResumeHalt",
-    "RunCancelledError", "RunConflict", "RunEnded", "RunFailed", "RunHalted", "RunNotFound", "RunWaiting",
-    "SagaAborted", "ServerError", "ServerNotFound", "ServerTooOld", "Signal", "Sleeping", "StepMismatch",
-    "StoreUnavailable", "ToolError", "UsageError", "ValueNotJournalable", "WrongAnswer",
+    "AgentbookError", "AnswerRejected", "BoundReached", "BudgetExceeded", "CancelSignal", "ConfigError", "Failure",
+    "Fenced", "FormatVersion", "HeldElsewhere", "InputsFull", "InputsQueued", "InvalidInput", "InvalidOutput",
+    "JournalError", "JournalFull", "JournalTruncated", "JournalUnavailable", "MissingExtra", "ModelError", "MovedOn",
+    "NotFound", "NotRecorded", "NotStarted", "OutcomeUnknown", "Paused", "PayloadTooLarge", "QuestionPending",
+    "ReplayMismatch", "ResolutionRejected", "ResumeHalt", "RunCancelledError", "RunConflict", "RunEnded", "RunFailed",
+    "RunHalted", "RunNotFound", "RunWaiting", "SagaAborted", "ServerError", "Signal", "Sleeping", "StepMismatch",
+    "ToolError", "UsageError", "ValueNotJournalable",
 ]  # fmt: skip
 
 
@@ -132,36 +131,17 @@ class MovedOn(UsageError):
 
 
 class ServerError(AgentbookError):
-    """The nats-server cannot serve this book."""
-
-
-class ServerNotFound(ServerError):
-    """No server answers, or no server binary is installed."""
-
-
-class ServerTooOld(ServerError):
-    """The server lacks a feature that agentbook needs.
+    """The nats-server cannot serve this book.
 
     Attributes:
-        version: what the server says it is.
-        needed: the oldest version that serves.
+        reason: ``server_not_found`` (no server answers, or no server binary is installed), ``server_too_old``,
+            ``jetstream_disabled``, ``store_unavailable`` (the server's store cannot be used), or ``server_error``
+            for any other cause.
     """
 
-    def __init__(self, version: str, needed: str) -> None:
-        super().__init__(
-            f"nats-server {version} is too old: agentbook needs {needed} or newer (message schedules). "
-            "Upgrade the server, or leave the URL out to use the embedded one, which has runs of its own."
-        )
-        self.version = version
-        self.needed = needed
-
-
-class JetStreamDisabled(ServerError):
-    """The server runs without JetStream."""
-
-
-class StoreUnavailable(ServerError):
-    """The folder for the server's store cannot be used."""
+    def __init__(self, message: str, reason: ServerReason = "server_error") -> None:
+        super().__init__(message)
+        self.reason: ServerReason = reason
 
 
 class MissingExtra(AgentbookError):
@@ -374,112 +354,31 @@ class InputsFull(AgentbookError):
         self.limit = limit
 
 
-class NotHalted(AgentbookError):
-    """The run is not halted, so there is nothing to resolve."""
-
-
-class HaltInFlight(AgentbookError):
-    """Something was written after the halt: read the run again before resolving it."""
-
-
-class HaltTooYoung(AgentbookError):
-    """The halted call may still be running; wait until it is older.
+class ResolutionRejected(AgentbookError):
+    """A decision about a halted run, such as `Run.resolve`, `Run.retry` or `Run.fail`, was rejected.
 
     Attributes:
-        subject: its key.
-        age: seconds since it was started; None if that is not known.
-        min_age: seconds that must have passed.
+        reason: ``not_halted`` (the run or the call is not halted), ``halt_in_flight`` (a worker is executing the run:
+            read the run again first), ``halt_too_young`` (the call is younger than ``min_age`` and may still be
+            running), or ``already_resolved`` (a different resolution is recorded, and remains valid).
     """
 
-    def __init__(self, subject: str, age: float | None, min_age: float) -> None:
-        known = "when it was started is not known" if age is None else f"it was started {age:.1f} s ago"
-        super().__init__(f"{subject} may still be running: {known}, min_age is {min_age:g} s. Try again later.")
-        self.subject = subject
-        self.age = age
-        self.min_age = min_age
+    def __init__(self, message: str, reason: ResolutionReason) -> None:
+        super().__init__(message)
+        self.reason: ResolutionReason = reason
 
 
-class AlreadyResolved(AgentbookError):
-    """The halt was resolved before, with another answer, which stands.
+class AnswerRejected(AgentbookError):
+    """An answer to a question or an approval was rejected, and is not stored.
 
     Attributes:
-        subject: the call's key.
-        outcome: ``happened``, ``failed`` or ``did_not_happen``.
-        by: who said so.
-        when: RFC 3339 time at which they did.
+        reason: ``wrong_answer`` (the value does not match the question's schema), ``already_answered`` (a different
+            answer is recorded, and remains valid), or ``answer_too_late`` (the question has timed out).
     """
 
-    def __init__(self, subject: str, outcome: str, by: str, when: str, said: str = "") -> None:
-        super().__init__(f"{subject} is resolved already: {by} said {outcome}{said} ({when}); that stands")
-        self.subject = subject
-        self.outcome = outcome
-        self.by = by
-        self.when = when
-
-
-class AlreadyAnswered(AgentbookError):
-    """A question was answered before, otherwise; the first answer stands.
-
-    Attributes:
-        run: the run that asked.
-        question: the question's id.
-        answer: the answer that stands, as it is stored.
-        by: who gave it; None for the run's owner.
-    """
-
-    def __init__(self, run: str, question: str, answer: object, by: str | None) -> None:
-        call = question.removeprefix("approve:")
-        if call == question:
-            who = f"{by} answered" if by else "it was answered"
-            said = f"question {question!r} of run {run} has an answer, which stands: {who} {str(answer)!r:.200}"
-        else:
-            verdict = "approved" if answer is True else "denied"
-            said = f"call {call} of run {run} is {verdict} already{f' by {by}' if by else ''}, and that stands"
-        super().__init__(said)
-        self.run = run
-        self.question = question
-        self.answer = answer
-        self.by = by
-
-
-class AnswerTooLate(AgentbookError):
-    """The run has given up waiting for this answer, and goes on without it.
-
-    Attributes:
-        run: the run that asked.
-        question: the question's id.
-        closed: RFC 3339 time at which it gave up.
-    """
-
-    def __init__(self, run: str, question: str, closed: str) -> None:
-        super().__init__(
-            f"this answer comes too late: run {run} waited for one to {question!r} until {closed}, and has gone on "
-            "without it"
-        )
-        self.run = run
-        self.question = question
-        self.closed = closed
-
-
-class WrongAnswer(AgentbookError):
-    """An answer is not what the question asks for; nothing was written.
-
-    Attributes:
-        run: the run that asked.
-        question: the question's id.
-        fault: what is wrong with it.
-        wanted: what the question asks for; empty where that is not said.
-    """
-
-    def __init__(self, run: str, question: str, fault: str, wanted: str) -> None:
-        super().__init__(
-            f"question {question!r} of run {run} takes another answer: {fault}"
-            + (f". It asks for: {wanted}" if wanted else "")
-        )
-        self.run = run
-        self.question = question
-        self.fault = fault
-        self.wanted = wanted
+    def __init__(self, message: str, reason: AnswerReason) -> None:
+        super().__init__(message)
+        self.reason: AnswerReason = reason
 
 
 class RunFailed(Failure):
@@ -653,10 +552,9 @@ class HeldElsewhere(AgentbookError):
         holder: who holds it, for example ``kernel 4188``.
     """
 
-    def __init__(self, run: str, holder: str, step: str = "") -> None:
-        at = f" in {step}" if step else ""
+    def __init__(self, run: str, holder: str) -> None:
         super().__init__(
-            f"run {run} is held by {holder}{at}. Watch it with book.attach({run!r}), "
+            f"run {run} is held by {holder}. Watch it with book.attach({run!r}), "
             "or take it over with takeover=True (this fences the other holder)."
         )
         self.run = run

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from agentbook import codec
 from agentbook.book.outcome import goes_on, summary
-from agentbook.errors import AlreadyAnswered, UsageError, WrongAnswer
+from agentbook.errors import AnswerRejected, UsageError
 from agentbook.journal.records import ErrorInfo
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, approval_id
 from agentbook.journal.resolutions import StatedOutcome
@@ -64,15 +64,17 @@ def answer_in_words(run: Run, question: str, value: str, *, by: str | None = Non
     """Answer a question with what a person typed: JSON, else text.
 
     Raises:
-        WrongAnswer: it is neither what the question asks for.
+        AnswerRejected: it is neither what the question asks for.
     """
     try:
         return run.answer(question, json_or_text(value), by=by)
-    except (WrongAnswer, AlreadyAnswered) as wrong:
+    except AnswerRejected as wrong:
+        if wrong.reason == "answer_too_late":
+            raise
         try:  # a text that reads like JSON: 12345 may be a postcode
             return run.answer(question, value, by=by)
-        except (WrongAnswer, AlreadyAnswered):
-            raise wrong from None
+        except AnswerRejected as error:
+            raise (error if error.reason == "answer_too_late" else wrong) from None
 
 
 def what_next(run: Run, commands: str) -> list[str]:
@@ -167,7 +169,7 @@ class Approving:
             by: who says so, if not you.
 
         Raises:
-            AlreadyAnswered: it was denied.
+            AnswerRejected: it was denied.
             RunEnded: the run has ended.
             UsageError: it does not ask for this approval (yet): none is given in advance.
         """
@@ -182,7 +184,7 @@ class Approving:
             reason: why; the model reads it too.
 
         Raises:
-            AlreadyAnswered: it was approved.
+            AnswerRejected: it was approved.
             RunEnded: the run has ended.
             UsageError: it does not ask for this approval (yet).
         """

@@ -175,7 +175,7 @@ class Cells:
         Raises:
             HeldElsewhere: a book that lives has it: it is resolved there.
             RunEnded: it has ended.
-            NotHalted, HaltInFlight, HaltTooYoung, AlreadyResolved: as `WorkflowContext.resolve`.
+            ResolutionRejected: as `WorkflowContext.resolve`.
         """
         await self._say(run, lambda plain: plain.resolve(subject, answer, min_age=min_age))
 

@@ -162,7 +162,7 @@ class Run(Readable, Approving, Selecting):
             reason: why; it is kept with the error.
 
         Raises:
-            NotHalted: it is running or waiting (`cancel` ends it then), or is being undone.
+            ResolutionRejected: it is running or waiting (`cancel` ends it then), or is being undone.
             UsageError: it is a sub-agent's, which ends with its root.
         """
         why = self.book.redactor.text(reason) if reason else None
@@ -237,7 +237,7 @@ class Run(Readable, Approving, Selecting):
             now: the name that the code asks for.
 
         Raises:
-            NotHalted: the run is not halted.
+            ResolutionRejected: the run is not halted.
             UsageError: there is no such step.
         """
         self._rule(StepRuling(name=now, ruling="renamed", was=recorded, by=person()))
@@ -299,10 +299,8 @@ class Run(Readable, Approving, Selecting):
 
         Raises:
             UsageError: not exactly one of value, error and did_not_happen.
-            NotHalted: no such call is open.
-            HaltInFlight: a worker is executing the run.
-            HaltTooYoung: the call may still be running.
-            AlreadyResolved: somebody has said something else, which stands.
+            ResolutionRejected: no such call is open, a worker is executing the run, the call may still be running,
+                or a different resolution is recorded. Its `reason` says which.
             RunEnded: the run has ended.
 
         Example:
@@ -348,9 +346,8 @@ class Run(Readable, Approving, Selecting):
 
         Raises:
             UsageError: the run has not asked such a question; the text names the open ones.
-            WrongAnswer: the value is not what it asks for.
-            AlreadyAnswered: it has another answer, which stands.
-            AnswerTooLate: the run has given up waiting for it.
+            AnswerRejected: the value is not what the question asks for, a different answer is recorded, or the
+                question has timed out. Its `reason` says which.
             RunEnded: the run has ended.
         """
         self.book.renew(self.id)

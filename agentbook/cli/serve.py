@@ -18,7 +18,7 @@ from agentbook.book.answers import person
 from agentbook.cli import worker
 from agentbook.cli.output import AsJson, Folder, Url, as_json, opened, say, say_lines
 from agentbook.cli.processes import Stops
-from agentbook.errors import ConfigError, StoreUnavailable, UsageError
+from agentbook.errors import ConfigError, ServerError, UsageError
 from agentbook.jetstream.server import Folder as BookFolder
 from agentbook.notices import printable
 from agentbook.runs import tokens
@@ -118,7 +118,7 @@ def _own_token(book: Book) -> tuple[str, Path]:
             own = book.service.call(tokens.issue, book.connection, Grant(name=person(), right="all"))
             folder.write_private(path, own)
     except OSError as error:
-        raise StoreUnavailable(f"the token cannot be kept in {path}: {error.strerror}") from None
+        raise ServerError(f"the token cannot be kept in {path}: {error.strerror}", "store_unavailable") from None
     return own, path
 
 

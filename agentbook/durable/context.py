@@ -491,7 +491,7 @@ class WorkflowContext:
             subject: the step's key, as the halt says it, or its name.
 
         Raises:
-            NotHalted, HaltInFlight, HaltTooYoung, AlreadyResolved: as `Run.resolve`.
+            ResolutionRejected: as `Run.resolve`.
         """
         subject = subject_of(subject, self.id)
         name = next((name for name, step in self._named.facts.steps.items() if step.marker and step.key == subject), "")

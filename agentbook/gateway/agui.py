@@ -23,7 +23,7 @@ from pydantic_core import to_json
 from agentbook import codec
 from agentbook.book import Book, event_stream
 from agentbook.book.outcome import until_done_or_asking
-from agentbook.errors import AgentbookError, AlreadyAnswered, AnswerTooLate, ConfigError, RunEnded, RunNotFound
+from agentbook.errors import AgentbookError, AnswerRejected, ConfigError, RunEnded, RunNotFound
 from agentbook.gateway import bodies, operations
 from agentbook.gateway.access import MayRead, TheBook, require
 from agentbook.gateway.bodies import Pending, RunState
@@ -135,8 +135,12 @@ async def _answer(book: Book, caller: Grant, run: str, entry: ui.ResumeEntry) ->
         await answer(decided.approved, reason=decided.reason)
     else:
         # Cancelling is also a client's only way past an interrupt that was settled elsewhere.
-        with suppress(AlreadyAnswered, AnswerTooLate, RunEnded):
-            await answer(False)
+        try:
+            with suppress(RunEnded):
+                await answer(False)
+        except AnswerRejected as error:
+            if error.reason == "wrong_answer":
+                raise
 
 
 async def _encoded(batches: AsyncGenerator[list[ui.BaseEvent], None]) -> Chunks:

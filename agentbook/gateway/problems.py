@@ -26,10 +26,8 @@ _STATUSES: dict[type, int] = {
     errors.ConfigError: 422,
     errors.InvalidInput: 422,
     errors.ValueNotJournalable: 422,
-    errors.WrongAnswer: 422,
     errors.InputsFull: 429,
     errors.JournalUnavailable: 503,
-    errors.ServerError: 503,
     errors.JournalFull: 507,
 }
 _CODES: dict[type, str] = {
@@ -83,6 +81,11 @@ def problem_of(error: Exception) -> Problem:
     match error:
         case Refused():
             return error.problem
+        case errors.AnswerRejected() | errors.ResolutionRejected():
+            status = 422 if error.reason == "wrong_answer" else 409
+            return Refused(status, error.reason, str(error), _HINTS.get(error.reason, "")).problem
+        case errors.ServerError():
+            return Refused(503, error.reason, str(error)).problem
         case errors.AgentbookError():
             status = next(_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES)
             code = _CODES.get(type(error)) or re.sub(r"\B(?=[A-Z])", "_", type(error).__name__).lower()

@@ -28,11 +28,8 @@ from urllib.parse import SplitResult, unquote, urlsplit
 from agentbook.clock import TICK, Clock
 from agentbook.errors import (
     ConfigError,
-    JetStreamDisabled,
     JournalUnavailable,
     ServerError,
-    ServerNotFound,
-    ServerTooOld,
 )
 from agentbook.jetstream import reading
 from agentbook.jetstream.messages import Message, Target
@@ -161,7 +158,7 @@ class Connection:
         try:
             if self.connected:  # perhaps to another server than at first
                 check_version(str(self.server_info.get("version", "0")))
-        except ServerTooOld as error:
+        except ServerError as error:
             return str(error)
         return self.outages.trouble
 
@@ -475,10 +472,7 @@ async def connect(
         outages: those of the book's other connection.
 
     Raises:
-        ServerNotFound: no server answers there.
-        ServerTooOld: it lacks message schedules.
-        JetStreamDisabled: it runs, or this user's account does, without JetStream.
-        ServerError: it refuses us; the text says why.
+        ServerError: no server answers, or it is too old, has no JetStream for this account, or refuses the login.
     """
     tell = on_status or _log_status
     # Errors arrive only once the transport is open, when `requests` exists.
@@ -525,21 +519,21 @@ async def check_server(info: Mapping[str, object], api: Api, url: str) -> None:
     """Accept a server, or say in one line what it lacks.
 
     Raises:
-        ServerTooOld: it lacks message schedules.
-        JetStreamDisabled: it runs, or this user's account does, without JetStream.
-        ServerError: the user may not use JetStream.
+        ServerError: the server is too old, or JetStream is disabled or not permitted for this user.
     """
     check_version(str(info.get("version", "0")))
     try:
         await _ask(api, elects=bool(info.get("cluster")))
     except ApiError as error:
         if error.code in NOT_ENABLED:
-            raise JetStreamDisabled(
-                f"the server at {url} has no JetStream for this account: {_HINT}. {_SWITCHED_OFF}"
+            raise ServerError(
+                f"the server at {url} has no JetStream for this account: {_HINT}. {_SWITCHED_OFF}", "jetstream_disabled"
             ) from None
         raise ServerError(f"the server at {url} refuses JetStream: {error}") from None
     except NoResponders:
-        raise JetStreamDisabled(f"the server at {url} runs without JetStream: {_HINT}. {_SWITCHED_OFF}") from None
+        raise ServerError(
+            f"the server at {url} runs without JetStream: {_HINT}. {_SWITCHED_OFF}", "jetstream_disabled"
+        ) from None
     except PermissionDenied as denied:
         raise ServerError(f"the server at {url}: {denied}; grant it $JS.> and _INBOX.>") from None
     except Undecided as undecided:
@@ -565,11 +559,15 @@ def check_version(version: str) -> None:
     """Refuse a server without message schedules.
 
     Raises:
-        ServerTooOld: it names both versions.
+        ServerError: it names both versions.
     """
     numbers = tuple(int(part) for part in version.split("-")[0].split(".")[:2] if part.isdigit())
     if numbers < NEEDED:
-        raise ServerTooOld(version, ".".join(map(str, NEEDED)))
+        raise ServerError(
+            f"nats-server {version} is too old: agentbook needs {NEEDED[0]}.{NEEDED[1]} or newer (message schedules). "
+            "Upgrade the server, or leave the URL out to use the embedded one, which has runs of its own.",
+            "server_too_old",
+        )
 
 
 async def check_tls(target: Target, timeout: float) -> None:
@@ -603,43 +601,43 @@ def why_refused(target: Target, causes: list[Exception], timeout: float) -> Serv
     """Return the error that says, in one line, why no server of a target accepted the connection."""
     # Each was tried once, in order.
     lines = [_why(target, address, cause, timeout) for address, cause in zip(target.servers, causes, strict=False)]
-    found = any(kind is ServerError for kind, _ in lines)
-    return (ServerError if found else ServerNotFound)("; ".join(text for _, text in lines))
+    found = any(reason == "server_error" for reason, _ in lines)
+    return ServerError("; ".join(text for _, text in lines), "server_error" if found else "server_not_found")
 
 
-def _why(target: Target, address: str, cause: Exception, timeout: float) -> tuple[type[ServerError], str]:
+def _why(target: Target, address: str, cause: Exception, timeout: float) -> tuple[str, str]:
     text = str(cause)
     if isinstance(cause, ssl.SSLCertVerificationError):
-        return ServerError, (
+        return "server_error", (
             f"the certificate of {address} is not trusted ({cause.verify_message}): "
             "point SSL_CERT_FILE at its authority's certificate"
         )
     if isinstance(cause, ssl.SSLError):
-        return ServerError, f"TLS with {address} failed: {getattr(cause, 'reason', None) or text}"
+        return "server_error", f"TLS with {address} failed: {getattr(cause, 'reason', None) or text}"
     if "authorization" in text.lower() or "authentication" in text.lower():
         login = f"user {target.user!r}" if target.user else "this token" if target.token else "us without credentials"
-        return ServerError, f"the server at {address} refuses {login}: check nats://user:password@host:port"
+        return "server_error", f"the server at {address} refuses {login}: check nats://user:password@host:port"
     if isinstance(cause, socket.gaierror):
-        return ServerNotFound, f"the host of {address} is unknown: check its name"
+        return "server_not_found", f"the host of {address} is unknown: check its name"
     if isinstance(cause, TimeoutError) and not target.embedded:
         return (
-            ServerNotFound,
+            "server_not_found",
             f"nothing at {address} answers like a NATS server within {timeout:g} s: "
             "check that it runs and is not frozen, then host, port and network",
         )
     if isinstance(cause, OSError):
         if target.embedded:
-            return ServerNotFound, f"the embedded server at {address} does not answer: see `agentbook status`"
-        return ServerNotFound, (
+            return "server_not_found", f"the embedded server at {address} does not answer: see `agentbook status`"
+        return "server_not_found", (
             f"no server at {address} ({_short(cause)}): check the network, start one there, "
             "or leave the URL out to use the embedded one"
         )
     if "INFO" in text:  # nats.py says the same of another greeting and of none
-        return ServerError, (
+        return "server_error", (
             f"what listens at {address} is not a NATS server, or is a proxy whose server is down: "
             "check that the server runs, and the port"
         )
-    return ServerError, f"the server at {address} refuses us: {text or type(cause).__name__}"
+    return "server_error", f"the server at {address} refuses us: {text or type(cause).__name__}"
 
 
 def _short(cause: OSError) -> str:

@@ -16,7 +16,7 @@ from typing import Literal, cast
 
 from agentbook import system
 from agentbook.clock import SystemClock
-from agentbook.errors import AgentbookError, FormatVersion, StoreUnavailable
+from agentbook.errors import AgentbookError, FormatVersion, ServerError
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, check_version, connect, parse
 from agentbook.jetstream.messages import Target
@@ -109,9 +109,9 @@ def _folder(settings: Settings) -> Check:
     if not folder.path.exists():
         above = next(each for each in folder.path.parents if each.exists())
         if not above.is_dir():
-            return _failed("folder", StoreUnavailable(explain(above, OSError(errno.ENOTDIR, ""))))
+            return _failed("folder", ServerError(explain(above, OSError(errno.ENOTDIR, "")), "store_unavailable"))
         if not os.access(above, os.W_OK | os.X_OK):
-            return _failed("folder", StoreUnavailable(explain(above, OSError(errno.EACCES, ""))))
+            return _failed("folder", ServerError(explain(above, OSError(errno.EACCES, "")), "store_unavailable"))
         return Check("folder", "ok", f"{folder.path} does not exist yet; the first open creates it")
     try:
         folder.check()

@@ -22,7 +22,7 @@ from typing import cast
 
 import agentbook
 from agentbook import errors, system
-from agentbook.errors import ConfigError, ServerError, StoreUnavailable, UsageError
+from agentbook.errors import ConfigError, ServerError, UsageError
 from agentbook.jetstream.messages import Target
 from agentbook.jetstream.server import Folder, end_orphan, explain, find_server
 from agentbook.jetstream.supervisor import LOST_RACE
@@ -153,8 +153,9 @@ class Lease:
     def _refuse_another(self, said: Answer) -> None:
         if said.get("password") != self.target.password:
             self._folder.check()
-            raise StoreUnavailable(
-                f"{self.dir} is not the folder that was opened: bring that one back, or open the book again"
+            raise ServerError(
+                f"{self.dir} is not the folder that was opened: bring that one back, or open the book again",
+                "store_unavailable",
             )
 
     def forget(self) -> None:
@@ -180,15 +181,15 @@ def acquire(settings: Settings) -> Lease:
 
     Raises:
         ConfigError: it runs with another durability.
-        StoreUnavailable: the folder cannot be used; the text says why.
-        ServerNotFound: no nats-server is installed.
+        ServerError: the folder cannot be used; the text says why.
+        ServerError: no nats-server is installed.
         ServerError: it does not start for another reason.
     """
     folder = Folder(settings.dir)
     held, answer = _hold(settings, folder)
     if answer["trouble"]:
         held.close()
-        raise StoreUnavailable(str(answer["trouble"]))
+        raise ServerError(str(answer["trouble"]), "store_unavailable")
     return Lease(settings, folder, held, answer)
 
 
@@ -228,7 +229,7 @@ def down(settings: Settings, *, force: bool = False) -> bool:
 
     Raises:
         UsageError: others use it.
-        StoreUnavailable: it does not end.
+        ServerError: it does not end.
     """
     folder = Folder(settings.dir)
     end = time.monotonic() + _START
@@ -296,9 +297,10 @@ def _hold(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer]:
         else:
             _spawn(settings, folder)
     pid = folder.read_state().get("keeper", "unknown")
-    raise StoreUnavailable(
+    raise ServerError(
         f"{folder.path} is in use by another server (supervisor {pid}) that does not answer: "
-        "stop it there, or choose another folder with dir=…"
+        "stop it there, or choose another folder with dir=…",
+        "store_unavailable",
     )
 
 
@@ -325,8 +327,7 @@ def _spawn(settings: Settings, folder: Folder) -> None:
         said = started.stderr.decode("utf-8", "replace").strip().splitlines()
         raise ServerError(f"the supervisor did not start: {said[-1] if said else 'it said nothing'}") from None
     if "error" in outcome and outcome["error"] != LOST_RACE:
-        kind = getattr(errors, str(outcome["error"]), ServerError)
-        raise cast("type[ServerError]", kind)(str(outcome["text"]))
+        raise ServerError(str(outcome["text"]), cast("errors.ServerReason", outcome["error"]))
 
 
 def _ask(folder: Folder, asked: Answer, timeout: float = _ANSWER) -> tuple[socket.socket, Answer] | None:

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, cast
 
-from agentbook.errors import StoreUnavailable
+from agentbook.errors import ServerError
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import (
     CONSUMER_EXISTS,
@@ -284,9 +284,10 @@ async def ensure_consumer(
         answer = await api.call(f"CONSUMER.CREATE.{stream}.{durable}", body)
     except ApiError as error:
         if "creating store" in str(error) or "unsupported" in str(error):
-            raise StoreUnavailable(
+            raise ServerError(
                 f"the server cannot use its state of consumer {durable} ({error}): if its disk can be written to, stop "
-                f"it, delete streams/{stream}/obs/{durable} in its store, and start it again. No run is lost by that"
+                f"it, delete streams/{stream}/obs/{durable} in its store, and start it again. No run is lost by that",
+                "store_unavailable",
             ) from None
         if error.code not in CONSUMER_EXISTS:
             raise

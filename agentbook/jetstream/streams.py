@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, cast
 
-from agentbook.errors import ConfigError, ServerError, StoreUnavailable
+from agentbook.errors import ConfigError, ServerError
 from agentbook.ids import FORMAT_VERSION, other_format, text_token
 from agentbook.jetstream.refusals import MORE_SERVERS, NO_PEERS, STREAM_EXISTS, STREAM_NOT_FOUND, ApiError, Json, Stored
 
@@ -330,11 +330,12 @@ async def _info(connection: Connection, stream: str) -> Json | None:
         raise not_served(stream, error) from None
 
 
-def not_served(stream: str, error: ApiError) -> StoreUnavailable:
+def not_served(stream: str, error: ApiError) -> ServerError:
     """Return the error for a stream that is there, but which the server has not loaded."""
-    return StoreUnavailable(
+    return ServerError(
         f"the server does not serve stream {stream}: {error}. See its log. If a consumer is named, stop the server, "
-        f"delete that one's folder in streams/{stream}/obs, and start it again. No run is lost by that"
+        f"delete that one's folder in streams/{stream}/obs, and start it again. No run is lost by that",
+        "store_unavailable",
     )
 
 

@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import cast
 
 from agentbook import system
-from agentbook.errors import ServerError, StoreUnavailable
+from agentbook.errors import ServerError
 from agentbook.jetstream import identity
 from agentbook.jetstream.server import Folder, NatsServer, explain
 
@@ -184,10 +184,10 @@ class Supervisor:
         except OSError as error:
             self._server.stop()
             self._tell(explain(self._folder.path, error))
-        except StoreUnavailable as error:
-            self._tell(str(error))
         except ServerError as error:
             self._tell(str(error))
+            if error.reason == "store_unavailable":
+                return
             self._failures += 1
             if self._failures % _TRIES_ON_PORT == 0:
                 self._server.move()
@@ -306,14 +306,14 @@ def main() -> None:
             return
         supervisor = Supervisor(folder, lock, binary, durability, float(grace))
     except (ServerError, OSError) as error:
-        _report({"error": type(error).__name__, "text": str(error)})
+        _report({"error": error.reason if isinstance(error, ServerError) else "server_error", "text": str(error)})
         return
     try:
         supervisor.start()
         _report({})
         supervisor.run()
     except (ServerError, OSError) as error:
-        _report({"error": type(error).__name__, "text": str(error)})
+        _report({"error": error.reason if isinstance(error, ServerError) else "server_error", "text": str(error)})
     finally:
         supervisor.close()
 

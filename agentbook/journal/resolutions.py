@@ -15,7 +15,7 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.clock import Clock
-from agentbook.errors import AlreadyResolved, HaltInFlight, HaltTooYoung, NotHalted, RunEnded, UsageError
+from agentbook.errors import ResolutionRejected, RunEnded, UsageError
 from agentbook.ids import new_claim_id, step_key
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.fold import Fold, NamedStep
@@ -92,10 +92,7 @@ async def resolve(
         if it has gone on already.
 
     Raises:
-        NotHalted: no such call is open.
-        HaltInFlight: a holder was here after the halt.
-        HaltTooYoung: the call may still be running.
-        AlreadyResolved: another answer is recorded.
+        ResolutionRejected: the call is not halted, may still be running, or has a different resolution.
         RunEnded: the run has ended.
     """
     run, step = place
@@ -135,7 +132,7 @@ async def rule(
         place: the run and the step of the run.
 
     Raises:
-        NotHalted: the run is not halted; nothing was written.
+        ResolutionRejected: the run is not halted; nothing was written.
         UsageError: the ruling names no step that is recorded.
     """
     run, step = place
@@ -143,7 +140,7 @@ async def rule(
         fold = await read_fold(connection, run, step, head, FoldCache())
         closed = fold.closed_by
         if not isinstance(closed, Pause) or closed.reason not in ("parked", "halt"):
-            raise NotHalted(f"run {run} is not halted: say this once it is")
+            raise ResolutionRejected(f"run {run} is not halted: say this once it is", "not_halted")
         deadline = connection.settings.append_deadline
         at = Place(run, step, closed.iteration, closed.attempt)
         writer = Writer(connection, at, new_claim_id(), fold, deadline=deadline, redactor=redactor)
@@ -189,13 +186,15 @@ async def resolve_as_holder(
     await writer.decide_pending()
     step, run = writer.fold.facts.by_key(subject), writer.place.run
     if step is None:
-        raise NotHalted(f"run {run} has no halted call {subject}")
+        raise ResolutionRejected(f"run {run} has no halted call {subject}", "not_halted")
     if step.resolution is not None:
         if not answer.same_as(step.resolution):
             raise _already(subject, step.resolution)
         return None
     if under_way:
-        raise HaltInFlight(f"{start_of(step).name} ({subject}) is under way here: wait for it, or cut it first.")
+        raise ResolutionRejected(
+            f"{start_of(step).name} ({subject}) is under way here: wait for it, or cut it first.", "halt_in_flight"
+        )
     if not step.outcome_unknown:
         raise _ended(step, subject, "")
     start = start_of(step)
@@ -223,46 +222,52 @@ def _last_resolution(calls: Sequence[Call]) -> Resolution | None:
     return resolutions[-1] if resolutions else None
 
 
-def _not_now(fold: Fold, run: str, subject: str, calls: Sequence[Call]) -> NotHalted | HaltInFlight:
+def _not_now(fold: Fold, run: str, subject: str, calls: Sequence[Call]) -> ResolutionRejected:
     """Return why a call that has no resolution cannot be resolved now."""
     halts = open_halts(fold)
     others = f". Halted is: {', '.join(halt.subject for halt in halts)}" if halts else ""
     if not calls:
-        return NotHalted(f"run {run} has no halted call {subject}{others}")
+        return ResolutionRejected(f"run {run} has no halted call {subject}{others}", "not_halted")
     newest = calls[-1]
     if isinstance(newest, NamedStep):
         if not newest.outcome_unknown:
             return _ended(newest, subject, others)
     elif newest.result is not None and not _is_unknown(calls):
-        return NotHalted(f"{start_of(newest).name} ({subject}) has its result, record {newest.result.seq}{others}")
+        return ResolutionRejected(
+            f"{start_of(newest).name} ({subject}) has its result, record {newest.result.seq}{others}", "not_halted"
+        )
     assert fold.holder is not None, "a call has a claim"
-    return HaltInFlight(
+    return ResolutionRejected(
         f"{start_of(newest).name} ({subject}) cannot be resolved now: the run is not halted for it, "
-        f"{fold.holder.worker} took it up at record {fold.holder.seq}. Resolve it once the run halts or waits."
+        f"{fold.holder.worker} took it up at record {fold.holder.seq}. Resolve it once the run halts or waits.",
+        "halt_in_flight",
     )
 
 
-def _ended(step: NamedStep, subject: str, others: str) -> NotHalted:
+def _ended(step: NamedStep, subject: str, others: str) -> ResolutionRejected:
     """Return the error for a step whose outcome is known from its own records."""
     ended = step.value or step.error
     assert ended is not None, "it has its value, or failed"
     how = "has its value" if step.value is not None else "ended with an error that reports back"
-    return NotHalted(f"{start_of(step).name} ({subject}) {how}, record {ended.seq}{others}")
+    return ResolutionRejected(f"{start_of(step).name} ({subject}) {how}, record {ended.seq}{others}", "not_halted")
 
 
-def _already(subject: str, recorded: Resolution) -> AlreadyResolved:
+def _already(subject: str, recorded: Resolution) -> ResolutionRejected:
     error = recorded.error if recorded.outcome == "failed" else None
     text = f": {error.type}: {error.message}" if error is not None else ""
     if recorded.outcome == "happened":
         text = f": {codec.canonical(recorded.value).decode('utf-8', 'backslashreplace')[:200]}"
-    return AlreadyResolved(subject, recorded.outcome, recorded.by, recorded.at, text)
+    return ResolutionRejected(
+        f"{subject} is resolved already: {recorded.by} said {recorded.outcome}{text} ({recorded.at}); that stands",
+        "already_resolved",
+    )
 
 
 def _check_age(subject: str, start: ToolIntent | StepAttempt, min_age: float | None, clock: Clock) -> None:
     """Refuse to resolve a call that may still be running.
 
     Raises:
-        HaltTooYoung: it was started less than `min_age` seconds ago, or its time cannot be read.
+        ResolutionRejected: it was started less than `min_age` seconds ago, or its time cannot be read.
     """
     if min_age is None:
         return
@@ -271,7 +276,10 @@ def _check_age(subject: str, start: ToolIntent | StepAttempt, min_age: float | N
     except (ValueError, TypeError):
         age = None
     if age is None or age < min_age:  # one in the future is negative
-        raise HaltTooYoung(subject, age, min_age)
+        known = "when it was started is not known" if age is None else f"it was started {age:.1f} s ago"
+        raise ResolutionRejected(
+            f"{subject} may still be running: {known}, min_age is {min_age:g} s. Try again later.", "halt_too_young"
+        )
 
 
 async def _sets_going(connection: Connection, place: tuple[str, str], fold: Fold) -> Resolution | None:

@@ -15,14 +15,12 @@ from agentbook import codec, tracing
 from agentbook.codec import schemas
 from agentbook.durable.call_types import GivenAnswer
 from agentbook.errors import (
-    AlreadyAnswered,
-    AnswerTooLate,
+    AnswerRejected,
     NotFound,
-    NotHalted,
+    ResolutionRejected,
     RunEnded,
     RunNotFound,
     UsageError,
-    WrongAnswer,
 )
 from agentbook.ids import check_any_run_id, root_of, run_of, subject_of
 from agentbook.jetstream.connection import Connection
@@ -56,9 +54,7 @@ async def answer(
         RunNotFound: there is no such run.
         RunEnded: the run has ended.
         UsageError: it has not asked such a question.
-        AlreadyAnswered: it has another answer, which stands.
-        AnswerTooLate: it has given up waiting for one.
-        WrongAnswer: the value is not what the question asks for.
+        AnswerRejected: the question has a different answer, has timed out, or does not accept the value.
     """
     # The questions of a sub-agent are its root's: only that one waits and is woken.
     run = root_of(run)
@@ -70,7 +66,7 @@ async def answer(
     identity = f"{inputs.ANSWER}{question}"
     given = await inputs.get(connection, run, snapshot.step_name, identity)
     if given is not None and given.state == "closed":
-        raise AnswerTooLate(run, question, given.at)
+        raise _too_late(run, question, given.at)
     if given is not None and given.state not in ("withdrawn", "unanswered"):
         _check_same(run, question, GivenAnswer(await inputs.content_of(connection, given), given.by), value, redactor)
         return given
@@ -82,7 +78,7 @@ async def answer(
         redactor=redactor,
     )  # fmt: skip
     if not ours and stored.state == "closed":
-        raise AnswerTooLate(run, question, stored.at)
+        raise _too_late(run, question, stored.at)
     if not ours:
         _check_same(run, question, GivenAnswer(await inputs.content_of(connection, stored), stored.by), value, redactor)
     return stored
@@ -124,16 +120,20 @@ async def _check_answer(
     if first is not None:
         _check_same(run.run, question, GivenAnswer(first.value, first.by), value, redactor)
     if (closed := facts.closed.get(question)) is not None:
-        raise AnswerTooLate(run.run, question, closed.at)
+        raise _too_late(run.run, question, closed.at)
     asked = facts.questions.get(question)
     if asked is not None and asked.until is not None and asked.until < timestamp(connection.clock.now()):
         # The run's process may have died before it could say so.
         await inputs.close_question(connection, run.run, run.step_name, question)
-        raise AnswerTooLate(run.run, question, asked.until)
+        raise _too_late(run.run, question, asked.until)
     if asked is not None:
         fault = schemas.fault_of(value, asked.schema_)
         if fault:
-            raise WrongAnswer(run.run, question, fault, schemas.described(asked.schema_))
+            schema = schemas.described(asked.schema_)
+            hint = f". It asks for: {schema}" if schema else ""
+            raise AnswerRejected(
+                f"question {question!r} of run {run.run} takes another answer: {fault}{hint}", "wrong_answer"
+            )
         return
     if run.step.wait is not None and question in (run.step.wait.questions or ()):
         return  # asked by a tool's own signal: nothing says what it takes
@@ -151,8 +151,25 @@ async def _check_answer(
 def _check_same(run: str, question: str, first: GivenAnswer, value: object, redactor: Redactor) -> None:
     """Refuse an answer that is not the first one: that one stands, since the run may have gone on with it."""
     wanted = redactor.value(codec.encode(value, "the answer"))
-    if not codec.same(redactor.value(first.value), wanted):
-        raise AlreadyAnswered(run, question, first.value, first.by)
+    if codec.same(redactor.value(first.value), wanted):
+        return
+    if (call := key_of_approval(question)) is None:
+        who = f"{first.by} answered" if first.by else "it was answered"
+        message = f"question {question!r} of run {run} has an answer, which stands: {who} {str(first.value)!r:.200}"
+    else:
+        verdict = "approved" if first.value is True else "denied"
+        message = (
+            f"call {call} of run {run} is {verdict} already{f' by {first.by}' if first.by else ''}, and that stands"
+        )
+    raise AnswerRejected(message, "already_answered")
+
+
+def _too_late(run: str, question: str, closed: str) -> AnswerRejected:
+    return AnswerRejected(
+        f"this answer comes too late: run {run} waited for one to {question!r} until {closed}, and has gone on "
+        "without it",
+        "answer_too_late",
+    )
 
 
 async def resolve(
@@ -174,7 +191,7 @@ async def resolve(
     Raises:
         RunNotFound: there is no such run.
         RunEnded: the run has ended or was purged.
-        NotHalted, HaltInFlight, HaltTooYoung, AlreadyResolved: as `agentbook.journal.resolutions.resolve`.
+        ResolutionRejected: as `agentbook.journal.resolutions.resolve`.
     """
     subject = subject_of(subject, run)
     if root_of(run_of(subject)) == root_of(run):
@@ -187,7 +204,9 @@ async def resolve(
         raise RunEnded(f"run {run} was purged")
     name = snapshot.step_name
     if subject.split(".")[:2] != [run, name]:
-        raise NotHalted(f"run {run} has no call {subject!r}: a call's key looks like {run}.{name}.0.1")
+        raise ResolutionRejected(
+            f"run {run} has no call {subject!r}: a call's key looks like {run}.{name}.0.1", "not_halted"
+        )
     root = await storage.load(connection, root_of(run)) if snapshot.parent is not None else current
 
     async def is_idle() -> bool:
@@ -222,14 +241,14 @@ async def rule(connection: Connection, run: str, ruling: StepRuling, *, redactor
 
     Raises:
         RunNotFound: there is no such run.
-        NotHalted, UsageError: as `agentbook.journal.resolutions.rule`.
+        ResolutionRejected, UsageError: as `agentbook.journal.resolutions.rule`.
     """
     current = await storage.load(connection, run)
     if current is None:
         raise RunNotFound(f"there is no run {run!r}")
     snapshot = current.snapshot
     if snapshot.status != "halted":
-        raise NotHalted(f"run {run} is {snapshot.status}, not halted: say this once it is")
+        raise ResolutionRejected(f"run {run} is {snapshot.status}, not halted: say this once it is", "not_halted")
     await resolutions.rule(connection, (run, snapshot.step_name), ruling, head=snapshot.step.head, redactor=redactor)
     await resume(connection, run)
 

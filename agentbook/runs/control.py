@@ -20,7 +20,7 @@ from agentbook.errors import (
     HeldElsewhere,
     JournalTruncated,
     MovedOn,
-    NotHalted,
+    ResolutionRejected,
     RunConflict,
     RunEnded,
     RunHalted,
@@ -420,7 +420,7 @@ async def fail(connection: Connection, run: str, reason: str | None = None) -> N
 
     Raises:
         RunNotFound: there is no such run.
-        NotHalted: it is not halted, or its rollback is.
+        ResolutionRejected: it is not halted, or its rollback is.
         UsageError: it is a sub-agent's, which ends with its root.
     """
     if (root := root_of(run)) != run:
@@ -432,9 +432,13 @@ async def fail(connection: Connection, run: str, reason: str | None = None) -> N
         if snapshot.ended:
             return
         if snapshot.rolling_back:
-            raise NotHalted(f"run {run} is being undone already: do nothing, unless `agentbook pending` lists it")
+            raise ResolutionRejected(
+                f"run {run} is being undone already: do nothing, unless `agentbook pending` lists it", "not_halted"
+            )
         if snapshot.status != "halted":
-            raise NotHalted(f"run {run} is {snapshot.status}, not halted: to end it now, use run.cancel()")
+            raise ResolutionRejected(
+                f"run {run} is {snapshot.status}, not halted: to end it now, use run.cancel()", "not_halted"
+            )
         over = await overrun(connection, snapshot)
         why = (snapshot.step.halt or "").partition("\n")[0] + (f" ({shortened(reason)})" if reason else "")
         final = Final(
@@ -453,7 +457,7 @@ async def retry(connection: Connection, run: str, seen: RunSnapshot | None = Non
     Raises:
         RunNotFound: there is no such run.
         RunEnded: it has ended.
-        NotHalted: it is running or waiting.
+        ResolutionRejected: it is running or waiting.
         RunHalted: the turn has an unsafe call with an unknown outcome, which must be resolved first.
         BoundReached: a bound allows no new attempt.
     """
@@ -465,7 +469,9 @@ async def retry(connection: Connection, run: str, seen: RunSnapshot | None = Non
             anew = "start it again under another id, which does everything again, payments too"
             raise RunEnded(f"run {run} is {snapshot.status}: {anew}")
         if snapshot.status != "halted":
-            raise NotHalted(f"run {run} is {snapshot.status}, not halted: there is no round to begin again")
+            raise ResolutionRejected(
+                f"run {run} is {snapshot.status}, not halted: there is no round to begin again", "not_halted"
+            )
         if unknown := await unknown_calls(connection, snapshot, this_turn=True):
             call = unknown[0]
             cause = f"cannot retry, because the outcome of {call.name} is unknown and a new attempt might repeat it"

@@ -5,8 +5,6 @@ Turns have theirs in `test_matrix.py`, engines in `test_engines.py`.
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import pytest
 from agents import fleet, stormy
 from crash.side_by_side import beginning, cell
@@ -14,7 +12,7 @@ from processes import wait_until
 
 from agentbook import SagaAborted, system
 from agentbook.book.starting import first_snapshot
-from agentbook.errors import AlreadyAnswered, RunHalted
+from agentbook.errors import AnswerRejected, RunHalted
 from agentbook.failpoints import INPUT_FAILPOINTS, SAGA_FAILPOINTS, STEP_FAILPOINTS, WAIT_FAILPOINTS
 from agentbook.journal.records import Claim, ungrouped
 from agentbook.journal.writer import GROUP
@@ -129,8 +127,11 @@ def test_what_stands_around_waits_is_left_once_though_a_worker_stops_before_with
         def agree():
             for each in reader.pending():
                 if each.subject == "agreed":
-                    with suppress(AlreadyAnswered):
+                    try:
                         run.answer("agreed", True)
+                    except AnswerRejected as error:
+                        if error.reason != "already_answered":
+                            raise
 
         def stopped():
             agree()

@@ -7,14 +7,14 @@ from typing import Literal
 import pytest
 from processes import wait_until
 from pydantic import BaseModel
+from reasons import raises_reason
 from typer.testing import CliRunner
 
 from agentbook import (
-    AlreadyAnswered,
+    AnswerRejected,
     RunEnded,
     RunWaiting,
     UsageError,
-    WrongAnswer,
     workflow,
 )
 from agentbook.cli.app import app
@@ -61,7 +61,7 @@ def cli(book, *words, code=0):
 )
 def test_a_wrong_answer_is_refused_and_the_run_waits_for_another(book, name, wrong, right, comes):
     run = asking(book, name)
-    with pytest.raises(WrongAnswer, match=f"question '{name}' of run r takes another answer: "):
+    with raises_reason(AnswerRejected, "wrong_answer", match=f"question '{name}' of run r takes another answer: "):
         run.answer(name, wrong)
     assert run.inputs() == []
     run.answer(name, right)
@@ -87,7 +87,11 @@ def test_the_first_answer_stands_a_second_one_names_it_and_the_same_again_is_fin
         assert run.wait(20) is True
     assert run.answer("pay", True).request_id == first.request_id
     for other in (False, 1):
-        with pytest.raises(AlreadyAnswered, match="question 'pay' of run r has an answer, which stands: ada answered"):
+        with raises_reason(
+            AnswerRejected,
+            "already_answered",
+            match="question 'pay' of run r has an answer, which stands: ada answered",
+        ):
             run.answer("pay", other)
 
 

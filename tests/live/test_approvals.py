@@ -3,10 +3,11 @@
 import pytest
 from live.journal_steps import Step, outcome
 from processes import wait_until
+from reasons import raises_reason
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, failpoints, handler, sub_agent, tool
 from agentbook.durable.call_types import GivenAnswer, PreparedCall
-from agentbook.errors import AlreadyAnswered, ConfigError, QuestionPending, ReplayMismatch, RunEnded, UsageError
+from agentbook.errors import AnswerRejected, ConfigError, QuestionPending, ReplayMismatch, RunEnded, UsageError
 from agentbook.journal.records import Answer, Pause, Question, ToolIntent, ToolResult
 
 pytestmark = pytest.mark.live
@@ -70,7 +71,9 @@ def test_a_denial_is_final_and_the_model_reads_who_and_why(book):
     run = book.start(charges.agent(500), run_id="r")
     waiting(run)
     run.deny("approve:r.agent.0.1", by="ada", reason="too much")
-    with pytest.raises(AlreadyAnswered, match=r"r\.agent\.0\.1 of run r is denied already by ada, and that stands"):
+    with raises_reason(
+        AnswerRejected, "already_answered", match=r"r\.agent\.0\.1 of run r is denied already by ada, and that stands"
+    ):
         run.approve("r.agent.0.1")
     assert run.wait(20) == "done"
     (result,) = of(run, ToolResult)

@@ -9,14 +9,12 @@ import time
 
 import pytest
 from nats_servers import NatsServer
+from reasons import raises_reason
 
 from agentbook.errors import (
     ConfigError,
-    JetStreamDisabled,
     JournalUnavailable,
     ServerError,
-    ServerNotFound,
-    ServerTooOld,
 )
 from agentbook.jetstream import streams
 from agentbook.jetstream.connection import connect, parse
@@ -26,10 +24,10 @@ from agentbook.settings import Settings
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
 
-async def refused(url, kind=ServerError):
+async def refused(url, reason="server_error"):
     before = asyncio.all_tasks()
     began = time.monotonic()
-    with pytest.raises(kind) as refusal:
+    with raises_reason(ServerError, reason) as refusal:
         await connect(parse(url), Settings())
     text = str(refusal.value)
     assert "\n" not in text
@@ -79,13 +77,13 @@ async def test_no_scheme_and_localhost(own_server):
 
 
 async def test_nothing_listens(free_tcp_port):
-    text = await refused(f"nats://127.0.0.1:{free_tcp_port}", ServerNotFound)
+    text = await refused(f"nats://127.0.0.1:{free_tcp_port}", "server_not_found")
     assert f"no server at nats://127.0.0.1:{free_tcp_port} (connection refused)" in text
     assert "leave the URL out" in text
 
 
 async def test_an_unknown_host():
-    assert "is unknown" in await refused("nats://no-such-host.invalid:4222", ServerNotFound)
+    assert "is unknown" in await refused("nats://no-such-host.invalid:4222", "server_not_found")
 
 
 async def test_a_list_of_which_one_answers(own_server, free_tcp_port):
@@ -161,7 +159,7 @@ async def test_ipv6(tmp_path):
 async def test_a_server_without_jetstream(tmp_path):
     server = NatsServer(tmp_path, enabled=False).start()
     try:
-        text = await refused(f"127.0.0.1:{server.port}", JetStreamDisabled)
+        text = await refused(f"127.0.0.1:{server.port}", "jetstream_disabled")
         assert "nats-server -js" in text
     finally:
         server.kill()
@@ -173,7 +171,7 @@ async def test_an_account_without_jetstream(tmp_path):
         WITH { jetstream: enabled, users: [{ user: eve, password: p }] } }"""
     server = NatsServer(tmp_path, accounts).start()
     try:
-        await refused(f"bob:p@127.0.0.1:{server.port}", JetStreamDisabled)
+        await refused(f"bob:p@127.0.0.1:{server.port}", "jetstream_disabled")
         async with connected(f"eve:p@127.0.0.1:{server.port}") as connection:
             assert connection.connected
     finally:
@@ -183,7 +181,7 @@ async def test_an_account_without_jetstream(tmp_path):
 async def test_too_old_a_server_is_told_with_both_versions():
     info = b'INFO {"version":"2.11.4","max_payload":1048576,"headers":true,"jetstream":true}\r\nPONG\r\n'
     async with listener(info) as address:
-        text = await refused(address, ServerTooOld)
+        text = await refused(address, "server_too_old")
     assert "2.11.4" in text
     assert "2.12" in text
 
@@ -201,7 +199,7 @@ async def test_a_proxy_whose_server_is_down_hangs_up():
 async def test_what_listens_says_nothing(monkeypatch):
     monkeypatch.setattr("agentbook.jetstream.connection._CONNECT", 0.3)
     async with listener(b"") as address:
-        assert "answers like a NATS server within 0.3 s" in await refused(address, ServerNotFound)
+        assert "answers like a NATS server within 0.3 s" in await refused(address, "server_not_found")
 
 
 async def test_tls_to_a_server_without_it_sends_no_password(protected):

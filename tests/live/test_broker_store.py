@@ -14,12 +14,13 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import pytest
 from nats_servers import NatsServer
 from processes import python, wait_until
+from reasons import raises_reason
 from typer.testing import CliRunner
 
 import agentbook
 from agentbook import system
 from agentbook.cli.app import app
-from agentbook.errors import RunWaiting, StoreUnavailable
+from agentbook.errors import RunWaiting, ServerError
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.messages import Target
@@ -32,7 +33,7 @@ pytestmark = pytest.mark.live
 
 
 def refused(folder):
-    with pytest.raises(StoreUnavailable) as refusal:
+    with raises_reason(ServerError, "store_unavailable") as refusal:
         embedded.acquire(Settings(dir=folder, durability="process", server_grace=0.2))
     text = str(refusal.value)
     assert "\n" not in text
@@ -239,7 +240,7 @@ time.sleep(600)
 """
     with python(code, str(place)) as wedged:
         wedged.stdout.readline()
-        with pytest.raises(StoreUnavailable, match="in use by another server"):
+        with raises_reason(ServerError, "store_unavailable", match="in use by another server"):
             embedded.acquire(Settings(dir=place))
     wait_until(lambda: not Folder(place).locked())
 
@@ -303,7 +304,7 @@ def test_an_open_book_knows_why_its_server_cannot_serve_and_comes_back_with_it(t
             if place.exists():
                 told = CliRunner().invoke(app, ["status", "--dir", str(place)])
                 assert (told.exit_code, said in told.output) == (1, True)
-                with pytest.raises(StoreUnavailable, match=said):
+                with raises_reason(ServerError, "store_unavailable", match=said):
                     embedded.acquire(book.settings)
             if killed:
                 lease.trouble = ""

@@ -6,13 +6,14 @@ from datetime import UTC, datetime
 
 import pytest
 from compose_runs import Work
+from reasons import raises_reason
 
 import agentbook
 from agentbook import Agent, Fenced, HeldElsewhere, ResumeHalt, RunEnded, SagaAborted, ScriptedModel, Task
 from agentbook.errors import (
     CancelSignal,
     ConfigError,
-    NotHalted,
+    ResolutionRejected,
     RunCancelledError,
     RunConflict,
     Stale,
@@ -41,7 +42,6 @@ class Steps:
 
     def held(self, name, gate, entered):
         """One that goes on when it is let. It runs on the book's loop, so what it waits for is a thread's."""
-
 
         class Gate:
             async def wait(self):
@@ -374,7 +374,7 @@ async def test_a_halt_stops_its_step_only_and_is_resolved_under_the_same_claim(n
             await asyncio.to_thread(other.get("r").resolve, caught.value.subject, value="receipt 7")
         run.resolve("charge", value="receipt 7", by="ann")
         assert await run.step("charge", steps.does("charge")) == "receipt 7"
-        with pytest.raises(NotHalted):
+        with raises_reason(ResolutionRejected, "not_halted"):
             run.resolve("b", value=1)
     assert (steps.starts, len(claims(run.handle))) == (["charge", "b"], 1)
     assert list(other.pending()) == []
@@ -466,6 +466,7 @@ async def test_nobody_else_moves_a_run_that_a_cell_left(book, steps):
     async with book.run("r") as run:
         await run.step("a", steps.does("a"))
     await asyncio.wrap_future(book.user.submit(book.cells.release("r")))
+
     async def look():
         seen = []
         reconciler = Reconciler(book.connection, seen.append, 3600, book.engine.counts)

@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from live.journal_steps import Step, outcome, through_proxy
+from reasons import raises_reason
 from typer.testing import CliRunner
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, tool
@@ -14,14 +15,11 @@ from agentbook.authoring import Tool
 from agentbook.cli.app import app
 from agentbook.durable.call_types import PreparedCall
 from agentbook.errors import (
-    AlreadyResolved,
     Committed,
     ConfigError,
     Fenced,
-    HaltInFlight,
-    HaltTooYoung,
-    NotHalted,
     OutcomeUnknown,
+    ResolutionRejected,
     ResumeHalt,
     RunEnded,
     RunHalted,
@@ -321,11 +319,11 @@ async def test_the_dispatch_that_halted_does_not_go_on_after_the_resolution(step
 async def test_a_resolution_needs_the_halt_at_the_tail(step):
     charges = Charges(DIES())
     await outcome(charges.call(await step.open()))
-    with pytest.raises(HaltInFlight, match="kernel 1"):
+    with raises_reason(ResolutionRejected, "halt_in_flight", match="kernel 1"):
         await say(step, HAPPENED)
     assert isinstance(await outcome(charges.call(await step.open(dispatch=2))), ResumeHalt)
     await step.open(dispatch=3, worker="kernel 3")
-    with pytest.raises(HaltInFlight, match="kernel 3"):
+    with raises_reason(ResolutionRejected, "halt_in_flight", match="kernel 3"):
         await say(step, HAPPENED)
     assert "resolution" not in await step.kinds()
 
@@ -333,14 +331,14 @@ async def test_a_resolution_needs_the_halt_at_the_tail(step):
 @pytest.mark.anyio
 async def test_what_is_not_halted_is_named(step):
     journal = await step.open()
-    with pytest.raises(NotHalted, match=r"no halted call"):
+    with raises_reason(ResolutionRejected, "not_halted", match=r"no halted call"):
         await say(step, HAPPENED)
     charges = Charges("charged", OutcomeUnknown("?"))
     await charges.call(journal, 1)
     assert isinstance(await outcome(charges.call(journal, 2)), ResumeHalt)
-    with pytest.raises(NotHalted, match=r"has its result, record .*Halted is: .*\.agent\.0\.1"):
+    with raises_reason(ResolutionRejected, "not_halted", match=r"has its result, record .*Halted is: .*\.agent\.0\.1"):
         await say(step, HAPPENED)
-    with pytest.raises(NotHalted, match=r"no halted call"):
+    with raises_reason(ResolutionRejected, "not_halted", match=r"no halted call"):
         await say(step, HAPPENED, subject_of(step, 7))
     assert isinstance(await say(step, HAPPENED, subject_of(step, 1)), Resolution)
 
@@ -350,7 +348,7 @@ async def test_a_call_of_a_parked_run_is_resolved_without_resuming_the_run(step)
     charges = Charges(DIES())
     journal = await step.open()
     await outcome(charges.call(journal))
-    with pytest.raises(HaltInFlight):
+    with raises_reason(ResolutionRejected, "halt_in_flight"):
         await say(step, HAPPENED)
     await journal.pause("parked", cause="other code")
     assert await say(step, HAPPENED) is None
@@ -365,7 +363,7 @@ async def test_the_first_answer_stands_the_same_again_is_fine(step):
     # Its event may have been lost: the same record comes back to be published again.
     assert await say(step, again) == first
     for other in (FAILED, NOT, dataclasses.replace(HAPPENED, value="receipt 8")):
-        with pytest.raises(AlreadyResolved, match=r'ann said happened: "receipt 7"'):
+        with raises_reason(ResolutionRejected, "already_resolved", match=r'ann said happened: "receipt 7"'):
             await say(step, other)
     assert [kind for kind in await step.kinds() if kind == "resolution"] == ["resolution"]
 
@@ -373,11 +371,11 @@ async def test_the_first_answer_stands_the_same_again_is_fine(step):
     assert await say(step, again) is None
     await charges.call(journal)
     assert await say(step, again) is None
-    with pytest.raises(AlreadyResolved):
+    with raises_reason(ResolutionRejected, "already_resolved"):
         await say(step, NOT)
     await journal.commit("complete", state=None)
     assert await say(step, again, ended="completed") is None
-    with pytest.raises(AlreadyResolved):
+    with raises_reason(ResolutionRejected, "already_resolved"):
         await say(step, NOT, ended="completed")
 
 
@@ -410,9 +408,9 @@ async def test_of_twenty_different_answers_at_once_one_stands(step):
     said = await asyncio.gather(*(outcome(say(step, answer)) for answer in answers))
     stands = [record for record in said if isinstance(record, Resolution)]
     assert len(stands) == 1
-    others = [error for error in said if isinstance(error, AlreadyResolved)]
+    others = [error for error in said if isinstance(error, ResolutionRejected) and error.reason == "already_resolved"]
     assert len(others) == 19
-    assert {error.by for error in others} == {stands[0].by}
+    assert all(f": {stands[0].by} said happened" in str(error) for error in others)
 
 
 @pytest.mark.anyio
@@ -434,12 +432,12 @@ async def test_a_call_too_young_or_of_unknown_age_is_refused(step, stamped, monk
         at = (datetime.now(UTC) + timedelta(seconds=stamped)).isoformat()
     monkeypatch.setattr("agentbook.journal.writer.timestamp", lambda _: at)
     await halted(step)
-    with pytest.raises(HaltTooYoung, match="min_age is 60 s") as young:
+    young = r"(is not known|started (-\d+|[1-5]?\d)\.\d s ago), min_age is 60 s"
+    with raises_reason(ResolutionRejected, "halt_too_young", match=young):
         await say(step, HAPPENED, min_age=60)
-    assert young.value.age is None or young.value.age < 60
     assert "resolution" not in await step.kinds()
     if stamped in (3600, "soon"):
-        with pytest.raises(HaltTooYoung):
+        with raises_reason(ResolutionRejected, "halt_too_young"):
             await say(step, HAPPENED, min_age=0)
     if stamped == -5:
         assert isinstance(await say(step, HAPPENED, min_age=4), Resolution)
@@ -500,7 +498,7 @@ def test_exactly_one_thing_is_said(book):
     with pytest.raises(ValueNotJournalable, match="value"):
         run.resolve("r.agent.0.1", value=object())
     for wrong in ("r", "x.agent.0.1", "r.other.0.1", ""):
-        with pytest.raises(NotHalted, match=r"r\.agent\.0\.1"):
+        with raises_reason(ResolutionRejected, "not_halted", match=r"r\.agent\.0\.1"):
             run.resolve(wrong, value=1)
     assert "resolution" not in [record.kind for record in run.journal()]
 
@@ -564,7 +562,7 @@ def test_a_large_value_that_a_person_gives_reaches_the_model(book):
     run.resolve("r.agent.0.1", value="x" * 600_000)
     assert run.wait(20) == "done"
     run.resolve("r.agent.0.1", value="x" * 600_000)
-    with pytest.raises(AlreadyResolved):
+    with raises_reason(ResolutionRejected, "already_resolved"):
         run.resolve("r.agent.0.1", value="y" * 600_000)
 
 

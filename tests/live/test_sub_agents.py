@@ -5,6 +5,7 @@ import threading
 
 import pytest
 from processes import wait_until
+from reasons import raises_reason
 
 from agentbook import Agent, ModelReply, RetryPolicy, ScriptedModel, ToolCall, failpoints, sub_agent, tool
 from agentbook.durable.opening import JournalRequest, Limits, open_journal
@@ -12,8 +13,8 @@ from agentbook.errors import (
     BoundReached,
     ConfigError,
     Failure,
-    NotHalted,
     OutcomeUnknown,
+    ResolutionRejected,
     RunCancelledError,
     RunHalted,
     RunNotFound,
@@ -194,7 +195,7 @@ def test_a_halt_deep_in_a_tree_halts_the_root_and_is_resolved_by_the_childs_key(
     assert run.wait(20) == "done"
     assert sorted(started) == [5, 6, 6]
     assert run.check()
-    with pytest.raises(NotHalted):
+    with raises_reason(ResolutionRejected, "not_halted"):
         run.resolve(f"{deep}.agent.0.9", value=1)
 
 

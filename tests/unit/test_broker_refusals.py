@@ -1,8 +1,9 @@
 """What the server's refusals mean (journal/README.md, Append), and what an ack subject holds."""
 
 import pytest
+from reasons import raises_reason
 
-from agentbook.errors import ServerTooOld
+from agentbook.errors import ServerError
 from agentbook.jetstream.connection import check_version
 from agentbook.jetstream.reading import ack_numbers
 from agentbook.jetstream.refusals import (
@@ -47,7 +48,7 @@ def test_a_refusal_without_a_meaning_of_its_own_keeps_code_and_text():
 
 @pytest.mark.parametrize("version", ["2.11.9", "2.9.0", "1.4.1", "0", "2.11.0-RC.1"])
 def test_too_old_a_server_is_refused_with_both_versions(version):
-    with pytest.raises(ServerTooOld) as refused:
+    with raises_reason(ServerError, "server_too_old") as refused:
         check_version(version)
     assert version in str(refused.value)
     assert "2.12" in str(refused.value)

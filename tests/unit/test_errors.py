@@ -7,9 +7,11 @@ import pickle
 import re
 
 import pytest
+from reasons import raises_reason
 
 from agentbook import errors
 from agentbook.durable import gate
+from agentbook.jetstream.connection import check_version
 
 
 def documented_parents() -> dict[str, str | None]:
@@ -39,7 +41,7 @@ def test_the_tree_in_the_docstring_is_the_tree_of_the_classes() -> None:
 
 def test_all_holds_every_class_in_order_but_those_that_no_caller_needs() -> None:
     internal = {
-        "CallLimit", "Committed", "ConcurrentUse", "JetStreamDisabled", "Parked", "RestartLimit", "RollingBack",
+        "CallLimit", "Committed", "ConcurrentUse", "Parked", "RestartLimit", "RollingBack",
         "Settled", "Stale",
     }  # fmt: skip
     assert errors.__all__ == sorted(defined().keys() - internal)
@@ -61,9 +63,9 @@ def test_every_error_can_be_caught_by_the_one_base_class() -> None:
 
 
 def test_a_server_too_old_names_both_versions_and_the_way_out() -> None:
-    error = errors.ServerTooOld("2.9.1", "2.12")
-    assert (error.version, error.needed) == ("2.9.1", "2.12")
-    assert all(part in str(error) for part in ("2.9.1", "2.12", "Upgrade the server"))
+    with raises_reason(errors.ServerError, "server_too_old") as refused:
+        check_version("2.9.1")
+    assert all(part in str(refused.value) for part in ("2.9.1", "2.12", "Upgrade the server"))
 
 
 def test_a_missing_extra_is_one_line_with_the_command() -> None:
@@ -107,9 +109,9 @@ def test_a_value_that_cannot_be_stored_is_named_by_its_path() -> None:
 
 
 def test_held_elsewhere_names_the_holder_and_how_to_watch_or_take_over() -> None:
-    error = errors.HeldElsewhere("order-42", "kernel 4188", "agent")
+    error = errors.HeldElsewhere("order-42", "kernel 4188")
     assert (error.run, error.holder) == ("order-42", "kernel 4188")
-    assert all(part in str(error) for part in ("kernel 4188 in agent", "book.attach('order-42')", "takeover=True"))
+    assert all(part in str(error) for part in ("kernel 4188", "book.attach('order-42')", "takeover=True"))
 
 
 def test_a_fenced_holder_learns_by_whom_and_at_which_record() -> None:
