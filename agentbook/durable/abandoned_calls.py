@@ -98,6 +98,17 @@ class AbandonedCalls:
         """Record that a task of a cell was cancelled while it waited for some unsafe steps."""
         self._late.update({name: _LateCall(root) for name in names})
 
+    def undecided(self, task: CodeTask) -> str | None:
+        """Return a step whose caller, another task of a cell, is being cancelled: its result may still be delivered.
+
+        `asyncio.gather` raises as soon as one of its tasks is cancelled, so a fallback can come before that is known.
+        """
+        callers = [(name, caller.asyncio_task) for name, caller in self._callers]
+        callers += [(name, late.receivers[0]) for name, late in self._late.items() if late.receivers]
+        if task.asyncio_task is not None and task.asyncio_task.cancelling():
+            return None  # the cleanup of a cancelled task is no fallback
+        return next((name for name, caller in callers if caller and caller.cancelling() and not caller.done()), None)
+
     def blocking(self, facts: Facts, task: CodeTask, call: str = "") -> str | None:
         """Return an abandoned step that keeps `task` from starting an unsafe call, named `call`, if there is one."""
         if call in self._late:

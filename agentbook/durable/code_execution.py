@@ -182,13 +182,16 @@ class CodeExecution:
             name: the name by which the code asks for the call; empty for the end of the code.
             call: the call, if it is a step; None for a handler's tool call.
         """
-        clock, deadlines = asyncio.get_running_loop().time, dict[int, float]()
+        clock, deadlines = asyncio.get_running_loop().time, dict[int | None, float]()
         caller = (call and call.caller) or self.root
 
         def state() -> ReplayState:
             facts = journal.writer.fold.facts
             if self.refusal is not None:
                 return ReplayState(refusal=self.refusal)
+            if call and self._cell is not None and (undecided := self.abandoned.undecided(caller)):
+                overdue = clock() >= deadlines.setdefault(None, clock() + self._catch_up_timeout)
+                return ReplayState(name, abandoned=undecided) if overdue else ReplayState(name, unmatched=undecided)
             if name and (abandoned := self.abandoned.blocking(facts, caller, call.name if call else "")):
                 return ReplayState(name, abandoned=abandoned)
             added = facts.added_at(name)

@@ -27,8 +27,9 @@ class UnmatchedCalls:
     __slots__ = ("_in_cell", "_started")
 
     def __init__(self, facts: Facts, steps: Mapping[str, NamedStep], turn: int, *, in_cell: bool) -> None:
+        failed = {step.error.seq: step for step in steps.values() if in_cell and step.error is not None}
         started = [
-            (name, marker, _relations(step.asked, step.args, marker.function, marker.role) if in_cell else ())
+            (name, marker, _recorded_relations(step, failed) if in_cell else ())
             for name, step in steps.items()
             if (marker := step.marker) is not None and marker.iteration == turn and _counts(facts, name)
         ]
@@ -97,6 +98,16 @@ def _counts(facts: Facts, name: str) -> bool:
         if ruling.ruling == "removed" and ruling.name in (name, step.asked) and ruling.seq > step.start_record.seq:
             return False
     return may_have_effect(facts, name)
+
+
+def _recorded_relations(step: NamedStep, failed: Mapping[int, NamedStep]) -> set[Hashable]:
+    """Return the relations of a recorded step, and of the failed steps that it followed: it may be their fallback."""
+    assert step.marker is not None, "it was started"
+    relations: set[Hashable] = set()
+    for each in (step, *(failed[seq] for seq in step.marker.after if seq in failed)):
+        if each.marker is not None:
+            relations |= _relations(each.asked, each.args, each.marker.function, each.marker.role)
+    return relations
 
 
 def _relations(name: str, digest: str | None, function: str | None, role: Role | None) -> set[Hashable]:
