@@ -100,10 +100,13 @@ crash: setup
 bridge-matrix: setup
 	AGENTBOOK_WHOLE_MATRIX=1 AGENTBOOK_REQUIRE=node $(BIN)/python -m pytest --timeout 300 $(ARGS) tests/crash/test_bridge.py
 
-# More made-up programs than in the suite, each killed at every record: COUNT of each kind.
+# More generated programs than in the suite: COUNT of each kind that is killed at every record, and PERTURBED in all
+# that resume in a perturbed version.
 COUNT ?= 250
+PERTURBED ?= 5000
 programs: setup
-	PROGRAMS=$(COUNT) $(PYTEST) --dist load --timeout 0 $(ARGS) tests/unit/test_replay_programs.py
+	PROGRAMS=$(COUNT) PERTURBED_PROGRAMS=$(PERTURBED) $(PYTEST) --dist load --timeout 0 $(ARGS) \
+		tests/unit/test_perturbed_programs.py tests/unit/test_replay_programs.py
 
 # Outages of disk, server and network under 50 runs that pay; ARGS are words of their names. Those of the disk need root.
 bad-days: setup

@@ -1161,6 +1161,37 @@ _REPLAY = (
     ),
 )
 
+_PROGRAMS = (
+    Guard(
+        "perturbed programs: the replay catches up before an unsafe call starts",
+        "durable/gate.py",
+        "    if replay.unmatched is not None:\n",
+        "    if False:\n",
+        "unit/test_perturbed_programs.py::test_no_order_is_paid_twice_and_every_halt_has_a_cause[workflow-even]",
+    ),
+    Guard(
+        "perturbed programs: no timer delays the pause for a halted step",
+        "durable/waits.py",
+        "left > _SOON or self._halted:",
+        "left > _SOON:",
+        "unit/test_perturbed_programs.py::test_a_timer_that_comes_due_just_after_a_halt_does_not_delay_the_pause",
+    ),
+    Guard(
+        "fallbacks in a cell: wait while a cancelled task is in an unsafe step",
+        "durable/code_execution.py",
+        "if call and self._cell is not None and (undecided :=",
+        "if False and (undecided :=",
+        "live/test_cell_fallbacks.py::test_a_fallback_does_not_start_while_the_payment_that_timed_out_is_still_in_flight",
+    ),
+    Guard(
+        "fallbacks in a cell: a step is related to the failed steps that it followed",
+        "durable/unmatched_calls.py",
+        "for seq in step.marker.after if seq in failed",
+        "for seq in ()",
+        "live/test_cell_fallbacks.py::test_a_failed_step_with_new_arguments_waits_for_its_recorded_fallback",
+    ),
+)
+
 GUARDS = (
     *_CELLS,
     *_JOURNAL, *_REPLAY,
@@ -1177,6 +1208,7 @@ GUARDS = (
     *_REPETITIONS,
     *_OUTAGES,
     *_GROUPS,
+    *_PROGRAMS,
 )
 
 
