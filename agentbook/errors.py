@@ -698,12 +698,11 @@ class QuestionPending(Paused):
         seq: the sequence of the pause; 0 in a cell, where nothing is paused.
     """
 
-    def __init__(self, run: str, question: str, prompt: str, *, seq: int = 0) -> None:
+    def __init__(self, run: str, question: str, prompt: str) -> None:
         super().__init__(f"run {run} waits for an answer to {question!r}: {prompt} {how_to_answer(run, question)}")
         self.run = run
         self.question = question
         self.prompt = prompt
-        self.seq = seq
 
 
 class Sleeping(Paused):
@@ -716,12 +715,11 @@ class Sleeping(Paused):
         seq: the sequence of the pause.
     """
 
-    def __init__(self, run: str, name: str, until: str, *, seq: int = 0) -> None:
+    def __init__(self, run: str, name: str, until: str) -> None:
         super().__init__(f"run {run} sleeps ({name}) until {until}")
         self.run = run
         self.name = name
         self.until = until
-        self.seq = seq
 
 
 class Parked(Paused):
@@ -735,10 +733,9 @@ class Parked(Paused):
         seq: the sequence of the pause.
     """
 
-    def __init__(self, run: str, cause: str, *, over: object = None, mismatch: object = None, seq: int = 0) -> None:
+    def __init__(self, run: str, cause: str, *, over: object = None, mismatch: object = None) -> None:
         super().__init__(f"run {run} is parked: {cause}")
         self.mismatch = mismatch
         self.over = over
         self.run = run
         self.cause = cause
-        self.seq = seq

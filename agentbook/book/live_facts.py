@@ -16,7 +16,6 @@ from pydantic import JsonValue, ValidationError
 
 from agentbook import codec, views
 from agentbook.codec import schemas
-from agentbook.errors import UsageError
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.journal.payloads import is_blob
@@ -241,12 +240,12 @@ class Selection:
         """Tell a view no more."""
         self._listeners.pop(key, None)
 
-    def choose(self, seq: int, by: int | None = None) -> None:
+    def choose(self, seq: int, by: int) -> None:
         """Choose a record.
 
         Args:
             seq: its sequence. What is chosen already is not told again: views answer each other.
-            by: the view in which it was chosen, if it was in one.
+            by: the view in which it was chosen.
         """
         if seq == self.seq:
             return
@@ -262,34 +261,3 @@ _selections: WeakKeyDictionary[Book, dict[str, Selection]] = WeakKeyDictionary()
 def selection_of(book: Book, run: str) -> Selection:
     """The selection that all views of a run share."""
     return _selections.setdefault(book, {}).setdefault(run, Selection())
-
-
-class Selecting:
-    """What a run's handle has for the record that is chosen in its live views."""
-
-    id: str
-    book: Book
-
-    @property
-    def selected(self) -> int | None:
-        """The record that was chosen last in a live view of the run, or by `select`; None if none was.
-
-        Example:
-            >>> run.frame().loc[run.selected]  # doctest: +SKIP
-        """
-        return selection_of(self.book, self.id).seq
-
-    def select(self, seq: int) -> None:
-        """Choose a record: live timelines and graphs of the run show it.
-
-        Raises:
-            UsageError: it is no number.
-        """
-        if isinstance(seq, bool) or not isinstance(seq, int):  # pyright: ignore[reportUnnecessaryIsInstance]
-            raise UsageError(
-                f"select a record by its number, for example run.select(run.journal()[0].seq), not {seq!r}"
-            )
-        self.book.service.call(self._chosen, seq)
-
-    async def _chosen(self, seq: int) -> None:
-        selection_of(self.book, self.id).choose(seq)

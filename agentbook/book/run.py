@@ -17,7 +17,7 @@ from agentbook.book.answers import NOT_GIVEN, Approving, Input, answer_of, perso
 from agentbook.book.event_stream import events, one_by_one
 from agentbook.book.event_stream import records as following
 from agentbook.book.export import LoadedRun, Readable, Whole, loaded, write
-from agentbook.book.live_facts import Selecting, chat_facts, facts_now
+from agentbook.book.live_facts import chat_facts, facts_now
 from agentbook.book.loop_thread import awaited, closed, detached, interrupted, refuse_on_our_loops, waited
 from agentbook.book.outcome import RunInfo, RunResult, check_tree, info_of, next_for_people, result_of
 from agentbook.book.waiting_reasons import outcome_with_reasons
@@ -43,13 +43,12 @@ if TYPE_CHECKING:
     from agentbook.views.events import StreamEvent
     from agentbook.views.run_facts import RunFacts
 
-Bundle = dict[str, object]
 Show = Callable[["Run"], object]
 
 _show: Show | None = None
 
 
-class Run(Readable, Approving, Selecting):
+class Run(Readable, Approving):
     """A started run, or one attached to. It stays valid after the run has ended.
 
     Every method works from a cell, a script and a thread; ``await run`` from any loop.

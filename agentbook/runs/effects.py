@@ -7,7 +7,6 @@ a save and its effects is finished by whoever comes next.
 from __future__ import annotations
 
 import json
-import logging
 from contextlib import suppress
 from functools import partial
 from typing import Literal
@@ -31,8 +30,6 @@ from agentbook.runs.liveness import Superseded
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.storage import Versioned, fold_of, store
 from agentbook.runs.timers import arm_timers, cancel_timers
-
-log = logging.getLogger(__name__)
 
 _END: dict[str, Literal["run.completed", "run.failed", "run.cancelled", "run.aborted"]] = {
     "completed": "run.completed",

@@ -51,7 +51,6 @@ _ACK_WAIT = 5.0
 _AGAIN = 0.5
 _KNOWN = 1024
 """Runs that an engine remembers."""
-_LOOP = "the engine's loop"
 
 
 class Engine:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import unicodedata
 from collections.abc import Iterator
+
+from rich.cells import cell_len
 
 from agentbook.notices import printable
 from agentbook.views.timeline import Timeline
@@ -82,7 +83,7 @@ def _row(block: Block, row: Row, width: int) -> Iterator[str]:
         where = block.columns[chip.column].position
         left = f"    {'' if where is None else where:>{_WHERE - 4}}  {_padded(_named(chip), _NAME)} "
         left += f"{chip.declared or '':<7}"
-        yield from _wrapped(f"{_sign(chip.state)} {chip.note}", " " * (_columns(left) + 2), width, first=left)
+        yield from _wrapped(f"{_sign(chip.state)} {chip.note}", " " * (cell_len(left) + 2), width, first=left)
         if chip.where is not None:
             yield from _wrapped(chip.where, " " * (_WHERE + 4), width)
     if row.mark is not None:
@@ -100,18 +101,18 @@ def _named(chip: Chip) -> str:
 def _wrapped(text: str, indent: str, width: int, *, first: str | None = None) -> list[str]:
     """A text in lines of so many terminal columns; `textwrap` counts characters, which may be two columns wide."""
     line = indent if first is None else first
-    room, empty, lines = max(width, _columns(line) + 24), True, list[str]()
+    room, empty, lines = max(width, cell_len(line) + 24), True, list[str]()
     for word in text.split():
         while True:
             space = 0 if empty else 1
-            if _columns(line) + space + _columns(word) <= room:
+            if cell_len(line) + space + cell_len(word) <= room:
                 line, empty = line + " " * space + word, False
                 break
             if not empty:
                 lines.append(line)
                 line, empty = indent, True
                 continue
-            fits = _fitting(word, room - _columns(line))
+            fits = _fitting(word, room - cell_len(line))
             lines.append(line + word[:fits])
             line, word = indent, word[fits:]
     return [*lines, line]
@@ -120,21 +121,15 @@ def _wrapped(text: str, indent: str, width: int, *, first: str | None = None) ->
 def _fitting(word: str, columns: int) -> int:
     """How many characters of a word fit, at least one."""
     count = 1
-    while count < len(word) and _columns(word[: count + 1]) <= columns:
+    while count < len(word) and cell_len(word[: count + 1]) <= columns:
         count += 1
     return count
 
 
 def _padded(text: str, width: int) -> str:
     """A text cut or filled to a number of terminal columns."""
-    if _columns(text) <= width or is_whole():
-        return text + " " * (width - _columns(text))
-    while _columns(text) >= width:
+    if cell_len(text) <= width or is_whole():
+        return text + " " * (width - cell_len(text))
+    while cell_len(text) >= width:
         text = text[:-1]
-    return text + "…" + " " * (width - 1 - _columns(text))
-
-
-def _columns(text: str) -> int:
-    if text.isascii():
-        return len(text)
-    return sum(0 if unicodedata.combining(c) else 2 if unicodedata.east_asian_width(c) in "WF" else 1 for c in text)
+    return text + "…" + " " * (width - 1 - cell_len(text))

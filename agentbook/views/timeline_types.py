@@ -28,9 +28,6 @@ Outcome = Literal[
 ]  # fmt: skip
 """How a turn stands: `lost` has no holder, `settled` waits for one after someone said how a call ended."""
 
-UNDER_WAY: frozenset[Outcome] = frozenset({"running", "lost", "waiting", "halted", "settled"})
-"""Outcomes of a turn that can still grow."""
-
 
 @dataclass(frozen=True, slots=True)
 class Column:

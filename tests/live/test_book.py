@@ -193,7 +193,6 @@ class Calls:
             "journal": run.journal,
             "check": run.check,
             "graph": run.graph,
-            "select": lambda: run.select(1),
             "frame": run.frame,
             "gantt": run.gantt,
             "costs": run.costs,

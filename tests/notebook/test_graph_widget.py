@@ -79,15 +79,11 @@ def test_a_record_that_is_chosen_in_one_view_is_chosen_in_the_others_and_known_t
     assert kernel.until(lambda: told(kernel, timeline, "select"))[-1]["seq"] == seq
     # The timeline opens the record, which is no news to the graph.
     assert ask(kernel, timeline, type="record", seq=seq)["record"]["kind"] == "tool.result"
-    assert kernel.value("run.selected") == str(seq)
-    assert kernel.value("run.frame().loc[run.selected]['name']") == "'hold'"
+    assert kernel.value(f"run.frame().loc[{seq}]['name']") == "'hold'"
     assert told(kernel, graph, "select") == []
     other = int(kernel.value("run.journal()[1].seq"))
     ask(kernel, timeline, type="record", seq=other)
     assert kernel.until(lambda: told(kernel, graph, "select"))[-1]["seq"] == other
-    kernel.execute(f"run.select({seq})")
-    for comm in (timeline, graph):
-        kernel.until(lambda comm=comm: told(kernel, comm, "select")[-1]["seq"] == seq)
 
 
 def test_a_run_that_ended_is_a_static_picture_unless_it_is_asked_for_live(kernel):
