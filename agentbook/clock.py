@@ -68,7 +68,6 @@ class SteadyClock:
         self._stopped = 0.0
 
     def time(self) -> float:
-        """Return the seconds since some moment."""
         now = time.monotonic()
         if now - self._seen > TICK / 2:
             with self._lock:

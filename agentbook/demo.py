@@ -67,7 +67,6 @@ def note(kind: Literal["model", "tool"], name: str, key: str) -> None:
 
 
 def effects(path: Path) -> Iterator[Effect]:
-    """Read the effects file."""
     if path.exists():
         for line in path.read_text("utf-8").splitlines():
             yield Effect(**json.loads(line))
@@ -95,7 +94,6 @@ async def notify(customer: str, text: str, *, call: ToolCall) -> str:
 
 
 def _after_refund(request: ModelRequest) -> ToolCall:
-    """What a careful model does when it reads that the refund may have happened."""
     last = request.messages[-1]
     unsure = isinstance(last, ToolMessage) and last.interrupted is not None
     text = "We are checking your refund." if unsure else "Your refund of 59.00 is on its way."
@@ -169,7 +167,6 @@ class Outcome:
 
     @property
     def held(self) -> bool:
-        """True if every guarantee held."""
         return all(guarantee.held for guarantee in self.guarantees)
 
 
@@ -211,7 +208,6 @@ def play(folder: Path, fault: Fault | None, settings: Settings, tell: Tell) -> O
 
 
 def _die(book: Book, fault: Fault, settings: Settings, tell: Tell) -> tuple[Run, int]:
-    """Have a child process start the run and be killed at the fault's failpoint."""
     with crashlab.holder("agentbook.demo:agent", settings=settings, fault=fault, start=RUN, input=REQUEST) as child:
         at = f"{fault.failpoint}{f' of {fault.tool}' if fault.tool else ''}"
         tell(f"Process {child.pid} works on run {RUN}; it will be killed (SIGKILL) at failpoint {at} …")
@@ -223,7 +219,6 @@ def _die(book: Book, fault: Fault, settings: Settings, tell: Tell) -> tuple[Run,
 
 
 def _death(child: HolderProcess, book: Book, at: str) -> int:
-    """Wait until the process is dead; a run that ends first never came to its failpoint."""
     end = time.monotonic() + _DEATH_SECONDS
     while time.monotonic() < end:
         try:
@@ -278,7 +273,6 @@ def _where(records: Sequence[Record]) -> str:
 
 
 def _finished(records: Sequence[Record]) -> list[tuple[str, str, str]]:
-    """The calls whose outcome was stored, as the effects file names them."""
     intents = {record.seq: record for record in records if isinstance(record, ToolIntent)}
     answered = [intents[record.intent] for record in records if isinstance(record, ToolResult)]
     replies = [record for record in records if isinstance(record, ModelResponse)]

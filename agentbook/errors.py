@@ -89,7 +89,6 @@ __all__ = [
 
 
 def rendered(error: BaseException) -> list[str]:
-    """What IPython shows of an error, instead of all frames of ours."""
     from agentbook import tracebacks  # only where one is shown
 
     return tracebacks.rendered(error)

@@ -102,6 +102,5 @@ def failpoint(name: str, iteration: int = -1, subject: str = "") -> None:
 
 
 def set_hook(hook: Hook | None) -> None:
-    """Install the hook that is called at each failpoint, or remove it with None."""
     global _hook
     _hook = hook

@@ -25,7 +25,6 @@ BOOK_PREFIX = r"[0-9a-f]{16}\."
 
 
 def other_format(what: str, found: object, advice: str = "") -> FormatVersion:
-    """Build the error for something that is stored in the format version `found`."""
     return FormatVersion(
         f"{what} has format version {found}, but this agentbook reads only version {FORMAT_VERSION}. "
         f"Use the version of agentbook that wrote it{advice}. Nothing was changed."
@@ -99,17 +98,14 @@ def named_child_id(run: str, step: str, name: str) -> str:
 
 
 def root_of(run: str) -> str:
-    """The id of the run at the top of a tree of sub-agents."""
     return run.partition("~")[0]
 
 
 def depth_of(run: str) -> int:
-    """How many runs are above one: 0 for a root."""
     return run.count("~") // 3
 
 
 def run_of(subject: str) -> str:
-    """The id of the run that a call's or step's key belongs to."""
     return subject.partition(".")[0]
 
 

@@ -53,7 +53,6 @@ def say(text: object) -> None:
 
 
 def redacted(text: str) -> str:
-    """Return a text without the secrets of any book of this process."""
     for known in _redactors.copy():
         if (redact := known()) is not None:
             text = redact(text)
@@ -130,12 +129,10 @@ def tell(log: logging.Logger, line: str, *, warning: bool = True) -> None:
 
 
 def is_notice(text: str) -> bool:
-    """True if a text on standard error is such a warning or line."""
     return text.startswith(PREFIX) or f": {AgentbookWarning.__name__}: " in text
 
 
 def how_to_resolve(run: str, subject: str) -> str:
-    """What to write to say how a halted call ended."""
     root = run.partition("~")[0]
     return (
         f"run.resolve({subject!r}, …) with value=…, error=… or did_not_happen=True, or "
@@ -144,7 +141,6 @@ def how_to_resolve(run: str, subject: str) -> str:
 
 
 def how_to_answer(run: str, question: str) -> str:
-    """What to write to answer a question, or to let a call run."""
     root, key = run.partition("~")[0], question.removeprefix("approve:")
     if key != question:
         return f"Say so: run.approve({key!r}) or run.deny({key!r}), or `agentbook approve {root} {_quoted(key)}`"

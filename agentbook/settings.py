@@ -125,7 +125,6 @@ class Settings:
 
 
 def url_from_environment() -> str | None:
-    """Return the server that ``AGENTBOOK_URL`` names; None if it names none."""
     return os.environ.get(f"{_PREFIX}URL", "").strip() or None
 
 

@@ -139,7 +139,6 @@ def birth(path: Path) -> int | None:
 
 
 def after_fork(in_child: Callable[[], object]) -> None:
-    """Have a function called in each forked child of this process."""
     if sys.platform != "win32":
         os.register_at_fork(after_in_child=in_child)
 
@@ -293,7 +292,6 @@ def stand_still() -> None:
 
 
 def stands_still(pid: int) -> bool:
-    """Tell whether a process is stopped."""
     import psutil
 
     try:
@@ -385,7 +383,6 @@ def collect_garbage_rarely() -> None:
 
 
 def is_root() -> bool:
-    """Tell whether this process is one of Unix's superuser."""
     return sys.platform != "win32" and os.geteuid() == 0
 
 

@@ -113,13 +113,11 @@ def audit(settings: Settings) -> None:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """Add the option ``--agentbook`` to pytest."""
     told = "notebooks get an empty store each, recordings answer for their models, and their runs are audited"
     parser.addoption("--agentbook", action="store_true", help=told)
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Look after notebooks if ``--agentbook`` is given."""
     if config.getoption("--agentbook"):
         config.pluginmanager.register(_Notebooks())
 
@@ -157,7 +155,6 @@ class _Notebooks:
         self._made.close()
 
     def _empty_store(self) -> Settings:
-        """Make one, and name it in the environment that the kernel inherits."""
         folder = self._made.enter_context(tempfile.TemporaryDirectory(prefix="agentbook-"))
         environment = self._made.enter_context(pytest.MonkeyPatch.context())
         environment.delenv("AGENTBOOK_URL", raising=False)

@@ -51,7 +51,6 @@ def _folded(formatter, error: BaseException) -> list[str]:
 
 
 def _chain(error: BaseException) -> list[BaseException]:
-    """An error and what led to it, the first one first."""
     chain: list[BaseException] = []
     led: BaseException | None = error
     while led is not None and not any(led is each for each in chain):
@@ -72,7 +71,6 @@ def _alone(error: BaseException) -> Iterator[None]:
 
 
 def _of_the_user(frames: TracebackType | None) -> tuple[TracebackType | None, bool]:
-    """The frames that are the user's, and whether any is agentbook's."""
     own: list[TracebackType] = []
     folded = False
     while frames is not None:

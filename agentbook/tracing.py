@@ -203,7 +203,6 @@ def carried() -> str | None:
 
 
 def headers(carried: str | None) -> dict[str, str] | None:
-    """A trace context as the headers of a message; None if nothing is traced."""
     return None if carried is None else {HEADER: carried}
 
 
@@ -212,7 +211,6 @@ def _without_secrets(attributes: Mapping[str, Attribute], redact: Redact) -> dic
 
 
 def _parts(error: BaseException) -> tuple[str, str, str]:
-    """The type, the text and the stack of an error."""
     kind = type(error).__name__
     try:
         return kind, str(error), "".join(traceback.format_exception(error, limit=-8))
@@ -221,7 +219,6 @@ def _parts(error: BaseException) -> tuple[str, str, str]:
 
 
 def _shortened(text: str) -> str:
-    """A text that every exporter can send: not too long, and no half of a surrogate pair."""
     return text[:_LONGEST_TEXT].encode("utf-8", "backslashreplace").decode()
 
 

@@ -65,7 +65,6 @@ class Usage:
 
 
 def read_usage(usage: Mapping[str, JsonValue] | None) -> Usage:
-    """Read the usage that a model reported with a reply."""
     reported = amounts(usage)
     money = sorted(name for name in reported if "cost" in name.split("_"))
     sent, received = _first(reported, _INPUT_TOKENS), _first(reported, _OUTPUT_TOKENS)
@@ -121,7 +120,6 @@ class Spent(BaseModel, frozen=True):
 
 
 def spent_by(usage: Mapping[str, JsonValue] | None) -> Spent:
-    """Return what one reply cost, by the usage that its model reported."""
     read = read_usage(usage)
     return Spent(
         model_calls=1, tokens=read.tokens or 0, cost=read.cost or 0, tokens_untold=int(read.tokens is None),

@@ -41,7 +41,6 @@ def prepare(what: Runnable, redactor: Redactor) -> None:
 
 
 def _agents(what: Runnable) -> Iterator[BaseAgent]:
-    """The agents that take part, those below others too."""
     if isinstance(what, BaseAgent):
         yield what
         for tool in what.tools:

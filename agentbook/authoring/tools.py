@@ -620,7 +620,6 @@ def _where(location: tuple[int | str, ...]) -> str:
 
 
 def _whole_numbers(given: JsonValue) -> JsonValue:
-    """The same with 5.0 as 5: some providers know floats only."""
     if isinstance(given, float):
         return int(given) if given.is_integer() and abs(given) <= _EXACT else given
     if isinstance(given, dict):

@@ -207,7 +207,6 @@ def workflow(
 
 
 def _is_async_of(function: Callable[..., object], arguments: int) -> bool:
-    """True if it is an async function that can be called with so many arguments."""
     try:
         inspect.signature(function, follow_wrapped=False).bind(*[None] * arguments)
     except (TypeError, ValueError):

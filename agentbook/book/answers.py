@@ -53,7 +53,6 @@ def answer_of(
 
 
 def person() -> str:
-    """Who uses this process, for the record."""
     try:
         return getpass.getuser()
     except (OSError, KeyError, ImportError):

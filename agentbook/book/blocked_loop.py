@@ -45,7 +45,6 @@ async def name_blockers(user: LoopThread) -> None:
 
 
 def _coroutines_of_user(stack: list[FrameType]) -> list[FrameType]:
-    """Return the frames of the user's async functions, the outermost first."""
     found: list[FrameType] = []
     for frame in stack:
         module = str(frame.f_globals.get("__name__"))

@@ -206,7 +206,6 @@ class Book(InCells, Starting, Showing):
             await self._service_api.start()
 
     async def _answer(self, question: Message) -> None:
-        """Say that this book lives; or whether it goes on with the task of a run whose code is here."""
         taken = bool(question.data) and await self.worker.take_over(question.data)
         await self.connection.respond(question, TAKEN if taken else self.name.encode())
 
@@ -503,14 +502,12 @@ async def settle_copy(connection: Connection) -> None:
 
 
 def _health(engine: Engine) -> str:
-    """How an engine is, for people."""
     if engine.healthy:
         return "healthy"
     return "starting" if engine.error is None else f"not healthy: {engine.error}"
 
 
 def _working(worker: Worker) -> dict[str, object]:
-    """How a worker is, what it works on, and who answers for its models."""
     return {
         "worker": "healthy" if worker.healthy else f"not healthy: {worker.errors}",
         "types": worker.types,

@@ -202,7 +202,6 @@ class Cells:
                 await leave(self._loops.user, run, held.turn.task.request.dispatch, pause)
 
     async def close(self) -> None:
-        """Let every run go."""
         await self.leave(*self.held)
 
     async def leave(self, *held: str) -> None:
@@ -224,7 +223,6 @@ class _Here:
 
     @property
     def _task(self) -> CodeTask:
-        """The task of the block that is making a call."""
         task = self._block.cell_task()
         task.after_block = self._block.left and self._block not in _blocks.get()
         return task
@@ -236,7 +234,6 @@ class _Here:
         return await self._make(functools.partial(method, *args, **kwargs), can_detach=True)
 
     async def _make(self, method: Callable[[], Awaitable[T]], *, can_detach: bool) -> T:
-        """Make a call of the block. A time-out or a failing sibling does to it what it does in a workflow."""
         caller, user, mine = self._task, self._book.user, asyncio.current_task()
         raise_overdue(caller)
         there: list[asyncio.Task[Any] | None] = []
@@ -276,7 +273,6 @@ async def _started(caller: CodeTask, method: Callable[P, Awaitable[T]], /, *args
 def _waiting_of_run(
     method: Callable[Concatenate[WorkflowContext, P], Awaitable[T]],
 ) -> Callable[Concatenate[CellRun, P], Coroutine[Any, Any, T]]:
-    """The same of what waits in place, maybe for days: a script says for what, as `Run.wait` does."""
     waiting = _of_run(method)
 
     @functools.wraps(method)
@@ -503,7 +499,6 @@ class InCells:
 async def _in_block(
     book: Book, run_id: str, *, takeover: bool = False, wait: bool = True, agent: str | None = None
 ) -> AsyncGenerator[CellRun]:
-    """Do as `Book.run`; `agent` names the one that has the run to itself."""
     book._check_open()  # pyright: ignore[reportPrivateUsage] - the book's own part
     run = check_run_id(run_id)
     was_held = book.cells.held.get(run)
@@ -631,7 +626,6 @@ def _difference(handled: NamedStep, delivery: StepCall) -> str:
 
 
 async def _undone(book: Book, cell: HeldCell | EndedCell) -> None:
-    """End a rollback whose code has come by, and raise what the run ended in."""
     if isinstance(cell, HeldCell) and cell.undoing is not None:
         await awaited(book.user.submit(cell.call(cell.undone())), detached(cell.run))
         await awaited(book.service.submit(outcome_of(book.connection, cell.run)), detached(cell.run))

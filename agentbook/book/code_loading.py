@@ -125,7 +125,6 @@ def _refuse_magics(path: Path, cell: Cell) -> None:
 
 
 def _run_file(path: Path) -> ModuleType:
-    """Import a file as a module that stays: stored values find their classes there."""
     sys.path.insert(0, str(path.parent))
     name = path.stem
     while name in sys.modules:

@@ -64,7 +64,6 @@ _OF_PEOPLE = ("question", "answer", "unanswered", "resolved")
 
 
 async def one_by_one(batches: AsyncGenerator[list[T], None]) -> AsyncGenerator[T, None]:
-    """Yield the items of batches."""
     async with contextlib.aclosing(batches):
         async for batch in batches:
             for item in batch:
@@ -103,7 +102,6 @@ async def _take_turn() -> None:
 
 
 async def _stop(*tasks: asyncio.Task[Any] | None) -> None:
-    """Cancel tasks whose outcome nobody wants any more, and wait for them."""
     begun = [task for task in tasks if task is not None]
     for task in begun:
         task.cancel()
@@ -147,7 +145,6 @@ class _Feed:
             await _stop(self.following, self.ended)
 
     async def after(self, seq: int) -> list[Record]:
-        """Return the next records after a sequence; none if they are still to come."""
         while seq < self._kept_after:
             try:
                 async with self._paging:
@@ -157,7 +154,6 @@ class _Feed:
         return [record for record, _ in takewhile(lambda kept: kept[0].seq > seq, reversed(self._kept))][::-1]
 
     async def tail(self, until: Until | None = None) -> int:
-        """Return the sequence of the run's newest record, now or later."""
         if until is not None:
             await until()
         tail = await self._connection.last(JOURNAL, self._subject)
@@ -214,7 +210,6 @@ class _Reader:
         self._ended: asyncio.Task[int] | None = None
 
     async def next(self) -> list[Record]:
-        """The next records; none once there are no more."""
         be_patient()
         if (feed := self._feed) is None:
             feed = self._feed = _Feed.join(self._connection, self._run)
@@ -285,7 +280,6 @@ class _Stream:
         self._teller.recorded = 0 if tail is None else tail.seq
 
     async def next(self) -> list[StreamEvent]:
-        """The next events; none once there are no more."""
         be_patient()
         told: list[StreamEvent] = []
         while not self._finished:
@@ -302,14 +296,12 @@ class _Stream:
         return told
 
     async def close(self) -> None:
-        """Delete the consumer and the subscription."""
         if self._listening is not None:
             await self._listening.close()
         await _stop(self._reading)
         await self._reader.close()
 
     async def _more(self) -> None:
-        """Wait for a record or a text."""
         if self._reading is None:
             self._reading = _begin(self._reader.next())
         self._heard.clear()
@@ -324,7 +316,6 @@ class _Stream:
             await _take_turn()
 
     async def _tell(self, record: Record | None) -> list[StreamEvent]:
-        """The events up to a record; after the last one (None), all that are left."""
         recorded = self._teller.recorded
         below = await self._below.before(record, recorded)
         told = [replace(event, replayed=(event.seq or 0) <= recorded) for event in below]
@@ -416,7 +407,6 @@ class _SubAgentEvents:
         return events
 
     async def _read(self, run: str, stored: int) -> list[str]:
-        """Read what is new of one sub-agent. Return those that it has begun."""
         child = self._known[run]
         found = await read_journal(self._connection, run, AGENT_STEP, start=child.reached + 1)
         child.reached = max(stored, found[-1].seq if found else child.reached)

@@ -179,7 +179,6 @@ class Readable(ABC):
         return None
 
     def _beside(self) -> tuple[Sequence[Said], Sequence[Ask]]:
-        """What was said to it, and what it asks a person; nothing where that is not kept."""
         return (), ()
 
     @abstractmethod
@@ -245,7 +244,6 @@ class LoadedRun(Readable):
         return CheckReport(sum(report.records for report in reports), violations)
 
     def _output(self) -> JsonValue:
-        """Return the output: from the last commit, or from the snapshot of a run without a journal."""
         step = self.snapshot.step
         if step.accepted_seq is None:
             return step.output
@@ -306,7 +304,6 @@ def load(path: str | Path) -> LoadedRun:
 
 
 def loaded(tree: Sequence[Whole]) -> LoadedRun:
-    """A run from all there is of it, and of those below it."""
     below: dict[str, LoadedRun] = {}
     below |= {run.snapshot.run: LoadedRun(run, below) for run in tree[1:]}
     return LoadedRun(tree[0], below)
@@ -396,7 +393,6 @@ def _rows(timeline: Timeline, records: Sequence[Record]) -> Iterator[dict[str, o
 
 
 def _intent(record: Record) -> int:
-    """The intent that a result or an output belongs to, which has the tool's name."""
     return record.intent if isinstance(record, ToolResult | ToolPartial) else 0
 
 

@@ -97,7 +97,6 @@ async def inputs_of(connection: Connection, run: RunSnapshot) -> list[Said]:
 
 
 async def asks_of(connection: Connection, run: RunSnapshot) -> list[Ask]:
-    """What waits for a person in a run and its sub-agents."""
     if run.ended:
         return []
     waiting = [each async for each in waiting_in(connection, run)]
@@ -169,7 +168,6 @@ def _ask(waiting: Waiting) -> Ask:
 
 
 def _choices(schema: JsonValue) -> tuple[tuple[str, str], ...]:
-    """The answers that a question takes, if it names them."""
     if not isinstance(schema, dict):
         return ()
     if schema.get("type") == "boolean":
@@ -196,15 +194,12 @@ class FencedHolders:
         await connection.subscribe(connection.names.refused("*"), self._hear, wait=False)
 
     def of(self, run: str) -> tuple[RefusedWrite, ...]:
-        """The holders of a run that found out that they were taken over."""
         return tuple(self._refused.get(run, {}).values())
 
     def listen(self, run: str, heard: Heard) -> None:
-        """Call `heard` each time there is one more."""
         self._listeners.setdefault(run, []).append(heard)
 
     def forget(self, run: str, heard: Heard) -> None:
-        """Call `heard` no more."""
         self._listeners[run].remove(heard)
         if not self._listeners[run]:
             del self._listeners[run]
@@ -233,11 +228,9 @@ class Selection:
         self._listeners: dict[int, Chosen] = {}
 
     def listen(self, key: int, chosen: Chosen) -> None:
-        """Tell a view what is chosen from now on."""
         self._listeners[key] = chosen
 
     def forget(self, key: int) -> None:
-        """Tell a view no more."""
         self._listeners.pop(key, None)
 
     def choose(self, seq: int, by: int) -> None:
@@ -259,5 +252,4 @@ _selections: WeakKeyDictionary[Book, dict[str, Selection]] = WeakKeyDictionary()
 
 
 def selection_of(book: Book, run: str) -> Selection:
-    """The selection that all views of a run share."""
     return _selections.setdefault(book, {}).setdefault(run, Selection())

@@ -347,7 +347,6 @@ def detached(run: str) -> str:
 
 
 def process_kind() -> str:
-    """What this process is, for people."""
     # A script, or pytest, may have loaded ipykernel without being a kernel.
     kernels = sys.modules.get("ipykernel.kernelapp")
     return "kernel" if kernels is not None and kernels.IPKernelApp.initialized() else "process"

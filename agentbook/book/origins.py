@@ -134,7 +134,6 @@ def _inode(path: Path) -> int | None:
 
 
 def _holds(path: Path, cell: str | None) -> bool:
-    """Return whether a file is a notebook that was saved with a cell."""
     try:
         cells: list[dict[str, Any]] = json.loads(path.read_bytes())["cells"]
     except (OSError, ValueError, KeyError):

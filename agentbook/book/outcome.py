@@ -121,7 +121,6 @@ class RunResult:
 
 
 def info_of(snapshot: RunSnapshot) -> RunInfo:
-    """One line about a run, from its snapshot."""
     snapshot = snapshot.shown
     step, final = snapshot.step, snapshot.final
     error = final.error if final else None
@@ -260,7 +259,6 @@ def goes_on(run: RunSnapshot) -> bool:
 
 
 def _waits(run: RunSnapshot) -> bool:
-    """True if nothing of a run works until its wait is over."""
     return run.status == "waiting" and not resting(run)
 
 
@@ -304,7 +302,6 @@ def resting(run: RunSnapshot) -> bool:
 
 
 async def nothing_queued(connection: Connection, run: RunSnapshot) -> bool:
-    """True if nobody has said anything that is not read yet."""
     modes = run.step.wait.modes if run.step.wait is not None else None
     return not (modes and await queued(connection, run.run, run.step_name, modes))
 
@@ -365,7 +362,6 @@ async def until(connection: Connection, run: str, reached: Callable[[RunSnapshot
 
 
 def _crowding() -> float:
-    """Return by how much the pauses between looks are stretched."""
     return max(1.0, len(_waiting) / _LOOKS)
 
 

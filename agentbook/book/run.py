@@ -537,7 +537,6 @@ class Run(Readable, Approving):
         return records, await facts_now(self.book, await storage.with_input(connection, await self._load()))
 
     async def _tree(self) -> list[Whole]:
-        """All there is of this run and of those below it."""
         tree = [await self._whole()]
         for run in tree:  # it grows as it is read
             for child in children_in(run.records):

@@ -248,7 +248,6 @@ class Serving:
         return Started(what, self._started[what], beside, self._origin())
 
     def _origin(self) -> Origin | None:
-        """Return the cell that is being run, and tell the worker which notebook's code it has."""
         if (origin := here()) is not None:
             self._open_book().worker.known.notebook = origin.notebook
             if process_kind() == "kernel":
@@ -273,7 +272,6 @@ class Serving:
 
 
 def _variables(name: str) -> dict[str, Runnable]:
-    """Return the variables of the notebook or script that hold an agent, a handler or a workflow of a name."""
     return {
         variable: value
         for variable, value in declared_in(vars(sys.modules["__main__"])).items()
@@ -402,7 +400,6 @@ class Starting(Serving):
         labels: dict[str, str] | None,
         title: str | None,
     ) -> Generator[RunSnapshot]:
-        """What a run begins with, within the span of its start."""
         book = self._open_book()
         run = check_run_id(run_id) if run_id is not None else new_run_id()
         # First of all, since it tells which keys must not be written, also in what follows.

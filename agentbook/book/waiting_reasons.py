@@ -111,7 +111,6 @@ async def waiting_reasons(book: Book, run: str) -> dict[str, str]:
 
 
 def _waits(book: Book, run: str, step: StepSnapshot) -> str:
-    """What a run waits for that keeps no process, and what a person can do about it."""
     error = step.failure
     what = f"waits {waiting(step)}" + (f", since {sentence(f'{error.type}: {error.message}', 200)}" if error else "")
     if step.wait is None:
@@ -123,7 +122,6 @@ def _waits(book: Book, run: str, step: StepSnapshot) -> str:
 
 
 async def _at_work(book: Book, run: RunSnapshot) -> dict[str, str]:
-    """What keeps a run from going on that somebody should work on now."""
     holder = await ask_holder(book.connection, run.run, run.step_name)
     if holder is None:
         return await _nobody(book, run)
@@ -146,7 +144,6 @@ async def _at_work(book: Book, run: RunSnapshot) -> dict[str, str]:
 
 
 async def _nobody(book: Book, run: RunSnapshot) -> dict[str, str]:
-    """Why nobody works on a run."""
     kind = run.type
     if run.driver == "cell":
         return {"left": "has nobody who works on it: run the script or the cell again that began it."}
@@ -164,7 +161,6 @@ async def _nobody(book: Book, run: RunSnapshot) -> dict[str, str]:
 
 
 async def _newest(book: Book, run: str, step: str) -> Record | None:
-    """The newest record of a run, or of the sub-agent that it waits for."""
     record = await storage.last_record(book.connection, run, step)
     if isinstance(record, ToolIntent | StepAttempt) and record.child is not None:
         return await _newest(book, record.child, AGENT_STEP) or record

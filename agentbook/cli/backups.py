@@ -27,7 +27,6 @@ Replicas = Annotated[int | None, typer.Option(help="Servers that keep each strea
 
 
 def add_backups(app: typer.Typer) -> None:
-    """Add the commands."""
     for command in (backup, restore, move):
         app.command()(command)
 

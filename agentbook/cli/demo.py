@@ -23,7 +23,6 @@ _DEFAULT_FAULT = "inside_tool:refund"
 
 
 def add_to(app: typer.Typer) -> None:
-    """Add the command."""
     app.command()(demo)
 
 

@@ -61,7 +61,6 @@ class TakesValues(TyperCommand):
 
 
 def set_up_process() -> None:
-    """Set how a process of the command line prints, warns and collects garbage."""
     system.collect_garbage_rarely()
     warnings.formatwarning = _warning_line
     for stream in (sys.stdout, sys.stderr):
@@ -97,7 +96,6 @@ def say_lines(text: object, style: str = "") -> None:
 
 
 def fail(text: str) -> None:
-    """Print what went wrong, to standard error."""
     _errors.print(Text.assemble(("error: ", "bold red"), one_message(redacted(text))))
 
 
@@ -108,7 +106,6 @@ def bad_news(text: object) -> typer.Exit:
 
 
 def as_json(value: object) -> None:
-    """Print one JSON value."""
     typer.echo(printable(json.dumps(value, indent=2, default=str, ensure_ascii=False).translate(_JSON_ESCAPES)))
 
 
@@ -122,7 +119,6 @@ def short_duration(time: timedelta) -> str:
 
 
 def settings_for(folder: Path | None) -> Settings:
-    """The settings of a command: the environment, and the folder it names."""
     settings = Settings.from_environment()
     if folder is None:
         return settings

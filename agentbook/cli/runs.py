@@ -77,7 +77,6 @@ _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
 
 def add_runs(app: typer.Typer) -> None:
-    """Add the commands about runs."""
     for command in (runs, show, attach, resume, retry, fail, cancel, purge, resolve, graph):
         app.command()(command)
 
@@ -131,7 +130,6 @@ def show(
 
 
 def _traceback(run: Run) -> str | None:
-    """The whole traceback of what the user's code raised, if that is why a run has failed or halted."""
     last = next(reversed(run.journal()), None)
     return last.error.traceback if isinstance(last, Commit | Pause) and last.error is not None else None
 
@@ -355,7 +353,6 @@ def _cut(text: str, width: int) -> str:
 
 
 def add_inputs(app: typer.Typer) -> None:
-    """Add the commands about inputs."""
     for command in (steer, followup, inputs, withdraw):
         app.command(cls=TakesValues)(command)
 
@@ -423,7 +420,6 @@ def _fields(given: Input) -> dict[str, object]:
 
 
 def add_journal(app: typer.Typer) -> None:
-    """Add ``agentbook journal``."""
     group = typer.Typer(no_args_is_help=True, help="Read and audit the journal of a run.")
     group.command("show")(show_journal)
     group.command()(check)
@@ -495,7 +491,6 @@ def _record_fields(record: Record) -> str:
 
 
 def add_people(app: typer.Typer) -> None:
-    """Add the commands about what waits for a person."""
     for command in (pending, answer, approve, deny):
         app.command(cls=TakesValues)(command)
 
@@ -560,7 +555,6 @@ def _stands(answer: object) -> str:
 
 
 def add_dead_letters(app: typer.Typer) -> None:
-    """Add the commands."""
     app.add_typer(dead, name="dead")
 
 
@@ -599,7 +593,6 @@ def replay(
 
 
 def add_prune(app: typer.Typer) -> None:
-    """Add the command."""
     app.command()(prune)
 
 

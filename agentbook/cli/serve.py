@@ -38,7 +38,6 @@ class _For(StrEnum):
 
 
 def add_serve(app: typer.Typer) -> None:
-    """Add the commands ``serve`` and ``token``."""
     app.command()(serve)
     app.command()(token)
 

@@ -28,7 +28,6 @@ _PACKAGE = Path(agentbook.__file__).parent
 
 
 def add_server(app: typer.Typer) -> None:
-    """Add the commands about the server."""
     for command in (up, down, status, doctor):
         app.command()(command)
 

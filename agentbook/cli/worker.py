@@ -31,7 +31,6 @@ from agentbook.worker.registry import startables_in
 
 
 def add_worker(app: typer.Typer) -> None:
-    """Add the command ``worker``."""
     app.command()(worker)
 
 

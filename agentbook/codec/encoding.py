@@ -69,7 +69,6 @@ def encode(value: object, path: str = "value") -> JsonValue:
 # The one check that every value pays, so it is written for speed: scalars are looked at where they
 # stand, because a call costs more than the check.
 def _is_plain(value: Any, depth: int) -> bool:
-    """Whether a value is its own stored form."""
     kind = _kind(value)
     if kind is dict:
         if depth == 0:
@@ -122,7 +121,6 @@ class _Encoder:
         self._open: set[int] = set()
 
     def encode(self, value: object, path: str, depth: int) -> JsonValue:
-        """The stored form of a part, with `depth` levels of JSON left for it."""
         plain = _scalar(value)
         if plain is not _NONE:
             return cast(JsonValue, plain)
@@ -206,7 +204,6 @@ _NONE = object()
 
 
 def _scalar(value: Any) -> object:
-    """The stored form of a JSON scalar, or `_NONE` for any other value."""
     kind = type(cast(object, value))
     if kind in _ATOMS:
         return value

@@ -169,7 +169,6 @@ def _top_level(name: JsonValue) -> str:
 
 
 def _attributes(error: BaseException) -> dict[str, object]:
-    """Return the attributes of an exception, with those in the slots of its class."""
     own = (each for cls in type(error).__mro__ if "__slots__" in vars(cls) for each in vars(cls).items())
     slots = [name for name, each in own if inspect.ismemberdescriptor(each) and hasattr(error, name)]
     return vars(error) | {name: getattr(error, name) for name in slots}

@@ -55,7 +55,6 @@ def to_stored(value: Any, part: Part) -> Fields | None:
 
 
 def is_secret(cls: type) -> bool:
-    """Return whether a class is one of pydantic's secrets, which are never stored."""
     return hasattr(cls, "get_secret_value")
 
 

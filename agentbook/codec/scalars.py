@@ -154,7 +154,6 @@ def _look_up(name: str) -> object:
 
 
 def is_text(value: str) -> bool:
-    """Whether a text has an UTF-8 form: it holds no lone surrogate."""
     try:
         value.encode()
     except UnicodeEncodeError:
@@ -172,7 +171,6 @@ def spelled_out(value: Any) -> Any:
 
 
 def is_short(value: int) -> bool:
-    """Whether an int is stored as a JSON number."""
     return value.bit_length() <= _LONG_INT
 
 

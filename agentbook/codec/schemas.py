@@ -23,7 +23,6 @@ _SHOWN = 200
 
 
 def fault_of_schema(schema: JsonValue) -> str:
-    """What is wrong with a JSON Schema; empty if it is one."""
     import jsonschema_rs
 
     try:

@@ -79,7 +79,6 @@ def frame_to_stored(value: Any, part: Part) -> Fields | None:
 
 
 def _array_to_stored(pd: Any, array: Any, part: Part, suffix: str) -> JsonValue:
-    """The stored form of one column's values."""
     dtype = array.dtype
     if isinstance(dtype, pd.CategoricalDtype):
         categories = part(dtype.categories, f"{suffix}.categories")
@@ -159,7 +158,6 @@ def check_same(back: Any, value: Any) -> None:
 
 
 def _in_standard_zones(pd: Any, value: Any) -> Any:
-    """Return a frame, series or index with the zones that it comes back with."""
     if isinstance(value, pd.MultiIndex):
         return value.set_levels([_in_standard_zones(pd, level) for level in value.levels])
     if isinstance(value, pd.Index):

@@ -49,7 +49,6 @@ class Forked:
         self.pid = _NUMBER.unpack(os.read(status, _NUMBER.size))[0]
 
     def poll(self) -> int | None:
-        """Its return code, None while it runs."""
         return self._ended(0)
 
     def wait(self, timeout: float | None = None) -> int:
@@ -64,12 +63,10 @@ class Forked:
         return code
 
     def send_signal(self, sent: int) -> None:
-        """Send it a signal, unless it has ended."""
         if self.poll() is None:
             os.kill(self.pid, sent)
 
     def kill(self) -> None:
-        """Send it SIGKILL."""
         self.send_signal(signal.SIGKILL)
 
     def _ended(self, timeout: float | None) -> int | None:
@@ -112,7 +109,6 @@ def fork(environment: dict[str, str], main: str = "agentbook.crashlab.child") ->
 
 
 def tell(process: Forked | subprocess.Popen[bytes], order: object) -> None:
-    """Write a line of JSON to the standard input of a process from `fork`."""
     assert process.stdin is not None
     process.stdin.write(json.dumps(order).encode() + b"\n")
     process.stdin.flush()

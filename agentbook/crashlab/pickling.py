@@ -18,7 +18,6 @@ from agentbook.models.provider_client import maker_of
 
 
 def dumps(value: object) -> bytes:
-    """As `cloudpickle.dumps`, also for what holds such an agent."""
     _Pickler(file := io.BytesIO()).dump(value)
     return file.getvalue()
 

@@ -75,7 +75,6 @@ def empty_book(*, clock: Clock | None = None) -> Book:
 
 
 def discard_empty_book() -> None:
-    """Close and delete the book of `empty_book`, if there is one."""
     _experiment.close()
 
 

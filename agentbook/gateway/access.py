@@ -43,7 +43,6 @@ def one_per_app(make: Callable[[Book], T]) -> Callable[[Request], Coroutine[Any,
 
 
 def no_token() -> Refused:
-    """Return the refusal of a request without a token."""
     hint = "Open the link that `agentbook serve` prints, or send its token as `Authorization: Bearer TOKEN`."
     return Refused(401, "unauthorized", "This needs a token.", hint)
 

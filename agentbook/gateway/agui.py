@@ -94,7 +94,6 @@ def _part(part: ui.ContentPart) -> str | Image:
 
 
 async def _thread(book: Book, caller: Grant, run: str, agent: str, said: list[bodies.InputRequest]) -> RunState:
-    """Return the run of a thread, which its first message starts."""
     try:
         state = await operations.state(book, run)
     except RunNotFound:
@@ -112,7 +111,6 @@ async def _thread(book: Book, caller: Grant, run: str, agent: str, said: list[bo
 
 
 async def _say(book: Book, caller: Grant, state: RunState, sent: bodies.InputRequest) -> None:
-    """Queue a message unless the run has it."""
     if sent.request_id == state.labels.get(_FIRST):
         differs = codec.plain(book.redactor.value(codec.encode(sent.content))) != state.input
     else:
@@ -273,7 +271,6 @@ class _Chat:
             yield ui.TextMessageEndEvent(message_id=self._next_reply)
 
     def _settle(self, id_: str, text: str) -> _Events:
-        """Give a message its final text; without one, take back what was shown of it."""
         message = self._assistant(id_)
         shown, message.content = message.content or "", text
         if not text and not message.tool_calls:

@@ -41,7 +41,6 @@ def seconds(wait: str) -> float:
 
 
 def record_json(record: Record) -> dict[str, Any]:
-    """Return a record as it is stored, with its sequence."""
     return {"seq": record.seq, **from_json(record.encode())}
 
 
@@ -55,7 +54,6 @@ def check_values(json: bytes) -> None:
 
 
 async def checked_body(request: Request) -> bytes:
-    """Return the body of a request, once it has passed `check_values`."""
     try:
         body = await request.body()
     except ClientDisconnect:

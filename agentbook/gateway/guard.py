@@ -42,7 +42,6 @@ _HEADERS = {
 
 
 def is_loopback(host: str) -> bool:
-    """True for a name or an address that only this machine reaches."""
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -63,7 +62,6 @@ def origin_of(url: str) -> str:
 
 
 def host_of(url: str) -> str:
-    """Return the host of a URL; empty if it has none."""
     try:
         return urlsplit(url).hostname or ""
     except ValueError:
@@ -148,7 +146,6 @@ class Guard:
         return grant
 
     async def _until_ended(self, token: str) -> Refused:
-        """Wait until a request may not go on, and return why."""
         await asyncio.sleep(_GRACE_SECONDS)
         waits = [asyncio.create_task(self._until_stopped())]
         if token:

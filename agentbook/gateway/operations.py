@@ -123,7 +123,6 @@ def _pending(waiting: Waiting) -> Pending:
 
 
 async def cancel(book: Book, run: str, reason: str | None, by: str, revision: int | None = None) -> None:
-    """Cancel a run as `Run.cancel` does, and note who did."""
     found = await handle(book, run)
     await on_service(book, control.as_seen(book.connection, run, revision))
     await run_in_threadpool(found.cancel, f"{reason} (by {by})" if reason else f"stopped by {by}")
@@ -158,13 +157,11 @@ async def _input_state(book: Book, stored: inputs.StoredInput, *, differs: bool 
 
 
 async def answer(book: Book, run: str, question: str, value: object, by: str, reason: str | None = None) -> InputState:
-    """Answer a question as `Run.answer` does."""
     given = await run_in_threadpool((await handle(book, run)).answer, question, value, by=by, reason=reason)
     return await input_state(book, given.run, given.step, given.request_id)
 
 
 async def approve(book: Book, run: str, call: str, approved: bool, by: str, reason: str | None = None) -> InputState:
-    """Approve or deny a call as `Run.approve` and `Run.deny` do."""
     return await answer(book, run, approval_id(call.removeprefix(APPROVAL_PREFIX)), approved, by, reason)
 
 

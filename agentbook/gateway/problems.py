@@ -66,18 +66,15 @@ class Refused(Exception):
 
 
 def stopping() -> Refused:
-    """Return the refusal of a request that this gateway can no longer serve."""
     return Refused(503, "unavailable", "The gateway is stopping, or has lost its book.", "Send the request again.")
 
 
 def too_large(max_body: int) -> Refused:
-    """Return the refusal of a body that has more than so many bytes."""
     hint = "Send less, or start the gateway with a higher --max-body."
     return Refused(413, "payload_too_large", f"A body may have {max_body:,} bytes at most.", hint)
 
 
 def problem_of(error: Exception) -> Problem:
-    """Return what a caller is told of an exception."""
     match error:
         case Refused():
             return error.problem
@@ -104,7 +101,6 @@ def problem_of(error: Exception) -> Problem:
 
 
 def response_to(error: Exception) -> JSONResponse:
-    """Return the answer to a request that ended with an exception."""
     problem = problem_of(error)
     headers = error.headers if isinstance(error, HTTPException) else _HEADERS.get(problem.status)
     return JSONResponse(problem.model_dump(), problem.status, headers, MEDIA_TYPE)
@@ -141,7 +137,6 @@ def refusals(meanings: dict[int, str]) -> dict[int | str, dict[str, Any]]:
 
 
 def _with_problems(document: dict[str, Any]) -> dict[str, Any]:
-    """Add the refusals that routes have in common, and put `Problem` in place of FastAPI's own errors."""
     schemas = document["components"]["schemas"]
     schemas["Problem"] = Problem.model_json_schema()
     for name in ("HTTPValidationError", "ValidationError"):

@@ -56,7 +56,6 @@ def listen(host: str, port: int) -> socket.socket:
 
 
 def url_of(host: str, listener: socket.socket, *, tls: bool) -> str:
-    """Return the address at which a listener is reached without a proxy."""
     address, port = listener.getsockname()[:2]
     name = socket.gethostname() if address in ("0.0.0.0", "::") else host  # noqa: S104 - only compared
     return f"{'https' if tls else 'http'}://{f'[{name}]' if ':' in name else name}:{port}"
@@ -79,6 +78,5 @@ class Server(uvicorn.Server):
         await super().shutdown(sockets)
 
     def _hang_up(self) -> None:
-        """Drop those who do not read what is left for them."""
         for connection in list(self.server_state.connections):
             connection.transport.abort()

@@ -145,7 +145,6 @@ class Connection:
 
     @property
     def max_payload(self) -> int:
-        """The largest message, headers included, that the server accepts."""
         return self._transport.max_payload
 
     @property
@@ -164,7 +163,6 @@ class Connection:
 
     @property
     def outages(self) -> Outages:
-        """What its book has noticed of outages."""
         return self.api.outages
 
     @property
@@ -175,7 +173,6 @@ class Connection:
 
     @property
     def server_info(self) -> Mapping[str, object]:
-        """What the server said about itself when the connection was opened."""
         return self._transport.info
 
     async def publish(
@@ -272,7 +269,6 @@ class Connection:
         return [answer.data for answer in answers if answer.status is None]
 
     async def respond(self, message: Message, data: bytes, headers: Mapping[str, str] | None = None) -> None:
-        """Answer a message that expects one."""
         if message.reply is None:
             return
         try:
@@ -373,7 +369,6 @@ class Connection:
 
     @property
     def blobs(self) -> Blobs:
-        """The object store."""
         return Blobs(self)
 
     def follow(self, stream: str, subject: str, *, start: int = 1) -> AsyncGenerator[Stored, None]:
@@ -396,7 +391,6 @@ class Connection:
         )
 
     async def pull(self, stream: str, durable: str) -> Puller:
-        """Begin to fetch from a durable consumer."""
         return await Puller(self._transport, self.api, self.names.stream(stream), self.names.stream(durable)).open()
 
     async def fetching(self, stream: str, durable: str) -> int:

@@ -331,7 +331,6 @@ def _spawn(settings: Settings, folder: Folder) -> None:
 
 
 def _ask(folder: Folder, asked: Answer, timeout: float = _ANSWER) -> tuple[socket.socket, Answer] | None:
-    """Ask the folder's supervisor. None: there is none that answers."""
     # The lock first: the port of a killed supervisor may be anybody's by now, and a new copy names the original's.
     if not folder.locked() or "lease_port" not in (state := folder.read_state()):
         return None

@@ -105,7 +105,6 @@ def _copied(folder: Folder, last: _Identity, draft: Path) -> str | None:
 
 
 def _read(folder: Folder) -> _Identity | None:
-    """Return where a folder was served last."""
     with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
         noted = json.loads((folder.path / _FILE).read_bytes())
         return _Identity(path=noted["path"], host=noted["host"], birth=noted["birth"], copy=noted["copy"])

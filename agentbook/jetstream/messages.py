@@ -34,12 +34,10 @@ class Message:
 
     @property
     def headers(self) -> dict[str, str]:
-        """One value for each name; ``Status`` and ``Description`` of an inline status."""
         return decode_headers(self.block)
 
     @property
     def status(self) -> str | None:
-        """The inline status, for example ``503`` (no responders), or None."""
         return self.block[9:12].decode() if self.block.startswith(_STATUS) else None
 
 
@@ -56,7 +54,6 @@ def encode_headers(headers: Mapping[str, str], status: str = "") -> bytes:
 
 
 def decode_headers(block: bytes) -> dict[str, str]:
-    """One value for each name of a block; ``Status`` and ``Description`` of an inline status."""
     headers: dict[str, str] = {}
     first, *lines = block.decode("utf-8", "replace").split("\r\n")
     if status := first[9:].strip():
@@ -92,5 +89,4 @@ class Target:
 
     @property
     def servers(self) -> list[str]:
-        """Each address by itself."""
         return self.url.split(",")

@@ -163,7 +163,6 @@ def _place(message: Message) -> int:
 
 
 def _stored(message: Message) -> Stored:
-    """A message of a direct get."""
     block, at = message.block, _place(message)
     place = _PLACE.match(block, at)
     if place is None:
@@ -341,11 +340,9 @@ class Delivery:
             raise ValueError(f"this is no delivery: {error!r}") from None
 
     async def ack(self) -> None:
-        """It is done."""
         await self._settle(b"+ACK")
 
     async def nak(self, delay: float = 0) -> None:
-        """Deliver it again, after `delay` seconds."""
         await self._settle(b"-NAK" if delay <= 0 else f'-NAK {{"delay": {round(delay * 1e9)}}}'.encode())
 
     async def in_progress(self) -> None:
@@ -478,7 +475,6 @@ class AckNumbers(NamedTuple):
 
 
 def ack_numbers(reply: str) -> AckNumbers:
-    """The numbers in an ack subject, with or without a domain."""
     tokens = reply.split(".")
     # $JS.ACK.[domain.account.]stream.consumer.delivered.stream_seq.consumer_seq.time.pending[.token]
     first = 4 if len(tokens) <= 9 else 6

@@ -78,7 +78,6 @@ class Stored(NamedTuple):
 
     @property
     def headers(self) -> dict[str, str]:
-        """One value for each name."""
         return decode_headers(self.block)
 
 
@@ -181,7 +180,6 @@ class ConsumerGone(ApiError):
 
 
 def error_in(answer: Json) -> tuple[int, int, str]:
-    """The status, the JetStream error code and the description of an answer that holds an ``error``."""
     error = cast("Json", answer["error"])
     return (
         cast("int", error.get("code", 0)),

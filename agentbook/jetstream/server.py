@@ -121,7 +121,6 @@ class NatsServer:
 
     @property
     def pid(self) -> int | None:
-        """The process id while it runs."""
         return self._process.pid if self._process is not None and self._process.poll() is None else None
 
     def start(self) -> None:
@@ -204,7 +203,6 @@ class NatsServer:
         self._ended()
 
     def _probe(self, process: subprocess.Popen[bytes], watcher: threading.Thread) -> None:
-        """Kill the server if it hangs; return when it has ended."""
         while True:
             watcher.join(_ASKED_EVERY)
             hung = watcher.is_alive() and hangs(self.login, self._folder.streams, _HUNG)
@@ -506,7 +504,6 @@ class Folder:
         return self.store.glob(f"*/streams/{pattern}")
 
     def append_to_log(self, line: bytes) -> None:
-        """Add a line to the log, if the disk takes it. One earlier log is kept."""
         with contextlib.suppress(OSError):
             with open(self.log, "ab", opener=lambda path, flags: os.open(path, flags, 0o600)) as log:
                 log.write(line)
@@ -519,7 +516,6 @@ class Folder:
         return system.lock(self.lock_file)
 
     def locked(self) -> bool:
-        """True while a supervisor has the folder."""
         return system.locked(self.lock_file)
 
     def owns(self, handle: int) -> bool:
@@ -530,7 +526,6 @@ class Folder:
             return False
 
     def read_state(self) -> State:
-        """What the last supervisor wrote, empty if nothing."""
         try:
             state: object = json.loads(self.state_file.read_bytes())
         except (OSError, ValueError):

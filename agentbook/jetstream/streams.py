@@ -63,11 +63,9 @@ class Names:
     namespace: str | None = None
 
     def stream(self, base: str) -> str:
-        """The name of a stream, bucket or consumer."""
         return base if self.namespace is None else f"{self.namespace}_{base}"
 
     def subject(self, *tokens: str | int) -> str:
-        """A subject of these tokens, under the namespace."""
         path = ".".join(map(str, tokens))
         return path if self.namespace is None else f"{self.namespace}.{path}"
 
@@ -202,7 +200,6 @@ def _properties(book: Names, base: str) -> Json:
 
 
 def stream_name(book: Names, base: str) -> str:
-    """The stream behind a base name: an object store's has a prefix of its own."""
     return f"OBJ_{book.stream(base)}" if base == PAYLOADS else book.stream(base)
 
 
@@ -241,7 +238,6 @@ async def check_format(connection: Connection, journal: Json) -> None:
 
 
 def configuration(connection: Connection, base: str) -> Json:
-    """All that a stream is created with."""
     return {
         "name": stream_name(connection.names, base),
         "retention": "limits",
@@ -277,7 +273,6 @@ async def note(connection: Connection, more: dict[str, str]) -> None:
 
 
 async def ensure(connection: Connection, base: str) -> None:
-    """Create one stream if it is missing, as `provision` does."""
     stream, wanted = stream_name(connection.names, base), _properties(connection.names, base)
     existing = await _config(connection, stream) or await _create(connection, base)
     if existing is not None:
@@ -312,7 +307,6 @@ async def _create(connection: Connection, base: str) -> Json | None:
 
 
 async def exists(connection: Connection, base: str) -> bool:
-    """Return whether a stream is there."""
     return await _config(connection, stream_name(connection.names, base)) is not None
 
 
@@ -331,7 +325,6 @@ async def _info(connection: Connection, stream: str) -> Json | None:
 
 
 def not_served(stream: str, error: ApiError) -> ServerError:
-    """Return the error for a stream that is there, but which the server has not loaded."""
     return ServerError(
         f"the server does not serve stream {stream}: {error}. See its log. If a consumer is named, stop the server, "
         f"delete that one's folder in streams/{stream}/obs, and start it again. No run is lost by that",
@@ -383,7 +376,6 @@ class Blobs:
             await self._purge(f"$O.{self._bucket}.C.{old['nuid']}")
 
     async def _put_chunks(self, data: bytes) -> str:
-        """Store the chunks of an object, each once. Returns the id that they lie under."""
         starts = range(0, len(data), _CHUNK)
         while True:
             chunks = f"$O.{self._bucket}.C.{(identity := secrets.token_hex(11))}"
@@ -398,7 +390,6 @@ class Blobs:
             await self._purge(chunks)
 
     async def size(self, name: str) -> int | None:
-        """How large an object is, in bytes; None if there is none."""
         described = await self._described(name)
         return None if described is None else cast("int", described["size"])
 

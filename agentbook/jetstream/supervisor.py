@@ -98,7 +98,6 @@ class Supervisor:
         self._selector.register(self._woken, selectors.EVENT_READ)
 
     def start(self) -> None:
-        """Start the server. Raises as `NatsServer.start`."""
         self._server.start()
         self._save()
 
@@ -154,7 +153,6 @@ class Supervisor:
         return [client.pid for client in self._clients.values() if client.pid is not None]
 
     def _next_look(self) -> float:
-        """Seconds until there is something to do, if no client says anything."""
         now = time.monotonic()
         left = _CHECK
         if self._retry_at is not None:
@@ -197,7 +195,6 @@ class Supervisor:
             self._tell("")
 
     def _tell(self, trouble: str) -> None:
-        """Tell the leases why no server runs; or, with no trouble, where it does."""
         if trouble != self._trouble:
             self._trouble = trouble
             for client in self._clients.values():
@@ -295,7 +292,6 @@ class Supervisor:
 
 
 def main() -> None:
-    """Run the server of the folder that is given on the command line."""
     path, binary, durability, grace = sys.argv[1:]
     system.detach()
     system.collect_garbage_rarely()
@@ -319,7 +315,6 @@ def main() -> None:
 
 
 def _report(outcome: dict[str, object]) -> None:
-    """Tell the process that started this one how it went, then close its pipe."""
     with contextlib.suppress(OSError):
         os.write(1, json.dumps(outcome).encode() + b"\n")
     nowhere = os.open(os.devnull, os.O_RDWR)

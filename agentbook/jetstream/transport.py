@@ -81,7 +81,6 @@ class Subscription:
 
     @property
     def id(self) -> int:
-        """Its number on this connection."""
         return self._inner._id
 
     async def close(self) -> None:
@@ -177,12 +176,10 @@ class Transport:
 
     @property
     def info(self) -> dict[str, object]:
-        """What the server says about itself (its INFO)."""
         return self._client._server_info
 
     @property
     def max_payload(self) -> int:
-        """The largest message, headers included, that the server accepts."""
         return self._client.max_payload
 
     @property
@@ -195,7 +192,6 @@ class Transport:
         return self._client.is_closed
 
     def inbox(self) -> str:
-        """A fresh subject for answers."""
         return self._client.new_inbox()
 
     async def publish(
@@ -327,7 +323,6 @@ class Transport:
 
 
 def _message(read) -> Message:
-    """The `Message` of one that nats-py has read."""
     headers = dict(read.headers or {})
     status = " ".join(filter(None, (headers.pop("Status", ""), headers.pop("Description", ""))))
     block = encode_headers(headers, status) if headers or status else b""

@@ -658,7 +658,6 @@ def repetitions(records: Sequence[Record]) -> Iterator[Violation]:
 
 
 def _replies(records: Sequence[Record]) -> dict[int, tuple[int, int, int]]:
-    """Return the model reply that each record follows: iteration, attempt and the sequence of the response."""
     newest: dict[str, int] = {}
     found: dict[int, tuple[int, int, int]] = {}
     for record in records:
@@ -669,7 +668,6 @@ def _replies(records: Sequence[Record]) -> dict[int, tuple[int, int, int]]:
 
 
 def _is_elsewhere(intent: ToolIntent) -> bool:
-    """True if the input is too large for its record."""
     return isinstance(intent.input, dict) and set(intent.input) == {"$blob"}
 
 

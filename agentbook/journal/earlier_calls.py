@@ -35,11 +35,9 @@ class EarlierCall(NamedTuple):
 
     @property
     def key(self) -> str:
-        """The key by which the call is resolved."""
         return key_of(self.call)
 
     def as_halt(self, book: str) -> ResumeHalt:
-        """Describe an unknown call as a halt is described."""
         call = self.call
         return unpaused_halt(Halted(call, call.why_unknown, self.intent and self.intent.input), book=book)
 

@@ -245,7 +245,6 @@ class Fold:
                 self.purged = self.purged or record.kind == "purged"
 
     def _note_owner(self, marker: StepAttempt) -> None:
-        """Note the sub-agent that a step starts, or the tool call that an unsafe step belongs to."""
         if marker.child is not None:
             self.children.add(marker.child)
             return
@@ -291,7 +290,6 @@ class Fold:
 
 
 def fold(records: Iterable[Record]) -> Fold:
-    """Fold a step's records from the first one on."""
     result = Fold()
     for record in records:
         result.add(record)
@@ -315,7 +313,6 @@ class PastAttempt:
     commit: Commit | None = None
 
     def tool_calls(self) -> Iterator[PastCall]:
-        """Give its tool calls, in order of position."""
         for position in sorted(self.calls):
             call = self.calls[position]
             if isinstance(call, PastCall):
@@ -341,7 +338,6 @@ class PastCall:
 
     @property
     def open(self) -> bool:
-        """True while no record says how the call ended."""
         return self.result is None and self.resolution is None
 
     @property
@@ -353,14 +349,12 @@ class PastCall:
 
     @property
     def happened(self) -> bool:
-        """True if the call has returned a value, or was resolved with one."""
         if self.resolution is not None:
             return self.resolution.outcome == "happened"
         return self.result is not None and self.result.error is None and self.result.interrupted is None
 
     @property
     def why_unknown(self) -> str:
-        """Why its outcome is unknown, if it is."""
         if self.result is not None and self.result.interrupted is not None:
             return self.result.interrupted.cause
         return self.result.error.message if self.result is not None and self.result.error is not None else DIED
@@ -391,7 +385,6 @@ class NamedStep:
 
     @property
     def first_record(self) -> StepAttempt | StepValue | StepError:
-        """The record that says how the code asked for it."""
         first = self.marker or self.value or self.error
         assert first is not None, "a step is known by a record"
         return first
@@ -412,7 +405,6 @@ class NamedStep:
 
     @property
     def work(self) -> tuple[str | None, str | None]:
-        """What it was called with, and the function, where that is recorded."""
         return self.args, self.marker.function if self.marker is not None else None
 
     @property
@@ -437,21 +429,18 @@ class NamedStep:
 
     @property
     def may_have_begun(self) -> bool:
-        """True unless it is known that its function has done nothing."""
         if self.final_record is not None or self.error is None:
             return self.resolution is None or self.final_record is not None
         return self.error.outcome != "not_started"
 
     @property
     def why_unknown(self) -> str:
-        """Why its outcome is unknown, if it is."""
         if self.error is None:
             return DIED
         return f"{self.error.error.type}: {self.error.error.message}"
 
     @property
     def key(self) -> str:
-        """Its key within the book, by which it is resolved."""
         start = self.start_record
         return step_key(start.run, start.step, start.name)
 
@@ -472,7 +461,6 @@ class NamedStep:
 
     @property
     def saga(self) -> str | None:
-        """The saga it belongs to."""
         return (self.value and self.value.saga) or (self.marker and self.marker.saga) or None
 
     @property
@@ -482,7 +470,6 @@ class NamedStep:
         return enclosing if self.saga is None else [*enclosing, self.saga]
 
     def records(self) -> Iterator[Record]:
-        """Give the records that say all this."""
         for record in (self.marker, self.value, self.error, self.resolution):
             if record is not None:
                 yield record
@@ -583,18 +570,15 @@ class Facts:
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> Facts:
-        """Fold the facts of some records."""
         facts = cls()
         for record in records:
             facts.add(record)
         return facts
 
     def open_children(self) -> list[str]:
-        """Return the runs of the agents that named steps have begun, and wait for."""
         return [child for step in self.steps.values() if (child := step.open_child) is not None]
 
     def by_key(self, key: str) -> NamedStep | None:
-        """Return the step of a key, if it has a marker."""
         return next((step for step in self.steps.values() if step.marker is not None and step.key == key), None)
 
     def added_at(self, name: str | None) -> int:
@@ -690,5 +674,4 @@ def _settle(found: dict[int, Start], call: tuple[str, str]) -> None:
 
 
 def _call(start: Start) -> tuple[str, str]:
-    """Return what all starts of one call have in common."""
     return start.step, start.key if isinstance(start, ToolIntent) else start.name

@@ -36,7 +36,6 @@ class Halted:
 
     @property
     def subject(self) -> str:
-        """The call's key, by which it is resolved."""
         return key_of(self.call)
 
 
@@ -53,7 +52,6 @@ def started_calls(fold: Fold) -> list[PastCall]:
 
 
 def key_of(call: Call) -> str:
-    """Return a call's key within its book."""
     if isinstance(call, NamedStep):
         return call.key
     assert call.intent is not None, "a call that was started has an intent"

@@ -61,14 +61,12 @@ class Memo:
         return b'%s,"fold":%s}' % (place[:-1], fold)
 
     def encode_fold(self) -> bytes:
-        """The fold alone, for the object store."""
         # Of a long run nearly all of it are facts: each is spelled as its record, at a tenth of the cost of a dict.
         facts = b",".join([b"[%d,%s]" % (record.seq, record.encode()) for record in self.fold.facts.records()])
         return b'%s,"facts":[%s]}' % (to_json(_dump(self.fold))[:-1], facts)
 
 
 def memo_name(step: str) -> str:
-    """The name of a large memo among the objects of its run."""
     return f"memo.{step}"
 
 
@@ -92,7 +90,6 @@ def build(stored: Json) -> Memo | None:
 
 
 def _dump(fold: Fold) -> Json:
-    """All of a fold but its facts."""
     return {
         "upto": fold.upto,
         "head": fold.head,
@@ -171,7 +168,6 @@ def _load(stored: Json) -> Fold:
 
 
 def _record(record: Record | None) -> list[object] | None:
-    """A record with its sequence, which its own form leaves out."""
     if record is None:
         return None
     return [record.seq, record.model_dump(mode="json", exclude_unset=True, by_alias=True, exclude={"seq"})]
@@ -205,7 +201,6 @@ def _as_call(stored: Json) -> PastCall:
 
 
 def _attempt(attempt: PastAttempt) -> Json:
-    """An attempt; a call with an intent is named by it, since the fold holds it once."""
     return {
         "calls": [
             _record(call)

@@ -65,7 +65,6 @@ class NamedRecords:
 
     @property
     def facts(self) -> Facts:
-        """What the journal holds now."""
         return self.writer.fold.facts
 
     async def mark_started(self, name: str, asked: Asked, saga: str | None = None) -> StepAttempt:
@@ -250,7 +249,6 @@ class NamedRecords:
 
 
 def _of(saga: str | None) -> dict[str, str]:
-    """Return the field that names a saga; none outside of a saga."""
     return {} if saga is None else {"saga": saga}
 
 

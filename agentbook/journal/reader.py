@@ -67,7 +67,6 @@ class RunCache(Generic[K, V]):
         return key in self._working or key in self._waiting
 
     def put(self, key: K, value: V, *, waits: bool) -> None:
-        """Keep a value in place of the one before."""
         self.pop(key)
         kept, size = (self._waiting, _CACHED_WAITING) if waits else (self._working, self._size)
         kept[key] = value
@@ -75,7 +74,6 @@ class RunCache(Generic[K, V]):
             del kept[next(iter(kept))]
 
     def pop(self, key: K) -> V | None:
-        """Take a value out; None if it is not here."""
         return self._working.pop(key) if key in self._working else self._waiting.pop(key, None)
 
 
@@ -89,7 +87,6 @@ class FoldCache(RunCache[tuple[str, str], Fold]):
         super().__init__(size)
 
     def keep(self, run: str, step: str, fold: Fold) -> None:
-        """Keep a fold whose writer has written its last record."""
         self.put((run, step), fold, waits=isinstance(fold.closed_by, Pause))
 
     def take(self, run: str, step: str, tail: int) -> Fold | None:

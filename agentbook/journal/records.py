@@ -115,7 +115,6 @@ class Envelope(Part, frozen=True):
     def stamped(
         self, *, run: str, step: str, iteration: int, attempt: int, claim: str, n: int, at: str, seq: int = 0
     ) -> Self:
-        """This record with its envelope."""
         envelope = {
             "v": FORMAT_VERSION, "kind": self.kind, "run": run, "step": step,
             "iteration": iteration, "attempt": attempt, "claim": claim, "n": n, "at": at, "seq": seq,
@@ -150,7 +149,6 @@ class Envelope(Part, frozen=True):
         return cls.__pydantic_validator__.validate_json(data, strict=True).stored_at(seq)
 
     def stored_at(self, seq: int) -> Self:
-        """Give this record its sequence, before anybody else has it."""
         object.__setattr__(self, "seq", seq)
         return self
 
@@ -602,7 +600,6 @@ class StepDraft:
     data: bytes
 
     def stamped(self, **envelope: object) -> StepDraft:
-        """As `Envelope.stamped`."""
         return StepDraft(self.kind, self.after({"v": FORMAT_VERSION, "kind": self.kind, **envelope}))
 
     def after(self, fields: dict[str, object]) -> bytes:
@@ -610,11 +607,9 @@ class StepDraft:
         return b"%b,%b" % (to_json(fields)[:-1], self.data[1:])
 
     def encode(self) -> bytes:
-        """As `Envelope.encode`."""
         return self.data
 
     def read_back(self, data: bytes, seq: int) -> Record:
-        """As `Envelope.read_back`."""
         return _MODELS[self.kind].read_back(data, seq)
 
 
@@ -668,7 +663,6 @@ def decode(data: bytes, seq: int) -> Record:
 
 
 def _read(data: bytes, seq: int) -> Record:
-    """The same from any spelling, and with the reason if it cannot be read."""
     try:
         parsed: object = from_json(data, allow_inf_nan=False)
     except ValueError as error:
@@ -703,7 +697,6 @@ def from_fields(fields: dict[str, object], seq: int) -> Record:
 
 
 def _faults(error: ValidationError) -> str:
-    """Where each fault is and what it is, in one line."""
     return "; ".join(
         ": ".join(filter(None, (".".join(map(str, fault["loc"])), fault["msg"].removeprefix("Value error, "))))
         for fault in error.errors(include_url=False, include_context=False, include_input=False)

@@ -99,11 +99,9 @@ class Redactor:
         return data if clean == fields else to_json(clean)
 
     def value(self, value: JsonValue) -> JsonValue:
-        """A JSON value without the secrets."""
         return self._walk(value) if self._knows_any() else value
 
     def text(self, text: str) -> str:
-        """A text without the secrets."""
         return self._text(text) if self._knows_any() else text
 
     def refuse_in_name(self, name: str) -> None:
@@ -241,7 +239,6 @@ def _longest_word(text: str) -> str:
 
 
 def _escapes(character: str) -> tuple[str, ...]:
-    """Return the ways in which a character may be written, the longest first and itself last."""
     if character.isascii() and character.isalnum():
         return (character,)
     data, number = character.encode("utf-8", "surrogateescape"), ord(character)
@@ -255,7 +252,6 @@ def _escapes(character: str) -> tuple[str, ...]:
 
 
 def _ends_within(text: str, start: int, spelling: list[tuple[str, ...]]) -> bool:
-    """Return whether a spelling begins at a place, and the text ends before it does."""
     reached = {start}
     for ways in spelling:
         if any(len(text) - at < len(way) and way.startswith(text[at:]) for at in reached for way in ways):

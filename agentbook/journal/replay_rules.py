@@ -313,7 +313,6 @@ def _intents(past: Fold, attempt: int) -> Iterator[ToolIntent]:
 
 
 def _keys(past: Fold, batch: Sequence[ToolDecision]) -> Iterator[str]:
-    """Give the keys that the calls before this one take."""
     for answer in batch:
         if isinstance(answer, RunNow | RunAgain | DeniedCall):
             yield answer.key
@@ -335,7 +334,6 @@ def _same(recorded: PastCall, name: str, value: JsonValue, past: Fold) -> bool:
 
 
 def _reused_intent(recorded: PastCall, past: Fold) -> ToolIntent | None:
-    """Return the intent of the earlier attempt whose result a call reuses."""
     assert recorded.result is not None, "a call without an intent has a result"
     original = past.intents.get(recorded.result.intent)
     return None if original is None else original.intent
@@ -373,12 +371,10 @@ _LINE = 200
 
 
 def approval_id(key: str) -> str:
-    """Return the id of the question whether a call may run."""
     return APPROVAL_PREFIX + key
 
 
 def key_of_approval(question: str) -> str | None:
-    """Return the key of the call that an approval is for; None if the question is no approval."""
     return question.removeprefix(APPROVAL_PREFIX) if question.startswith(APPROVAL_PREFIX) else None
 
 
@@ -394,7 +390,6 @@ def approval_question(facts: Facts, key: str, name: str, value: JsonValue) -> Qu
 
 
 def is_approval(answer: Answer) -> bool:
-    """True if an answer says that the call may run."""
     return answer.value is True
 
 

@@ -45,7 +45,6 @@ class StatedOutcome:
     evidence: str | None = None
 
     def record(self, of: int) -> Resolution:
-        """Return the record that says it of the intent or marker at a sequence."""
         fields: dict[str, object] = {"of": of, "outcome": self.outcome, "by": self.by}
         if self.outcome == "happened":
             fields["value"] = self.value
@@ -205,14 +204,12 @@ async def resolve_as_holder(
 
 
 def _calls(fold: Fold, subject: str) -> list[Call]:
-    """Return the tool calls and the step that the fold holds under a key."""
     calls: list[Call] = [call for call in started_calls(fold) if call.intent is not None and call.intent.key == subject]
     step = fold.facts.by_key(subject)
     return calls if step is None else [*calls, step]
 
 
 def _is_unknown(calls: Sequence[Call]) -> bool:
-    """Return True if the newest start of a call is unsafe and has no known outcome."""
     return bool(calls) and calls[-1].outcome_unknown and start_of(calls[-1]).replay == "unsafe"
 
 
@@ -223,7 +220,6 @@ def _last_resolution(calls: Sequence[Call]) -> Resolution | None:
 
 
 def _not_now(fold: Fold, run: str, subject: str, calls: Sequence[Call]) -> ResolutionRejected:
-    """Return why a call that has no resolution cannot be resolved now."""
     halts = open_halts(fold)
     others = f". Halted is: {', '.join(halt.subject for halt in halts)}" if halts else ""
     if not calls:
@@ -245,7 +241,6 @@ def _not_now(fold: Fold, run: str, subject: str, calls: Sequence[Call]) -> Resol
 
 
 def _ended(step: NamedStep, subject: str, others: str) -> ResolutionRejected:
-    """Return the error for a step whose outcome is known from its own records."""
     ended = step.value or step.error
     assert ended is not None, "it has its value, or failed"
     how = "has its value" if step.value is not None else "ended with an error that reports back"

@@ -57,7 +57,6 @@ class CallToUndo:
 
     @property
     def start(self) -> ToolIntent | StepAttempt | StepValue:
-        """The record by which it is undone: `SagaCompensated.of` names it."""
         if isinstance(self.call, NamedStep):
             return self.call.start_record
         assert self.call.intent is not None, "a call that was made has an intent"
@@ -65,25 +64,21 @@ class CallToUndo:
 
     @property
     def key(self) -> str:
-        """Its idempotency key."""
         start = self.start
         return start.key if isinstance(start, ToolIntent) else self._step().key
 
     @property
     def subject(self) -> str:
-        """What a person is shown: the name of a step, the key of a tool's call."""
         start = self.start
         return start.key if isinstance(start, ToolIntent) else start.name
 
     @property
     def label(self) -> str:
-        """The same with the name of the tool."""
         start = self.start
         return f"{start.name} ({start.key})" if isinstance(start, ToolIntent) else start.name
 
     @property
     def value(self) -> JsonValue:
-        """What it returned, or what a person said that it returned."""
         if self.call.resolution is not None:
             return self.call.resolution.value
         if isinstance(self.call, NamedStep):
@@ -92,7 +87,6 @@ class CallToUndo:
 
     @property
     def child(self) -> str | None:
-        """The run of the sub-agent that it started."""
         start = self.start
         return None if isinstance(start, StepValue) else start.child
 
@@ -122,7 +116,6 @@ class RollbackSummary:
 
     @property
     def compensated(self) -> tuple[str, ...]:
-        """The undone calls, in the order of undoing."""
         return tuple(subject for _, subject in self.undone)
 
 
@@ -192,7 +185,6 @@ def saga_has_ended(facts: Facts, saga: str) -> bool:
 
 
 def summarize(records: Sequence[Record]) -> RollbackSummary:
-    """Return what the rollbacks of a journal came to."""
     facts = Facts.of(records)
     made = plan_run(records, lambda _: False) if None in facts.failed else []
     for saga in facts.failed:

@@ -72,7 +72,6 @@ def loop_advice(error: BaseException) -> str:
 
 
 def errors_in(error: BaseException) -> list[BaseException]:
-    """Return the errors of a group and of the groups within it; of any other exception, itself."""
     if not isinstance(error, BaseExceptionGroup):
         return [error]
     group = cast("BaseExceptionGroup[BaseException]", error)  # pyright: ignore[reportUnnecessaryCast]
@@ -80,7 +79,6 @@ def errors_in(error: BaseException) -> list[BaseException]:
 
 
 def resolved_result(past: PastCall) -> ToolResult:
-    """Return the result of a call that was resolved: what a person or a reconciler said of it."""
     resolution, intent = past.resolution, past.intent
     assert resolution is not None
     assert intent is not None
@@ -93,12 +91,10 @@ def resolved_result(past: PastCall) -> ToolResult:
 
 
 def denied_result(position: int, intent: int, answer: Answer) -> ToolResult:
-    """Return the result of a call that a person denied."""
     return ToolResult(position=position, intent=intent, error=ErrorInfo(type="Denied", message=denial_text(answer)))
 
 
 def denial_text(answer: Answer) -> str:
-    """Return what a model reads of a call that a person denied."""
     return shortened(f"{answer.by or 'a person'} denied it" + (f": {answer.reason}" if answer.reason else ""))
 
 

@@ -179,12 +179,10 @@ class Writer:
 
     @property
     def tail(self) -> int:
-        """The sequence this writer expects at the tail."""
         return self.fold.upto
 
     @property
     def unwritten(self) -> str:
-        """What it is writing, or was when it was stopped; empty if nothing."""
         return "" if self._pending is None else self._pending.what
 
     @property
@@ -201,7 +199,6 @@ class Writer:
 
     @property
     def behind(self) -> bool:
-        """True while the code has been given values that are not stored yet."""
         return bool(self._queue)
 
     def end(self, signal: Signal) -> Signal:
@@ -545,7 +542,6 @@ class Writer:
         )
 
     def _refusal(self, pending: _Pending, error: PublishError) -> Exception:
-        """Return the error that says what to do about a refused record."""
         if isinstance(error, StreamFull):
             return JournalFull(
                 f"the journal has no room for {pending.what} of run {self.place.run} "
@@ -573,7 +569,6 @@ class Writer:
             raise TailMoved
 
     async def _tail(self) -> Record | None:
-        """The record at the tail if it is not the one this writer saw last."""
         stored = await self._connection.last(JOURNAL, self._subject)
         if stored is None and self.tail:
             raise JournalTruncated(
@@ -609,7 +604,6 @@ class Writer:
 
 
 def fenced_by(record: Record) -> Fenced:
-    """The signal for a holder that finds another claim's record."""
     match record:
         case Claim():
             who = record.worker

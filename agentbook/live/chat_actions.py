@@ -103,7 +103,6 @@ async def _waiting(run: Run, subject: str) -> list[Waiting]:
 
 
 def _value(text: str) -> object:
-    """JSON if it is that, else the text as it is; nothing is None."""
     return json_or_text(text) if text.strip() else None
 
 

@@ -104,7 +104,6 @@ class LiveRun:
         book.refusals.listen(run, self._refused)
 
     def show(self, view: LiveView) -> None:
-        """Keep a view up to date from now on."""
         if view not in self._views:
             for record in self.records.values():
                 view.recorded(record)
@@ -157,12 +156,10 @@ class LiveRun:
             standing.cancel()
 
     def happens(self) -> None:
-        """Something has happened: it is time to look."""
         self._happened = time.monotonic()
         self._changed.set()
 
     def close(self) -> None:
-        """Follow the run no more."""
         self.book.refusals.forget(self.run, self._refused)
         if self._following is not None:
             self._following.cancel()
@@ -196,7 +193,6 @@ class LiveRun:
                     task.cancel()
 
     async def _keep_up(self, hearing: AsyncExitStack) -> None:
-        """Refresh the views until nothing can change any more."""
         heard: set[LiveView] = set()
         while True:
             for view in [each for each in self._views if each not in heard]:
@@ -212,7 +208,6 @@ class LiveRun:
         until.push_async_callback(subscription.close)
 
     async def _rest(self) -> None:
-        """Wait until something has happened, and in any case as long as the last look asks for."""
         rested = self._began + max(_BATCH_SECONDS, _SHARE * min(self._took))
         run = self._snapshot
         # A look at a long run costs too much to take one each second while it waits.
@@ -254,7 +249,6 @@ class LiveRun:
                     view.recorded(record)
 
     async def _look_at_connection(self) -> None:
-        """Tell when the server goes and when it is there again."""
         while True:
             if (trouble := _trouble(self.book)) != self.trouble:
                 self.trouble = trouble
@@ -298,7 +292,6 @@ class LiveRun:
         return not (run.ended and complete and len(views) == len(self._views))
 
     def _build(self, known: RunFacts, views: Sequence[LiveView]) -> tuple[Timeline, float]:
-        """Return the timeline, and the seconds of computing that it and the views have taken."""
         begun = time.thread_time()
         timeline = self._growing.build(known)
         for view in views:
@@ -343,7 +336,6 @@ class LiveRun:
             self._standing.set()
 
     def _caught_up(self, run: RunSnapshot) -> bool:
-        """True if the journal is here up to the commit that ended the run."""
         last = run.final.journal_seq if run.final else None
         return last is None or last in self.records
 
@@ -354,7 +346,6 @@ def _trouble(book: Book) -> str:
 
 
 def report(task: asyncio.Task[None]) -> None:
-    """Log the error that has ended a task of a live view."""
     if not task.cancelled() and (error := task.exception()) is not None:
         log.error("a live view ended: %s", error)
 
@@ -380,16 +371,13 @@ class LiveView(ABC):
         await self.live.on_still(tell)
 
     def listen(self, key: int, changed: Changed) -> None:
-        """Tell `changed` what changes from now on."""
         self._listeners[key] = changed
         self.live.show(self)
 
     def forget(self, key: int) -> None:
-        """Tell a listener no more."""
         self._listeners.pop(key, None)
 
     def tell(self, messages: list[Told]) -> None:
-        """Tell every listener."""
         for listener in list(self._listeners.values()) if messages else ():
             listener(messages)
 
@@ -429,7 +417,6 @@ class LiveTimeline(LiveView):
 
     @property
     def timeline(self) -> Timeline:
-        """The timeline as it was built last."""
         return self._timeline
 
     def fresh(self) -> int | None:
@@ -478,7 +465,6 @@ class LiveChat(LiveView):
 
     @property
     def chat(self) -> Chat:
-        """The chat as it was built last."""
         return self._chat
 
     def troubled(self) -> list[Told]:
@@ -617,7 +603,6 @@ class LiveRuns:
         return self.now(limit, query)
 
     def now(self, limit: int, query: RunQuery) -> Dashboard:
-        """The runs as they were read last."""
         shown = dashboard(list(self._lines.values()), limit, query, trouble=self._trouble)
         # To be sorted by their tokens, all must be counted.
         wanted = dict.fromkeys(self._lines if query.by == "tokens" else (line.run for line in shown.lines))
@@ -632,7 +617,6 @@ class LiveRuns:
         self._changed.set()
 
     async def knows(self, run: str) -> bool:
-        """True if there is such a run."""
         self._follow()
         await self._ready.wait()
         return run in self._lines
@@ -643,11 +627,9 @@ class LiveRuns:
         self._follow()
 
     def forget(self, key: int) -> None:
-        """Tell a listener no more."""
         self._listeners.pop(key, None)
 
     def close(self) -> None:
-        """Follow the runs no more."""
         if self._following is not None:
             self._following.cancel()
 
@@ -769,7 +751,6 @@ class LiveRuns:
             await asyncio.sleep(_RUNS_LOOK_SECONDS)
 
     async def _count(self) -> None:
-        """Count the tokens of what is shown and has changed since they were counted."""
         for run in list(self._shown):
             if run not in self._lines:
                 del self._shown[run]

@@ -62,7 +62,6 @@ class LiveGraph:
         return self._sent
 
     def forget(self, key: int) -> None:
-        """Tell a listener no more."""
         self._listeners.pop(key, None)
 
     def _changed(self) -> None:
@@ -120,7 +119,6 @@ class RunViews:
         self.graph = LiveGraph(self.timeline)
 
     def close(self) -> None:
-        """Follow the run no more."""
         self.live.close()
 
 

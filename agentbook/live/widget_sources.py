@@ -31,7 +31,6 @@ def module(name: str) -> str:
 
 
 def _with_imports(name: str, above: list[str]) -> dict[str, str]:
-    """The module's text after those of what it imports, each once."""
     text = _text(name)
     found: dict[str, str] = {}
     for wanted in _IMPORT.findall(text):
@@ -43,7 +42,6 @@ def _with_imports(name: str, above: list[str]) -> dict[str, str]:
 
 
 def folder() -> Path:
-    """Return the folder of the front end's files."""
     package = Path(agentbook.__file__).parent
     return package / "_widgets" if (package / "_widgets").is_dir() else package.parent / "widgets"
 

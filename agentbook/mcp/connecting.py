@@ -199,7 +199,6 @@ def link(server: McpServer) -> Link:
 
 
 def _last_said(said: IO[str]) -> str:
-    """The end of what a process that would not serve has printed."""
     said.seek(0)
     return said.read()[-_SAID:].strip()
 

@@ -124,13 +124,11 @@ class Image(_Message):
 
 
 def image_type(data: bytes) -> str | None:
-    """Return the media type of an image by its first bytes; None if it is none of `IMAGE_KINDS`."""
     found = _IMAGE.match(data)
     return None if found is None else f"image/{found.lastgroup}"
 
 
 def data_url(kind: str, data: bytes) -> str:
-    """Return the address that holds these bytes of a media type."""
     return f"data:{kind};base64,{b64encode(data).decode()}"
 
 
@@ -253,13 +251,11 @@ def _conversation() -> TypeAdapter[list[Message]]:
 
 
 def stored(messages: Sequence[Message]) -> list[JsonValue]:
-    """A conversation as a turn's state holds it."""
     # All in them is JSON but NaN and the infinities, which the codec has a form for: mode="json" would make them null.
     return _conversation().dump_python(list(messages))
 
 
 def restored(messages: object) -> list[Message]:
-    """A conversation from its stored form."""
     return _conversation().validate_python(messages)
 
 

@@ -267,7 +267,6 @@ def is_async(function: object) -> bool:
 
 
 def function_name(function: object) -> str:
-    """What to call a function, a partial of one, or a callable object."""
     while isinstance(function, partial):
         function = cast(object, function.func)
     return str(getattr(function, "__name__", type(function).__name__))
@@ -332,12 +331,10 @@ def answer_by(answering: Answering) -> None:
 
 
 def answers_are() -> Answering:
-    """How they answer now."""
     return _now
 
 
 def answering(model: Model) -> Model:
-    """What answers for a model now."""
     return _now.instead(model)
 
 
@@ -358,7 +355,6 @@ def asking(run: str, redactor: Redactor) -> Generator[None]:
 
 
 def asking_run() -> str:
-    """The run that the model is asked for; empty outside of runs."""
     return _asking.get()[0]
 
 

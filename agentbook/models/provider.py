@@ -159,18 +159,15 @@ def name_of(model: object) -> str:
 
 
 def keys(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    """The keys in the environment, by the names of their variables, with no space around them."""
     found = {name: bare(text) for name, text in environ.items() if name.endswith(_ENDINGS)}
     return {name: text for name, text in found.items() if len(text) >= SHORTEST}
 
 
 def bare(key: str) -> str:
-    """A key without the space and the byte order mark around it."""
     return key.removeprefix("\ufeff").strip()
 
 
 def without_keys(text: str, known: Mapping[str, str]) -> str:
-    """A text with marks in place of keys."""
     for name, key in known.items():
         text = text.replace(key, f"«redacted: {name}»")
     return text

@@ -180,7 +180,6 @@ class Client:
 
 
 def _provider(name: str) -> Provider[Any]:
-    """A provider with what its variables say; ollama is found where it usually is."""
     if name == "ollama" and not os.environ.get("OLLAMA_BASE_URL"):
         from pydantic_ai.providers.ollama import OllamaProvider
 
@@ -189,7 +188,6 @@ def _provider(name: str) -> Provider[Any]:
 
 
 def own_key(model: Model) -> dict[str, str]:
-    """The key that a model was given itself."""
     client: object = getattr(model.provider, "client", None)
     key = getattr(client, "api_key", None)
     return {"API key": key} if isinstance(key, str) and len(key) >= SHORTEST else {}
@@ -222,7 +220,6 @@ def _with_provider(model: Callable[..., Model], provider: Callable[[], object]) 
 
 
 def _address(model: Model) -> list[object]:
-    """Return where a model's requests go, and as whose."""
     client: object = getattr(model.provider, "client", None)
     sent: list[dict[str, object]] = [getattr(client, name, {}) for name in ("default_headers", "default_query")]
     texts = [item for each in sent for item in each.items() if isinstance(item[1], str)]
@@ -325,7 +322,6 @@ def _may_pass(error: Exception, status: int | None) -> bool:
 
 
 def _said(error: Exception) -> str:
-    """What the provider says itself, without the frame around it."""
     body = error.body if isinstance(error, told.ModelAPIError) else None
     for _ in range(2):
         if isinstance(body, dict):

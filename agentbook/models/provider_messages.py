@@ -84,7 +84,6 @@ def messages_of(request: ModelRequest) -> list[ModelMessage]:
 
 
 def parameters_of(request: ModelRequest) -> ModelRequestParameters:
-    """The tools."""
     tools = [
         ToolDefinition(name=tool.name, description=tool.description, parameters_json_schema=tool.schema)
         for tool in request.tools
@@ -147,7 +146,6 @@ def response_of(message: AssistantMessage) -> ModelResponse:
 
 
 def _part(kept: dict[str, JsonValue], message: AssistantMessage) -> dict[str, JsonValue]:
-    """A part with what the reply holds beside it."""
     if kept.get("part_kind") == "text" and "content" not in kept:
         return {**kept, "content": message.text or ""}
     if CALL in kept:
@@ -188,7 +186,6 @@ def reply_of(response: ModelResponse, model: str) -> ModelReply:
 
 
 def message_of(response: ModelResponse) -> AssistantMessage:
-    """A response as it stands in a conversation, whole or not."""
     calls = [
         ToolRequest(id=part.tool_call_id, name=part.tool_name, input=arguments_of(part.args))
         for part in response.tool_calls

@@ -146,7 +146,6 @@ def _object(pairs: Iterable[tuple[object, object]]) -> dict[str, object]:
 
 
 def as_text(value: object) -> str:
-    """Return a readable value as text: a text as it is, anything else as JSON."""
     return value if isinstance(value, str) else to_json(value).decode()
 
 

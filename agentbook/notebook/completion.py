@@ -44,7 +44,6 @@ T = TypeVar("T")
 
 
 def begin_to_complete(shell: InteractiveShell) -> None:
-    """Complete the lines of our magics in a shell from now on."""
     if (completer := shell.Completer) is not None:
         matcher = _matcher(shell) if hasattr(ipython, "context_matcher") else _plain_matcher(shell)
         matcher.of_agentbook = True  # by which it is found again
@@ -52,7 +51,6 @@ def begin_to_complete(shell: InteractiveShell) -> None:
 
 
 def stop_to_complete(shell: InteractiveShell) -> None:
-    """Undo `begin_to_complete`."""
     if (completer := shell.Completer) is not None:
         kept = [each for each in completer.custom_matchers if not getattr(each, "of_agentbook", False)]
         completer.custom_matchers[:] = kept
@@ -132,7 +130,6 @@ def _words(magic: str, given: list[str], names: dict[str, Any]) -> list[str]:
 
 
 def _positional(words: list[str]) -> list[str]:
-    """The words that are neither options nor what an option takes."""
     found: list[str] = []
     takes = False
     for word in words:

@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 
 
 def load(shell: InteractiveShell) -> None:
-    """Register everything, once."""
     try:
         import anywidget  # pyright: ignore[reportUnusedImport]  # noqa: F401 - only asked whether it is there
     except ImportError:
@@ -43,7 +42,6 @@ def load(shell: InteractiveShell) -> None:
 
 
 def unload(shell: InteractiveShell) -> None:
-    """Take away what `load` brought."""
     from agentbook.notebook.completion import stop_to_complete
     from agentbook.notebook.magic_lines import await_magics, keep_question_marks
     from agentbook.notebook.magics import MAGICS

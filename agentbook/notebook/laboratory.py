@@ -131,12 +131,10 @@ class Laboratory:
         return told
 
     def end_all(self) -> None:
-        """End every child process."""
         for run_id in list(self._victims):
             self.end(run_id)
 
     def end(self, run_id: str) -> None:
-        """End the child process of a run, if there is one."""
         self._told.discard(run_id)
         if (child := self._victims.pop(run_id, None)) is not None:
             child.end()
@@ -182,7 +180,6 @@ def _told(run: str, child: HolderProcess, fault: Fault) -> str:
 
 
 def _woken(run_id: str, child: HolderProcess) -> tuple[bool, str]:
-    """Whether it was fenced, and what became of it."""
     refusals = agentbook.current().refusals
     before = len(refusals.of(run_id))
     child.wake()
@@ -265,7 +262,6 @@ class LaboratoryWidget(LiveWidget):
             self._looking.add_done_callback(lambda done: self._failed({}, done))
 
     async def _follow(self) -> None:
-        """Tell how both processes are, until nothing can change by itself."""
         while (pair := self._pair) is not None:
             found = await storage.load(self._book.connection, pair.run.id)
             ended = found is not None and found.snapshot.status in TERMINAL
@@ -288,7 +284,6 @@ class LaboratoryWidget(LiveWidget):
         await self._keep()
 
     async def _keep(self) -> None:
-        """What a saved notebook shows: the experiment as it stands, with its timeline."""
         assert self._pair is not None
         with suppress(RunNotFound):
             shown = self._shown
@@ -313,7 +308,6 @@ class LaboratoryWidget(LiveWidget):
         return Experiment(pair.run.id, _headline(first, second, can), first, second, tuple(can))
 
     def _first(self, pair: TwoHolders, ended: bool) -> tuple[Process, bool]:
-        """The process that it happens to, and whether it has happened."""
         name, meaning = f"process {pair.first.pid}", failpoints()[self._fault.failpoint]
         at = self._fault.failpoint + (f" of {self._fault.tool}" if self._fault.tool else "")
         match pair.first.state:
@@ -354,5 +348,4 @@ def _headline(first: Process, second: Process | None, can: list[str]) -> str:
 
 
 def show_laboratory(book: Book, agents: Callable[[], Mapping[str, BaseAgent]]) -> None:
-    """Display the crash laboratory here."""
     LaboratoryWidget(book, agents).show()

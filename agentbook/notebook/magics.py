@@ -139,7 +139,6 @@ class AgentbookMagics(Magics):
 
 
 async def _struck(run: Run) -> str | None:
-    """What ``%crash`` has done to a run, once it has."""
     if not laboratory.watches(run):
         return None
     struck = asyncio.ensure_future(asyncio.to_thread(laboratory.struck, run))
@@ -507,7 +506,6 @@ def _about_a_call(magic: str) -> Arguments:
 
 
 def _word(line: str) -> tuple[str, str]:
-    """The first word of a line, without its quotes, and the rest as it is."""
     text = StringIO(line)
     lexer = shlex.shlex(text, posix=True)
     lexer.whitespace_split, lexer.commenters = True, ""
@@ -519,7 +517,6 @@ def _word(line: str) -> tuple[str, str]:
 
 
 def _unquoted(text: str) -> str:
-    """A value that is quoted as in a shell, without its quotes; any other as it is."""
     if text[0] != "'" or text[-1] != "'":
         return text
     return text[1:-1] if "'" not in text[1:-1] else text

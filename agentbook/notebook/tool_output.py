@@ -50,7 +50,6 @@ def printed(run: str = NO_RUN) -> str:
 
 
 def capture() -> None:
-    """Begin to keep apart what is said off the cells."""
     for name in ("stdout", "stderr"):
         stream: TextIO = getattr(sys, name)
         if not isinstance(stream, Router):
@@ -58,7 +57,6 @@ def capture() -> None:
 
 
 def release() -> None:
-    """Let everything through again."""
     for name in ("stdout", "stderr"):
         router: object = getattr(sys, name)
         if isinstance(router, Router):

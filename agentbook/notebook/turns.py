@@ -27,7 +27,6 @@ trail: list[str] = [""]
 
 
 def note_cell(text: str) -> None:
-    """Add a cell that is being run to `trail`."""
     trail.append(text_token(trail[-1] + text.strip()))
 
 
@@ -175,7 +174,6 @@ class TurnCell:
         return f"{self.agent.name[:40]}-{text_token(f'{cell} {self.agent.name} {self.text}')[:10]}"
 
     def _ids(self) -> dict[int, str]:
-        """Return the ids of the runs that this cell and its copies have, by their numbers, in order."""
         pattern = re.compile(rf"{self._stem}(?:-(\d+))?")
         found = filter(None, map(pattern.fullmatch, self.book.service.call(storage.ids, self.book.connection)))
         return dict(sorted((int(each[1] or 1), each[0]) for each in found))

@@ -91,7 +91,6 @@ class LiveWidget(anywidget.AnyWidget):
         return {**widget, "text/plain": self._plain()}
 
     def _plain(self) -> str:
-        """What stands for it where no widget can."""
         return repr(self._handle)
 
     def display(self, saved: Mapping[str, object]) -> None:
@@ -162,7 +161,6 @@ class CardWidget(LiveWidget):
         return repr(self)
 
     def show(self) -> Future[None]:
-        """Display it here, as `RunCard.show` does."""
         self._service.call(read_now, self._views.timeline, self._views.chat)
         self.display(self._static())
         self._displayed = True
@@ -248,7 +246,6 @@ class RunCard:
         self.show()
 
     def _display_(self) -> CardWidget:
-        """What marimo shows."""
         return self.widget()
 
 
@@ -282,7 +279,6 @@ def _submit(run: Run, *parts: Coroutine[Any, Any, None]) -> Future[None]:
 
 
 def timeline_widget(run: Run) -> TimelineWidget:
-    """A live timeline of a run, which is not displayed yet."""
     return TimelineWidget(run, live_timeline(run))
 
 

@@ -294,7 +294,6 @@ def _tools(toolsets: Sequence[AbstractToolset[Any]]) -> list[Tool[Any]]:
 
 
 def _comparable(value: object) -> object:
-    """Return what stands for a value in the digest of the code."""
     if isinstance(value, FunctionModel):
         return [value.function, value.stream_function]
     if isinstance(value, Model):

@@ -313,7 +313,6 @@ class Durable(BaseDurabilityCapability[Any]):
         raise error
 
     async def _execute(self, operation: DurableOperation[Any, Any, Any], params: Any, config: object) -> object:
-        """Run an operation as a step, and return its result in stored form."""
         id_ = operation.operation_id
         ctx: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
         steps = self._steps(ctx)

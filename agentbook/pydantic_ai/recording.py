@@ -33,7 +33,6 @@ class RecordableRequest:
 
     @cached_property
     def request(self) -> models.ModelRequest:
-        """The request in agentbook's own terms."""
         given = self.parameters
         parts = (part for message in self._messages for part in message.parts)
         system = [

@@ -519,7 +519,6 @@ class AgentSteps:
         return as_json(codec.decode((await self.host.call(self._calls.ask, id_, prompt, None)).value))
 
     async def sleep(self, seconds: float) -> None:
-        """Wait durably."""
         await self.host.run.sleep(self._name("sleep").removeprefix(self._calls.prefix), seconds)
 
     def _name(self, what: str, *, take: bool = True) -> str:
@@ -572,7 +571,6 @@ def _step(name: str, digest: str, work: WithRole[[], Awaitable[object]]) -> Step
 
 
 def _as_tool_result(use: Use) -> Use:
-    """Convert the outcome that an interceptor supplies for a tool into the stored form of a `CallToolResult`."""
     if not isinstance(error := use.error, ToolError):
         return replace(use, value={"kind": "tool_return", "result": use.value})
     kind = "model_retry" if error.type == RETRY else "tool_failed"
@@ -600,7 +598,6 @@ def response_in(stored: Any) -> ModelResponse:
 
 
 def _cost_of(stored: dict[str, Any]) -> dict[str, object]:
-    """Return which model has answered, of several that may, and what its reply cost."""
     reply = response_in(stored)
     name = ":".join(filter(None, (reply.provider_name, reply.model_name)))
     name += RECORDED if (reply.metadata or {}).get("agentbook") == "recorded" else ""
@@ -636,7 +633,6 @@ def _place_of(ctx: RunContext[Any], call_id: str | None) -> str:
 
 
 def _newest_calls(history: Sequence[ModelMessage]) -> list[str]:
-    """Return the ids of the calls in the newest reply."""
     reply = next((each for each in reversed(history) if isinstance(each, ModelResponse)), None)
     return [] if reply is None else [call.tool_call_id for call in reply.tool_calls]
 

@@ -48,7 +48,6 @@ class Exchange:
 
     @property
     def after(self) -> list[Message]:
-        """The conversation with the reply in it."""
         return [*self.request.messages, self.reply.message()]
 
 
@@ -83,7 +82,6 @@ class Recording:
 
 
 def is_recording(path: Path) -> bool:
-    """Whether a file is a recording, and not an exported run."""
     with path.open("rb") as file:
         return _HEADER.encode() in file.readline(100)
 
@@ -154,7 +152,6 @@ class _Turn:
 
 
 def recorded_in(run: Run | LoadedRun) -> list[Exchange]:
-    """The exchanges of a run and of its sub-agents."""
     tree = run if isinstance(run, LoadedRun) else run.loaded()
     found = [tree, *tree.below.values()]
     return [each for part in found for each in exchanges_in(part.filled(), part.snapshot.input)]

@@ -186,7 +186,6 @@ class Replies:
         return exchange
 
     def _form_of(self, request: ModelRequest, run: str) -> str:
-        """How a request is looked up."""
         # Asked outside of a run, it may be a recorded run's own.
         forms = [_form(request, each) for each in ([run] if run else self._roots)]
         return next((form for form in forms if form in self._by_form), forms[0])
@@ -204,12 +203,10 @@ class Replies:
         return near[min(asked.index(run), len(near) - 1)]
 
     def _next(self, request: ModelRequest, run: str) -> Exchange | None:
-        """The recorded request that is the most like this one, and has as many replies before it."""
         due = [each for each in self._as_in(run, request) if each.request.replies == request.replies]
         return max(due, key=lambda each: (_below(each.run) == _below(run), _likeness(each, request)), default=None)
 
     def _as_in(self, run: str, request: ModelRequest) -> list[Exchange]:
-        """The exchanges, as they would read in the run that makes a request."""
         book = _book_in(request, run)
         return [
             replace(
@@ -237,7 +234,6 @@ class Replies:
 
 
 def _below(run: str) -> str:
-    """Where a run is below its root; empty for a root."""
     return run.partition("~")[2]
 
 
@@ -248,7 +244,6 @@ def _form(request: ModelRequest, run: str) -> str:
 
 
 def _renamed(told: Told, old: str, new: str, book: str) -> Told:
-    """A request or a reply, with the keys of calls that it names as they are in another run and book."""
     if not old or not new:
         return told
     text = to_json(told).decode()
@@ -257,7 +252,6 @@ def _renamed(told: Told, old: str, new: str, book: str) -> Told:
 
 
 def _book_in(request: ModelRequest, run: str) -> str:
-    """What comes before the run's id in the keys that a request names; empty if nothing does."""
     return max(_keys_of(run).findall(to_json(request).decode()), default="")
 
 
@@ -298,7 +292,6 @@ def changes(recorded: ModelRequest, attempted: ModelRequest) -> str:
 
 
 def _parts(request: ModelRequest) -> dict[str, str]:
-    """A request piece by piece, under the names that people have for them."""
     fields = cast("dict[str, JsonValue]", codec.encode(request.model_dump(), "request"))
     messages = cast("list[dict[str, JsonValue]]", fields.pop("messages"))
     tools = cast("list[dict[str, JsonValue]]", fields.pop("tools"))

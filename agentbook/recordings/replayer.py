@@ -107,7 +107,6 @@ class Replayer(TaskContext):
 
 
 async def _no_holder() -> bool:
-    """Return False: no process holds a recorded turn."""
     return False
 
 
@@ -170,7 +169,6 @@ async def _drift_of(turn: Replayer, registration: Registration) -> Drift | None:
 
 
 def _turns(records: list[Record]) -> Iterator[tuple[Place, Fold, Commit | None]]:
-    """Each turn of a run: its place, the journal as it was before its end, and that end."""
     fold = Fold()
     for record in records:
         if isinstance(record, Commit) and record.action in ("continue", "complete"):
@@ -191,7 +189,6 @@ def _below(run: LoadedRun, agent: Agent) -> Iterator[tuple[LoadedRun, BaseAgent]
 
 
 def _with_model(agent: Agent, model: Model) -> Agent:
-    """The same agent, whose model is another one."""
     other = copy.copy(agent)
     object.__setattr__(other, "model", model)
     return other
@@ -312,12 +309,10 @@ class RecordedPlacement(Placement):
 
 
 def where(place: Place, position: int) -> str:
-    """A place in a run, for people."""
     return f"run {place.run}, round {place.iteration + 1}, position {position}"
 
 
 def both(recorded: str, attempted: str) -> str:
-    """What is recorded, and what the code does, for people."""
     return f":\n  recorded:  {recorded}\n  attempted: {attempted}"
 
 

@@ -114,7 +114,6 @@ async def _meant(connection: Connection, run: RunSnapshot, asked: str) -> str:
 async def _check_answer(
     connection: Connection, run: RunSnapshot, question: str, value: object, redactor: Redactor
 ) -> None:
-    """Check that the run asks a question, and that the answer fits."""
     facts = await facts_asking(connection, run, question)
     first = facts.answers.get(question)
     if first is not None:

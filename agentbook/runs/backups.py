@@ -361,7 +361,6 @@ async def _refuse_if_open(connection: Connection, which: str) -> None:
 
 
 async def _state(connection: Connection, base: str) -> dict[str, int]:
-    """Return the counters of a stream; none if it is not there."""
     try:
         info = await connection.api.call(f"STREAM.INFO.{stream_name(connection.names, base)}")
     except ApiError as error:

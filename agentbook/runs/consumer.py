@@ -50,7 +50,6 @@ class Source:
     token: int
 
     def run_of(self, delivery: Delivery) -> str:
-        """The run that a message belongs to."""
         return delivery.subject.split(".")[self.token]
 
 
@@ -121,14 +120,12 @@ class Consumer:
             self._take(delivery, group)
 
     async def _beat(self) -> None:
-        """Keep what waits in hand from being delivered again."""
         while True:
             await asyncio.sleep(self._ack_wait / 3)
             for delivery in list(self._held.values()):
                 await delivery.in_progress()
 
     def _take(self, delivery: Delivery, group: asyncio.TaskGroup) -> None:
-        """Put a message in its run's lane."""
         self._held[_key(delivery)] = delivery
         run = self.source.run_of(delivery)
         if run in self._lanes:
@@ -171,7 +168,6 @@ class Consumer:
 
 
 async def nap(stopping: asyncio.Event, seconds: float) -> None:
-    """Sleep, unless the engine is stopped meanwhile."""
     try:
         async with asyncio.timeout(seconds):
             await stopping.wait()
@@ -205,7 +201,6 @@ class DeadLetter:
 
 
 async def dead_letters(connection: Connection) -> list[DeadLetter]:
-    """Every dead letter, the oldest first."""
     return [
         DeadLetter(
             seq=stored.seq,

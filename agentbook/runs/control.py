@@ -211,7 +211,6 @@ async def cancel(connection: Connection, run: str, reason: str | None = None) ->
 
 
 async def end(connection: Connection, run: str, reason: str | None = None) -> Versioned:
-    """Cancel a run, a sub-agent's too. See `cancel`."""
     while True:
         current = await _load(connection, run)
         ending = current.snapshot.rolling_back and not current.snapshot.suspended
@@ -313,7 +312,6 @@ async def _refuse_torn(connection: Connection, run: RunSnapshot) -> None:
 
 
 def refuse_suspended(run: RunSnapshot) -> None:
-    """Raise RunHalted if a run is suspended."""
     if run.suspended:
         raise RunHalted(run.run, run.why_suspended)
 
@@ -392,7 +390,6 @@ def _with_budget(run: RunSnapshot, budget: Budget) -> RunSnapshot:
 
 
 async def _overruns(connection: Connection, run: RunSnapshot) -> list[Overrun]:
-    """Return the bounds that halt a run and its sub-agents."""
     if (own := await overrun(connection, run)) is None and run.driver != "cell":
         return []
     found = [] if own is None else [own[0]]
@@ -517,13 +514,11 @@ async def _load(connection: Connection, run: str, seen: RunSnapshot | None = Non
 async def _dispatch_again(
     connection: Connection, current: Versioned, *, new_attempt: bool = False, forced: bool = False
 ) -> Versioned | None:
-    """Save the run with a next dispatch; None if another writer came first."""
     following = dispatched(current.snapshot, now_of(connection), new_attempt=new_attempt, forced=forced)
     return await _go_on(connection, current, following)
 
 
 async def _go_on(connection: Connection, current: Versioned, following: RunSnapshot) -> Versioned | None:
-    """Save a run that stood still, with its timers and what was said to it; None if another writer came first."""
     saved = await storage.save(connection, following, current.seq)
     if saved is not None:
         failpoint("after_save")

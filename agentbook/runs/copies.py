@@ -57,6 +57,5 @@ async def suspend_in_copy(connection: Connection, copy: str, what: str) -> int |
 
 
 async def suspended(connection: Connection) -> list[str]:
-    """Return the ids of the suspended runs, the oldest first."""
     found = [(run.created, run.run) async for run in storage.every(connection) if run.suspended]
     return [run for _, run in sorted(found)]

@@ -78,7 +78,6 @@ async def _announce_superseded(connection: Connection, run: RunSnapshot) -> None
 
 
 def dispatch_of(run: RunSnapshot) -> Dispatch:
-    """The task message of a run's newest dispatch."""
     step = run.step
     return Dispatch(
         run=run.run,
@@ -173,7 +172,6 @@ async def overrun(connection: Connection, run: RunSnapshot) -> tuple[Overrun, st
 
 
 async def raise_at_bound(connection: Connection, run: RunSnapshot) -> None:
-    """Raise `BoundReached` if a bound halts a run."""
     if (found := await overrun(connection, run)) is not None:
         over, why = found
         error = BudgetExceeded if over.bound in BUDGET_BOUNDS else BoundReached
@@ -181,7 +179,6 @@ async def raise_at_bound(connection: Connection, run: RunSnapshot) -> None:
 
 
 async def _below(connection: Connection, run: str, fold: Fold) -> list[ResumeHalt]:
-    """The halted calls of its sub-agents that a run's pause names."""
     pause = halt_pause(fold)
     found: list[ResumeHalt] = []
     for child in dict.fromkeys(run_of(subject) for subject in (pause.subjects if pause is not None else ())):

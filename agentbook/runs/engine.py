@@ -90,13 +90,11 @@ class Engine:
 
     @property
     def healthy(self) -> bool:
-        """True while everything is being taken and nothing stands in the way."""
         serving = bool(self._consumers) and all(consumer.serving for consumer in self._consumers)
         return serving and self._connection.connected and self.error is None
 
     @property
     def error(self) -> BaseException | None:
-        """What stands in the way, or ended the loop."""
         if self._trouble is not None:
             return self._trouble
         return next((error for consumer in self._consumers for error in consumer.trouble.values()), None)
@@ -343,7 +341,6 @@ class Engine:
         await delivery.nak(min(0.05 * 2**delivery.delivered, self._ack_wait))
 
     async def _bury(self, run: str, delivery: Delivery, why: str) -> None:
-        """Move a message to the dead letters, from where it can be replayed."""
         await store(
             self._connection,
             self._connection.names.dead(run),
@@ -362,12 +359,10 @@ class Engine:
 
 
 def _one_line(text: str) -> str:
-    """A header's value: one line of ASCII."""
     return " ".join(text.split()).encode("ascii", "backslashreplace").decode()[:500]
 
 
 def _only(error: Exception) -> Exception:
-    """The error itself where a group holds just one."""
     if isinstance(error, ExceptionGroup):
         group = cast("ExceptionGroup[Exception]", error)
         return _only(group.exceptions[0]) if len(group.exceptions) == 1 else group

@@ -75,12 +75,10 @@ class StepEvent(BaseModel):
 
     @property
     def message_id(self) -> str:
-        """The message id that makes publishing it again harmless."""
         return f"{self.run}.{self.step}.{self.journal_seq if self.dispatch is None else f'd{self.dispatch}'}"
 
     @property
     def advancing(self) -> bool:
-        """True if the record ended the iteration."""
         return self.type in ("step.continue", "step.completed", "step.aborted")
 
     def encode(self) -> bytes:
@@ -106,7 +104,6 @@ class RunEvent(BaseModel):
 
 
 def end_id(run: str) -> str:
-    """The message id of the event that a run has ended."""
     return f"{run}.end"
 
 

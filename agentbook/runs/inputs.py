@@ -121,7 +121,6 @@ class StoredInput(BaseModel):
 
     @property
     def order(self) -> int:
-        """Its place among the inputs of its step."""
         return self.seq if self.first is None else self.first
 
     @property
@@ -130,7 +129,6 @@ class StoredInput(BaseModel):
 
     @property
     def unread(self) -> bool:
-        """True until it is placed into a conversation, withdrawn or settled."""
         return self.state in ("queued", "claimed")
 
     def encode(self) -> bytes:
@@ -387,7 +385,6 @@ def _read(stored: Stored) -> StoredInput:
 
 
 async def _write(connection: Connection, wanted: StoredInput, expect: int) -> StoredInput | None:
-    """Store one state of an input; None if another writer came first."""
     subject = connection.names.input(wanted.run, wanted.step, wanted.request_id)
     what = f"input {wanted.request_id} of run {wanted.run}"
     ttl = SETTLED_TTL if wanted.state in SETTLED else None
@@ -507,7 +504,6 @@ class Placement:
         return record
 
     async def _finish(self, current: StoredInput, record: InputPlaced) -> None:
-        """Mark an input as placed."""
         if current.unread:
             await move(self._connection, current, state="placed", iteration=record.iteration, position=record.position)
 

@@ -221,5 +221,4 @@ def _figure(amount: float) -> str:
 
 
 def _share(seed: str) -> float:
-    """A number from 0 to 1 that depends on nothing but the text."""
     return int.from_bytes(hashlib.sha256(seed.encode()).digest()[:6]) / 2**48

@@ -93,7 +93,6 @@ class Stalled:
 
 
 async def ask_holder(connection: Connection, run: str, step: str) -> Holder | Stalled | None:
-    """Ask for the holder of a run; None if no process listens."""
     try:
         answer = await connection.request(connection.names.holder(run, step), b"", SILENCE)
         return None if answer is None else Holder.model_validate_json(answer)

@@ -86,7 +86,6 @@ class Waiting:
 
 
 async def waiting_for_people(connection: Connection) -> list[Waiting]:
-    """Return everything that waits for a person, the oldest first."""
     found: list[Waiting] = []
     unreadable: dict[str, JournalError] = {}
     async for snapshot in storage.every(connection, unreadable=unreadable):
@@ -98,18 +97,15 @@ async def waiting_for_people(connection: Connection) -> list[Waiting]:
 
 
 def asked_by(run: RunSnapshot) -> list[str]:
-    """Return the ids of the questions for which a run was paused."""
     step = run.step
     return (step.wait.questions if step.status == "waiting" and step.wait is not None else None) or []
 
 
 async def questions_of(connection: Connection, run: RunSnapshot) -> list[str]:
-    """Return the ids of the questions that a run waits for."""
     return [id_ for id_ in await _wanted(connection, run) if await _open_question(connection, run, id_) is not None]
 
 
 async def waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator[Waiting]:
-    """Yield what waits for a person in one run and its sub-agents."""
     unreadable: dict[str, JournalError] = {}
     # It may have been purged since its snapshot was read.
     with storage.unless_unreadable(run.run, unreadable), suppress(RunEnded):
@@ -152,7 +148,6 @@ async def _waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator
 async def _with_unknown(
     connection: Connection, run: RunSnapshot, waiting: Waiting, keys: list[str] | None = None
 ) -> Waiting:
-    """Add the unknown calls with these keys, or those of the current turn, and how to resolve them."""
     halts = await unknown_calls(connection, run, this_turn=keys is None)
     unknown = tuple(_halt(run.run, halt) for halt in halts if keys is None or halt.subject in keys)
     do = "; ".join([waiting.do, *(each.do for each in unknown)])
@@ -161,7 +156,6 @@ async def _with_unknown(
 
 
 async def _wanted(connection: Connection, run: RunSnapshot) -> list[str]:
-    """Return the ids of the questions that a run waits for."""
     if run.driver == "cell" and not run.ended:
         # It waits in place, and its snapshot does not say for what.
         facts = (await storage.fold_of(connection, run)).facts
@@ -199,7 +193,6 @@ def _halt(run: str, halt: ResumeHalt) -> Waiting:
 
 
 async def _parked(connection: Connection, run: RunSnapshot) -> Waiting | None:
-    """Return what halts a run if it is not a call: a bound, or code that must change."""
     step, since = run.step, run.created
     closed = (await storage.fold_of(connection, run)).closed_by
     over, error = step.over, None

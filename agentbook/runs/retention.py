@@ -190,7 +190,6 @@ async def _made_unsafe_call(connection: Connection, run: RunSnapshot) -> bool:
 
 
 async def _step_left(connection: Connection, run: str) -> str | None:
-    """Return the ``{step}`` of a journal whose snapshot is gone; None if there is no journal."""
     stored = await connection.last(JOURNAL, connection.names.journal(run, "*"))
     return None if stored is None else stored.subject.rpartition(".")[2]
 
@@ -211,7 +210,6 @@ def _emptied(run: RunSnapshot, at: str) -> RunSnapshot:
 
 
 async def _older_than(connection: Connection, age: timedelta) -> list[str]:
-    """Return the runs that ended more than `age` ago by the server's clock, oldest first."""
     now = await connection.read_clock()
     found: list[tuple[int, str]] = []
     for stored in await storage.newest(connection):

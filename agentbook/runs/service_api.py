@@ -115,7 +115,6 @@ class ServiceApi:
         self._discovery = Discovery(connection, list(self._endpoints.values()))
 
     async def start(self) -> None:
-        """Begin to answer."""
         for name, serve in self._serves.items():
             endpoint = self._endpoints[name]
             subscription = await self._connection.subscribe(
@@ -125,7 +124,6 @@ class ServiceApi:
         await self._discovery.start()
 
     async def close(self) -> None:
-        """Stop answering."""
         await self._discovery.close()
         for subscription in self._subscriptions:
             await subscription.close()
@@ -237,7 +235,6 @@ def _seconds(wait: object) -> float:
 
 
 def _plain(stored: JsonValue) -> object:
-    """A stored value as JSON has it, or in its stored form where JSON has no word for it."""
     content = codec.shown(stored)
     try:
         json.dumps(content, allow_nan=False)
@@ -286,7 +283,6 @@ class Endpoint:
     seconds: float = 0.0
 
     def count(self, seconds: float, error: str = "") -> None:
-        """Count one request that was answered."""
         self.requests += 1
         self.seconds += seconds
         if error:
@@ -324,7 +320,6 @@ class Discovery:
             self._subscriptions.append(subscription)
 
     async def close(self) -> None:
-        """Stop answering."""
         for subscription in self._subscriptions:
             await subscription.close()
 

@@ -81,12 +81,10 @@ class Origin(_SnapshotPart):
 
     @property
     def nameless(self) -> bool:
-        """True if the front end has not said which notebook it is."""
         return not PurePath(self.notebook).suffix
 
     @property
     def name(self) -> str:
-        """The notebook, for people."""
         return "a notebook" if self.nameless else PurePath(self.notebook).name
 
 
@@ -182,7 +180,6 @@ class StepSnapshot(_SnapshotPart):
 
     @property
     def max_attempts(self) -> int | None:
-        """The attempts that a turn may take; None without a retry policy."""
         return None if self.retry is None else self.retry.max_attempts
 
     @property
@@ -192,13 +189,11 @@ class StepSnapshot(_SnapshotPart):
 
     @property
     def bounds(self) -> dict[str, float]:
-        """Its `max_iterations`, `timeout` and `max_duration`; `math.inf` where it has none."""
         loop = self.loop or LoopBounds()
         limits = {"max_iterations": loop.max_iterations, "timeout": self.timeout, "max_duration": loop.max_duration}
         return {name: limit or math.inf for name, limit in limits.items()}
 
     def bounded(self, bounds: Mapping[str, float]) -> StepSnapshot:
-        """Return the step with other bounds; those that are not named stay."""
         limits = {name: limit for name, limit in {**self.bounds, **bounds}.items() if limit < math.inf}
         turns = int(limits.get("max_iterations", 0)) or None
         loop = replace(self.loop or LoopBounds(), max_iterations=turns, max_duration=limits.get("max_duration"))
@@ -206,7 +201,6 @@ class StepSnapshot(_SnapshotPart):
 
     @property
     def has_retry(self) -> bool:
-        """True if its policy allows another attempt after this one."""
         return self.retry is not None and self.attempt < self.retry.max_attempts
 
 
@@ -263,12 +257,10 @@ class RunSnapshot(_SnapshotPart):
 
     @property
     def step_name(self) -> str:
-        """The ``{step}`` in its subjects, keys and URLs."""
         return AGENT_STEP if self.what == "agent" else MAIN_STEP
 
     @property
     def ended(self) -> bool:
-        """True in every terminal status."""
         return self.status in TERMINAL
 
     @property
@@ -283,7 +275,6 @@ class RunSnapshot(_SnapshotPart):
 
     @property
     def finished(self) -> bool:
-        """True if it is completed, or counts as that."""
         return self.status == "completed" or (self.status == "waiting" and self.finished_at is not None)
 
     @property
@@ -300,7 +291,6 @@ class RunSnapshot(_SnapshotPart):
 
     @property
     def why_suspended(self) -> str:
-        """Why a suspended run stands still, and what to do."""
         return (
             f"{self.suspended}.\nTo go on with it here all the same: `agentbook resume {self.run}`, "
             f"`%resume {self.run}` or book.get({self.run!r}).resume(). To drop it, cancel it: nothing is undone then."
@@ -320,7 +310,6 @@ class RunSnapshot(_SnapshotPart):
 
     @property
     def cancelled(self) -> bool:
-        """True once it was cancelled, though it may still be rolled back."""
         return self.final is not None and self.final.status == "cancelled"
 
     @property
@@ -330,12 +319,10 @@ class RunSnapshot(_SnapshotPart):
 
     @property
     def rolling_back(self) -> bool:
-        """True while a saga that is to end is undone."""
         return self.final is not None and not self.ended
 
     @property
     def digest(self) -> str | None:
-        """The digest of the code that it was started with, or given since."""
         return (self.step.code or self.code or "").partition("@")[0] or None
 
     @property
@@ -345,7 +332,6 @@ class RunSnapshot(_SnapshotPart):
         return code if "@" in code else None
 
     def with_code(self, code: str | None) -> RunSnapshot:
-        """Return the run with other code to continue it."""
         return self if code == (self.step.code or self.code) else self.with_step(code=code)
 
     def with_step(self, **changes: object) -> RunSnapshot:

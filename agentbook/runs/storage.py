@@ -172,7 +172,6 @@ async def newest(connection: Connection, after: int = 0) -> list[Stored]:
 
 
 async def ids(connection: Connection) -> list[str]:
-    """Return the ids of all runs, without reading any."""
     found: list[str] = []
     while True:
         body: dict[str, object] = {"subjects_filter": connection.names.run("*"), "offset": len(found)}
@@ -258,7 +257,6 @@ async def note_remote_agent(connection: Connection, name: str) -> None:
 
 
 async def remote_agents(connection: Connection) -> list[str]:
-    """Return the names of the agents for which remote workers have polled."""
     if not await exists(connection, ACCESS):
         return []
     noted = connection.read(ACCESS, connection.names.subject("access", "agent", "*"))

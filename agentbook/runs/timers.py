@@ -181,17 +181,14 @@ async def stand_in(connection: Connection, wake: Wake) -> None:
 
 
 def clock_of(connection: Connection) -> Clock:
-    """The clock by which its runs wait."""
     return connection.clock
 
 
 def now_of(connection: Connection) -> str:
-    """This instant by that clock, as it is stored."""
     return timestamp(clock_of(connection).now())
 
 
 def _cancel(task: asyncio.Task[None]) -> None:
-    """Cancel a task of any loop."""
     loop = task.get_loop()
     if not loop.is_closed():
         loop.call_soon_threadsafe(task.cancel)

@@ -52,15 +52,12 @@ class Grant(BaseModel, frozen=True):
     expires: datetime | None = None
 
     def may(self, right: Right) -> bool:
-        """True if the holder has this right."""
         return right in _INCLUDED[self.right]
 
     def sees(self, run: str) -> bool:
-        """True if the token is good for this run."""
         return self.run in (None, root_of(run))
 
     def works_for(self, agent: str) -> bool:
-        """True if the holder may take the tasks of this agent."""
         return self.may("work") and (self.agents is None or agent in self.agents)
 
 
@@ -91,7 +88,6 @@ async def verify(connection: Connection, token: str) -> Grant | None:
 
 
 async def until_invalid(connection: Connection, token: str) -> None:
-    """Wait until a token has expired or is revoked."""
     async with connection.notices(connection.names.revoked()) as revoked:
         while (grant := await verify(connection, token)) is not None:
             with suppress(TimeoutError):
@@ -101,7 +97,6 @@ async def until_invalid(connection: Connection, token: str) -> None:
 
 
 async def grants(connection: Connection) -> list[Grant]:
-    """Return what the valid tokens grant, the oldest first."""
     return [grant for grant in (await _stored(connection)).values() if _seconds_left(connection, grant) > 0]
 
 
@@ -128,7 +123,6 @@ async def note_address(connection: Connection, url: str) -> None:
 
 
 async def address(connection: Connection) -> str:
-    """Return where the book was served last; empty if nowhere."""
     return (await _read(connection, "address")).decode()
 
 

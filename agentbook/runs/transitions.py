@@ -172,7 +172,6 @@ def _aborted(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
 
 
 def _seconds_gone(run: RunSnapshot, at: str) -> float:
-    """Return the seconds since the run's first dispatch; 0 before it."""
     return (datetime.fromisoformat(at) - datetime.fromisoformat(run.step.first_dispatch or at)).total_seconds()
 
 
@@ -221,7 +220,6 @@ def out_of_time(run: RunSnapshot, bound: str, at: str) -> RunSnapshot:
 
 
 def timeout_error(step: StepSnapshot) -> ErrorInfo:
-    """Return what an attempt fails with that has timed out."""
     told = f"round {step.iteration + 1}, attempt {step.attempt} took over {step.timeout:g} s"
     return ErrorInfo(type="TimeoutError", message=told)
 
@@ -274,7 +272,6 @@ def _rolled_back(run: RunSnapshot, final: Final) -> RunSnapshot:
 
 
 def _closed(run: RunSnapshot, status: Status) -> RunSnapshot:
-    """Return the run in this status, without its wait, halt and time-out."""
     return _with_status(run.with_step(wait=None, waits_for=None, halt=None, over=None, times_out=None), status)
 
 
@@ -352,7 +349,6 @@ def waiting(run: RunSnapshot, wait: Wait | None, at: str, purpose: Purpose = "wa
 
 
 def completed(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
-    """Return the run, completed."""
     final = Final(status="completed", journal_seq=event.journal_seq, at=at)
     return finish(run.with_step(output=event.output, doubts=event.doubts or []), final)
 

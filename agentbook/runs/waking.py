@@ -150,7 +150,6 @@ def time_limit(run: RunSnapshot, claimed: str) -> tuple[datetime, str] | None:
 
 
 def later(at: str, seconds: float) -> str:
-    """The instant so many seconds after another one."""
     return timestamp(datetime.fromisoformat(at) + timedelta(seconds=seconds))
 
 

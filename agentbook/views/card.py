@@ -110,7 +110,6 @@ def as_found(frame: Frame, found: Found | None, at: str, *, timeline: bool, anew
 
 
 def _after(takeovers: Sequence[tuple[Block, int]], blocks: Sequence[Block]) -> tuple[str, str]:
-    """The news after takeovers, each a block and the number of the row that took over."""
     newest = max((block.rows[at] for block, at in takeovers), key=lambda row: row.seq)
     calls = [
         chip for block in blocks for row in block.rows for chip in row.chips if chip.kind in _CALLS and own(chip, row)

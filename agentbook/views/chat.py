@@ -200,7 +200,6 @@ class Chat:
     frame: Frame = field(default_factory=Frame)
 
     def to_json(self) -> dict[str, JsonValue]:
-        """The whole chat as JSON."""
         return cast("dict[str, JsonValue]", to_json(self))
 
     def __str__(self) -> str:
@@ -373,12 +372,10 @@ class Transcript:
 
     @property
     def listens(self) -> bool:
-        """True if an agent works in the run's steps, which reads what people say."""
         return bool(self._speakers)
 
     @property
     def last(self) -> str:
-        """The instant of the newest record; empty before the first."""
         return self._records[next(reversed(self._records))].at if self._records else ""
 
     def add(self, record: Record) -> None:
@@ -475,7 +472,6 @@ class Transcript:
                     self._again.add(seq)
 
     def _entries(self, record: Record) -> Iterator[Entry]:
-        """The entries of a record; most have one or none."""
         past = (record.iteration, record.attempt) in self._failed
         if (taken := self._taken.get(record.seq)) is not None:
             yield taken
@@ -524,7 +520,6 @@ class Transcript:
                 return self._event(record)
 
     def _event(self, record: Record) -> Entry | None:
-        """Things that happened to the run, rather than in it."""
         match record:
             case Timer():
                 chip = self._chip(record)
@@ -609,7 +604,6 @@ class Transcript:
         return self._answered(record, record.output)
 
     def _answered(self, record: Record, output: JsonValue) -> Entry | None:
-        """What the agent gave, unless it has just said so."""
         said = self._says(record, answer := written(output))
         if said is not None and _same(said, answer):
             return None
@@ -674,7 +668,6 @@ def _spoken(response: JsonValue) -> str:
 
 
 def _same(said: str, answer: str) -> bool:
-    """True if a text is the answer, or its JSON however it is laid out."""
     if said == answer:
         return True
     try:
@@ -751,7 +744,6 @@ class Drafts:
         return True
 
     def shown(self) -> tuple[Draft, ...]:
-        """The drafts as they stand."""
         return tuple(
             Draft(step, _where(held.of), prose(held.text, LONGEST)) for step, held in sorted(self._kept.items())
         )

@@ -163,13 +163,11 @@ def _speaker(who: str, by: str | None) -> str:
 
 
 def _by(entry: Entry) -> str | None:
-    """What stands above a message; None if its side says all."""
     more = ["cut off"] * entry.id.endswith(".cut") + [words.OF_A_FAILED_ATTEMPT] * entry.past
     return " · ".join([entry.who, *more]) if more or (entry.kind == "person" and entry.who != YOU) else None
 
 
 def _how(entry: Entry) -> str:
-    """What stands beside a call: as little as says how its value was obtained."""
     if entry.state == "ran":
         how = "ran" if entry.ms is None else words.duration(entry.ms)
     elif entry.state == "replayed":
@@ -281,7 +279,6 @@ def snapshot(chat: Chat, drafts: Sequence[Draft], request: str | None = None) ->
 
 
 def _sent(entry: Entry) -> Message:
-    """An entry with what the static card shows of it."""
     more = {
         "html": entry.kind == "agent" and markdown.render(entry.text),
         "how": entry.kind == "call" and _how(entry),

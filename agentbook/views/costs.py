@@ -132,7 +132,6 @@ def summed(runs: Sequence[tuple[str, Costs]]) -> Costs:
 def _entries(
     timeline: Timeline, records: Sequence[Record], child: Child, under: str
 ) -> Iterator[tuple[str, str, RequestCosts]]:
-    """Each request's model, turn and cost."""
     asked = {
         record.seq: record
         for record in as_calls(records)
@@ -160,7 +159,6 @@ def _entries(
 
 
 def _reported(answer: ModelResponse | FailedRequest) -> RequestCosts:
-    """What a model reported of one request."""
     usage = read_usage(answer.usage)
     return RequestCosts(
         "",
@@ -196,7 +194,6 @@ def _in_words(total: RequestCosts) -> str:
 
 
 def _columns(total: RequestCosts) -> list[str]:
-    """The columns that say anything in this run."""
     names = ["requests", "replayed"]
     names += ["tokens in", "tokens out"] if total.input is not None or total.output is not None else []
     names += ["cost"] if total.cost is not None else []
@@ -223,7 +220,6 @@ def _money(amount: float | None) -> str:
 
 
 def _shortened(spent: Sequence[RequestCosts]) -> list[RequestCosts]:
-    """The first and the newest rows, with all between in one."""
     if len(spent) <= _MOST_ROWS:
         return list(spent)
     half = _MOST_ROWS // 2

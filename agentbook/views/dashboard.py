@@ -82,24 +82,20 @@ class RunLine:
 
     @property
     def name(self) -> str:
-        """What it is called."""
         return self.title or self.run
 
     @property
     def word(self) -> str:
-        """Its status, for people."""
         if self.asks and self.status == "running":  # the run of a cell waits in place
             return words.NEEDS_ANSWER
         return self.said or words.status(self.status)
 
     @property
     def standing(self) -> str:
-        """The same with its sign."""
         return f"{SIGNS.get(self.status, '·')} {self.word}"
 
     @property
     def tone(self) -> Tone:
-        """The colour of that."""
         unsure = self.status == "completed" and self.told
         return "you" if self.person or unsure else words.TONES.get(self.word, "quiet")
 
@@ -152,7 +148,6 @@ class Dashboard:
 
     @property
     def headline(self) -> str:
-        """How many runs stand how."""
         if self.pending:
             return "" if self.people else NOTHING_PENDING
         parts = [f"{count:,} {words.status(status)}" for status in SIGNS if (count := self.counts.get(status))]
@@ -160,13 +155,11 @@ class Dashboard:
 
     @property
     def alarm(self) -> str:
-        """What is to be done, or is wrong; empty if nothing is."""
         if self.trouble:
             return self.trouble
         return f"{self.people:,} {'needs' if self.people == 1 else 'need'} you" if self.people else ""
 
     def to_json(self) -> dict[str, JsonValue]:
-        """Everything a front end needs to show it."""
         return {
             "lines": [line_to_json(each) for each in self.lines], "more": self.more, "headline": self.headline,
             "alarm": self.alarm, "pending": self.pending,
@@ -187,7 +180,6 @@ class Dashboard:
 
 
 def line_of(run: RunSnapshot, tokens: int | None = None) -> RunLine:
-    """One run of a dashboard, from its snapshot."""
     run = run.shown
     step = run.step
     said = words.status(run.status, step.wait)
@@ -247,7 +239,6 @@ def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None
 
 
 def line_to_json(line: RunLine) -> dict[str, JsonValue]:
-    """A run, for the front end."""
     fields: dict[str, JsonValue] = to_jsonable_python(line)
     return {
         "standing": line.standing,
@@ -263,7 +254,6 @@ def changed(old: Dashboard, new: Dashboard) -> list[RunLine]:
 
 
 def order(shown: Dashboard) -> list[str]:
-    """The ids of the runs that are shown, in their order."""
     return [line.run for line in shown.lines]
 
 

@@ -103,7 +103,6 @@ class CallLine:
 
     @property
     def took(self) -> float:
-        """Milliseconds for which it ran."""
         return sum(span.end - span.begin for span in self.spans)
 
 
@@ -165,22 +164,18 @@ class Gantt:
 
     @property
     def total(self) -> float:
-        """Milliseconds from the first record to the last thing seen."""
         return max((held.end for held in self.holdings), default=0.0)
 
     @property
     def rested(self) -> float:
-        """Milliseconds in which nobody held the run."""
         return sum(rest.end - rest.begin for rest in self.rests)
 
     @property
     def holders(self) -> int:
-        """How many processes have held it."""
         return max((held.number for held in self.holdings), default=0)
 
     @property
     def left_out(self) -> int:
-        """How many calls of a long run have no line of their own."""
         return sum(line.calls for line in self.lines if line.calls > 1)
 
     def text(self, *, times: bool = True) -> str:
@@ -308,7 +303,6 @@ class _Clock:
 
 
 def _holdings(timeline: Timeline, clock: _Clock) -> dict[str, ClaimSpan]:
-    """Each claim's time with the run, in order."""
     rows = [(row, block) for block in timeline.blocks for row in block.rows if row.state != "said"]
     rows.sort(key=lambda pair: pair[0].seq)
     numbers = timeline.holder_numbers()
@@ -353,7 +347,6 @@ def _lines(
 def _calls(
     block: Block, clock: _Clock, holdings: dict[str, ClaimSpan], depth: int
 ) -> Iterator[tuple[CallLine, str | None]]:
-    """The calls of a turn in order, each with the run of its sub-agent."""
     columns: list[list[tuple[Chip, Row]]] = [[] for _ in block.columns]
     for row in block.rows:
         for chip in row.chips:
@@ -398,7 +391,6 @@ def _last(span: Span) -> int:
 
 
 def most_at_once(spans: Sequence[Span]) -> int:
-    """The most of these that ran at the same time."""
     edges = sorted(
         [(span.begin, 1) for span in spans if span.end > span.begin]
         + [(span.end, -1) for span in spans if span.end > span.begin]
@@ -644,7 +636,6 @@ def summary(gantt: Gantt, *, times: bool = True) -> list[str]:
 
 
 def named(line: CallLine) -> str:
-    """A call by its kind, name and declaration."""
     if line.calls > 1:
         return f"{line.calls:,} × {line.name}"
     return KINDS.get(line.kind, "") + line.name + (f" {line.declared}" if line.declared else "")

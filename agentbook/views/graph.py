@@ -251,7 +251,6 @@ def _grouped(blocks: Sequence[Block], together: Callable[[Block, Block], bool]) 
 
 
 def _like(one: Block, other: Block) -> bool:
-    """True for turns without incident: they may be told in one."""
     return one.quiet and other.quiet
 
 
@@ -295,12 +294,10 @@ class _Drawing:
         self, kind: NodeKind, *lines: str, state: State | None = None, seq: int | None = None,
         edge: EdgeKind = "next", label: str = "",
     ) -> str:  # fmt: skip
-        """One node after all that came before it."""
         (node,) = self.fan([Node("", kind, tuple(line for line in lines if line), state, self.turn, seq)], edge, label)
         return node
 
     def fan(self, nodes: Sequence[Node], edge: EdgeKind = "next", label: str = "") -> list[str]:
-        """Nodes that ran beside each other."""
         ids: list[str] = []
         for node in nodes:
             made = Node(f"n{len(self.nodes)}", node.kind, node.lines, node.state, node.turn, node.seq)
@@ -438,7 +435,6 @@ def _concurrent(chips: Sequence[Chip], row: Row) -> Iterator[list[tuple[Chip, in
 
 
 def _lasted(chip: Chip, row: Row) -> tuple[int, int]:
-    """The records between which a call ran on this row."""
     seq = chip.seq or 0
     if chip.state in ("unknown", "running"):
         return seq, 1 << 62
@@ -546,7 +542,6 @@ def renderer() -> str | None:
 
 
 def to_mermaid(graph: RunGraph) -> str:
-    """A Mermaid flowchart of a run, left to right."""
     by_id = {node.id: node for node in graph.nodes}
     inside = {node for cluster in graph.clusters for node in cluster.nodes}
     lines = ["flowchart LR", *(f"  {_node(node)}" for node in graph.nodes if node.id not in inside)]
@@ -672,7 +667,6 @@ def with_children(graph: RunGraph, timeline: Timeline, graph_of: Callable[[str],
 
 
 def graph(drawn: RunGraph, timeline: Timeline) -> Message:
-    """Everything a view needs to show a graph."""
     began = {chip.seq: chip.began for block in timeline.blocks for row in block.rows for chip in row.chips}
     nodes: list[JsonValue] = []
     for node in drawn.nodes:
@@ -684,7 +678,6 @@ def graph(drawn: RunGraph, timeline: Timeline) -> Message:
 
 
 def head(told: Head) -> Message:
-    """The head of a graph: that of the timeline."""
     return {"head": to_json(told)}
 
 

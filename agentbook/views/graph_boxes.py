@@ -56,7 +56,6 @@ def state_of(node: Node) -> State:
 
 
 def boxes(graph: RunGraph) -> tuple[GraphBox, ...]:
-    """The boxes of a graph, in order."""
     rounds = {node: cluster for cluster in graph.clusters for node in cluster.nodes}
     names = {node.id: rounds[node.id].label if node.id in rounds else node.lines[0] for node in graph.nodes}
     sources = defaultdict[str, list[str]](list)

@@ -160,7 +160,6 @@ def render(timeline: Timeline, *, fold: bool | None = None, head: bool = True) -
 
 
 def heading(head: Head) -> str:
-    """What is said of the run as a whole."""
     agent = "" if head.agent is None else f'<span class="ab-dim"><bdi>{escape(head.agent)}</bdi></span> '
     check = f" · {escape(head.check)}" if head.check else ""
     return (
@@ -171,7 +170,6 @@ def heading(head: Head) -> str:
 
 
 def legend(used: Collection[str]) -> str:
-    """The signs of these states and marks, and what they mean."""
     items = "".join(
         f'<span title="{escape(word.meaning)}"><i class="ab-of-{state}">{word.sign}</i> {word.word}</span> '
         for state, word in (STATES | MARKS).items()
@@ -181,7 +179,6 @@ def legend(used: Collection[str]) -> str:
 
 
 def _glossary(blocks: Sequence[Block]) -> str:
-    """The signs and the terms, where a round needs them."""
     if all(block.plain for block in blocks):
         return ""
     words = "".join(f"<dt>{term}</dt><dd>{escape(meaning)}</dd>" for term, meaning in TERMS.items())
@@ -297,7 +294,6 @@ def _mark(row: Row, span: int) -> str:
 
 
 def _chip(chip: Chip, place: str | None = None) -> str:
-    """A box: in a row, with the label of its column; else an item of a plain round."""
     word = STATES[chip.state]
     tag, label = ("li", "") if place is None else ("td", f'<span class="ab-pos">{explained(place)}</span> ')
     values = (chip.call or "").removeprefix(chip.name) + (f" → {chip.result}" if chip.result else "")
@@ -356,12 +352,10 @@ def stylesheet(*, lists: bool = False, more: str = "", of: str | None = None) ->
 
 
 def _colours(theme: str, rules: str, of: str | None) -> str:
-    """The colours of a theme; those that the rules of a certain HTML use."""
     return ";".join(one for one in theme.split(";") if of is None or f"var({one.partition(':')[0]})" in rules)
 
 
 def _scoped(rules: str, of: str | None) -> str:
-    """Rules under the scope, each on lines of its own; one without a selector is of the whole view."""
     used = None if of is None else set(_CLASS.findall(of))
     found: list[str] = []
     for rule in rules.replace("\n ", "\n").strip().split("}\n"):

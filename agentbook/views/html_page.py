@@ -59,7 +59,6 @@ def _list(claims: Sequence[tuple[bool, str]]) -> str:
 
 
 def _picture(graph: RunGraph) -> str:
-    """The graph as SVG; where nothing can draw it, as text."""
     try:
         svg = graph.to_svg()
     except MissingExtra:

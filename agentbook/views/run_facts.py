@@ -107,7 +107,6 @@ def facts_of(
     silent: bool = False,
     refused: tuple[RefusedWrite, ...] = (),
 ) -> RunFacts:
-    """What a run's snapshot tells a view."""
     run = run.shown
     return RunFacts(
         run=run.run,
@@ -170,7 +169,6 @@ class Index:
     _code: str | None = None
 
     def add(self, record: Record) -> None:
-        """One more record, which comes after all others."""
         match record:
             case Claim():
                 self.claims[record.claim] = record
@@ -209,7 +207,6 @@ class Index:
         return before if isinstance(before, Claim) else None
 
     def holder(self, claim: str) -> str:
-        """Who wrote under a claim, for people."""
         known = self.claims.get(claim)
         return visible(known.worker, 40) if known is not None else "unknown holder"
 

@@ -151,7 +151,6 @@ def stated_result(said: Resolution) -> ToolResult:
 
 
 def _call(record: _OfStep, role: Role, start: _Start | None) -> Record | None:
-    """The record that an `Agent` would have written, without envelope and position."""
     match role.kind, record:
         case "model", StepValue():
             reply = _reply(record.value, role)

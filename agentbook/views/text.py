@@ -56,7 +56,6 @@ def render(timeline: Timeline, *, width: int = WIDTH, fold: bool | None = None, 
 
 
 def legend(timeline: Timeline) -> str:
-    """What the signs in this timeline mean, one a line."""
     used = signs(timeline.blocks)
     known = (STATES | MARKS).items()
     return "\n".join(f"{word.sign} {word.word}: {word.meaning}" for sign, word in known if sign in used)
@@ -119,7 +118,6 @@ def _wrapped(text: str, indent: str, width: int, *, first: str | None = None) ->
 
 
 def _fitting(word: str, columns: int) -> int:
-    """How many characters of a word fit, at least one."""
     count = 1
     while count < len(word) and cell_len(word[: count + 1]) <= columns:
         count += 1
@@ -127,7 +125,6 @@ def _fitting(word: str, columns: int) -> int:
 
 
 def _padded(text: str, width: int) -> str:
-    """A text cut or filled to a number of terminal columns."""
     if cell_len(text) <= width or is_whole():
         return text + " " * (width - cell_len(text))
     while cell_len(text) >= width:

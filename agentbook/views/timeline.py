@@ -116,7 +116,6 @@ class Timeline:
         return numbers
 
     def to_json(self) -> dict[str, JsonValue]:
-        """The whole timeline as JSON: what a widget gets when it opens."""
         return cast("dict[str, JsonValue]", to_json(self))
 
     def __str__(self) -> str:
@@ -160,7 +159,6 @@ class Growing:
         self._calls = StepCalls()
 
     def add(self, record: Record) -> None:
-        """One more record, which comes after all others."""
         self._work.count(record)
         if (shown := self._calls.shown(record)) is None:
             if isinstance(record, StepError):
@@ -248,7 +246,6 @@ class _Turns:
         self._attempts[record.iteration] = max(record.attempt, self._attempts.get(record.iteration, 1))
 
     def blocks(self, facts: RunFacts) -> list[Block]:
-        """Return a block for each turn."""
         told_of = (facts.status in TERMINAL, facts.refused, facts.saga, facts.step.max_attempts, facts.step.timeout)
         if self._told_of != told_of:
             self._told_of = told_of
@@ -321,7 +318,6 @@ def _running(block: Block) -> list[Chip]:
 
 
 def _left(status: str, turns: Sequence[Block], facts: RunFacts) -> bool:
-    """True if a turn is under way and its holder is gone, or stands still."""
     return status == "running" and bool(turns) and (turns[-1].outcome == "lost" or facts.silent)
 
 
@@ -332,7 +328,6 @@ def _attempts(status: str, facts: RunFacts) -> list[str]:
 
 
 def _status(blocks: Sequence[Block]) -> str:
-    """The status as far as the journal alone tells it."""
     reached = blocks[-1].outcome if blocks else "lost"
     if reached in ("waiting", "halted", "failed", "completed", "aborted"):
         return reached
@@ -366,7 +361,6 @@ def _headline(status: str, known: str, blocks: Sequence[Block], facts: RunFacts)
 
 
 def _replay(block: Block, cursor: int) -> str:
-    """Say how far a holder at work has come."""
     chips = block.rows[-1].chips
     answered = ("replayed", "interrupted")
     positions = [block.columns[chip.column].position for chip in chips if chip.state in answered]
@@ -375,7 +369,6 @@ def _replay(block: Block, cursor: int) -> str:
 
 
 def _summary(facts: RunFacts) -> Block:
-    """Return the block that stands for the turns of a run without records."""
     step, line = facts.step, _standing(facts)
     return Block(
         id="summary",
@@ -394,7 +387,6 @@ def _summary(facts: RunFacts) -> Block:
 
 
 def _standing(facts: RunFacts) -> str:
-    """Describe the progress of a run in one line."""
     step = facts.step
     parts = [f"{words.status(step.status)} {words.waiting(step)}".rstrip()]
     if step.turns:

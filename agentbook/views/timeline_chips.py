@@ -107,7 +107,6 @@ class Visit:
 
 
 def last(records: Sequence[Record], kind: type[Kind]) -> Kind | None:
-    """The newest record of one kind."""
     return next((record for record in reversed(records) if isinstance(record, kind)), None)
 
 
@@ -213,7 +212,6 @@ class Slots:
 
 
 def _caller(asked: Question | StepAttempt | StepValue | Timer) -> str:
-    """The tool call that asks: its key stands before the name."""
     return (asked.id if isinstance(asked, Question) else asked.name).rpartition("/")[0]
 
 
@@ -348,7 +346,6 @@ def _where(ended: Record | None) -> str | None:
 
 
 def _no_such_tool(result: ToolResult | None) -> bool:
-    """True if the model called a tool that the agent does not have: nobody declared it."""
     error = None if result is None else result.error
     return error is not None and error.type == "LookupError" and error.message.startswith("there is no tool ")
 
@@ -383,7 +380,6 @@ def _own_tool(visit: Visit) -> Chip:
 
 
 def _ended(visit: Visit, result: ToolResult) -> tuple[State, str]:
-    """How a result that this holder recorded came about."""
     origin = visit.found.intents.get(result.intent)
     resolution = last([*visit.before, *visit.own], Resolution)
     if result.reused is not None:
@@ -579,13 +575,11 @@ def _fact(visit: Visit, record: Record) -> tuple[ChipKind, str, State, str, int]
 
 
 def _prompt(visit: Visit, id_: str) -> str:
-    """What a question asks; its id if the journal begins after it."""
     asked = last([*visit.before, *visit.own], Question)
     return _quoted(asked.prompt) if asked is not None else visible(id_)
 
 
 def _called(visit: Visit, start: int) -> str:
-    """The name of the call that a record started."""
     name = visit.found.names.get(start)
     return f"record {start}" if name is None else visible(name)
 
@@ -596,7 +590,6 @@ def _quoted(value: JsonValue) -> str:
 
 
 def _how_to_answer(question: Question) -> str:
-    """The command that answers a question, of a sub-agent through its root."""
     key = key_of_approval(question.id)
     if key is not None and len(question.prompt) > _QUOTED:
         return "agentbook pending"  # which shows the arguments that the chip leaves out, and then the command

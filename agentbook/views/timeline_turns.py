@@ -85,7 +85,6 @@ class TurnBlock:
 
     @property
     def last(self) -> int:
-        """Its last record."""
         return self._records[-1].seq
 
     def block(self, found: Index, facts: RunFacts, attempts: int) -> Block:
@@ -143,7 +142,6 @@ def _meets_others(lane: Lane, found: Index) -> bool:
 
 
 def _failed(records: Sequence[Record]) -> str:
-    """What became of an attempt that failed, and after which there is another."""
     undone = any(isinstance(record, SagaFailed) and record.saga is None for record in records)
     return words.FAILED_AND_UNDONE if undone else words.FAILED_AND_RETRIED
 
@@ -183,7 +181,6 @@ def waits_in_place(chips: Sequence[Chip]) -> bool:
 
 
 def _made_here(chip: Chip, lane: Lane) -> bool:
-    """True for a call that this holder made itself."""
     return chip.state not in ("replayed", "next", "interrupted", "recorded", "unanswered") and (
         chip.seq is None or chip.seq > lane.seq or chip.cursor
     )
@@ -417,7 +414,6 @@ def _was_given_up(lane: Lane) -> bool:
 
 
 def _timeout(facts: RunFacts) -> float | None:
-    """The seconds that an attempt may take, if the engine began another one because they were over."""
     return None if facts.saga else facts.step.timeout
 
 
@@ -434,7 +430,6 @@ def _fences(held: Sequence[Lane], found: Index) -> Iterator[Fence | None]:
 
 
 def _only_says(lane: Lane) -> bool:
-    """True if all that it has recorded is what was decided of calls."""
     said = Resolution | StepRuling
     return all(isinstance(each, said | Claim | Pause) for each in lane.records) and any(
         isinstance(each, said) for each in lane.records
@@ -500,7 +495,6 @@ def headline(rows: Sequence[Row], last: Lane, reached: Outcome, facts: RunFacts)
 
 
 def _unknown(chips: Sequence[Chip]) -> list[str]:
-    """The names of the calls that were started and have no result."""
     return [chip.name for chip in chips if chip.state == "unknown"]
 
 
@@ -522,7 +516,6 @@ def story(rows: Sequence[Row]) -> str | None:
 
 
 def _named(chips: Sequence[Chip], state: State) -> str:
-    """The calls in one state."""
     return words.counted(
         "the model call" if chip.kind == "model" else chip.name for chip in chips if chip.state == state
     )

@@ -187,7 +187,6 @@ def brief(value: JsonValue, limit: int = 60) -> str:
 
 
 def ran(ms: float) -> str:
-    """Of a call that ran once."""
     return f"ran · {duration(ms)}"
 
 
@@ -212,7 +211,6 @@ def went_on(ms: float) -> str:
 
 
 def failed(error: ErrorInfo) -> str:
-    """Of a call that ended with an error."""
     return f"failed · {in_short(error)}"
 
 
@@ -247,13 +245,11 @@ def emitted_and_kept(outputs: int) -> str:
 
 
 def request_failed(why: str, next_request: str | None) -> str:
-    """Of a request to a model that got no answer."""
     then = "" if next_request is None else f" · next request at {instant(visible(next_request, 40))}"
     return sentence(why, 200) + then
 
 
 def step_failed(error: ErrorInfo, outcome: str) -> str:
-    """Of a named step that ended with an error."""
     how = {"unknown": "may have happened", "not_started": "did not start, may run again"}
     return f"{how.get(outcome, 'failed, may run again')} · {in_short(error)}"
 
@@ -264,12 +260,10 @@ def resolved(resolution: Resolution, verb: str = "said") -> str:
 
 
 def decided(answer: Answer) -> str:
-    """Of a call that was approved or denied."""
     return ("approved" if answer.value is True else "denied") + (f" by {visible(answer.by, 30)}" if answer.by else "")
 
 
 def answered(by: str | None, value: str) -> str:
-    """Of a question that was answered."""
     return f"answered{f' by {visible(by, 30)}' if by else ''}: {value}"
 
 
@@ -283,7 +277,6 @@ def unanswered(at: str) -> str:
 
 
 def slept(wake_at: str) -> str:
-    """Of a durable sleep that is over."""
     return f"over since {instant(visible(wake_at, 40))}"
 
 
@@ -303,7 +296,6 @@ def rollback_began(cause: ErrorInfo) -> str:
 
 
 def in_short(error: ErrorInfo) -> str:
-    """An error on one short line."""
     return sentence(f"{error.type}: {error.message}" if error.message else error.type, 90)
 
 
@@ -313,7 +305,6 @@ _COMMITTED = {"continue": "✓ commit", "complete": "✓ commit: final answer", 
 
 
 def committed(commit: Commit) -> str:
-    """Of a holder that ended its turn."""
     return f"{_COMMITTED.get(commit.action) or _failure(commit)}{_and_waits(commit.wait)} · record {commit.seq}"
 
 
@@ -365,7 +356,6 @@ def paused(pause: Pause, unknown: Sequence[str]) -> str:
 
 
 def sleeps_until(instant_or_never: str | None) -> str:
-    """Of a run that sleeps."""
     return f"sleeps until {instant(visible(instant_or_never, 40)) if instant_or_never else 'it is woken'}"
 
 
@@ -385,7 +375,6 @@ def woke_up(refused: str) -> str:
 
 
 def died(*, may_have_left: bool, recorded: bool, taken_over: bool) -> str:
-    """Of a holder that was lost."""
     went = "left or died" if may_have_left else "died"
     where = f"† {went} here" if recorded else f"† {went} before it recorded anything"
     return where if taken_over else f"{where}: nobody works on the run now"
@@ -546,7 +535,6 @@ def does_not_answer(holder: str) -> str:
 
 
 def violations(count: int) -> str:
-    """What the check of a journal found."""
     return f"check ✗ {plural(count, 'violation')}" if count else JOURNAL_CHECKED
 
 
@@ -636,13 +624,11 @@ def resolution(call: str, stated: Resolution) -> str:
 
 
 def turn_failed(commit: Commit, *, may_be_retried: bool) -> str:
-    """Of a turn that ended with an error."""
     why = in_short(commit.error) if commit.error is not None else sentence(commit.reason or "no reason given", 200)
     return f"failed: {why}" + (" · it may be tried again" if may_be_retried else "")
 
 
 def undo(call: str, error: ErrorInfo | None) -> str:
-    """Of a call that was undone, or could not be."""
     return f"undo of {call}" + ("" if error is None else f" failed: {in_short(error)}")
 
 

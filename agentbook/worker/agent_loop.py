@@ -144,7 +144,6 @@ async def _halt_for_missing_tools(
 
 
 async def _offered(ctx: TaskContext) -> set[str]:
-    """Return the names of the tools that the model was told of when it gave its newest reply."""
     for record in reversed(await read_journal(ctx.connection, ctx.run, ctx.step)):
         if isinstance(record, ModelResponse) and record.preamble is not None:
             preamble = cast("ModelResponse", await filled(ctx.connection, record)).preamble

@@ -96,7 +96,6 @@ async def end_raised(context: TaskContext, error: BaseException) -> None:
 
 
 async def _end(context: TaskContext, error: BaseException) -> None:
-    """Fail the attempt, or halt the run for what a person can mend."""
     if not _is_mistake(context, error):
         retriable = _is_retriable(error)
         pause = error.retry_after if retriable and isinstance(error, ModelError) else None

@@ -63,7 +63,6 @@ class Tally:
                 each.below += spent_by(usage)
 
     def _tree(self) -> Iterator[Tally]:
-        """This run and those above it."""
         yield self
         if self._above is not None:
             yield from self._above._tree()

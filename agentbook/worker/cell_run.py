@@ -109,7 +109,6 @@ class HeldCell:
 
     @property
     def undoing(self) -> ErrorInfo | None:
-        """Why the run is rolled back; None if it goes on."""
         return self.turn.undoing
 
     @property
@@ -119,7 +118,6 @@ class HeldCell:
 
     @property
     def head(self) -> int:
-        """The sequence of the journal's first record."""
         return self._journal.writer.fold.head or 0
 
     async def call(self, work: Coroutine[Any, Any, T]) -> T:

@@ -373,7 +373,6 @@ class TaskContext(Turn):
         return self._tally
 
     def _tally_above(self) -> Tally | None:
-        """The tally of the run whose sub-agent this one is; None for a run of its own."""
         return None
 
     @property

@@ -130,11 +130,9 @@ class Execution:
 
     @property
     def run(self) -> str:
-        """The run's id."""
         return self.dispatch.run
 
     def writers(self) -> list[Writer]:
-        """Return the writers of its turn, and of the sub-agents."""
         return [] if self._context is None else self._context.writers()
 
     async def execute(self, heartbeat: float, *, handed: bool = False) -> Settlement:
@@ -168,7 +166,6 @@ class Execution:
             self._interrupt(stale, self._settings.grace_period if later.rolling_back else 0)
 
     async def _outcome(self, heartbeat: float, handed: bool) -> Settlement:
-        """Execute the turn, unless the task is for nobody or for another worker."""
         first = self._delivery.delivered == 1
         if first and not handed and await self._keeper_takes_it():
             return Settlement.LEAVE
@@ -203,7 +200,6 @@ class Execution:
                 self._known.runs.pop(self.run, None)
 
     async def _note_code(self, run: RunSnapshot, task: Runnable) -> None:
-        """Save in the snapshot which code works on the run now, if that has changed."""
         made_by = provenance_of(task)
         if run.pin is None or made_by.changes(run.made_by):
             noted = {"made_by": made_by.stored}
@@ -212,7 +208,6 @@ class Execution:
             )
 
     async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
-        """Return what works on the task here; if nothing may, pass the task to a process that has its code."""
         run, service = current.snapshot, self._loops.service
         owner = "gone" if run.book == self._loops.book else await ask_owner(service, run)
         if owner == "gone":
@@ -237,7 +232,6 @@ class Execution:
             return Settlement.LEAVE  # it may take it yet
 
     async def _halt_for_code(self, current: Versioned) -> Settlement:
-        """Halt a run whose code no process has, unless somebody has changed it meanwhile."""
         service = self._loops.service
         if current.snapshot.by_name and current.snapshot.pin is None:
             return Settlement.HAND_ON  # a remote worker may poll at any time
@@ -279,7 +273,6 @@ class Execution:
             return False
 
     def _is_done(self, snapshot: RunSnapshot) -> bool:
-        """True if the run asks for nothing of this dispatch any more: it has another one, waits, or has ended."""
         step = snapshot.step
         if snapshot.ended or snapshot.suspended:
             return True
@@ -339,7 +332,6 @@ class Execution:
         return await open_claim(connection, run) is not None
 
     async def _run_turn(self, snapshot: RunSnapshot) -> Settlement:
-        """Run the turn on the user loop. Returns what its outcome does to the task message."""
         finished = asyncio.run_coroutine_threadsafe(self._on_user_loop(snapshot), self._loops.user_loop)
         try:
             await asyncio.wrap_future(finished)
@@ -392,7 +384,6 @@ class Execution:
             await self._attempt(context)
 
     async def _attempt(self, context: TaskContext) -> None:
-        """Run the handler. If it was cancelled, raise what it was cancelled for."""
         try:
             undoing = context.undoing is not None
             await attempt(context, self._registration.undo if undoing else self._registration.handler)
@@ -504,7 +495,6 @@ class Execution:
                 await self._answering.close()
 
     async def _tail(self) -> Record | None:
-        """The journal's last record, read from the stream's leader; None before this holder has claimed."""
         if self._claim() is None:
             return None
         return await storage.last_record(self._loops.service, self.run, self.dispatch.step)
@@ -549,7 +539,6 @@ class Execution:
         self._loops.user_loop.call_soon_threadsafe(on_user_loop)
 
     async def _halt(self, error: JournalError) -> None:
-        """Halt a run whose journal cannot take a record that says so."""
         while versioned := await storage.load(self._loops.service, self.run):
             if self._is_done(versioned.snapshot) or await self._save_halted(versioned, str(error)):
                 return

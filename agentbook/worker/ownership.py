@@ -74,13 +74,11 @@ class KnownCode:
         self._newest[task.name] = self._by_pin[task.pin] = task
 
     def forget(self, name: str) -> None:
-        """Let go of everything of a name."""
         self.registered.pop(name, None)
         self._newest.pop(name, None)
         self.runs = {run: started for run, started in self.runs.items() if started.what.name != name}
 
     def release(self, run: str) -> None:
-        """Stop working on a run."""
         self.runs.pop(run, None)
         self.named.discard(run)
 

@@ -50,7 +50,6 @@ class Registration:
 
 
 def registration_of(what: Runnable) -> Registration:
-    """Return how a worker runs an agent, a handler or a workflow."""
     match what:
         case BaseAgent():
             return _of_agent(what)

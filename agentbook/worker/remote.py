@@ -127,7 +127,6 @@ class RemoteExecution(Execution):
 
     @property
     def context(self) -> TaskContext:
-        """The turn, for the work of a request."""
         assert self._context is not None, "requests are served by its handler"
         return self._context
 
@@ -152,7 +151,6 @@ class RemoteExecution(Execution):
         return fold
 
     async def assignment(self) -> Assignment:
-        """Return what the worker is told of its task."""
         run = await storage.with_input(self._loops.service, self.context.task.snapshot)
         task, fold = self.dispatch, await self.fold()
         inputs = [each for each in placed_earlier(fold, task.attempt) if each.iteration == task.iteration]

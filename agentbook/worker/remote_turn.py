@@ -329,7 +329,6 @@ class RemoteTurn:
         failpoint("after_result", self._context.iteration, call.intent.name)
 
     def _running(self, call: PastCall) -> int:
-        """Return the intent of a call that this worker may be running."""
         intent = call.intent
         if intent is None or not call.open or (intent.replay == "unsafe" and intent.seq < self._since):
             raise OutOfOrder(f"call {call.position} is not running in this task: ask about a call before you run it")
@@ -394,7 +393,6 @@ class RemoteTurn:
         raise MovedOn(f"this record cannot follow record {after}: read the journal, which ends at {self._writer.tail}")
 
     async def _written_after(self, after: int) -> list[Record]:
-        """Return the records after a sequence, but for those that the worker has not asked for."""
         return [each for each in (await self.records(after + 1))[0] if each.kind not in ("claim", "answer")]
 
     async def _append(self, raw: RawRecord) -> None:
@@ -448,7 +446,6 @@ class RemoteTurn:
 
 
 def plain_state(stored: JsonValue) -> JsonValue:
-    """Return the state of a commit as a remote worker reads it."""
     return _with_values(codec.plain(stored), codec.plain)
 
 

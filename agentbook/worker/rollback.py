@@ -119,7 +119,6 @@ def _halted(made: CallToUndo) -> Halted:
 
 
 async def _value(ctx: TaskContext, made: CallToUndo) -> JsonValue:
-    """What a call returned, with its large parts."""
     call = made.call
     assert isinstance(call, PastCall), "a tool's call"
     if call.resolution is not None:

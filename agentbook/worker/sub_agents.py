@@ -99,7 +99,6 @@ class SubAgentContext(TaskContext):
 
     @property
     def in_unsafe_call(self) -> bool:
-        """True while an unsafe call is under way in this turn, or below it."""
         works = not (self.ended or self.code is None or self.code.over or self.code.stands)
         return works and any(writer.fold.unsafe_under_way() for writer in self.writers())
 
@@ -176,20 +175,16 @@ class SubAgents:
         return run
 
     def prepare(self, agent: AgentLike) -> None:
-        """As `AgentsPort.prepare`."""
         prepare(cast("BaseAgent", agent), self._parent.redactor)
 
     async def run(self, run: str, agent: AgentLike, given: object) -> object:
-        """As `AgentsPort.run`."""
         return await self._drive(run, cast("BaseAgent", agent), given)
 
     async def try_again(self, run: str) -> None:
-        """As `AgentsPort.try_again`."""
         if await self._runs.find(run) is not None:
             await self._runs.go_on(run, cancelled=True)
 
     async def land(self, run: str) -> bool:
-        """As `AgentsPort.land`."""
         if (context := self._open.get(run)) is None:
             return False
         context.stop(CancelSignal(f"run {run} is cancelled"))
@@ -199,7 +194,6 @@ class SubAgents:
         return was_in_flight
 
     async def cancel(self, run: str, reason: str) -> None:
-        """As `AgentsPort.cancel`."""
         if (context := self._open.pop(run, None)) is not None:
             await context.close_cut_calls()
         await self._runs.cancel(run, reason)
@@ -210,7 +204,6 @@ class SubAgents:
             context.stop(signal)
 
     def writers(self) -> list[Writer]:
-        """Return the writers of the sub-agents that have claimed, and of theirs."""
         return [writer for context in list(self._open.values()) for writer in context.writers()]
 
     async def close_cut_calls(self) -> None:
@@ -254,7 +247,6 @@ class SubAgents:
         await self.roll_back(intent.child, wanted.agent, cause)
 
     async def roll_back(self, run: str, agent: AgentLike, cause: ErrorInfo) -> None:
-        """As `AgentsPort.roll_back`."""
         if await self._runs.find(run) is None:
             return  # it never began
         # It may be claimed for the turn in which it was left.
@@ -265,7 +257,6 @@ class SubAgents:
             child = await self._execute_turn(journal, child, cast("BaseAgent", agent))
 
     async def summaries(self, run: str) -> list[RollbackSummary]:
-        """As `AgentsPort.summaries`."""
         return await rollback_summaries(self._parent.connection, run)
 
     async def _run(self, wanted: SubAgent, call: ToolCall) -> object:
@@ -303,7 +294,6 @@ class SubAgents:
         return await output_of(self._parent.connection, child)
 
     async def _execute_turn(self, journal: Journal, child: RunSnapshot, agent: BaseAgent) -> RunSnapshot:
-        """Execute one turn of a child. Returns the child after it."""
         step = child.step
         if step.waits_for == "retry" and step.wait is not None and step.wait.until is not None:
             # In place: the pauses of a retry are short, and no engine wakes a sub-agent.

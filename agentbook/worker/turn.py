@@ -309,7 +309,6 @@ class Turn:
         self._observe(moment)
 
     def _equip(self, journal: Journal) -> None:
-        """Let the journal's calls be approved, and its tools ask, sleep and run steps."""
         self._durable = self._execution_context()
         journal.answers = self._durable.answers
         journal.inside = self._within_tool
@@ -318,7 +317,6 @@ class Turn:
         journal.earlier_calls = self._earlier_calls
 
     async def _earlier_calls(self) -> list[EarlierCall]:
-        """Find the calls that a new tool call could repeat, in the whole tree of runs."""
         async with self._searching:  # one search at a time: each fills the cache for the next
             writers = self.writers()
             live = {each.place.run: each.fold for each in writers if not (each.ended_by or each.fold.closed_by)}
@@ -415,7 +413,6 @@ class Turn:
         return ended
 
     async def _end(self, record: Commit | Pause) -> None:
-        """End the turn: its last record is stored, and the engine is told of it."""
         event = event_of(record)
         await self._publish(event, event.encode())
         self.ended = True
@@ -427,7 +424,6 @@ class Turn:
             self._cache.keep(self.run, self.step, self._journal.writer.fold)
 
     async def _end_without_journal(self, kind: StepEventType, **fields: object) -> None:
-        """End the turn of a handler without a journal: its event is all there is."""
         self._raise_signal()
         event = StepEvent.model_validate(
             {

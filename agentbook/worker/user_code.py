@@ -54,7 +54,6 @@ class UserCode:
 
     @property
     def stands(self) -> bool:
-        """True while it stands in a wait, from which it can go on."""
         return bool(self._waiters) and not self.gone
 
     async def until_left(self, cancelled: Callable[[], Awaitable[bool]]) -> None:
@@ -84,7 +83,6 @@ class UserCode:
             raise self._error
 
     async def stay(self, signal: BaseException, *, early: bool = False) -> None:
-        """As `Journal.stay`."""
         if self._left is not None and not self._left.done() and not self.gone:
             self._left.set_result(signal)
         del signal

@@ -73,7 +73,6 @@ class Worker:
 
     @property
     def loops(self) -> Loops:
-        """What it has of its book."""
         return self._loops
 
     @property
@@ -85,22 +84,18 @@ class Worker:
 
     @property
     def errors(self) -> dict[str, BaseException]:
-        """What stands in the way of pulling, by type; it is tried again."""
         return {kind: loop.error for kind, loop in self._pulling.items() if loop.error is not None}
 
     @property
     def broken_for(self) -> float:
-        """Seconds for which some type's tasks have not been pulled; 0 while all are."""
         return max((loop.broken_for for loop in self._pulling.values()), default=0.0)
 
     @property
     def types(self) -> list[str]:
-        """The types this worker serves."""
         return sorted(self._pulling)
 
     @property
     def holding(self) -> list[str]:
-        """The runs it works on right now."""
         return sorted(each.run for each in self._executions)
 
     def writers(self) -> list[Writer]:
@@ -141,7 +136,6 @@ class Worker:
         await self.pull(task.name)
 
     async def pull(self, kind: str) -> None:
-        """Take the tasks of a type from now on."""
         async with self._registering:
             await self._pull(kind)
 
@@ -277,7 +271,6 @@ class Worker:
                 self._slots.release()  # it has ended meanwhile, or waits once more
 
     async def _announced(self, announcement: Message) -> None:
-        """End the executions of a run that has ended, or those that a later attempt has superseded."""
         run = announcement.subject.rpartition(".")[2]
         try:
             superseded = Superseded.model_validate_json(announcement.data)
@@ -362,13 +355,11 @@ class PullLoop:
 
     @property
     def healthy(self) -> bool:
-        """True while the server answers its fetches."""
         hanging = self._fetching is not None and time.monotonic() - self._fetching > self._fetch_seconds() + _OVERDUE
         return self.error is None and not hanging
 
     @property
     def broken_for(self) -> float:
-        """Seconds since it stopped serving; 0 while it serves."""
         return 0.0 if self._broken_since is None else time.monotonic() - self._broken_since
 
     async def run(self) -> None:
@@ -413,7 +404,6 @@ class PullLoop:
             await puller.close()
 
     async def _room(self, wanted: int) -> int:
-        """A slot, once there is one, and more of those that are free."""
         await self._slots.acquire()
         room = 1
         while room < wanted and not self._slots.locked():
