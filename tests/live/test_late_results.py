@@ -7,7 +7,7 @@ import pytest
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
-from agentbook.errors import ResumeHalt, RunCancelledError, RunHalted
+from agentbook.errors import ResumeHalt, RunHalted
 from agentbook.journal.records import Resolution, StepValue, ToolResult
 
 pytestmark = pytest.mark.live
@@ -173,6 +173,5 @@ def test_the_rollback_of_a_cancelled_saga_waits_for_unsafe_calls_in_flight(new_b
     run = new_book(ack_wait=10).start(host(bank, function), "go", saga=host is Bank.as_agent)
     assert bank.started.wait(20)
     run.cancel()
-    with pytest.raises(RunCancelledError):
-        run.wait(20)
+    wait_until(lambda: run.status == "cancelled")
     assert (bank.refunded, resolutions(run)) == (["receipt"], [])

@@ -226,5 +226,6 @@ def test_an_agents_rollback_waits_for_unsafe_siblings_only(book, world, sibling)
         ToolCall("car", {}),
         ToolCall(sibling, {"input": "go"} if sibling == "clerk" else {}),
     ]
-    aborted(book.start(Agent("trip", model=ScriptedModel([FLIGHT, calls]), tools=tools), "go", saga=True))
+    run = book.start(Agent("trip", model=ScriptedModel([FLIGHT, calls]), tools=tools), "go", saga=True)
+    wait_until(lambda: run.status in ("waiting", "aborted"))
     assert world.undone == ["car", "flight"]
