@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.crash, pytest.mark.live]
 EVERY = int(os.environ.get("AGENTBOOK_SWEEP_EVERY", "6"))
 """How many writes lie between two kills: 1 is the whole sweep, as the nightly run has it."""
 
-FIRST = 2 % EVERY + 1
-"""The third write is the first call's intent. Six further on and again lie others: killed there, the run must halt."""
+FIRST = {"tree": 2 % EVERY + 1, "mixed": 1 % EVERY + 1}
+"""The write that is the first call's intent: killed there, the run must halt."""
 
 FORWARD = ["a", "b", "c", "d", "e"]
 UNDONE = ["d", "c", "b", "a"]
@@ -87,7 +87,7 @@ def goes_on(run, ledger):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", ["tree", "mixed"])
 def test_a_saga_over_sub_agents_killed_at_any_write_happens_once_and_is_undone_in_reverse(new_book, fleet_ledger, kind):
-    engine, nth, met, code = new_book(), FIRST, Counter(), getattr(sagas, kind)
+    engine, nth, met, code = new_book(), FIRST[kind], Counter(), getattr(sagas, kind)
     while True:
         fleet_ledger.write_text("")
         run = start(engine, code, f"s{nth}")
