@@ -298,14 +298,20 @@ class StepMismatch(ReplayMismatch):
         recorded: the name of the recorded step in the journal.
         attempted: the name of the call that was not started; empty if the code ended without the recorded step.
         timed_out: True if the recorded step was in flight when a timeout fired, and the code never got its result.
+        arguments: those of a refused step, redacted, one ``name=value`` per line.
+        run: the id of the run, once the error has left a cell's block; else empty.
     """
 
-    def __init__(self, message: str, recorded: str, attempted: str, *, timed_out: bool = False) -> None:
+    def __init__(
+        self, message: str, recorded: str, attempted: str, *, timed_out: bool = False, arguments: str = ""
+    ) -> None:
         JournalError.__init__(self, message)
         self.position = -1
         self.recorded = recorded
         self.attempted = attempted
         self.timed_out = timed_out
+        self.arguments = arguments
+        self.run = ""
 
 
 class JournalTruncated(JournalError):

@@ -128,13 +128,13 @@ export class Asks {
   }
 
   card(ask) {
-    const [question, ...lines] = ask.kind === "approval" ? ask.title.split("\n") : [ask.title];
+    const [question, ...lines] = ["approval", "mismatch"].includes(ask.kind) ? ask.title.split("\n") : [ask.title];
     const title = make("b", { class: "ab-text" }, question);
     const rows = lines.map((line) => argument(line.trim()));
     const detail = ask.detail ? make("div", { class: "ab-text" }, ask.detail) : undefined;
     const answers = make("div", { class: "ab-answers" });
     const card = make("div", { class: `ab-ask ab-ask-${ask.kind}`, role: "group", tabindex: -1, "aria-label": question }, title, ...rows, detail, answers);
-    if (ask.kind !== "unreadable") this.choices(ask, answers);
+    if (!["unreadable", "rerun"].includes(ask.kind)) this.choices(ask, answers);
     return card;
   }
 
@@ -146,7 +146,10 @@ export class Asks {
     else if (ask.kind === "budget") answers.replaceChildren(later(RAISE));
     else if (ask.kind === "bound") answers.replaceChildren(later({ ...RAISE, ask: `the new ${ask.subject}` }));
     else if (ask.kind === "suspended") answers.replaceChildren(now("Go on with it here", { type: "resume" }));
-    else if (ask.kind === "parked") {
+    else if (ask.kind === "mismatch") {
+      const message = (ruling) => (ruling === "resume" ? { type: "resume" } : { type: "rule", ruling });
+      answers.replaceChildren(...ask.choices.map(([label, ruling]) => now(label, message(ruling))));
+    } else if (ask.kind === "parked") {
       const resume = now("Resume, with the code as it is now", { type: "resume" });
       answers.replaceChildren(resume, now("Begin the round again, as a new attempt", { type: "retry" }));
     } else if (ask.choices.length > 0) {
@@ -157,8 +160,8 @@ export class Asks {
       field.addEventListener("keydown", (event) => event.key === "Enter" && !event.isComposing && act());
       answers.replaceChildren(field, make("button", { type: "button", onclick: act }, "Answer"));
     }
-    // Of a call that nobody saw end, no answer is the likely one.
-    if (ask.kind !== "halt") answers.querySelector("button").classList.add("ab-main");
+    // For an unknown outcome or a refused call, no answer is the likely one.
+    if (!["halt", "mismatch"].includes(ask.kind)) answers.querySelector("button").classList.add("ab-main");
     settle(answers);
   }
 

@@ -16,6 +16,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
+from dataclasses import replace
 from datetime import datetime, timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
@@ -47,10 +48,11 @@ from agentbook.errors import (
 )
 from agentbook.ids import check_run_id
 from agentbook.journal.fold import NamedStep
-from agentbook.journal.records import Replay, StepRuling
+from agentbook.journal.records import Mismatch, Replay, StepRuling, timestamp
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.notices import AgentbookWarning, tell
 from agentbook.runs.control import first_of_cell, keep_head, leave, take_up, until_free
+from agentbook.runs.pending import Waiting
 from agentbook.runs.snapshots import Origin
 from agentbook.runs.timers import now_of
 from agentbook.settings import Settings
@@ -84,6 +86,8 @@ class Cells:
     Attributes:
         held: the runs that this book holds, by id; also some that have ended since.
         visits: the runs that a `visit` has now, each with its end; any thread may use it.
+        refused: by run, the call that its latest block was refused, which no record holds. A ruling clears its
+            `mismatch`, and the next block removes the entry.
     """
 
     def __init__(self, loops: Loops, settings: Settings, worker: str) -> None:
@@ -94,6 +98,7 @@ class Cells:
         self._events: dict[str, asyncio.Task[Handled]] = {}
         self._entering: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
         self.visits: dict[str, Future[None]] = {}
+        self.refused: dict[str, Waiting] = {}
 
     async def enter(
         self, run: str, *, title: str | None = None, takeover: bool = False, origin: Origin | None = None,
@@ -120,6 +125,7 @@ class Cells:
     ) -> tuple[HeldCell | EndedCell, CodeExecution]:
         """Enter a run for a block that runs from its top: a new try, in which failed steps are asked for again."""
         cell = await self.enter(run, takeover=takeover, origin=origin, agent=agent)
+        self.refused.pop(run, None)
         return cell, cell.plain.new_try()
 
     async def _entered(
@@ -182,6 +188,8 @@ class Cells:
     async def rule(self, run: str, ruling: StepRuling) -> None:
         """Record how changed code goes on with a step, under this book's claim. Raises as `resolve`, and UsageError."""
         await self._say(run, lambda plain: plain.rule(ruling))
+        if run in self.refused:
+            self.refused[run] = replace(self.refused[run], mismatch=None)
 
     async def _say(self, run: str, say: Callable[[WorkflowContext], Coroutine[Any, Any, None]]) -> None:
         before = self.held.get(run)
@@ -530,6 +538,9 @@ async def _in_block(
         _block.set(outer)
         _blocks.set(around)
         block.left = True
+        if (refusal := block.refusal) is not None:
+            refusal.run, since = run, timestamp(book.connection.clock.now())
+            book.cells.refused[run] = Waiting("parked", run, run, run, since, "", "", mismatch=Mismatch.of(refusal))
 
 
 def _place() -> object:

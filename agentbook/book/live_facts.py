@@ -19,8 +19,9 @@ from agentbook.codec import schemas
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.journal.payloads import is_blob
+from agentbook.journal.records import Mismatch
 from agentbook.notices import printable
-from agentbook.runs import inputs
+from agentbook.runs import inputs, storage
 from agentbook.runs.inputs import StoredInput
 from agentbook.runs.liveness import FencedNotice, Holder, ask_holder
 from agentbook.runs.pending import Waiting, waiting_in
@@ -84,9 +85,9 @@ async def facts_now(book: Book, run: RunSnapshot) -> RunFacts:
     return facts(book, run, await at_work(book.connection, run))
 
 
-async def chat_facts(connection: Connection, run: RunSnapshot) -> tuple[list[Said], list[Ask]]:
+async def chat_facts(book: Book, run: RunSnapshot) -> tuple[list[Said], list[Ask]]:
     """The inputs of a run, in order, and what it asks a person. Lives on the service loop."""
-    return await inputs_of(connection, run), await asks_of(connection, run)
+    return await inputs_of(book.connection, run), await asks_of(book, run)
 
 
 async def inputs_of(connection: Connection, run: RunSnapshot) -> list[Said]:
@@ -96,12 +97,49 @@ async def inputs_of(connection: Connection, run: RunSnapshot) -> list[Said]:
     return [_said(each, await _text_of(connection, each)) for each in said[-_KEPT:]]
 
 
-async def asks_of(connection: Connection, run: RunSnapshot) -> list[Ask]:
+async def asks_of(book: Book, run: RunSnapshot) -> list[Ask]:
     if run.ended:
         return []
-    waiting = [each async for each in waiting_in(connection, run)]
+    waiting = [each async for each in waiting_in(book.connection, run)]
     unknown = {call.subject: call for each in waiting for call in each.unknown}
-    return [_ask(each) for each in (*waiting, *unknown.values())]
+    if (refused := book.cells.refused.get(run.run)) is not None:
+        if refused.mismatch is None:
+            return [*map(_ask, waiting), views.chat.Ask("rerun", run.run, "Recorded. Run the cell again to continue.")]
+        waiting.append(refused)
+    return [
+        await _mismatch_ask(book.connection, run, each, each.mismatch) if each.mismatch else _ask(each)
+        for each in (*waiting, *unknown.values())
+    ]
+
+
+async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiting, refused: Mismatch) -> Ask:
+    """Show a refused call beside the recorded one, with the rulings that apply."""
+    step = (await storage.fold_of(connection, run)).facts.steps.get(refused.recorded)
+    recorded, attempted = visible(refused.recorded), visible(refused.attempted)
+    choices = {
+        "renamed": "Same call: use the recorded result",
+        "added": f"New call: execute {attempted}",
+        "removed": f"The code no longer calls {recorded}",
+        "resume": "Resume with the current code",
+    }
+    if refused.timed_out:
+        title = f"{attempted} was not started: it may be a fallback for {recorded}."
+        detail = f"{recorded} was in flight when a timeout fired, and the code did not receive its result."
+        detail += " To continue with that result, run the cell again." * (run.driver == "cell")
+        choices |= {"resume": f"Continue with the result of {recorded}", "added": f"Execute {attempted} regardless"}
+    elif refused.attempted:
+        title = f"{attempted} was not started: it might repeat a recorded call."
+        detail = 'If this step only reads, declare it replay="safe".'
+    else:
+        title, detail = f"The code ends without calling {recorded}.", "The effect of the recorded call is not undone."
+    rows = [f"Recorded call: {recorded}"]
+    if step is not None:
+        rows += [f"· started at {instant(step.start_record.at)}", f"· {views.chat.outcome_line(step)}"]
+    if refused.attempted:
+        rows += [f"Refused call: {attempted}", *(f"· {line}" for line in printable(refused.arguments).splitlines())]
+    offered = [*["resume"] * (run.driver != "cell"), *(each for each in refused.rulings if step or each == "added")]
+    buttons = tuple((choices[each], each) for each in offered)
+    return views.chat.Ask("mismatch", waiting.subject, "\n".join([title, *rows]), detail, buttons, since=waiting.since)
 
 
 async def _text_of(connection: Connection, given: StoredInput) -> str:

@@ -462,7 +462,7 @@ class Run(Readable, Approving):
         return self.book.service.call(self._known)
 
     def _beside(self) -> tuple[list[Said], list[Ask]]:
-        return self.book.service.call(chat_facts, self.book.connection, self._snapshot())
+        return self.book.service.call(chat_facts, self.book, self._snapshot())
 
     def _make_room(self) -> None:
         """Free the caller's slot if it is the code of another run: it may look again and again, until this one ends."""

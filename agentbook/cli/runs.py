@@ -7,6 +7,7 @@ letters back, and remove what ended long ago.
 from __future__ import annotations
 
 import re
+import shlex
 from contextlib import nullcontext
 from dataclasses import asdict
 from datetime import datetime, timedelta
@@ -77,7 +78,7 @@ _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
 
 def add_runs(app: typer.Typer) -> None:
-    for command in (runs, show, attach, resume, retry, fail, cancel, purge, resolve, graph):
+    for command in (runs, show, attach, resume, retry, rule, fail, cancel, purge, resolve, graph):
         app.command()(command)
 
 
@@ -208,6 +209,21 @@ def retry(run: RunId, folder: Folder = None, url: Url = None) -> None:
     with opened(folder, url) as book:
         book.get(run).retry()
     say(f"run {run}: a new attempt is dispatched")
+
+
+def rule(
+    run: RunId,
+    ruling: Literal["added", "removed", "renamed"],
+    steps: Annotated[list[str], typer.Argument(help="The step; for renamed, its recorded name and then its new one.")],
+    folder: Folder = None,
+    url: Url = None,
+) -> None:
+    """Confirm that a step of a halted run was added, removed or renamed, and resume the run."""
+    if len(steps) != (expected := 2 if ruling == "renamed" else 1):
+        raise UsageError(f"{ruling} takes {expected} step name(s), not {len(steps)}: see `agentbook pending`")
+    with opened(folder, url) as book:
+        getattr(book.get(run), ruling)(*steps)
+    say(f"run {run}: the ruling is recorded")
 
 
 def fail(
@@ -500,7 +516,7 @@ def pending(folder: Folder = None, url: Url = None, json: AsJson = False) -> Non
     with opened(folder, url) as book:
         found = book.pending()
     if json:
-        as_json([asdict(each) for each in found])
+        as_json([asdict(each) | {"mismatch": each.mismatch and each.mismatch.model_dump()} for each in found])
     elif not found:
         say("nothing waits for a person")
     for each in found if not json else ():
@@ -512,6 +528,8 @@ def pending(folder: Folder = None, url: Url = None, json: AsJson = False) -> Non
         if each.until:
             say(f"    {still_waits(each.until)}")
         say(f"    {each.command}", "dim")
+        for ruling, steps in each.mismatch.rulings.items() if each.mismatch else ():
+            say(f"    {shlex.join(['agentbook', 'rule', each.run, ruling, *steps])}", "dim")
 
 
 def answer(

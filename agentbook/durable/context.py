@@ -646,9 +646,7 @@ class WorkflowContext:
             caller.execution.refusal, self._refused = mismatch, caller
             raise mismatch
         after = caller.execution.visible_errors(caller) if mismatch.timed_out else []
-        details = Mismatch(
-            recorded=mismatch.recorded, attempted=mismatch.attempted, timed_out=mismatch.timed_out, after=after
-        )
+        details = Mismatch.of(mismatch).model_copy(update={"after": after})
         await self.pausing.wait(Parked(self.id, f"{type(mismatch).__name__}: {mismatch}", mismatch=details))
 
     async def _give(

@@ -18,8 +18,9 @@ import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple, Protocol, cast, get_args, runtime_checkable
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast, get_args, runtime_checkable
 
 from pydantic import JsonValue
 from pydantic_core import to_json
@@ -34,11 +35,16 @@ from agentbook.errors import ConfigError, ValueNotJournalable
 from agentbook.journal.error_outcomes import ErrorTypes, own_error_chain
 from agentbook.journal.named_records import Asked
 from agentbook.journal.records import OnUnknown, Replay
+from agentbook.journal.redaction import Redactor
+from agentbook.journal.replay_rules import argument_lines
 
 if TYPE_CHECKING:
     from agentbook.durable.code_tasks import CodeTask
 
 LONGEST_NAME = 200
+
+_SHOWN = 20_000
+"""Characters of a refused call's arguments that are kept: they are stored inline, in the record of the pause."""
 
 _REPLAYS = frozenset(get_args(Replay))
 
@@ -276,6 +282,18 @@ def shown_input(call: StepCall) -> JsonValue:
         return codec.encode(call.input, "input")
     except ValueNotJournalable:
         return {"args": [_text(value) for value in call.args], "kwargs": {k: _text(v) for k, v in call.kwargs.items()}}
+
+
+def shown_arguments(call: StepCall, redactor: Redactor) -> str:
+    """Return a call's redacted arguments, one per line, under the parameter names of its function if possible."""
+    is_tool = call.described is not None and call.described.role.kind == "tool"
+    shown = codec.plain(redactor.value(call.described.input if call.described and is_tool else shown_input(call)))
+    if not is_tool:
+        given = cast("dict[str, Any]", shown)
+        with suppress(TypeError, ValueError):
+            shown = inspect.signature(call.function).bind_partial(*given["args"], **given["kwargs"]).arguments
+    text = "\n".join(argument_lines(shown))
+    return text if len(text) <= _SHOWN else f"{text[:_SHOWN]}\n… cut: {len(text):,} characters in all"
 
 
 def has_filled(call: StepCall, returned: object) -> bool:

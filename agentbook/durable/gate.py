@@ -214,10 +214,13 @@ def _check_replay(replay: ReplayState) -> WaitForReplay | Halt | None:
     return None
 
 
-def mismatch(recorded: str, attempted: str, *, timed_out: bool = False) -> StepMismatch:
+def mismatch(recorded: str, attempted: str, *, timed_out: bool = False, arguments: str = "") -> StepMismatch:
     """Return the error for a refused call. The arguments are its attributes."""
     message = _explain_mismatch(recorded, attempted, timed_out=timed_out)
-    return StepMismatch(message, recorded, attempted, timed_out=timed_out)
+    if arguments:
+        brief = arguments.replace("\n", ", ")
+        message += f"\n  The refused call: {attempted}({brief[:120]}{'…' * (len(brief) > 120)})"
+    return StepMismatch(message, recorded, attempted, timed_out=timed_out, arguments=arguments)
 
 
 def _explain_mismatch(recorded: str, attempted: str, *, timed_out: bool) -> str:

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from agentbook import codec, tracing
 from agentbook.codec.exceptions import error_to_stored
+from agentbook.durable import gate
 from agentbook.durable.abandoned_calls import TimedOutInUnsafeCall
 from agentbook.durable.call_types import fence_argument, verdict_of
 from agentbook.durable.execution_context import ExecutionContext, StepProgress, StepProgressKind
@@ -27,6 +28,7 @@ from agentbook.durable.functions import (
     StepCall,
     has_filled,
     name_of,
+    shown_arguments,
     shown_input,
 )
 from agentbook.durable.in_flight import FunctionResult, InFlightStep, running_steps
@@ -120,6 +122,9 @@ class Steps:
         except StepMismatch as mismatch:
             if self.is_unknown(call):  # it has to be resolved in any case
                 return StepOutcome(halted=self.halted(call, self.facts.steps[call.name]))
+            if mismatch is not (call.caller and call.caller.execution.refusal):  # else it describes an earlier call
+                arguments, timed_out = shown_arguments(call, self._named.writer.redactor), mismatch.timed_out
+                mismatch = gate.mismatch(mismatch.recorded, call.asked, timed_out=timed_out, arguments=arguments)
             return StepOutcome(refused=mismatch)
         except asyncio.CancelledError:
             if not (self.is_unknown(call) and self.is_shielded(call)):

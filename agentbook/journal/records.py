@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError, m
 from pydantic_core import PydanticSerializationError, from_json, to_json
 
 from agentbook.codec.scalars import spelled_out
-from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
+from agentbook.errors import FormatVersion, JournalError, StepMismatch, ValueNotJournalable
 from agentbook.ids import FORMAT_VERSION, other_format
 from agentbook.usage import Spent
 
@@ -489,7 +489,21 @@ class Mismatch(BaseModel, frozen=True):
     recorded: str
     attempted: str
     timed_out: bool = False
+    arguments: str = ""
     after: list[int] = Field(default_factory=_no_numbers)
+
+    @classmethod
+    def of(cls, error: StepMismatch) -> Mismatch:
+        """Return the description of the call that raised `error`."""
+        return cls.model_validate(vars(error))
+
+    @property
+    def rulings(self) -> dict[str, tuple[str, ...]]:
+        """The rulings that apply, each with the step names that the method of `Run` takes."""
+        added, removed = {"added": (self.attempted,)}, {"removed": (self.recorded,)}
+        if self.timed_out or not self.attempted:
+            return added if self.timed_out else removed
+        return {"renamed": (self.recorded, self.attempted), **added, **removed}
 
 
 class Pause(Envelope, frozen=True):

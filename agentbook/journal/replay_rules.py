@@ -426,11 +426,16 @@ def approval_prompt(name: str, value: JsonValue, reason: str = "") -> str:
     question, details = f"May {call_text(name, value)} run?", [reason] if reason else []
     if len(question) > _LINE:
         question = f"May {name} run with these arguments?"
-        arguments = [line for key, each in _arguments(value) for line in _argument_lines(key, each)]
-        details += sorted(arguments, key=lambda line: len(line) > _LINE)
+        details += argument_lines(value)
     elif reason and len(reason) <= _LINE:
         question, details = f"{question} ({reason})", []
     return "\n  ".join(map(_escaped, [question, *details]))
+
+
+def argument_lines(value: JsonValue) -> list[str]:
+    """Return a call's arguments as ``name=value`` lines, long values last."""
+    lines = [line for key, each in _arguments(value) for line in _argument_lines(key, each)]
+    return sorted(lines, key=lambda line: len(line) > _LINE)
 
 
 def call_text(name: str, value: JsonValue) -> str:

@@ -9,6 +9,7 @@ from agentbook.book import Run
 from agentbook.book.answers import NOT_GIVEN, answer_of, json_or_text, person
 from agentbook.codec import schemas
 from agentbook.errors import MovedOn, UsageError
+from agentbook.journal.records import StepRuling
 from agentbook.journal.replay_rules import approval_id
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.runs import control, inputs, storage
@@ -48,6 +49,8 @@ async def act(run: Run, asked: Mapping[str, object], by: str | None = None) -> b
             await answer(connection, run.id, asks, may, by=by, reason=reason, redactor=redactor)
         case "resolve":
             await run._resolve(subject, _outcome(asked, by or person()), None)  # pyright: ignore[reportPrivateUsage] - of one package
+        case "rule":
+            await _rule(run, subject, since, _text(asked, "ruling"), by or person())
         case "raise":
             await control.resume(connection, run.id, bounds=bounds_in({subject: _said(asked)}))
         case "resume":
@@ -61,6 +64,17 @@ async def act(run: Run, asked: Mapping[str, object], by: str | None = None) -> b
         case _:
             return False
     return True
+
+
+async def _rule(run: Run, subject: str, since: str, ruling: str, by: str) -> None:
+    """Record a ruling on the refused call that the user saw. The step names come from the halt, not the message."""
+    refused = next((each.mismatch for each in await _waiting(run, subject) if each.since == since), None)
+    if refused is None:
+        raise MovedOn(f"run {run.id} is no longer halted for that call: check its current state")
+    if (names := refused.rulings.get(ruling)) is None:
+        raise UsageError(f"Invalid ruling {ruling!r:.40}: expected one of {', '.join(refused.rulings)}.")
+    fields = {"ruling": ruling, "name": names[-1], "by": by} | ({"was": names[0]} if ruling == "renamed" else {})
+    await asyncio.to_thread(run._rule, StepRuling.model_validate(fields))  # pyright: ignore[reportPrivateUsage] - of one package
 
 
 async def _say(run: Run, request: str, mode: str, text: str, by: str | None) -> None:
@@ -97,6 +111,8 @@ async def _answer(run: Run, question: str, asked: Mapping[str, object]) -> objec
 
 
 async def _waiting(run: Run, subject: str) -> list[Waiting]:
+    if (refused := run.book.cells.refused.get(run.id)) is not None and refused.subject == subject:
+        return [refused]
     if (current := await storage.load(run.book.connection, run.id)) is None:
         return []
     return [each async for each in waiting_in(run.book.connection, current.snapshot) if each.subject == subject]

@@ -558,7 +558,7 @@ class LiveChat(LiveView):
         try:
             # The run's other views wait for this. The first look reads the whole journal.
             async with asyncio.timeout(_LOOK_SECONDS * (1 + len(self.live.records) / _LONG)):
-                self._beside = (await inputs_of(connection, run), await asks_of(connection, run))
+                self._beside = (await inputs_of(connection, run), await asks_of(self.live.book, run))
         except (AgentbookError, TimeoutError) as error:
             self._moved = True
             log.debug("run %s: its inputs were not looked at: %s", self.live.run, error)
@@ -722,7 +722,7 @@ class LiveRuns:
                 continue
             self._asks_read.add(run)
             try:
-                asks = tuple(await asks_of(self._book.connection, snapshot))
+                asks = tuple(await asks_of(self._book, snapshot))
             except AgentbookError as error:
                 log.debug("run %s: what it asks is read with the next look: %s", run, error)
                 continue

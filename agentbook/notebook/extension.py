@@ -9,10 +9,10 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agentbook.book import book, run
-from agentbook.errors import MissingExtra
+from agentbook.errors import MissingExtra, StepMismatch
 
 if TYPE_CHECKING:
-    from IPython.core.interactiveshell import ExecutionInfo, InteractiveShell
+    from IPython.core.interactiveshell import ExecutionInfo, ExecutionResult, InteractiveShell
 
 
 def load(shell: InteractiveShell) -> None:
@@ -36,6 +36,7 @@ def load(shell: InteractiveShell) -> None:
         for text in getattr(shell.history_manager, "input_hist_raw", ()):
             note_cell(text)
     shell.events.register("pre_run_cell", _before_cell)
+    shell.events.register("post_run_cell", _after_cell)
     run.show_runs_with(show)
     book.show_books_with(show_book)
     capture()
@@ -51,6 +52,7 @@ def unload(shell: InteractiveShell) -> None:
     if keep_question_marks in shell.input_transformers_cleanup:
         shell.input_transformers_cleanup.remove(keep_question_marks)
         shell.events.unregister("pre_run_cell", _before_cell)
+        shell.events.unregister("post_run_cell", _after_cell)
     for kind, name in [(kind, name) for ours in MAGICS for kind, names in ours.magics.items() for name in names]:
         shell.magics_manager.magics[kind].pop(name, None)
     stop_to_complete(shell)
@@ -63,3 +65,19 @@ def _before_cell(info: ExecutionInfo) -> None:
     from agentbook.notebook.turns import note_cell
 
     note_cell(info.raw_cell or "")
+
+
+def _after_cell(result: ExecutionResult | None) -> None:
+    """Show the card of a run, with its rulings, under the `StepMismatch` that has ended a cell."""
+    from agentbook.notebook.widgets import show
+
+    refused = _refused_runs(result and result.error_in_exec)
+    for each in book.open_books:
+        for run_id in refused.intersection(each.cells.refused):
+            show(run.Run(each, run_id))
+
+
+def _refused_runs(error: object) -> set[str]:
+    if isinstance(error, BaseExceptionGroup):
+        return set().union(*map(_refused_runs, error.exceptions))
+    return {error.run} if isinstance(error, StepMismatch) else set()

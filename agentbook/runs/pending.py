@@ -25,7 +25,7 @@ from agentbook.journal.error_places import who_raised
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.reader import look_at_fold
-from agentbook.journal.records import Pause, Question, timestamp
+from agentbook.journal.records import Mismatch, Pause, Question, timestamp
 from agentbook.journal.replay_rules import APPROVAL_PREFIX, key_of_approval
 from agentbook.notices import one_message
 from agentbook.runs import inputs, storage
@@ -63,6 +63,7 @@ class Waiting:
         command: the same in a shell.
         unknown: calls with an unknown outcome, to be resolved: those that an approval's call may repeat, or those
             that keep a parked run from being retried.
+        mismatch: of a parked run, the call that the gate has refused.
     """
 
     kind: WaitingKind
@@ -80,6 +81,7 @@ class Waiting:
     key: str = ""
     raised: str = ""
     unknown: tuple[Waiting, ...] = ()
+    mismatch: Mismatch | None = None
 
     def __str__(self) -> str:
         return one_message(f"run {self.run}, {self.kind} {self.name}: {self.prompt or self.cause}")
@@ -195,13 +197,13 @@ def _halt(run: str, halt: ResumeHalt) -> Waiting:
 async def _parked(connection: Connection, run: RunSnapshot) -> Waiting | None:
     step, since = run.step, run.created
     closed = (await storage.fold_of(connection, run)).closed_by
-    over, error = step.over, None
+    over, error, mismatch = step.over, None, None
     if closed is not None:
         since = closed.at
     if isinstance(closed, Pause) and over is None and not step.lacks_code:
         if closed.reason == "halt":
             return None
-        over, error = closed.over, closed.error
+        over, error, mismatch = closed.over, closed.error, closed.mismatch
     if over is not None:
         bound = over.bound
         return Waiting(
@@ -214,7 +216,7 @@ async def _parked(connection: Connection, run: RunSnapshot) -> Waiting | None:
         "parked", run.run, run.step_name, run.type, since,
         f"book.get({run.run!r}).resume() once its code is right, or .retry() for a new attempt",
         f"{_shell('resume', run.run)} (or {_shell('retry', run.run)})",
-        cause=step.halt or "", raised="" if error is None else who_raised(error),
+        cause=step.halt or "", raised="" if error is None else who_raised(error), mismatch=mismatch,
     )  # fmt: skip
 
 

@@ -19,6 +19,7 @@ from pydantic_core import from_json
 from pydantic_core import to_json as json_bytes
 
 from agentbook import codec
+from agentbook.journal.fold import NamedStep
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
     Answer,
@@ -37,6 +38,7 @@ from agentbook.journal.records import (
     SagaFailed,
     StepAttempt,
     StepError,
+    StepRuling,
     StepValue,
     StepValues,
     Timer,
@@ -59,7 +61,9 @@ from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.words import State, plural
 
 EntryKind = Literal["person", "agent", "call", "question", "note"]
-AskKind = Literal["halt", "question", "approval", "budget", "bound", "parked", "unreadable", "suspended"]
+AskKind = Literal[
+    "halt", "question", "approval", "budget", "bound", "parked", "mismatch", "rerun", "unreadable", "suspended"
+]
 Mode = Literal["steer", "follow_up"]
 
 YOU = "you"
@@ -151,9 +155,10 @@ class Ask:
     Attributes:
         kind: ``halt``: nobody knows how a call ended. ``approval``: may a call run? ``put_question``: any other one.
             ``budget``: the run has spent what it may. ``bound``: it has used up its turns or its time.
-            ``parked``: it needs other code, or a new attempt.
+            ``parked``: it needs other code, or a new attempt. ``mismatch``: the gate has refused a call; `choices` are
+            the rulings that apply. ``rerun``: a ruling is recorded, and the cell must be run again.
         subject: what to tell the run of.
-        title: what is the matter, in one line. A long approval has a further line for each argument.
+        title: what is the matter, in one line. A long approval or a mismatch has further lines for its calls.
         detail: what a person needs to know to decide.
         choices: the answers there are, each as it is shown and in JSON, if the question has only so many.
         wanted: what the answer must be, in words; empty for any text.
@@ -534,6 +539,8 @@ class Transcript:
             case Resolution():
                 what = visible(self._names.get(record.of, f"record {record.of}"))
                 return self._note(record, "recorded", words.resolution(what, record))
+            case StepRuling():
+                return self._note(record, "recorded", f"{visible(record.name)}: {words.ruling(record)}")
             case SagaFailed():
                 return self._note(
                     record, "error", f"{words.rollback(record.saga)} {words.rollback_began(record.cause)}"
@@ -682,6 +689,14 @@ def _gave(result: ToolResult) -> str:
     if result.interrupted is not None:
         return prose(result.interrupted.cause, _DETAILS)
     return details(result.output)
+
+
+def outcome_line(step: NamedStep) -> str:
+    """Return how a step ended, on one line."""
+    record = step.final_record or step.error
+    if isinstance(record, StepValue) or (isinstance(record, Resolution) and record.error is None):
+        return f"returned {words.brief(_without_images(record.value), _DETAILS)}"
+    return f"raised {sentence(_raised(record.error), _DETAILS)}" if record and record.error else "no result is recorded"
 
 
 def _raised(error: ErrorInfo) -> str:

@@ -13,6 +13,7 @@ The messages between a chat and the widget that shows it.
 | ``{type: "answer", id, subject, text}`` or with ``value``, JSON | ``{type: "done", id}`` |
 | ``{type: "approve", id, subject}``, ``{type: "deny", id, subject, text}`` | ``{type: "done", id}`` |
 | ``{type: "resolve", id, subject, outcome, text}`` | ``{type: "done", id}`` |
+| ``{type: "rule", id, subject, since, ruling}``: a choice of a ``mismatch`` | ``{type: "done", id}`` |
 | ``{type: "resume", id}``, ``{type: "retry", id}``, ``{type: "stop", id}`` | ``{type: "done", id}`` |
 | ``{type: "anew", id}``: every view then gets a snapshot of the new run | ``{type: "done", id}`` |
 | any of them, at once | ``{type: "heard", id}``: until it comes, the kernel is busy with a cell |
@@ -201,7 +202,8 @@ def _sign(entry: Entry) -> str:
 def _html_ask(ask: Ask) -> str:
     choices = " · ".join(label for label, _ in ask.choices)
     more = "".join(map(_lines, filter(None, (ask.detail, choices))))
-    title = approval(ask.title) if ask.kind == "approval" else f'<b class="ab-text">{escape(ask.title)}</b>'
+    has_rows = ask.kind in ("approval", "mismatch")
+    title = approval(ask.title) if has_rows else f'<b class="ab-text">{escape(ask.title)}</b>'
     return f'<div class="ab-ask ab-ask-{ask.kind}" role="group">{title}{more}</div>'
 
 

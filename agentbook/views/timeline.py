@@ -209,7 +209,7 @@ class _Work:
                 self.agents[stored.role.agent] = None
 
     def add(self, record: Record) -> None:
-        if record.at and record.kind != "resolution":
+        if record.at and record.kind not in ("resolution", "step.ruling"):
             at = datetime.fromisoformat(record.at)
             if record.kind != "answer":  # a cell keeps its claim while it waits for one
                 self.ms += max(0.0, (at - self._wrote.get(record.claim, at)).total_seconds()) * 1000

@@ -29,6 +29,7 @@ from agentbook.journal.records import (
     SagaFailed,
     StepAttempt,
     StepError,
+    StepRuling,
     StepValue,
     Timer,
     TimerFired,
@@ -47,7 +48,9 @@ from agentbook.views.words import State, instant
 
 Kind = TypeVar("Kind", bound=Record)
 
-SlotKind = Literal["call", "request", "earlier", "input", "step", "timer", "fired", "question", "saga", "resolution"]
+SlotKind = Literal[
+    "call", "request", "earlier", "input", "step", "timer", "fired", "question", "saga", "resolution", "ruling"
+]
 SlotId = tuple[SlotKind, int | str]
 Order = tuple[int, ...]
 """Sorts columns: positions ascending, what has no position where it first happened."""
@@ -250,6 +253,8 @@ def _slot_id(record: Record, found: Index, of_record: dict[int, Slot]) -> SlotId
             return "saga", record.of
         case Resolution():
             return of_record.get(record.of) or ("resolution", record.of)
+        case StepRuling():
+            return "ruling", record.seq
         case _:
             return None
 
@@ -274,7 +279,7 @@ def _new(slot_id: SlotId, record: Record, edge: int, number: int) -> Slot:
             return Slot(kind, (edge, 0, record.seq), "timer")
         case "saga":
             return Slot(kind, (edge, 0, record.seq), "rollback")
-        case "step" | "question" | "resolution":
+        case "step" | "question" | "resolution" | "ruling":
             label = kind if kind != "step" else f"step {visible(str(name), 24)}"
             return Slot(kind, (edge, 0, record.seq, number), label)  # the steps of a group share their sequence
 
@@ -520,7 +525,7 @@ def fact_chip(visit: Visit) -> Chip | None:
         name, command = _quoted(asks.prompt), _how_to_answer(asks)
         return Chip(visit.column, "question", name, None, "waiting", words.NEEDS_ANSWER, asks.seq, command=command)
     if not visit.own:
-        described = _fact(visit, visit.before[-1]) if visit.before else None
+        described = _fact(visit, visit.before[-1]) if visit.before and visit.slot.kind != "ruling" else None
         if described is None:
             return None
         kind, name, state, _, seq = described
@@ -549,6 +554,8 @@ def _fact(visit: Visit, record: Record) -> tuple[ChipKind, str, State, str, int]
             timer = last([*visit.before, *visit.own], Timer)
             note = words.FIRED if timer is None else words.slept(timer.wake_at)
             return "wait", f"sleep {visible(name, 60)}", "recorded", note, record.seq
+        case StepRuling():
+            return "step", visible(record.name), "recorded", words.ruling(record), record.seq
         case TimerFired():
             return "timer", words.CODES_OWN, "recorded", words.FIRED, record.seq
         case Question():

@@ -247,7 +247,7 @@ def _chip(visit: Visit) -> Chip | None:
             return request_chip(visit)
         case "step":
             return step_chip(visit)
-        case "input" | "timer" | "fired" | "question" | "saga" | "resolution":
+        case "input" | "timer" | "fired" | "question" | "saga" | "resolution" | "ruling":
             return fact_chip(visit)
 
 
@@ -296,7 +296,7 @@ class Lane:
 
     Attributes:
         seq: the record with which it took over.
-        said: its resolution, where it is one by somebody who holds nothing.
+        said: its resolution or ruling, where it is one by somebody who holds nothing.
         ending: the commit or pause it ended itself with.
         lost_to: the record that fenced it before it ended.
         state: how it stands.
@@ -306,7 +306,7 @@ class Lane:
     holder: str
     seq: int
     records: Sequence[Record]
-    said: Resolution | None
+    said: Resolution | StepRuling | None
     ending: Commit | Pause | None
     lost_to: Record | None
     state: RowState
@@ -326,7 +326,7 @@ def lane(claim: str, own: Sequence[Record], found: Index, facts: RunFacts) -> La
     """
     taken = found.claims.get(claim)
     first = own[0]
-    said = first if taken is None and isinstance(first, Resolution) else None
+    said = first if taken is None and isinstance(first, Resolution | StepRuling) else None
     # What somebody else says of a call leaves a claim as it ended.
     newest = next((record for record in reversed(own) if not isinstance(record, Resolution)), None)
     ending = newest if isinstance(newest, Commit | Pause) else None
@@ -343,7 +343,7 @@ def lane(claim: str, own: Sequence[Record], found: Index, facts: RunFacts) -> La
     )
 
 
-def _state(said: Resolution | None, ending: Commit | Pause | None, lost_to: Record | None, facts: RunFacts) -> RowState:
+def _state(said: Record | None, ending: Commit | Pause | None, lost_to: Record | None, facts: RunFacts) -> RowState:
     if said is not None:
         return "said"
     if ending is not None:
@@ -358,7 +358,7 @@ def _state(said: Resolution | None, ending: Commit | Pause | None, lost_to: Reco
 def row_note(lane: Lane, found: Index, facts: RunFacts) -> str:
     """The claim, its record and how the holder fares."""
     if lane.said is not None:
-        return f"said how it ended · record {lane.seq}"
+        return f"{'said how it ended' if isinstance(lane.said, Resolution) else 'ruling'} · record {lane.seq}"
     at_work = "now" if facts.live is not None else "does not answer" if facts.silent else "newest"
     fares = {"live": at_work, "dead": "dead", "paused": "paused"}.get(lane.state)
     if _was_given_up(lane):

@@ -21,7 +21,7 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.journal.payloads import is_blob
-from agentbook.journal.records import Answer, Claim, Commit, ErrorInfo, Pause, Resolution, Wait
+from agentbook.journal.records import Answer, Claim, Commit, ErrorInfo, Pause, Resolution, StepRuling, Wait
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.views.untrusted_text import gist, prose, sentence, visible
 
@@ -621,6 +621,18 @@ def resolution(call: str, stated: Resolution) -> str:
     """How a person said that a call ended, and what they know it from."""
     because = f" · {sentence(stated.evidence, 200)}" if stated.evidence else ""
     return f"{call}: {resolved(stated, 'says')}{because}"
+
+
+def ruling(record: StepRuling) -> str:
+    """Return what the user has decided about a step."""
+    decided = {
+        "renamed": f"identified it as the recorded step {visible(record.was or '')}",
+        "added": "confirmed it as a new call",
+        "removed": "confirmed that the code no longer calls it",
+        "retried": "had it retried",
+        "undone": "compensated it by hand",
+    }
+    return f"{visible(record.by, 40)} {decided[record.ruling]}"
 
 
 def turn_failed(commit: Commit, *, may_be_retried: bool) -> str:

@@ -379,3 +379,41 @@ def test_what_was_said_stands_once_live_reopened_as_html_as_pdf_and_without_styl
         shown.locator("style, script").evaluate_all("(all) => all.forEach((each) => each.remove())")
         once(shown.inner_text("body"))
         shoot(shown, "08-chat-without-styles")
+
+
+PAYMENTS = """
+paid = []
+
+
+def pay(customer, cents, note=""):
+    paid.append(customer)
+    return f"receipt {len(paid)}"
+
+
+async with book.run("payments") as run:
+    await run.step("pay", pay, "ann", 5900)
+"""
+
+SECOND_PAYMENT = """
+async with book.run("payments") as second:
+    print(await second.step("pay", pay, "bob", 100, note="Dear Bob, " * 90), paid)
+"""
+
+
+def test_a_cell_that_ends_with_a_step_mismatch_offers_the_rulings_under_its_error(open_cells, shoot):
+    page = open_cells(PAYMENTS, SECOND_PAYMENT)
+    page.run_all()
+    cell, card = page.cell("as second"), page.chat("as second")
+    ask = card.get_by_role("group", name="pay was not started")
+    ask.wait_for()
+    expect(ask).to_contain_text('returned "receipt 1"')
+    expect(ask).to_contain_text('customer="bob"')
+    expect(ask).to_contain_text("show all 909 characters")
+    shoot(cell, "08-chat-mismatch-light")
+    assert page.violations(card) == []
+    ask.get_by_role("button", name="New call: execute pay").dblclick()
+    card.get_by_role("group", name="Run the cell again").wait_for()
+    shoot(cell, "08-chat-mismatch-ruled-light")
+    page.run_cell("as second")
+    expect(cell).to_contain_text("receipt 2 ['ann', 'bob']")
+    expect(card).to_have_count(0)

@@ -1192,6 +1192,16 @@ _PROGRAMS = (
     ),
 )
 
+_RULINGS = (
+    Guard(
+        "a card accepts only the rulings that apply to its refused call",
+        "live/chat_actions.py",
+        "    if (names := refused.rulings.get(ruling)) is None:\n",
+        "    if (names := refused.rulings.get(ruling, (refused.recorded,))) is None:\n",
+        "live/test_ruling_buttons.py::test_after_a_timeout_the_card_offers_the_result_or_the_fallback[resume]",
+    ),
+)
+
 GUARDS = (
     *_CELLS,
     *_JOURNAL, *_REPLAY,
@@ -1205,6 +1215,7 @@ GUARDS = (
     *_COMPOSITION,
     *_SAGAS,
     *_WAITS,
+    *_RULINGS,
     *_REPETITIONS,
     *_OUTAGES,
     *_GROUPS,

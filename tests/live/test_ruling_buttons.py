@@ -1,0 +1,156 @@
+"""A refused call is shown beside the recorded one, and is settled from the card or the command line."""
+
+import asyncio
+import json
+import threading
+
+import pytest
+from typer.testing import CliRunner
+
+from agentbook import RunHalted, StepMismatch, workflow
+from agentbook.cli.app import app
+from agentbook.errors import MovedOn, UsageError
+from agentbook.live.chat_actions import act
+
+pytestmark = [pytest.mark.live, pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")]
+
+
+class Bank:
+    def __init__(self):
+        self.paid = []
+
+    def pay(self, customer, token=""):
+        self.paid.append(customer)
+        return f"receipt {len(self.paid)}"
+
+
+@pytest.fixture
+def bank():
+    return Bank()
+
+
+def halted(run):
+    with pytest.raises(RunHalted):
+        run.wait(20)
+    (ask,) = run.chat.asks
+    return ask
+
+
+def click(run, ask, ruling):
+    message = {"type": "resume"} if ruling == "resume" else {"type": "rule", "ruling": ruling}
+    run.book.service.call(act, run, {**message, "subject": ask.subject, "since": ask.since}, "ada")
+
+
+def offered(ask):
+    return [ruling for _, ruling in ask.choices]
+
+
+def changed_run(book, bank, *new_steps):
+    """Return a run that has recorded `pay`, and is resumed with code that calls `new_steps` instead."""
+    versions = [None]
+
+    @workflow()
+    async def checkout(run, _):
+        if versions[-1] is None:
+            await run.step("pay", bank.pay, "ann")
+            raise KeyError("a bug")
+        return [await run.step(name, bank.pay, "bob", token="sk-very-secret") for name in versions[-1]]
+
+    book.redact("sk-very-secret")
+    run = book.start(checkout, None, run_id="r")
+    halted(run)
+    versions.append(new_steps)
+    run.resume()
+    return run
+
+
+@pytest.mark.parametrize(
+    ("rulings", "output", "paid"),
+    [
+        (["renamed"], "receipt 1", ["ann"]),
+        (["removed"], "receipt 2", ["ann", "bob"]),
+        (["added", "removed"], "receipt 2", ["ann", "bob"]),
+    ],
+)
+def test_the_card_of_a_halted_workflow_shows_both_calls_and_settles_them(book, bank, rulings, output, paid):
+    run = changed_run(book, bank, "charge")
+    first = halted(run)
+    assert offered(first) == ["resume", "renamed", "added", "removed"]
+    assert all(part in first.title for part in ("Recorded call: pay", '"receipt 1"', "charge", 'customer="bob"'))
+    assert "token=" in first.title
+    assert "very-secret" not in f"{run.chat}{run.journal()}"
+    click(run, first, rulings[0])
+    if rulings[1:]:
+        at_completion = halted(run)
+        assert offered(at_completion) == ["resume", "removed"]
+        with pytest.raises(MovedOn):
+            click(run, first, "removed")
+        click(run, at_completion, "removed")
+    assert (run.wait(20), bank.paid) == ([output], paid)
+    with pytest.raises(MovedOn):
+        click(run, first, "added")
+    rows = [row for block in run.timeline.blocks for row in block.rows]
+    assert [(row.holder, len(row.chips)) for row in rows if row.state == "said"] == [("ada", 1)] * len(rulings)
+    assert "dead" not in [row.state for row in rows]
+    assert ("ada confirmed that the code no longer calls it" in str(run.timeline)) == ("removed" in rulings)
+
+
+@pytest.mark.parametrize("ruling", ["resume", "added"])
+def test_after_a_timeout_the_card_offers_the_result_or_the_fallback(book, bank, ruling):
+    def slow_card():
+        threading.Event().wait(1.2)
+        return bank.pay("card")
+
+    @workflow()
+    async def checkout(run, _):
+        try:
+            async with asyncio.timeout(1):
+                await asyncio.gather(run.step("card", slow_card))
+        except TimeoutError:
+            await run.step("invoice", bank.pay, "invoice")
+
+    run = book.start(checkout, None)
+    ask = halted(run)
+    assert offered(ask) == ["resume", "added"]
+    with pytest.raises(UsageError, match="Invalid ruling 'removed'"):
+        click(run, ask, "removed")
+    click(run, ask, ruling)
+    run.wait(20)
+    assert bank.paid == (["card"] if ruling == "resume" else ["card", "invoice"])
+
+
+@pytest.mark.anyio
+async def test_the_card_of_a_cell_takes_one_ruling_and_asks_to_run_the_cell_again(book, bank):
+    async def cell(customer):
+        async with book.run("r") as run:
+            return await run.step("pay", bank.pay, customer)
+
+    await cell("ann")
+    with pytest.raises(StepMismatch, match=r'The refused call: pay\(customer="bob"\)'):
+        await cell("bob")
+    run = book.get("r")
+    (ask,) = run.chat.asks
+    assert offered(ask) == ["renamed", "added", "removed"]
+    click(run, ask, "added")
+    with pytest.raises(MovedOn):
+        click(run, ask, "renamed")
+    assert [each.kind for each in run.chat.asks] == ["rerun"]
+    assert await cell("bob") == "receipt 2"
+    assert run.chat.asks == ()
+
+
+def test_the_command_line_lists_the_rulings_and_records_one(book, bank, monkeypatch):
+    monkeypatch.setenv("AGENTBOOK_NAMESPACE", book.settings.namespace)
+    monkeypatch.setenv("AGENTBOOK_DURABILITY", "process")
+
+    def cli(*arguments):
+        return CliRunner().invoke(app, [*arguments, "--dir", str(book.settings.dir)], catch_exceptions=False).output
+
+    run = changed_run(book, bank, "charge")
+    halted(run)
+    assert "agentbook rule r renamed pay charge" in cli("pending")
+    assert json.loads(cli("pending", "--json"))[0]["mismatch"]["attempted"] == "charge"
+    with pytest.raises(UsageError, match="renamed takes 2"):
+        cli("rule", "r", "renamed", "pay")
+    cli("rule", "r", "renamed", "pay", "charge")
+    assert (run.wait(20), bank.paid) == (["receipt 1"], ["ann"])
