@@ -15,7 +15,6 @@ class Reached:
     """A failpoint that was reached.
 
     Attributes:
-        name: the failpoint's name.
         iteration: the turn it was reached in; -1 where there is none.
         subject: the tool, model, step, timer or kind of record concerned; empty where there is none.
     """

@@ -190,7 +190,6 @@ def start_child(command: Sequence[str], *, locks: Sequence[int] = (), **options:
 
     Args:
         locks: descriptors from `lock`, which the child holds too, from its first moment to its last.
-        options: as for `subprocess.Popen`.
     """
     if sys.platform == "win32":
         handles = [msvcrt.get_osfhandle(descriptor) for descriptor in locks]

@@ -95,7 +95,6 @@ class Spent(BaseModel, frozen=True):
     """The sum of what several replies cost: what a budget bounds.
 
     Attributes:
-        model_calls: the number of replies.
         tokens: tokens sent and received, as the providers count them.
         cost: money, in whatever currency the models report it.
         tokens_untold: replies without a count of tokens.

@@ -46,7 +46,6 @@ def encode(value: object, path: str = "value") -> JsonValue:
     A value that is JSON through and through is given back as it is, not copied.
 
     Args:
-        value: what to store.
         path: what errors call it, for example ``result``.
 
     Raises:

@@ -37,7 +37,6 @@ class Forked:
     """A child of the fork server, used like a `subprocess.Popen`.
 
     Attributes:
-        pid: its process id.
         stdin: a pipe to its standard input.
         returncode: None while it runs; else as a Popen has it, -9 if it was killed.
     """

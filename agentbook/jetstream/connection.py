@@ -86,7 +86,6 @@ class Connection:
 
     Attributes:
         names: every name under this book's namespace.
-        settings: the book's settings.
         target: the server and its credentials.
         url: where it is connected, without credentials, for messages.
         clock: the clock of the book; the server's, but for tests.

@@ -48,9 +48,7 @@ class Check:
     """One thing that was looked at.
 
     Attributes:
-        name: what was looked at.
         verdict: ``ok``, ``warn`` (it works, but) or ``fail``.
-        found: what was found.
         advice: what to do about it; empty if nothing.
     """
 

@@ -74,8 +74,6 @@ class Lease:
     makes a folder, and joins no other book that has taken the place of its own.
 
     Attributes:
-        dir: its folder.
-        target: where the server is.
         supervisor_pid: the process that holds it.
         trouble: why no server runs, and what to do; empty if nothing is known against it.
     """

@@ -306,7 +306,6 @@ class Delivery:
     Settling never raises: what is lost with a connection is delivered again.
 
     Attributes:
-        seq: its sequence in the stream.
         delivered: how often it was delivered, this time included.
     """
 

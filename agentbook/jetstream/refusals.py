@@ -54,7 +54,6 @@ class Ack(NamedTuple):
     """The server stored the message, or already had it.
 
     Attributes:
-        seq: its sequence in the stream.
         duplicate: True if its id was seen before.
     """
 
@@ -141,7 +140,6 @@ def refusal(code: int, error: int, text: str, size: int, limit: int) -> PublishE
     Args:
         code: the status, as in HTTP.
         error: the JetStream error code.
-        text: the server's description.
         size: how large the message was, in bytes.
         limit: how large one may be.
     """
@@ -164,11 +162,7 @@ def refusal(code: int, error: int, text: str, size: int, limit: int) -> PublishE
 
 
 class ApiError(Exception):
-    """The JetStream API refused a request.
-
-    Attributes:
-        code: its JetStream error code.
-    """
+    """The JetStream API refused a request."""
 
     def __init__(self, text: str, code: int) -> None:
         super().__init__(f"{text} ({code})")

@@ -55,7 +55,6 @@ class _Waiting:
     """A request without its answer.
 
     Attributes:
-        subject: what it was sent to.
         future: the answer, or the message that ends a page.
         page: what came of a page until now; None for a request with one answer.
         due: when it is late, by the loop's clock.

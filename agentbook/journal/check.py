@@ -54,7 +54,6 @@ class Violation:
     Attributes:
         rule: the rule, in a few words.
         seq: the sequence of the record that breaks it.
-        text: what is wrong.
         records: the records concerned, that one among them.
     """
 
@@ -89,7 +88,6 @@ def check(records: Sequence[Record], *, turns: int | None = None, settled: bool 
     """Audit the journal of one step.
 
     Args:
-        records: all its records, in order.
         turns: how many iterations the engine has counted, if known.
         settled: False while the last event may not have been accepted yet, or if the run
             was ended from outside; the journal may then be one commit ahead.

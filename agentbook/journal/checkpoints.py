@@ -31,7 +31,6 @@ def store(old: JsonValue, new: JsonValue, *, base: int | None, snapshot: int | N
 
     Args:
         old: the state before, as it is stored.
-        new: the state to store.
         base: sequence of the last advancing commit, or None.
         snapshot: sequence of the last full state, or None.
         bytes_since: bytes of the records since then.

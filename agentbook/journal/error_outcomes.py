@@ -61,7 +61,6 @@ def classify(
     """Return what an exception of an unsafe function says of its effect.
 
     Args:
-        error: what was raised.
         unknown_errors: qualified names of exceptions that leave the outcome unknown, besides the common ones.
         unknown_on: exceptions that leave the outcome unknown, whatever else they are.
         failed_on: exceptions that report back, whatever else they are and whatever they wrap.

@@ -92,7 +92,6 @@ class Fold:
         facts: what the named records of all iterations say.
         spent: what the step's own models have spent, in all iterations and attempts.
         below: what its sub-agents have spent, up to the last commit.
-        purged: True once the run was purged.
         bytes_since_memo: bytes that it costs to read the records since the last memo; not stored in memos.
         memo_size: bytes of the last memo; not stored either.
     """
@@ -171,7 +170,6 @@ class Fold:
         """Fold one more record, which comes after every record folded before.
 
         Args:
-            record: the record.
             size: its bytes in the stream.
         """
         self.upto = record.seq
@@ -480,8 +478,6 @@ class Facts:
     """What the named records of a step's journal say.
 
     Attributes:
-        steps: named steps, by name.
-        timers: durable sleeps, by name.
         questions: by id.
         answers: by the question's id.
         closed: the questions for whose answers the code has given up to wait, by id.
@@ -594,7 +590,6 @@ class Facts:
         Nor in a saga, whose failure undoes what was done before.
 
         Args:
-            name: the step's name in the journal.
             tried: up to where a new try began that the journal does not tell of: a cell's.
             went_on: the sequence of a record that the caller knows to stand on all its errors before that.
         """

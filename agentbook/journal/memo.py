@@ -40,9 +40,7 @@ class Memo:
 
     Attributes:
         upto: the sequence of the last record in it.
-        claim: that record's claim.
         n: that record's number within its claim.
-        fold: the fold.
     """
 
     upto: int

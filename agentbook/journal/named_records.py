@@ -43,11 +43,7 @@ Asked = Mapping[str, object]
 
 
 class NamedRecords:
-    """The named records of a run, written under one claim. Any number of tasks may write at once.
-
-    Attributes:
-        writer: the claim's writer.
-    """
+    """The named records of a run, written under one claim. Any number of tasks may write at once."""
 
     __slots__ = ("_once", "writer")
 
@@ -72,7 +68,6 @@ class NamedRecords:
 
         Args:
             asked: how the code has asked for it.
-            saga: the saga it belongs to.
         """
         record = await self.writer.append(
             step_record("step.attempt", {"name": name, "replay": "unsafe", **asked, **_of(saga)})

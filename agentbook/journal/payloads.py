@@ -44,7 +44,6 @@ async def spill(connection: Connection, run: str, data: bytes, what: str) -> byt
     """Put a record's largest values into the object store until the rest is small enough.
 
     Args:
-        data: the record, encoded.
         what: whose record it is, for the text of an error.
 
     Returns:

@@ -287,7 +287,6 @@ async def audit(
 
     Args:
         turns: how many iterations the engine has counted, if known; read it before calling.
-        settled: as for `check`.
 
     Returns:
         The report, and the records that it is about.

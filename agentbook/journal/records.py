@@ -81,11 +81,9 @@ class Role(Part, frozen=True):
     Attributes:
         kind: a request to a ``model``, a call of a ``tool``, the ``prompt`` that an agent is given, or what is
             ``internal`` to a library, and shown only if it fails.
-        name: of the model or the tool.
         agent: whose request it is, where a run may have several agents.
         call_id: the model's own id for a tool call.
         form: the library in whose form the step's value is, if that is more than the reply or the output.
-        usage: what a reply cost.
         ms: how long a request took.
     """
 
@@ -204,7 +202,6 @@ class FailedRequest(Envelope, frozen=True):
         again: when a model is asked next; None if none is.
         raised: the exception in stored form, if the code went another way because of it: it is given it again.
         response: a reply that was cut off, as far as it came. It was paid for, so it counts as any other does.
-        usage: what that reply cost.
     """
 
     kind: Literal["model.failed"] = "model.failed"
@@ -469,7 +466,6 @@ class Overrun(Part, frozen=True):
     Attributes:
         run: whose bound it is: the run's own, or that of another run of its tree.
         bound: its name, for example ``max_cost`` or ``timeout``.
-        limit: its value.
         reached: the figure reached; None if the models do not say what they took.
     """
 
@@ -654,10 +650,6 @@ def usage_in(record: Record) -> dict[str, JsonValue] | None:
 
 def decode(data: bytes, seq: int) -> Record:
     """Read one stored record.
-
-    Args:
-        data: its bytes in the stream.
-        seq: its sequence in the stream.
 
     Raises:
         FormatVersion: it has another version or a kind this version does not know.

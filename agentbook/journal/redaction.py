@@ -68,7 +68,6 @@ class Redactor:
         """Replace a text from now on; what is written already stays as it is.
 
         Args:
-            secret: the text.
             name: what stands in the mark that takes its place.
 
         Raises:

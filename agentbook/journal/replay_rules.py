@@ -108,11 +108,7 @@ class Resolved:
 
 @dataclass(frozen=True, slots=True)
 class Reuse:
-    """An earlier attempt made the same unsafe call: its result counts for this one.
-
-    Attributes:
-        result: that result.
-    """
+    """An earlier attempt made the same unsafe call: its result counts for this one."""
 
     result: ToolResult
 
@@ -122,7 +118,6 @@ class DeniedCall:
     """A person has said that the call may not run: that becomes its result.
 
     Attributes:
-        answer: the person's answer.
         intent: the intent its result answers; None if one is to be written first.
     """
 
@@ -168,11 +163,6 @@ def decide_tool_call(
     """Decide what becomes of a tool call.
 
     Args:
-        past: the fold of the step's journal.
-        attempt: the attempt under way.
-        position: the call's position in the turn.
-        name: the tool's name.
-        value: its input.
         declared: the tool's current declaration; None if it is not registered any more.
         on_unknown: what the tool wants if its outcome is unknown.
         batch: the decisions for the calls before it that run at the same time, of which nothing is written yet.

@@ -48,7 +48,6 @@ class CallToUndo:
     """A call that was made, and what its rollback does with it.
 
     Attributes:
-        call: what the journal holds of it.
         status: what becomes of it: see the table above.
     """
 
@@ -120,12 +119,7 @@ class RollbackSummary:
 
 
 def plan_run(records: Sequence[Record], undoable: Undoable) -> list[CallToUndo]:
-    """Decide on every call of an agent's run, the latest first.
-
-    Args:
-        records: its whole journal.
-        undoable: whether a tool has an undo.
-    """
+    """Decide on every call of an agent's run, the latest first."""
     facts = Facts.of(records)
     calls = _tool_calls(records)
     steps = [step for step in facts.steps.values() if step.has_effect and not _is_end(step)]
@@ -159,7 +153,6 @@ def plan_saga(
     """Decide on every step that was started inside a saga, the latest first.
 
     Args:
-        undoable: whether a step has an undo.
         known: whether the code has come by a step, and so has said how it is undone.
     """
     steps = [step for step in facts.steps.values() if saga in step.sagas and step.has_effect and not _is_end(step)]

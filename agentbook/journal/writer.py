@@ -136,7 +136,6 @@ class Writer:
         book: as `Fold.book`; known while the code waits without its fold, too.
         fold: the fold of everything up to the writer's tail.
         parent: the writer of the run whose sub-agent this one is; None for a root.
-        redactor: knows what must not be written.
         settled: the signal that ended this writer; it is raised again by every later append.
         keeper: the id of the book that keeps the code of a run that pauses; empty for none.
     """

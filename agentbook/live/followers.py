@@ -76,8 +76,6 @@ class LiveRun:
     """Follows one run while any view of it is shown, and has each of them tell what changed.
 
     Attributes:
-        run: the run's id.
-        book: the book that it is in.
         records: its records so far, by sequence.
         trouble: why the server does not serve, which each view says in its first line; empty if it does.
     """

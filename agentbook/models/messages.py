@@ -63,8 +63,6 @@ class ToolRequest(_Message):
 
     Attributes:
         id: the model's own id for the call; its result carries it back.
-        name: the tool's name.
-        input: its arguments.
     """
 
     id: str
@@ -321,7 +319,6 @@ class ToolSpec:
     """A tool as a model sees it.
 
     Attributes:
-        name: the tool's name.
         description: what it does, for the model.
         schema: JSON Schema of its arguments.
     """

@@ -89,12 +89,7 @@ class RemoteModel(Protocol):
 
 
 class FunctionModel:
-    """A plain async function as a model.
-
-    Attributes:
-        name: the function's name.
-        function: the function.
-    """
+    """A plain async function as a model."""
 
     def __init__(self, function: ModelFunction, name: str) -> None:
         self.function = function

@@ -20,7 +20,6 @@ class Next(NamedTuple):
     """The next request.
 
     Attributes:
-        model: whom to ask.
         pause: seconds after the last failure.
     """
 

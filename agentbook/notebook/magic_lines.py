@@ -21,7 +21,6 @@ class Arguments(argparse.ArgumentParser):
     """A parser whose errors are what IPython shows as one line.
 
     Args:
-        magic: its name.
         hint: one more sentence for an error.
         keeps: it has ``-o NAME``.
         waits: it has ``--wait``.

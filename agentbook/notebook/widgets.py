@@ -222,7 +222,6 @@ class RunCard:
     """A run as a cell shows it: the conversation, and under it the timeline.
 
     Attributes:
-        run: what is shown.
         found: how this execution of the cell found the run; None if the cell only shows it.
         timeline: the timeline is open from the beginning.
         anew: begins another run, which the card then shows. The button "Begin anew" calls it, in a thread.

@@ -127,7 +127,6 @@ class AgentSteps:
 
     Attributes:
         host: the run that it is part of.
-        agent: the agent's name.
         owns: whether that run is there for it alone.
         request: its newest request to a model.
     """

@@ -38,7 +38,6 @@ class Exchange:
 
     Attributes:
         run: the run it was asked for; a sub-agent's own.
-        model: the model's name.
     """
 
     run: str
@@ -55,7 +54,6 @@ class Recording:
     """The exchanges in a file; one that is added is written at once.
 
     Attributes:
-        path: the file.
         exchanges: what it holds, in order.
     """
 

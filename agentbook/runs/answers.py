@@ -184,7 +184,6 @@ async def resolve(
 
     Args:
         run: the run, or any other one of its tree: the subject says whose call it is.
-        subject: the call's key.
         min_age: refuse if the call was started less than so many seconds ago.
 
     Raises:

@@ -38,8 +38,6 @@ class Source:
     """Where a consumer's messages come from.
 
     Attributes:
-        stream: the stream's base name.
-        durable: the consumer's base name.
         subject: the subjects it takes.
         token: which token of a subject is the run's id, counted from the end.
     """
@@ -185,11 +183,8 @@ class DeadLetter:
 
     Attributes:
         seq: its number among the dead letters.
-        run: the run it belongs to.
         subject: where it was.
-        error: why no engine could process it.
         at: when it was set aside (RFC 3339 UTC).
-        text: the message itself.
     """
 
     seq: int

@@ -72,7 +72,6 @@ async def start(
     """Create a run and dispatch it, or attach to the run that has its id.
 
     Args:
-        snapshot: the run as it begins.
         redactor: took the secrets out of its input; it may know more of them than whoever began the run.
 
     Returns:
@@ -553,7 +552,6 @@ async def take_up(connection: Connection, first: RunSnapshot, *, takeover: bool 
     """Create a cell's run, or take it up for the book that `first` names; one that has ended is left as it is.
 
     Args:
-        first: the run as it begins.
         takeover: take it from a book that lives, too, which is fenced.
 
     Raises:

@@ -32,7 +32,6 @@ async def suspend_in_copy(connection: Connection, copy: str, what: str) -> int |
     Each book calls it before it does anything else; several may do so at once, and any may die.
 
     Args:
-        copy: the id of this copy.
         what: what it is, for people.
 
     Returns:

@@ -89,7 +89,6 @@ class StoredInput(BaseModel):
         mode: ``steer`` joins the conversation after the next tool round, ``follow_up`` after a final answer;
             ``answer`` belongs to a question.
         content: what it says, encoded; a large one as a reference.
-        reason: why, of an answer.
         by: who sent it; None for the run's owner. The text of any other sender is not to be trusted.
         state: ``queued``, ``claimed`` (a holder has it), ``placed`` (it is in the conversation), ``done`` (the turn
             that placed it is committed), ``withdrawn``, ``unanswered`` (the step ended before it was
@@ -175,7 +174,6 @@ async def submit(
     Args:
         step: the ``{step}`` that a URL or request names, to be checked; None if it names none.
         by: who sent it; None for the run's owner.
-        reason: why, of an answer.
 
     Returns:
         The input, and True if this call queued it: a repeat of an id gives the original, whatever its content. Its

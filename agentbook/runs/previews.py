@@ -44,10 +44,6 @@ class Preview(BaseModel):
     """A piece of text that is on its way.
 
     Attributes:
-        run: the run's id.
-        step: the step's name.
-        iteration: the turn.
-        attempt: the attempt of that turn.
         position: the call that the text comes from, or that comes after it.
         claim: the id of its holder's claim; empty without a journal.
         holder: orders the holders of a run: the sequence of the claim, then dispatch and delivery. A later holder
@@ -56,7 +52,6 @@ class Preview(BaseModel):
         name: the named step that the text comes from, if it does from one.
         upto: for such a step, the newest record when its text began.
         at: how many characters of it came before.
-        text: the text.
     """
 
     model_config = ConfigDict(frozen=True, extra="ignore", defer_build=True)
@@ -98,11 +93,8 @@ class Listener:
     Its caller passes it every record of the run's journal and every piece, in the order in which they come.
 
     Attributes:
-        fence: the sequence of the newest fence.
-        holder: the newest holder.
         past: the last request that is recorded.
         upto: the sequence of the last record.
-        claim: the claim of that record.
         ended: the sequence of the newest outcome of each named step.
     """
 
@@ -155,12 +147,7 @@ class _Unsent:
 
 
 class PreviewSender:
-    """Sends the text of one turn, in few messages. Lives on the user loop.
-
-    Args:
-        subject: where it is sent.
-        redactor: knows what must not be sent.
-    """
+    """Sends the text of one turn, in few messages. Lives on the user loop."""
 
     def __init__(self, connection: Connection, subject: str, redactor: Redactor) -> None:
         self._loop = asyncio.get_running_loop()

@@ -266,9 +266,7 @@ class Endpoint:
     """One subject that the service answers, and how it went so far.
 
     Attributes:
-        name: its name within the service.
         queue: the group of engines of which one answers.
-        requests: how many it has answered.
         errors: how many of these by an error.
         last_error: the newest of them: code and text.
         seconds: what all of them took, waits included.

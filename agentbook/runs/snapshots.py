@@ -46,7 +46,6 @@ class Final(_SnapshotPart):
 
     Attributes:
         journal_seq: the commit that ended it; its output is there. None if none did.
-        error: what failed it.
         reason: the bound, limit or cancellation that ended it.
         at: when the engine ended it (RFC 3339 UTC); retention counts from here.
     """
@@ -122,7 +121,6 @@ class StepSnapshot(_SnapshotPart):
         accepted_dispatch: the same of a handler without a journal, by its dispatch.
         head: the sequence of its journal's first record.
         turns: iterations that ended in an advancing commit.
-        wait: what it waits for.
         waits_for: who asked for that wait; None while it does not wait.
         waited: True once it has waited for an instant: timers of it may lie about.
         woken: why it goes on after a wait: ``timer`` or ``input``; None for a turn that did not wait.
@@ -210,7 +208,6 @@ class RunSnapshot(_SnapshotPart):
     Attributes:
         type: the name of the agent, workflow or handler it was started with.
         driver: ``worker``; the ``cell`` that holds a plain run; or the ``parent`` whose holder runs a sub-agent.
-        parent: the run whose sub-agent it is.
         book: the book that it belongs to, which has started it; of a cell's run, the one that holds it.
         started_by: the run from whose code it was started, and with which it is cancelled.
         starts_from: if its code has started runs, the sequence in the stream of snapshots after which these lie.

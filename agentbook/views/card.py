@@ -34,7 +34,6 @@ class Frame:
         lead: the news in short.
         news: the rest of it.
         summary: the line under which the timeline is folded.
-        unfolded: the timeline opens by itself.
         stop: it can be stopped.
         recorded: it had ended before this execution of the cell, and nothing has run since.
         anew: another run can be begun in its place.

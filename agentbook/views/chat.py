@@ -90,7 +90,6 @@ class Entry:
         seq: the record that says so; 0 for what the run was started with. Entries stand in its order.
         who: who said it, or whose call it is.
         where: the turn, and how it came.
-        text: what was said.
         state: of a call, how its value was obtained; of a note, what kind of thing happened.
         note: the same in words.
         declared: how a tool or step is declared.
@@ -128,7 +127,6 @@ class Said:
     """An input and its fate.
 
     Attributes:
-        id: its request id.
         by: who said it, if not the run's owner.
         state: as it is stored.
         sign: stands before the fate.
@@ -228,9 +226,7 @@ def build(
 
     Args:
         records: its records in order, from the first one on.
-        facts: what is known beside the journal.
         inputs: what was said to it, in order.
-        asks: what waits for a person.
 
     Example:
         >>> print(build(run.journal()))  # doctest: +SKIP
@@ -710,7 +706,6 @@ class Draft:
     Attributes:
         id: of its step; a later call's draft replaces the one before.
         where: the turn it belongs to.
-        text: what has come so far.
     """
 
     id: str

@@ -27,7 +27,6 @@ class RequestCosts:
 
     Attributes:
         name: the model, or the turn.
-        requests: requests that were made.
         replayed: how often a later holder took an answer from the journal instead of making one.
         input: tokens sent; None if none of the models told.
         output: tokens received; None if none of the models told.
@@ -65,8 +64,6 @@ class Costs:
     In a notebook it shows itself as a table; ``print`` gives it as text.
 
     Attributes:
-        total: all of it.
-        by_model: for each model.
         by_turn: for each turn, or each of its requests if they are steps; those of a sub-agent under its name.
         by_run: in place of that, for each run of `book.costs()`.
 
@@ -103,8 +100,6 @@ def costs(timeline: Timeline, records: Sequence[Record], child: Child = lambda _
     """What a run cost, with its sub-agents.
 
     Args:
-        timeline: of the run.
-        records: of the run.
         child: finds the sub-agents' runs.
     """
     entries = list(_entries(timeline, records, child, ""))

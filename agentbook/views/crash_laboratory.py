@@ -46,7 +46,6 @@ class Experiment:
         run: the run's id; empty before anything was tried.
         headline: what to see now, or to do next.
         can: what a person can do: ``take_over``, ``wake``.
-        timeline: the run's, for a static view.
     """
 
     run: str = ""

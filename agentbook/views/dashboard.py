@@ -131,7 +131,6 @@ class Dashboard:
     Attributes:
         lines: the runs that are shown, first those that wait for a person.
         more: runs that are not among them.
-        counts: how many runs have each status.
         people: how many of them wait for a person.
         trouble: why the server does not serve, and what to do; empty if it does.
         pending: it shows only what waits for a person.

@@ -64,7 +64,6 @@ class Span:
         begin: milliseconds after the run's first record.
         end: the same; where nobody saw it end, when its holder was last known to have the run.
         state: how its value was obtained; what was replayed took no time.
-        note: the state in words.
         holder: which of the run's holders, counted from 1.
         seq: the record it shows.
         began: the record with which it was started here; None if that is the same one, or nothing was.
@@ -87,7 +86,6 @@ class CallLine:
 
     Attributes:
         depth: how many sub-agents it is under.
-        turn: the turn it belongs to.
         beside: names of calls that were under way together with it, as the order of the records tells it.
         calls: how many it stands for.
     """
@@ -213,8 +211,6 @@ def gantt(
     """Where a run's time went.
 
     Args:
-        timeline: of the run.
-        records: of the run.
         child: finds the sub-agents' runs.
         now: the instant up to which calls run that are under way; the run's last record if left out.
     """

@@ -637,7 +637,6 @@ def with_children(graph: RunGraph, timeline: Timeline, graph_of: Callable[[str],
 
     Args:
         graph: of the run alone.
-        timeline: of the run.
         graph_of: the graph of a child by its run's id; None if it is not there.
     """
     called, drawn = dict(children_of(timeline)), set[str]()

@@ -148,7 +148,6 @@ def render(timeline: Timeline, *, fold: bool | None = None, head: bool = True) -
     """The timeline as one self-contained HTML fragment.
 
     Args:
-        timeline: what `timeline.build` returned.
         fold: fold turns without incident; None folds them in a run of more than three turns.
         head: with the line that says how the run stands.
     """

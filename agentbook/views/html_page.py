@@ -33,7 +33,6 @@ def page(
     """A self-contained page: no script, nothing loaded.
 
     Args:
-        title: the heading.
         paragraphs: what happened, in words.
         claims: what must hold, and whether it did.
         ledger: lines counted outside the journal.

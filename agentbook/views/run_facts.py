@@ -29,7 +29,6 @@ class LiveExecution:
     """The holder that is at work, as it answers the liveness question.
 
     Attributes:
-        claim: its claim.
         position: the position its replay cursor stands at: the call it makes now or next.
         call: the name of the call it makes there, ``model`` for a model call; None if it does not say.
     """
@@ -74,7 +73,6 @@ class RunFacts:
         conversation: it waits for a follow-up after each answer.
         finished: it is completed; if it is a `conversation` too, a message takes it up again.
         finishes: it counts as finished after each answer.
-        title: what it is called, as `RunInfo.title`.
         taken_by: other notebooks to which a person has given it, by the digest of their code.
     """
 

@@ -23,7 +23,6 @@ def render(timeline: Timeline, *, width: int = WIDTH, fold: bool | None = None, 
     """The timeline as text of at most `width` columns.
 
     Args:
-        timeline: what `timeline.build` returned.
         width: columns of the terminal.
         fold: show turns without incident as one line; None folds them in a run of more than three turns.
         commands: say which shell command answers each open question.

@@ -137,7 +137,6 @@ def build(records: Sequence[Record], facts: RunFacts | None = None) -> Timeline:
 
     Args:
         records: its records in order, from the first one on.
-        facts: what is known beside the journal.
 
     Example:
         >>> from agentbook.views.text import render
@@ -189,7 +188,6 @@ class _Work:
         ms: how long holders worked on it, without its waits.
         records: how many it has written, shown or not.
         requests: how many of its steps a model has answered: the number of rounds does not tell.
-        agents: whose steps those are, in order.
     """
 
     def __init__(self) -> None:

@@ -92,7 +92,6 @@ class TurnBlock:
 
         Args:
             found: the index of the whole journal.
-            facts: what is known beside the journal.
             attempts: how many attempts this iteration has.
         """
         records = self._records
@@ -299,7 +298,6 @@ class Lane:
         said: its resolution or ruling, where it is one by somebody who holds nothing.
         ending: the commit or pause it ended itself with.
         lost_to: the record that fenced it before it ended.
-        state: how it stands.
     """
 
     claim: str

@@ -50,12 +50,9 @@ class Chip:
         column: index of its column in the block.
         name: whose call it is; safe to show, never safe to interpret.
         declared: how the tool or step is declared; None for what has no declaration.
-        state: how its value was obtained.
         note: the state in words, with what is particular about it.
         seq: the record it shows; None for what is not recorded.
         began: the record that says it was started; None if that is the same one or there is none.
-        ms: how long it ran.
-        key: its idempotency key.
         child: the run of a sub-agent, which has a timeline of its own.
         cursor: True where a live holder stands.
         live: True for the first call that a holder made itself, after what it had replayed.
@@ -151,14 +148,10 @@ class Block:
     Attributes:
         id: ``{iteration}.{attempt}``; it never changes, and a block replaces the one of its id.
         title: ``round 1`` or ``round 1 · attempt 2``.
-        headline: how it went.
         story: what was not repeated and why, where another holder took over.
         line: the whole turn in one line.
         quiet: one holder and no incident: it may be folded to its line.
         plain: no holder was lost, or had other code: it is told as a list of calls, without the journal's terms.
-        outcome: how it stands.
-        first: its first record.
-        last: its last record.
     """
 
     id: str

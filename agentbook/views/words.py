@@ -520,7 +520,6 @@ def replay(cursor: int, replayed: str, *, more: bool) -> str:
     """How far the holder at work has come: ``replayed 0–2, now live at position 3``.
 
     Args:
-        cursor: the position at which it stands.
         replayed: the positions that it took from the journal.
         more: the journal holds more that it has not reached yet.
     """

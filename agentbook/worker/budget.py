@@ -23,7 +23,6 @@ class Tally:
     from the journals. So a restart forgets nothing, and nothing is counted twice.
 
     Attributes:
-        run: the run.
         budget: what it may spend; None for no bound.
         below: what its sub-agents have spent.
     """

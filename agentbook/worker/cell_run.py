@@ -46,7 +46,6 @@ class EndedCell:
     """A cell's run that has ended: what is recorded answers, and nothing else begins.
 
     Attributes:
-        run: the run's id.
         snapshot: the run as it was entered.
         plain: its recorded steps.
         undoing: why it is rolled back: never.
@@ -88,9 +87,7 @@ class HeldCell:
     """The claim of a book on a cell's run. Made by `claim_cell`; lives on the user loop.
 
     Attributes:
-        run: the run's id.
         snapshot: the run as it was entered.
-        turn: its one turn.
         plain: its steps, sleeps and questions.
         signal: what ended this claim from outside: a newer one, or the end of the run.
     """

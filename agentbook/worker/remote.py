@@ -90,7 +90,6 @@ class TaskOver(Exception):
     """A remote worker does not have its task any more.
 
     Attributes:
-        why: the reason, as a word.
         last: the commit or pause with which this very task ended, if it did.
     """
 

@@ -437,9 +437,6 @@ class ChildRuns:
     async def begin(self, first: RunSnapshot) -> RunSnapshot:
         """Return a child as its journal has it; begin it if it is not there.
 
-        Args:
-            first: the run as it begins.
-
         Raises:
             RunConflict: its id is taken by a run of another agent or input.
             RunEnded: it was purged.

@@ -562,11 +562,7 @@ class Loops:
     sends heartbeats, the user loop runs the user's code. So code that blocks its loop delays no heartbeat.
 
     Attributes:
-        service: the service loop's connection.
-        user: the user loop's connection.
-        user_loop: the user loop.
         book: the id of the book, by which others can ask whether it lives.
-        redactor: knows what must not be written.
         cache: what this worker knows of journals it has just written; the user loop's.
         waiting: the turns whose code waits in this process, by run; the user loop's.
     """

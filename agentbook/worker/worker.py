@@ -320,7 +320,6 @@ class PullLoop:
     """Pulls the tasks of one type.
 
     Attributes:
-        kind: the type.
         heartbeat: seconds between two heartbeats for its tasks.
         error: what keeps it from pulling; None while it pulls.
     """
