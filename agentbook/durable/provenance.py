@@ -157,7 +157,7 @@ class _Walk:
         if subject is not function:
             state.append(type(cast("MethodType", subject).__self__))
         for cell in function.__closure__ or ():
-            state.append(None if cell == _EMPTY else type(cell.cell_contents))
+            state.append(None if cell == _EMPTY else type(cast("object", cell.cell_contents)))
         for namespace, name in self._variables:
             state.append(id(namespace.get(name)))
         for called in self._functions:

@@ -15,7 +15,7 @@ from typing import cast
 
 from pydantic import BaseModel, ValidationError
 
-from agentbook.errors import RunNotFound, UsageError
+from agentbook.errors import JournalError, RunNotFound, UsageError
 from agentbook.failpoints import failpoint
 from agentbook.ids import new_claim_id, root_of
 from agentbook.jetstream.connection import Connection
@@ -175,10 +175,12 @@ async def _purge(connection: Connection, run: str) -> None:
 
 async def _made_unsafe_call(connection: Connection, run: RunSnapshot) -> bool:
     """Return whether a run or one of its sub-agents started an unsafe call, or may have: by starting another run."""
-    records = None
-    with storage.unless_unreadable(run.run):
+    if run.starts_from is not None:
+        return True
+    try:
         records = await read_journal(connection, run.run, run.step_name)
-    if records is None or run.starts_from is not None:
+    except JournalError as error:
+        log.warning("the id of run %s stays taken, because its journal cannot be read: %s", run.run, error)
         return True
     if any(isinstance(record, ToolIntent | StepAttempt) and record.replay == "unsafe" for record in records):
         return True

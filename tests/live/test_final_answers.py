@@ -8,6 +8,7 @@ from pydantic import BaseModel
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, codec, sub_agent, tool
 from agentbook.errors import RunHalted
 from agentbook.models import ToolMessage, ToolRequest, UserMessage
+from agentbook.notices import AgentbookWarning
 
 pytestmark = pytest.mark.live
 
@@ -45,7 +46,8 @@ def test_the_answer_is_of_its_type_live_and_once_the_run_has_ended(book, answer)
     first = model.asked()[0]
     assert [spec.name for spec in first.tools] == ["look", "final_answer"]
     assert first.output == "final_answer"
-    again, model = ask(book, "never asked")
+    with pytest.warns(AgentbookWarning, match="recorded with other code"):
+        again, model = ask(book, "never asked")
     assert (again.wait(20), model.requests) == (BONN, 0)
 
 
