@@ -6,7 +6,6 @@ To add a host, subclass `Process`, implement `declare` (or `run`, if no worker r
 import asyncio
 import concurrent.futures
 import re
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
 from functools import cache
@@ -20,7 +19,7 @@ from agentbook import Agent, RetryPolicy, ToolCall, handler, sub_agent, tool, wo
 from agentbook.book.cells import Cells, InCells, enclosing_run
 from agentbook.book.starting import first_snapshot
 from agentbook.durable.code_tasks import UserLoop
-from agentbook.errors import AgentbookError, AlreadyAnswered, ResumeHalt, RunHalted, Signal
+from agentbook.errors import AgentbookError, ResumeHalt, RunHalted, Signal
 from agentbook.jetstream.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.streams import HISTORY, Names
 from agentbook.journal.records import decode
@@ -287,10 +286,9 @@ class Process:
         prompt = next(record.prompt for record in records if record.kind == "question" and record.id == question)
         orders = re.findall(r"order\d+", prompt.partition("It may repeat")[0]) or list(self.bank.payments)
         approved = self.rng.random() < 0.5
-        with suppress(AlreadyAnswered):  # before a crash
-            await answers.answer(self.world, RUN, question, approved, by="user", reason=None, redactor=Redactor())
-            for order in orders:
-                self.bank.approvals[order] += approved and self.bank.payments[order] > 0
+        await answers.answer(self.world, RUN, question, approved, by="user", reason=None, redactor=Redactor())
+        for order in orders:
+            self.bank.approvals[order] += approved and self.bank.payments[order] > 0
 
     def truth(self, subject):
         """Return the outcome of a call as the bank knows it."""
