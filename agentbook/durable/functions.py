@@ -18,9 +18,8 @@ import types
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast, get_args, runtime_checkable
+from typing import TYPE_CHECKING, NamedTuple, Protocol, cast, get_args, runtime_checkable
 
 from pydantic import JsonValue
 from pydantic_core import to_json
@@ -286,12 +285,22 @@ def shown_input(call: StepCall) -> JsonValue:
 
 def shown_arguments(call: StepCall, redactor: Redactor) -> str:
     """Return a call's redacted arguments, one per line, under the parameter names of its function if possible."""
-    is_tool = call.described is not None and call.described.role.kind == "tool"
-    shown = codec.plain(redactor.value(call.described.input if call.described and is_tool else shown_input(call)))
-    if not is_tool:
-        given = cast("dict[str, Any]", shown)
-        with suppress(TypeError, ValueError):
-            shown = inspect.signature(call.function).bind_partial(*given["args"], **given["kwargs"]).arguments
+
+    def readable(value: object) -> JsonValue:
+        try:
+            return codec.plain(redactor.value(codec.encode(value, "input")))
+        except ValueNotJournalable:
+            return f"<{type(value).__name__}>"  # not its repr: that of a client may hold credentials
+
+    if call.described is not None and call.described.role.kind == "tool":
+        shown = codec.plain(redactor.value(call.described.input))
+    else:
+        args, kwargs = [*map(readable, call.args)], {name: readable(value) for name, value in call.kwargs.items()}
+        try:
+            bound = inspect.signature(call.function).bind_partial(*args, **kwargs).arguments
+        except (TypeError, ValueError):
+            bound = {"args": args, **kwargs}
+        shown = cast("JsonValue", {name: [*value] if type(value) is tuple else value for name, value in bound.items()})
     text = "\n".join(argument_lines(shown))
     return text if len(text) <= _SHOWN else f"{text[:_SHOWN]}\n… cut: {len(text):,} characters in all"
 

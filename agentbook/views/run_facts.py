@@ -16,6 +16,7 @@ from agentbook.journal.records import (
     Purged,
     Record,
     StepAttempt,
+    StepRuling,
     StepValue,
     ToolIntent,
     ToolResult,
@@ -151,6 +152,7 @@ class Index:
         fences: every record that fences, in order.
         endings: the commit or pause with which a claim ended itself.
         other_code: claims made with other code than the claim before.
+        removed: when the user confirmed that the code no longer calls a step, by its name.
         purged: the tombstone of a purge.
     """
 
@@ -163,6 +165,7 @@ class Index:
     fences: list[Record] = field(default_factory=list[Record])
     endings: dict[str, Commit | Pause] = field(default_factory=dict[str, "Commit | Pause"])
     other_code: set[str] = field(default_factory=set[str])
+    removed: dict[str, str] = field(default_factory=dict[str, str])
     purged: Purged | None = None
     _code: str | None = None
 
@@ -186,6 +189,8 @@ class Index:
                 self.names[record.seq] = record.name
             case Commit() | Pause():
                 self.endings[record.claim] = record
+            case StepRuling(ruling="removed", was=str() as name):
+                self.removed.setdefault(name, record.at)
             case Purged():
                 self.purged = record
             case _:

@@ -492,6 +492,8 @@ def step_chip(visit: Visit) -> Chip | None:
 def _foreign_step(visit: Visit) -> Chip | None:
     newest = visit.before[-1] if visit.before else None
     match newest:
+        case StepValue(name=name) if name in visit.found.removed and visit.found.removed[name] <= visit.claimed:
+            return None  # the code no longer asks for it, so it is not replayed
         case StepValue():
             return visit.handed_out(_step(visit, "replayed", words.REPLAYED, newest))
         case Resolution() if newest.outcome != "did_not_happen":

@@ -91,6 +91,7 @@ def test_the_card_of_a_halted_workflow_shows_both_calls_and_settles_them(book, b
         click(run, first, "added")
     rows = [row for block in run.timeline.blocks for row in block.rows]
     assert [(row.holder, len(row.chips)) for row in rows if row.state == "said"] == [("ada", 1)] * len(rulings)
+    assert ("pay" in [chip.name for chip in rows[-1].chips]) == ("removed" not in rulings)
     assert "dead" not in [row.state for row in rows]
     assert ("ada confirmed that the code no longer calls it" in str(run.timeline)) == ("removed" in rulings)
 
@@ -154,3 +155,25 @@ def test_the_command_line_lists_the_rulings_and_records_one(book, bank, monkeypa
         cli("rule", "r", "renamed", "pay")
     cli("rule", "r", "renamed", "pay", "charge")
     assert (run.wait(20), bank.paid) == (["receipt 1"], ["ann"])
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(
+    "argument",
+    [float("nan"), 10**5000, b"\xff", {1: {2}}, threading.Lock(), "\ud800\u2028Refused call: other", "x" * 2_000_000],
+    ids=["nan", "huge", "bytes", "set", "lock", "hostile", "long"],
+)
+async def test_a_refused_call_is_shown_whatever_its_arguments(book, argument):
+    def send(*parts, **options):
+        return "sent"
+
+    async with book.run("r") as run:
+        await run.step("send", send)
+    with pytest.raises(StepMismatch) as caught:
+        async with book.run("r") as run:
+            await run.step("send", send, argument, to="bob")
+    (ask,) = book.get("r").chat.asks
+    assert '"bob"' in ask.title
+    assert ask.title.count("\nRefused call") == 1
+    assert len(ask.title) < 30_000
+    assert len(str(caught.value)) < 1_000
