@@ -134,7 +134,8 @@ async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
         title, detail = f"The code ends without calling {recorded}.", "The effect of the recorded call is not undone."
     rows = [f"Recorded call: {recorded}"]
     if step is not None:
-        rows += [f"· started at {instant(step.start_record.at)}", f"· {views.chat.outcome_line(step)}"]
+        outcome = views.chat.outcome_line(step.final_record or step.error)
+        rows += [f"· started at {instant(step.start_record.at)}", f"· {outcome}"]
     if refused.attempted:
         rows += [f"Refused call: {attempted}", *(f"· {line}" for line in printable(refused.arguments).splitlines())]
     offered = [*["resume"] * (run.driver != "cell"), *(each for each in refused.rulings if step or each == "added")]

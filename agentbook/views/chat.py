@@ -19,7 +19,6 @@ from pydantic_core import from_json
 from pydantic_core import to_json as json_bytes
 
 from agentbook import codec
-from agentbook.journal.fold import NamedStep
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
     Answer,
@@ -687,9 +686,8 @@ def _gave(result: ToolResult) -> str:
     return details(result.output)
 
 
-def outcome_line(step: NamedStep) -> str:
+def outcome_line(record: StepValue | StepError | Resolution | None) -> str:
     """Return how a step ended, on one line."""
-    record = step.final_record or step.error
     if isinstance(record, StepValue) or (isinstance(record, Resolution) and record.error is None):
         return f"returned {words.brief(_without_images(record.value), _DETAILS)}"
     return f"raised {sentence(_raised(record.error), _DETAILS)}" if record and record.error else "no result is recorded"
