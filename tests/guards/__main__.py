@@ -80,7 +80,7 @@ def _read(report: Path) -> Missed:
             found = case.find(kind)
             if found is not None:
                 said = found.get("message") or ""
-                asserted = said.startswith(("AssertionError", "assert ", "Failed: DID NOT RAISE", "ExceptionGroup"))
+                asserted = said.startswith(("AssertionError", "assert ", "Failed: DID NOT ", "ExceptionGroup"))
                 return Missed(kind == "failure" and asserted, f"{case.get('name')}: {said}")
     return Missed(False, "it passed" if cases else "no such test")
 

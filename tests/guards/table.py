@@ -1063,7 +1063,7 @@ _OWNERSHIP = (
         "notebook/turns.py",
         '"purged" in newest and not again',
         "False",
-        "notebook/test_turn_cells.py::test_a_cell_whose_run_was_purged_offers_a_new_run_and_starts_none",
+        "live/test_journal_purge.py::test_a_cell_finds_its_purged_run_and_starts_no_other",
     ),
 )
 

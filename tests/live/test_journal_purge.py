@@ -17,7 +17,9 @@ from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import WrongLastSequence
 from agentbook.jetstream.streams import HISTORY, INPUTS, JOURNAL, MEMO, PAYLOADS, RUNS, TASKS, stream_name
 from agentbook.journal.records import Purged
+from agentbook.notebook.turns import TurnCell
 from agentbook.runs.retention import purge_journal
+from agentbook.runs.snapshots import Origin
 
 pytestmark = pytest.mark.live
 
@@ -121,6 +123,16 @@ def test_the_id_of_a_purged_run_that_made_an_unsafe_call_is_refused_permanently(
     assert "Nats-TTL" not in book.service.call(book.connection.last, RUNS, book.connection.names.run("r")).headers
     with pytest.raises(RunEnded, match="made unsafe calls, so its id cannot be used again"):
         book.start(what, "q", run_id="r")
+
+
+def test_a_cell_finds_its_purged_run_and_starts_no_other(book, large, tmp_path):
+    cell = TurnCell(book, large, "q", Origin(notebook=str(tmp_path), cell="a", turn="unnamed", finishes=True))
+    first, _ = cell.own_run()
+    first.wait(20)
+    book.purge(first.id)
+    run, found = cell.own_run()
+    assert (run.id, found) == (first.id, "purged")
+    assert cell.anew().wait(20) == "secret answer"
 
 
 def test_without_its_snapshot_the_tombstone_alone_refuses_the_id(book, large):

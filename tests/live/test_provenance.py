@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+import warnings
 
 import pytest
 from processes import wait_until
@@ -166,7 +167,9 @@ def test_a_workflow_warns_of_its_old_steps_and_then_counts_as_the_work_of_the_ne
     run.answer("ok", "yes")
     with pytest.warns(AgentbookWarning, match="Step 'ask' .*changed: variable PROMPT"):
         assert book.start(asking(german), run_id="r").wait(20) == ["French: a", "yes"]
-    book.start(asking(german), run_id="r")
+    with warnings.catch_warnings(record=True, action="always") as warned:
+        book.start(asking(german), run_id="r")
+    assert not [each for each in warned if each.category is AgentbookWarning]
     with pytest.warns(AgentbookWarning, match=r"Run r of `flow` .*changed: variable PROMPT"):
         book.start(asking(), run_id="r")
 
