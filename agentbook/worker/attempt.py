@@ -81,7 +81,7 @@ async def _call(context: TaskContext, handler: Callable[[TaskContext], Awaitable
         if context.code is not None and context.code.stands and isinstance(error, Paused):
             raise  # nothing is under way, and the code goes on from here
         try:
-            if not is_cancelled() and _is_recoverable(context, error):
+            if not is_cancelled() and _needs_outcomes(context, error):
                 # Cut, an unsafe one would be unknown, and a person would have to say how it ended.
                 await context.land()
         finally:
@@ -120,15 +120,15 @@ def _is_mistake(context: TaskContext, error: BaseException) -> bool:
     Then the run halts, also where a model gives no answer. Mended code goes on in the same attempt, and nothing that
     finished is repeated. In a saga any error fails the run: people rely on what was done being undone.
     """
-    if not _is_recoverable(context, error):
+    if isinstance(error, Signal | JournalError) or _is_declared(error) or context.undoes:
         return False
     retry = context.retry
     return retry is None or (not _is_retriable(error) and context.attempt < retry.max_attempts)
 
 
-def _is_recoverable(context: TaskContext, error: BaseException) -> bool:
-    """Return True if the code may run again after an error: when the run is resumed, or in a new attempt."""
-    return not (isinstance(error, Signal | JournalError) or _is_declared(error) or context.undoes)
+def _needs_outcomes(context: TaskContext, error: BaseException) -> bool:
+    """Return True if the steps in flight matter after an error: the run is resumed, retried or rolled back."""
+    return not isinstance(error, Signal | JournalError) and (context.undoes or not _is_declared(error))
 
 
 def _is_retriable(error: BaseException) -> bool:

@@ -229,3 +229,31 @@ def test_an_agents_rollback_waits_for_unsafe_siblings_only(book, world, sibling)
     run = book.start(Agent("trip", model=ScriptedModel([FLIGHT, calls]), tools=tools), "go", saga=True)
     wait_until(lambda: run.status in ("waiting", "aborted"))
     assert world.undone == ["car", "flight"]
+
+
+def test_an_error_beside_a_saga_does_not_interrupt_its_step_in_flight(book):
+    world = World()
+
+    @workflow()
+    async def trip(run, _):
+        started = asyncio.Event()
+
+        async def hotel():
+            started.set()
+            await asyncio.sleep(0.2)
+            return world.book("hotel")
+
+        async def stay():
+            async with run.saga() as saga:
+                await saga.do("hotel", hotel, undo=world.undo)
+                await run.ask("agreed", "Keep it?")
+
+        async def fails():
+            await started.wait()
+            raise ValueError("no visa")
+
+        await asyncio.gather(stay(), fails())
+
+    run = book.start(trip)
+    wait_until(lambda: run.info.ended or run.status == "halted")
+    assert (run.status, world.undone) == ("aborted", ["hotel"])
