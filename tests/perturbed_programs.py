@@ -152,6 +152,8 @@ async def pay(step, name, *, fee=0, reconciled=False, wraps=None, undo=None, **d
         receipt = await step(name, function, details, **options)
     finally:
         process.bank.pending -= 1
+        if not process.sees_timers and asyncio.current_task().cancelling():
+            process.bank.events.add(LATE_VALUE)
     if receipt.split()[0] != details["order"] or not process.bank.payments[details["order"]]:
         process.bank.wrong_values.append(f"{receipt!r} for {details}")
     return receipt

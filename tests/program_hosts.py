@@ -165,9 +165,11 @@ class Process:
         crashes: the world after a crash at each crash point so far: before each record, and inside each payment.
         halts: the reason of each halt so far, and ``approval`` for each request for one.
         perturbations: the kinds of perturbation that apply to this host.
+        sees_timers: False if the host takes every cancellation of a task for a time-out, which is a documented limit.
     """
 
     perturbations = programs.OF_SCRIPTS
+    sees_timers = True
 
     def __init__(self, world, program, rng):
         self.world, self.bank, self.program, self.rng = world, world.bank, program, rng
@@ -374,6 +376,8 @@ class InSafeTool(Process):
 
 class InCell(Process):
     """Named steps in `book.run`. The cell shares the book's loop, so that a seed is reproducible."""
+
+    sees_timers = False
 
     @staticmethod
     def generate(seed, perturbations):
