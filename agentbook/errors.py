@@ -297,19 +297,19 @@ class StepMismatch(ReplayMismatch):
     Attributes:
         recorded: the name of the recorded step in the journal.
         attempted: the name of the call that was not started; empty if the code ended without the recorded step.
-        timed_out: True if the recorded step was in flight when a timeout fired, and the code never got its result.
+        abandoned: True if a timeout or a cancellation made the code give the recorded step up while it was in flight.
         arguments: those of a refused step, redacted, one ``name=value`` per line.
         run: the id of the run, once the error has left a cell's block; else empty.
     """
 
     def __init__(
-        self, message: str, recorded: str, attempted: str, *, timed_out: bool = False, arguments: str = ""
+        self, message: str, recorded: str, attempted: str, *, abandoned: bool = False, arguments: str = ""
     ) -> None:
         JournalError.__init__(self, message)
         self.position = -1
         self.recorded = recorded
         self.attempted = attempted
-        self.timed_out = timed_out
+        self.abandoned = abandoned
         self.arguments = arguments
         self.run = ""
 

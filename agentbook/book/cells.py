@@ -30,7 +30,7 @@ from agentbook.book.waiting_reasons import watch
 from agentbook.durable.adapter_calls import AdapterCalls
 from agentbook.durable.agent_calls import GIVEN_UP
 from agentbook.durable.code_execution import CodeExecution
-from agentbook.durable.code_tasks import CodeTask, asking, code_of
+from agentbook.durable.code_tasks import CodeTask, asking, blocks, cell_block, code_of
 from agentbook.durable.context import WorkflowContext
 from agentbook.durable.functions import StepCall, Task, identity, step_call
 from agentbook.durable.parallel import Completed
@@ -75,9 +75,6 @@ Event = Callable[[WorkflowContext], Awaitable[Handled]]
 
 _block: ContextVar[tuple[CellRun, object] | None] = ContextVar("block", default=None)
 """The innermost `book.run` block, and what `_place` was where it began: its steps and other runs inherit it."""
-
-_blocks: ContextVar[tuple[CodeExecution, ...]] = ContextVar("blocks", default=())
-"""The executions of all blocks that the present task is in, or was started in."""
 
 
 class Cells:
@@ -232,7 +229,7 @@ class _Here:
     @property
     def _task(self) -> CodeTask:
         task = self._block.cell_task()
-        task.after_block = self._block.left and self._block not in _blocks.get()
+        task.after_block = self._block.left and self._block not in blocks.get()
         return task
 
     async def _awaited(self, work: Coroutine[Any, Any, T]) -> T:
@@ -522,9 +519,8 @@ async def _in_block(
         await awaited(book.service.submit(book._take_up_children(snapshot)), detached(run))  # pyright: ignore[reportPrivateUsage]
     entered, outer = CellRun(book, cell, block), _block.get()
     _block.set((entered, _place()))
-    _blocks.set((*(around := _blocks.get()), block))
     try:
-        with stop_button(_detached(run)):
+        with stop_button(_detached(run)), cell_block(block):
             yield entered
     except JournalError:
         raise
@@ -536,8 +532,6 @@ async def _in_block(
         await _undone(book, cell)
     finally:
         _block.set(outer)
-        _blocks.set(around)
-        block.left = True
         if (refusal := block.refusal) is not None:
             refusal.run, since = run, timestamp(book.connection.clock.now())
             book.cells.refused[run] = Waiting("parked", run, run, run, since, "", "", mismatch=Mismatch.of(refusal))

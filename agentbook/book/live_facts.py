@@ -122,9 +122,9 @@ async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
         "removed": f"The code no longer calls {recorded}",
         "resume": "Resume with the current code",
     }
-    if refused.timed_out:
+    if refused.abandoned:
         title = f"{attempted} was not started: it may be a fallback for {recorded}."
-        detail = f"{recorded} was in flight when a timeout fired, and the code did not receive its result."
+        detail = f"{recorded} was in flight when a timeout or a cancellation made the code give it up."
         detail += " To continue with that result, run the cell again." * (run.driver == "cell")
         choices |= {"resume": f"Continue with the result of {recorded}", "added": f"Execute {attempted} regardless"}
     elif refused.attempted:

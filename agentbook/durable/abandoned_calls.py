@@ -1,152 +1,163 @@
-"""Unsafe calls that were in flight when a timeout fired, and whose results did not reach the code.
+"""Unsafe calls whose results the code has given up while they were in flight.
 
-A timeout never interrupts an unsafe step. Python delivers the late result through a direct ``await`` or a single task,
-but `asyncio.gather` and `asyncio.TaskGroup` drop it and raise `TimeoutError`. The code's next unsafe call may then be a
-fallback for a payment that went through, so the gate halts the run before that call (durable/README.md, Timeouts).
-
-The timers of a cell belong to its kernel and cannot be seen. There, every cancellation counts as a timeout.
+A timeout or a cancellation never interrupts an unsafe step. Python delivers the late result through a direct ``await``
+or a single task, but `asyncio.gather` and `asyncio.TaskGroup` drop it, and `asyncio.wait` and `asyncio.shield` stop
+waiting for it. The code's next unsafe call may then be a fallback for a payment that went through, so the gate halts
+the run before that call (durable/README.md, Timeouts).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any, Literal, cast
 
 from agentbook.durable.code_tasks import CodeTask, logical_time
 from agentbook.durable.unmatched_calls import may_have_effect
 from agentbook.journal.fold import Facts
 
-
-class TimedOutInUnsafeCall(asyncio.CancelledError):
-    """Recorded as the error of an agent that was given up while one of its unsafe calls was in flight."""
+Fate = Literal["delivered", "undecided", "abandoned"]
 
 
-@dataclass(slots=True)
-class _LateCall:
-    """A call that was in flight when a timeout fired.
+class CancelledAfterUnsafeCall(asyncio.CancelledError):
+    """Recorded as the error of an agent that was cancelled after it had started an unsafe call."""
+
+
+@dataclass(slots=True, eq=False)
+class _Call:
+    """An unsafe call that is in flight, or whose result may not have reached the code.
 
     Attributes:
-        owner: the task that set the timeout.
-        fired: the `logical_time` of the timeout.
-        receivers: the tasks that pass its result on, innermost first; empty until it has returned.
-        cancelled: whether the timeout cancelled its caller.
+        cancellations: how often its caller had been cancelled before the call.
+        receivers: after a cancellation, the tasks that pass its result on, innermost first. None while it is in flight.
     """
 
-    owner: CodeTask
-    fired: int = field(default_factory=logical_time)
-    receivers: tuple[asyncio.Task[Any], ...] = ()
-    cancelled: bool = False
+    name: str
+    caller: CodeTask
+    cancellations: int
+    started: int = field(default_factory=logical_time)
+    receivers: tuple[asyncio.Task[Any], ...] | None = None
 
-    @property
-    def delivered(self) -> bool:
+    def fate(self, asker: CodeTask) -> Fate:
+        """Return what a cancellation has done to its result, at the moment when `asker` makes a call."""
+        if self.receivers is None:
+            task = self.caller.asyncio_task
+            return "undecided" if task is not None and task.cancelling() > self.cancellations else "delivered"
         for task in self.receivers:
             # `asyncio.timeout` takes its cancellation back, and `wait_for` of Python 3.11 cancels only the inner task.
-            if task is self.owner.asyncio_task or (self.cancelled and not task.cancelling()):
-                return True
+            if task is asker.asyncio_task or not task.cancelling():
+                return "delivered"
+            if not task.done():
+                return "undecided"
             if task.cancelled():
                 break
-        return False
+        return "abandoned"
 
-    def concerns(self, task: CodeTask) -> bool:
-        """Return whether a call of `task` can be a reaction to the timeout, and is not a cancelled task's cleanup."""
-        if task is not self.owner and task.started < self.fired and task.asyncio_task is not None:
-            return task.can_see(self.owner) and not task.asyncio_task.cancelling()
-        return task.can_see(self.owner)
+    def concerns(self, asker: CodeTask) -> bool:
+        """Return whether `asker` can be reacting to it: it is an ancestor of the caller, or a later task of one."""
+        earlier = next((task for task in asker.lineage() if task.started < self.started), None)
+        return earlier in self.caller.lineage()
 
 
 class AbandonedCalls:
-    """Follows the unsafe steps of one execution through its timeouts. Names are those of the journal."""
+    """Follows the unsafe steps of one execution through timeouts and cancellations. Names are those of the journal."""
 
-    __slots__ = ("_callers", "_late")
+    __slots__ = ("_calls", "_in_cell", "_timed_out")
 
-    def __init__(self) -> None:
-        self._callers: dict[tuple[str, CodeTask], None] = {}
-        self._late: dict[str, _LateCall] = {}
+    def __init__(self, *, in_cell: bool) -> None:
+        self._in_cell = in_cell
+        self._calls: dict[str, list[_Call]] = {}
+        self._timed_out: dict[_Call, asyncio.Task[Any]] = {}  # each with the task that stopped waiting for it
 
     def calls_started(self, names: Iterable[str], caller: CodeTask) -> None:
-        """Record that a task waits for some unsafe steps. If it asks for a late one again, it gets that result."""
+        """Record that a task waits for some unsafe steps. If it asks for an abandoned one again, it gets the result."""
+        cancellations = 0 if caller.asyncio_task is None else caller.asyncio_task.cancelling()
         for name in names:
-            self._callers[name, caller] = None
-            self._late.pop(name, None)
+            in_flight = [call for call in self._calls.get(name, ()) if call.receivers is None]
+            self._calls[name] = [*in_flight, _Call(name, caller, cancellations)]
 
-    def timeout_fired(self, owner: CodeTask) -> None:
-        """Record that a timeout of `owner` has fired."""
-        for name, caller in self._callers:
-            if owner in caller.lineage():
-                self._late[name] = _LateCall(owner)
+    def timeout_fired(self, owner: asyncio.Task[Any] | None) -> None:
+        """Record that a timeout of `owner` fires. A cell calls this on its kernel's thread."""
+        for call in [call for calls in list(self._calls.values()) for call in calls]:
+            if owner and call.receivers is None and owner in _receivers(call.caller.asyncio_task, cancelled=False)[1:]:
+                self._timed_out[call] = owner
 
     def calls_ended(self, names: Iterable[str], caller: CodeTask, *, returned: bool, cancelled: bool) -> None:
-        """Record that a task no longer waits for some unsafe steps.
+        """Record that a task no longer waits for some steps.
 
         Args:
+            names: the unsafe ones among them.
             returned: whether it received their outcomes.
             cancelled: whether it was cancelled meanwhile.
         """
+        for call, owner in list(self._timed_out.items()):
+            if call.receivers is None and owner in _receivers(call.caller.asyncio_task, cancelled=False):
+                del self._timed_out[call]  # it waits again, as a loop that polls does
         for name in names:
-            self._callers.pop((name, caller), None)
-            late = self._late.get(name)
-            if late is None or not returned:
-                continue
-            if caller is late.owner:
-                del self._late[name]
-            else:
-                late.cancelled, late.receivers = cancelled, tuple(_receivers(caller.asyncio_task, cancelled=cancelled))
+            calls = self._calls.get(name, [])
+            for call in [each for each in calls if each.caller is caller and each.receivers is None]:
+                timed_out = self._timed_out.pop(call, None)
+                if (cancelled and not (returned and caller.parent is None)) or timed_out:
+                    call.receivers = _receivers(caller.asyncio_task, cancelled=True) if cancelled and returned else ()
+                else:
+                    calls.remove(call)
+            if not calls:
+                self._calls.pop(name, None)
 
-    def cell_cancelled(self, names: Iterable[str], root: CodeTask) -> None:
-        """Record that a task of a cell was cancelled while it waited for some unsafe steps."""
-        self._late.update({name: _LateCall(root) for name in names})
-
-    def undecided(self, task: CodeTask) -> str | None:
-        """Return a step whose caller, another task of a cell, is being cancelled: its result may still be delivered.
-
-        `asyncio.gather` raises as soon as one of its tasks is cancelled, so a fallback can come before that is known.
-        """
-        callers = [(name, caller.asyncio_task) for name, caller in self._callers]
-        callers += [(name, late.receivers[0]) for name, late in self._late.items() if late.receivers]
-        if task.asyncio_task is not None and task.asyncio_task.cancelling():
-            return None  # the cleanup of a cancelled task is no fallback
-        return next((name for name, caller in callers if caller and caller.cancelling() and not caller.done()), None)
-
-    def blocking(self, facts: Facts, task: CodeTask, call: str = "") -> str | None:
-        """Return an abandoned step that keeps `task` from starting an unsafe call, named `call`, if there is one."""
-        if call in self._late:
-            return None  # it was made before the timeout, so it is no fallback
-        for name, late in list(self._late.items()):
-            if late.delivered:
-                if late.receivers[0].done():
-                    del self._late[name]
-            elif late.concerns(task) and _matters(facts, name):
-                return name
-        return None
+    def blocking(self, facts: Facts, asker: CodeTask, new: str) -> tuple[str, Fate] | None:
+        """Return a step that keeps `asker` from starting the unsafe call named `new`, and that step's fate."""
+        own = [call for call in self._calls.get(new, ()) if call.caller is asker]
+        if any(call in self._timed_out or call.fate(asker) != "delivered" for call in own):
+            return None  # it was made before the timeout or cancellation, so it is no fallback
+        is_cleanup = asker.parent is not None and asker.asyncio_task is not None and asker.asyncio_task.cancelling()
+        undecided = None
+        for calls in self._calls.values():
+            if not (self._in_cell or asker.children) and calls[0].started > asker.started:
+                break  # this one and all later ones are of siblings
+            for call in calls:
+                if (fate := call.fate(asker)) == "delivered" and call in self._timed_out:
+                    fate = "abandoned"
+                # A cell cannot tell which task started which.
+                if fate == "delivered" or not (self._in_cell or call.concerns(asker)):
+                    continue
+                if fate == "undecided" and not is_cleanup:
+                    undecided = call.name, fate
+                elif fate == "abandoned" and needs_ruling(facts, call.name):
+                    return call.name, fate
+        return undecided
 
 
-def _matters(facts: Facts, name: str) -> bool:
+def needs_ruling(facts: Facts, name: str) -> bool:
+    """Return whether an abandoned step may have had an effect, and the user has not allowed a call since it started."""
     if not may_have_effect(facts, name):
         return False
     step = facts.steps[name]
     assert step.marker is not None, "it was started"
-    if step.marker.child and step.error is not None and step.error.error.type != TimedOutInUnsafeCall.__name__:
+    if step.marker.child and step.error is not None and step.error.error.type != CancelledAfterUnsafeCall.__name__:
         return False
     return step.marker.seq > facts.added_at(None)
 
 
-def _receivers(task: asyncio.Task[Any] | None, *, cancelled: bool) -> Iterator[asyncio.Task[Any]]:
-    """Yield a task, the task that will receive its result, and so on."""
-    seen: set[asyncio.Task[Any]] = set()
-    while task is not None and task not in seen:
-        seen.add(task)
-        yield task
-        task = _receiver(task, cancelled=cancelled)
+def _receivers(task: asyncio.Task[Any] | None, *, cancelled: bool) -> tuple[asyncio.Task[Any], ...]:
+    """Return a task, the task that will receive its result, and so on."""
+    found: list[asyncio.Task[Any]] = []
+    seen: set[asyncio.Future[Any]] = set()
+    while task is not None and task not in found:
+        found.append(task)
+        task = _receiver(task, seen, cancelled=cancelled)
+    return tuple(found)
 
 
-def _receiver(future: asyncio.Future[Any], *, cancelled: bool) -> asyncio.Task[Any] | None:
+def _receiver(
+    future: asyncio.Future[Any], seen: set[asyncio.Future[Any]], *, cancelled: bool
+) -> asyncio.Task[Any] | None:
     """Return the task that waits for the result of a future.
 
-    asyncio has no public way to tell, so this reads the future's callbacks. What it does not recognize counts as no
-    receiver, which halts the run.
+    asyncio has no public way to tell, so this reads the future's callbacks. A test of each form notices if a new
+    version of Python arranges them differently.
     """
+    seen.add(future)
     for callback, _ in cast("list[tuple[Any, object]]", getattr(future, "_callbacks", None) or ()):
         if isinstance(waiting := getattr(callback, "__self__", None), asyncio.Task):
             # Code that cancels a task itself and then awaits it only waits for its end.
@@ -157,7 +168,7 @@ def _receiver(future: asyncio.Future[Any], *, cancelled: bool) -> asyncio.Task[A
         # drop the result of a cancelled task.
         cells = () if cancelled else getattr(callback, "__closure__", None) or ()
         for outer in (*getattr(callback, "args", ()), *(cell.cell_contents for cell in cells)):
-            is_outer = asyncio.isfuture(outer) and not isinstance(outer, asyncio.Task) and outer is not future
-            if is_outer and (found := _receiver(outer, cancelled=cancelled)):
+            is_waiter = asyncio.isfuture(outer) and not (isinstance(outer, asyncio.Task) or outer.done())
+            if is_waiter and outer not in seen and (found := _receiver(outer, seen, cancelled=cancelled)):
                 return found
     return None

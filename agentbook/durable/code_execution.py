@@ -24,8 +24,8 @@ from collections.abc import Callable, Hashable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from agentbook.durable.abandoned_calls import AbandonedCalls
-from agentbook.durable.code_tasks import CellTasks, CodeTask, UserLoop, asking
+from agentbook.durable.abandoned_calls import AbandonedCalls, Fate, needs_ruling
+from agentbook.durable.code_tasks import CellTasks, CodeTask, UserLoop, asking, is_sleep
 from agentbook.durable.code_timers import CodeTimer, CodeTimers
 from agentbook.durable.functions import StepCall
 from agentbook.durable.gate import CAUGHT_UP, ReplayState
@@ -33,6 +33,7 @@ from agentbook.durable.replay_order import ReplayOrder
 from agentbook.durable.step_matching import MatchedSteps
 from agentbook.durable.unmatched_calls import UnmatchedCalls
 from agentbook.errors import StepMismatch
+from agentbook.journal.fold import Facts
 from agentbook.journal.records import Record
 from agentbook.journal.writer import Writer
 
@@ -74,7 +75,7 @@ class CodeExecution:
         order: releases results to its tasks.
         matched: the steps that it has asked for.
         unmatched: the recorded unsafe steps that it has not asked for.
-        abandoned: the unsafe steps whose results a timeout has dropped.
+        abandoned: the unsafe steps whose results a timeout or a cancellation has dropped.
         counts: how often it has made a call, in any task.
         given_up: the cancelled calls of a cell that are not recorded as such yet.
         refusal: why the gate has refused one of its calls. It refuses all later unsafe calls for the same reason,
@@ -100,7 +101,7 @@ class CodeExecution:
         self.timers = CodeTimers(context.clock)
         self.matched = MatchedSteps(in_cell=in_cell)
         self.unmatched = UnmatchedCalls(facts, recorded.steps, turn, in_cell=in_cell)
-        self.abandoned = AbandonedCalls()
+        self.abandoned = AbandonedCalls(in_cell=in_cell)
         self.counts: Counter[Hashable] = Counter()
         self.given_up: tuple[GivenUp, ...] = ()
         self.refusal: StepMismatch | None = None
@@ -189,11 +190,10 @@ class CodeExecution:
             facts = journal.writer.fold.facts
             if self.refusal is not None:
                 return ReplayState(refusal=self.refusal)
-            if call and self._cell is not None and (undecided := self.abandoned.undecided(caller)):
-                overdue = clock() >= deadlines.setdefault(None, clock() + self._catch_up_timeout)
-                return ReplayState(name, abandoned=undecided) if overdue else ReplayState(name, unmatched=undecided)
-            if name and (abandoned := self.abandoned.blocking(facts, caller, call.name if call else "")):
-                return ReplayState(name, abandoned=abandoned)
+            if name and (found := self.abandoned_before(facts, caller, name, call.name if call else "")):
+                deadline = deadlines.setdefault(None, clock() + self._catch_up_timeout)
+                waits = found[1] == "undecided" and clock() < deadline
+                return ReplayState(name, unmatched=found[0]) if waits else ReplayState(name, abandoned=found[0])
             added = facts.added_at(name)
             markers = self.unmatched.relevant_to(journal.writer, name, call, self.order.first_released)
             step = next((marker.name for marker in markers if marker.seq > added), None)
@@ -208,6 +208,18 @@ class CodeExecution:
 
         return state
 
+    def abandoned_before(self, facts: Facts, caller: CodeTask, asked: str, name: str) -> tuple[str, Fate] | None:
+        """Return a step for which an unsafe call may be a fallback, as `AbandonedCalls.blocking`.
+
+        A call that was refused as a fallback is refused again in a new try if it again follows an error.
+        """
+        refused = facts.refused_fallbacks.get(asked)
+        if refused is not None and needs_ruling(facts, refused):
+            started = facts.steps[refused].start_record.seq
+            if any(seq > started for seq in self.visible_errors(caller)):
+                return refused, "abandoned"
+        return self.abandoned.blocking(facts, caller, name)
+
     def set_timer(
         self, task: CodeTask, loop: UserLoop, when: float, work: Callable[..., object], args: tuple[Any, ...],
         context: contextvars.Context | None,
@@ -216,7 +228,7 @@ class CodeExecution:
         name = task.next_timer_name()
         seq = self._fired.pop(name, None)
         context = contextvars.copy_context() if context is None else context
-        sleeps = getattr(work, "__module__", None) == "asyncio.futures"  # `asyncio.sleep` only completes a future
+        sleeps = is_sleep(work)
         due = self.code_time(around_calls=not sleeps) + timedelta(seconds=when - loop.time())
         timer = CodeTimer(name, due, when, functools.partial(context.run, work, *args), loop)
         timer.owner, timer.sleeps = task, sleeps
@@ -235,7 +247,7 @@ class CodeExecution:
         if not timer.cancelled() and isinstance(timer.owner, CodeTask):
             self.mark_observed(seq, timer.owner)
             if not timer.sleeps:
-                self.abandoned.timeout_fired(timer.owner)
+                self.abandoned.timeout_fired(timer.owner.asyncio_task)
         timer.fire()
 
     def passed(self, instant: datetime) -> None:

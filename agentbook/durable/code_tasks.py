@@ -4,7 +4,7 @@ A `CodeTask` stands for one asyncio task that a workflow, a cell, a handler or a
 same in every execution of deterministic code, so a record can say which task made a call.
 
 `UserLoop` reports every task, timer and callback of the code to its execution. A cell runs on its kernel's loop, which
-reports nothing: `CellTasks` learns of a task when that makes its first call.
+reports only timeouts: `CellTasks` learns of a task when that makes its first call.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import bisect
 import contextvars
 import functools
 from collections.abc import Callable, Coroutine, Generator, Hashable, Iterator
+from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from itertools import count
 from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
@@ -44,6 +45,7 @@ class CodeTask:
         execution: the execution that it belongs to.
         parent: the task that started it; None for the root.
         path: its place in the tree: ``(2, 1)`` is the first child of the root's second child.
+        children: how many tasks it has started.
         started: the `logical_time` of its start.
         ended: the `logical_time` of its end; None while it runs.
         asyncio_task: the task that it stands for, while that runs and if it is known.
@@ -53,7 +55,7 @@ class CodeTask:
     """
 
     __slots__ = (
-        "_children", "_counts", "_timers", "after_block", "asyncio_task", "callbacks", "ended", "execution", "overdue",
+        "_counts", "_timers", "after_block", "asyncio_task", "callbacks", "children", "ended", "execution", "overdue",
         "parent", "path", "started",
     )  # fmt: skip
 
@@ -67,15 +69,15 @@ class CodeTask:
         # Inherited, because a task can also spin by starting one short task after another.
         self.callbacks: int = 0 if parent is None else parent.callbacks
         self.overdue = self.after_block = False
-        self._children = 0
+        self.children = 0
         self._timers = 0
         # For each call, the history of its count as (logical time, count): children read it and copy nothing.
         self._counts: dict[Hashable, list[tuple[int, int]]] = {}
 
     def start_child(self) -> CodeTask:
         """Register a task that this one starts."""
-        self._children += 1
-        child = CodeTask(self.execution, (*self.path, self._children), self)
+        self.children += 1
+        child = CodeTask(self.execution, (*self.path, self.children), self)
         self.execution.tasks.add(child)
         return child
 
@@ -176,6 +178,51 @@ def library(method: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, Coroutin
             asking.set(task)
 
     return call
+
+
+blocks: ContextVar[tuple[CodeExecution, ...]] = ContextVar("blocks", default=())
+"""The executions of the cells' blocks that the present task is in, or was started in."""
+
+_open_blocks: WeakKeyDictionary[asyncio.AbstractEventLoop, int] = WeakKeyDictionary()
+
+
+@contextmanager
+def cell_block(execution: CodeExecution) -> Generator[None]:
+    """Mark a block as a cell's code. While a loop has such a block, it reports the timeouts that fire within it."""
+    loop, outer = asyncio.get_running_loop(), blocks.get()
+    _open_blocks[loop] = _open_blocks.get(loop, 0) + 1
+    attributes: dict[str, object] = getattr(loop, "__dict__", {})
+    attributes.setdefault("call_at", functools.partial(_call_at, loop.call_at))
+    blocks.set((*outer, execution))
+    try:
+        yield
+    finally:
+        blocks.set(outer)
+        execution.left = True
+        _open_blocks[loop] -= 1
+        if not _open_blocks[loop] and getattr(attributes.get("call_at"), "func", None) is _call_at:
+            del attributes["call_at"]
+
+
+def _call_at(
+    call_at: Callable[..., asyncio.TimerHandle], when: float, callback: Callable[..., object], *args: Any,
+    context: Context | None = None,
+) -> asyncio.TimerHandle:  # fmt: skip
+    if not (executions := blocks.get()) or is_sleep(callback):
+        return call_at(when, callback, *args, context=context)
+    owner = asyncio.current_task()
+
+    def fire() -> None:
+        for execution in executions:
+            execution.abandoned.timeout_fired(owner)
+        callback(*args)
+
+    return call_at(when, fire, context=context)
+
+
+def is_sleep(callback: Callable[..., object]) -> bool:
+    """Return whether a timer's callback is that of `asyncio.sleep`, which only completes a future."""
+    return getattr(callback, "__module__", None) == "asyncio.futures"
 
 
 class CellTasks:

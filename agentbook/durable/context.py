@@ -507,7 +507,7 @@ class WorkflowContext:
         refused, self._refused = self._refused, None
         if refused is not None and (refusal := refused.execution.refusal) is not None:
             refused.execution.refusal = None
-            if refusal.timed_out and (ruling.ruling, ruling.name) == ("added", refusal.attempted):
+            if refusal.abandoned and (ruling.ruling, ruling.name) == ("added", refusal.attempted):
                 await self._waits.stand(refused)  # so that the cell times out again, and reaches the call
 
     async def idle(self, *, ends: bool = True) -> None:
@@ -594,7 +594,7 @@ class WorkflowContext:
         cancellations, returned = task.cancelling(), False
         execution.abandoned.calls_started(unsafe, caller)
         try:
-            if execution.given_up and unsafe and execution.abandoned.blocking(self._named.facts, caller) is None:
+            if execution.given_up and unsafe and not execution.abandoned.blocking(self._named.facts, caller, ""):
                 await self._waits.stand(caller)
             if calls and self._named.facts.fired:
                 await self._waits.give_up_again(calls[0].name, whole=whole)
@@ -608,7 +608,6 @@ class WorkflowContext:
             cancelled = task.cancelling() > cancellations
             if cancelled and calls and self._in_cell:
                 self._waits.give_up(caller, calls[0].name)
-                execution.abandoned.cell_cancelled(unsafe, execution.root)
             execution.abandoned.calls_ended(unsafe, caller, returned=returned, cancelled=cancelled)
             caller.overdue = returned and cancelled  # the timeout ends the code's next call instead
 
@@ -644,8 +643,10 @@ class WorkflowContext:
         """Halt the run for a call that the gate has refused; raise `mismatch` where the code cannot be kept."""
         if self._waits.mode != "pauses" or self._journal.keeper is None:
             caller.execution.refusal, self._refused = mismatch, caller
+            if mismatch.abandoned:
+                self._named.facts.refused_fallbacks[mismatch.attempted] = mismatch.recorded
             raise mismatch
-        after = caller.execution.visible_errors(caller) if mismatch.timed_out else []
+        after = caller.execution.visible_errors(caller) if mismatch.abandoned else []
         details = Mismatch.of(mismatch).model_copy(update={"after": after})
         await self.pausing.wait(Parked(self.id, f"{type(mismatch).__name__}: {mismatch}", mismatch=details))
 

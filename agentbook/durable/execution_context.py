@@ -58,12 +58,12 @@ class AgentsPort(Protocol):
         """Have a child that has failed or was cancelled begin its last turn again."""
         ...
 
-    async def land(self, run: str) -> bool:
-        """Let a child start no further call, and wait for its unsafe calls. Return whether one was in flight."""
+    async def land(self, run: str) -> None:
+        """Let a child start no further call, and wait for its unsafe calls in flight."""
         ...
 
-    async def cancel(self, run: str, reason: str) -> None:
-        """End a child."""
+    async def cancel(self, run: str, reason: str) -> bool:
+        """End a child. Return whether it, or one of its sub-agents, had started an unsafe call."""
         ...
 
     async def roll_back(self, run: str, agent: AgentLike, cause: ErrorInfo) -> None:

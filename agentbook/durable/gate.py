@@ -134,7 +134,7 @@ class ReplayState(NamedTuple):
         name: the name by which a ruling refers to that call.
         unmatched: a recorded unsafe call that the execution has not asked for yet (`unmatched_calls.py`).
         stalled: True if the execution cannot get any further, or has not for `Settings.catch_up_timeout`.
-        abandoned: an unsafe call whose result a timeout kept from the caller (`abandoned_calls.py`).
+        abandoned: an unsafe call whose result a timeout or a cancellation kept from the caller (`abandoned_calls.py`).
         refusal: why an earlier call of the execution was refused.
     """
 
@@ -208,29 +208,30 @@ def _check_replay(replay: ReplayState) -> WaitForReplay | Halt | None:
     if replay.refusal is not None:
         return Halt(replay.refusal)
     if replay.abandoned is not None:
-        return Halt(mismatch(replay.abandoned, replay.name, timed_out=True))
+        return Halt(mismatch(replay.abandoned, replay.name, abandoned=True))
     if replay.unmatched is not None:
         return Halt(mismatch(replay.unmatched, replay.name)) if replay.stalled else WaitForReplay()
     return None
 
 
-def mismatch(recorded: str, attempted: str, *, timed_out: bool = False, arguments: str = "") -> StepMismatch:
+def mismatch(recorded: str, attempted: str, *, abandoned: bool = False, arguments: str = "") -> StepMismatch:
     """Return the error for a refused call. The arguments are its attributes."""
-    message = _explain_mismatch(recorded, attempted, timed_out=timed_out)
+    message = _explain_mismatch(recorded, attempted, abandoned=abandoned)
     if arguments:
         brief = arguments.replace("\n", ", ")
         message += f"\n  The refused call: {attempted}({brief[:120]}{'…' * (len(brief) > 120)})"
-    return StepMismatch(message, recorded, attempted, timed_out=timed_out, arguments=arguments)
+    return StepMismatch(message, recorded, attempted, abandoned=abandoned, arguments=arguments)
 
 
-def _explain_mismatch(recorded: str, attempted: str, *, timed_out: bool) -> str:
+def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
     added = f"  run.added({attempted!r})   it is a new call: execute it"
     removed = f"  run.removed({recorded!r})   the code no longer makes the recorded call"
-    if timed_out:
+    if abandoned:
         return (
-            f"step {recorded!r} was in flight when a timeout fired, and the code did not receive its result. "
-            f"{attempted!r} was not started: it may be a fallback for work that has been done. Resume the run, or run "
-            f"the cell again, to continue with that result. Or, with run = book.get(…):\n{added} regardless"
+            f"step {recorded!r} was in flight when a timeout or a cancellation made the code give it up. "
+            f"{attempted!r} was not started: it may be a fallback for work that has been done. To replay the code with "
+            "that step's result, which skips what it did because of the timeout, resume the run or run its cell again. "
+            f"Or, with run = book.get(…):\n{added} regardless"
         )
     if not attempted:
         return (

@@ -287,8 +287,9 @@ class StepMatcher:
         name = self._shown(call)
         return ConfigError(
             f"Cannot tell the calls of step {name!r} apart: they differ only in values that are mutable or cannot be "
-            f"serialized ({', '.join(values)}), so a replay could give one the result of another. Pass an argument "
-            f'that identifies each call, such as an id, or give each a name of its own: f"{name} {{id}}".'
+            f"serialized ({', '.join(values)}), so a replay could give one the result of another. Create a client or "
+            "a connection once, or inside the function. Otherwise pass an argument that identifies each call, or give "
+            f'each a name of its own: f"{name} {{id}}".'
         )
 
     def _note_variant(self, call: StepCall, digests: Digests, matched: MatchedSteps) -> dict[str, object]:
@@ -346,7 +347,7 @@ class StepMatcher:
         changed = [each for each in digests if each.startswith(ARGUMENT) and recorded.get(each) != digests[each]]
         if call.name in matched.finished:
             message = f"Step {name!r} is recorded with equal arguments: its result is returned, and it is not repeated."
-        elif changed and self._in_cell and call.replay == "safe" and f"{call.asked}·2" not in self._named.facts.steps:
+        elif changed and f"{call.asked}·2" not in self._named.facts.steps:
             message = f"Step {name!r} returns its recorded result, although {changed[0]} differs now."
         else:
             return

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from agentbook import codec, tracing
 from agentbook.codec.exceptions import error_to_stored
 from agentbook.durable import gate
-from agentbook.durable.abandoned_calls import TimedOutInUnsafeCall
+from agentbook.durable.abandoned_calls import CancelledAfterUnsafeCall
 from agentbook.durable.call_types import fence_argument, verdict_of
 from agentbook.durable.execution_context import ExecutionContext, StepProgress, StepProgressKind
 from agentbook.durable.functions import (
@@ -123,8 +123,8 @@ class Steps:
             if self.is_unknown(call):  # it has to be resolved in any case
                 return StepOutcome(halted=self.halted(call, self.facts.steps[call.name]))
             if mismatch is not (call.caller and call.caller.execution.refusal):  # else it describes an earlier call
-                arguments, timed_out = shown_arguments(call, self._named.writer.redactor), mismatch.timed_out
-                mismatch = gate.mismatch(mismatch.recorded, call.asked, timed_out=timed_out, arguments=arguments)
+                arguments, abandoned = shown_arguments(call, self._named.writer.redactor), mismatch.abandoned
+                mismatch = gate.mismatch(mismatch.recorded, call.asked, abandoned=abandoned, arguments=arguments)
             return StepOutcome(refused=mismatch)
         except asyncio.CancelledError:
             if not (self.is_unknown(call) and self.is_shielded(call)):
@@ -323,15 +323,13 @@ class Steps:
             return
         agents, place = self._context.agents(), self._named.writer.place
         child = named_child_id(place.run, place.step, call.name)
-        error = asyncio.CancelledError
         if (running := self.in_flight.get(call.name)) is not None:
-            if await agents.land(child):
-                error = TimedOutInUnsafeCall
+            await agents.land(child)
             running.cancel()
             await running.wait_ended()
         if (step := self.facts.steps.get(call.name)) is not None and step.open_child is not None:
             why = f"run {place.run} has given up waiting for it"
-            await agents.cancel(child, why)
+            error = CancelledAfterUnsafeCall if await agents.cancel(child, why) else asyncio.CancelledError
             await self._named.store_error(call.name, error(why), "failed")
 
     async def _store_value(self, call: StepCall, value: object, *, behind: bool = False) -> StepOutcome:

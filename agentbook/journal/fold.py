@@ -233,6 +233,8 @@ class Fold:
                 call.resolution = record
             case Pause():
                 self.closed_by = record
+                if record.mismatch is not None and record.mismatch.abandoned:
+                    self.facts.refused_fallbacks[record.mismatch.attempted] = record.mismatch.recorded
                 if record.reason == "parked":
                     self.facts.tried = record.seq
                     past.failed = []  # a person has seen to it since, so the model is asked anew
@@ -485,6 +487,7 @@ class Facts:
         fired: the timers of the code's own that have fired.
         failed: why a saga is rolled back, by its name; None is the name of the whole run of an agent.
         compensated: how each undo ended, by the sequence of the record that started the undone call.
+        refused_fallbacks: the name of each call that was refused as a fallback, with that of the abandoned step.
         rulings: what people have said of steps that changed code asks for.
         placed: the inputs that named steps have read.
         stood_on: the errors that something unsafe or a question was begun after, by a branch that could know of them.
@@ -502,6 +505,7 @@ class Facts:
     fired: dict[str, TimerFired] = field(default_factory=dict[str, TimerFired])
     failed: dict[str | None, SagaFailed] = field(default_factory=dict[str | None, SagaFailed])
     compensated: dict[int, SagaCompensated] = field(default_factory=dict[int, SagaCompensated])
+    refused_fallbacks: dict[str, str] = field(default_factory=dict[str, str])
     rulings: list[StepRuling] = field(default_factory=list[StepRuling])
     placed: tuple[InputPlaced, ...] = ()
     stood_on: set[int] = field(default_factory=set[int])

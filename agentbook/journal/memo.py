@@ -110,6 +110,7 @@ def _dump(fold: Fold) -> Json:
         "retried": sorted(fold.facts.retried),
         "tried": fold.facts.tried,
         "tried_at": fold.facts.tried_at,
+        "refused_fallbacks": fold.facts.refused_fallbacks,
         "intents": [_call(call) for call in fold.intents.values()],
         "uncertain": [seq if seq in fold.intents else _call(call) for seq, call in fold.unknown_calls.items()],
         "unmatched": [_call(call) for call in fold.left_unmatched],
@@ -127,6 +128,7 @@ def _load(stored: Json) -> Fold:
     facts = Facts.of(cast("Record", _as_record(record)) for record in cast("list[object]", stored["facts"]))
     # What these were said of may have been replaced since, and is not among the facts any more.
     facts.stood_on, facts.retried = (set(cast("list[int]", stored[name])) for name in ("stood_on", "retried"))
+    facts.refused_fallbacks = cast("dict[str, str]", stored["refused_fallbacks"])
     facts.tried, facts.tried_at = cast("int", stored["tried"]), cast("str", stored["tried_at"])
     uncertain = [
         by_seq[entry] if isinstance(entry, int) else _as_call(cast("Json", entry))

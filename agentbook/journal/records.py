@@ -484,7 +484,7 @@ class Mismatch(BaseModel, frozen=True):
 
     recorded: str
     attempted: str
-    timed_out: bool = False
+    abandoned: bool = False
     arguments: str = ""
     after: list[int] = Field(default_factory=_no_numbers)
 
@@ -497,8 +497,8 @@ class Mismatch(BaseModel, frozen=True):
     def rulings(self) -> dict[str, tuple[str, ...]]:
         """The rulings that apply, each with the step names that the method of `Run` takes."""
         added, removed = {"added": (self.attempted,)}, {"removed": (self.recorded,)}
-        if self.timed_out or not self.attempted:
-            return added if self.timed_out else removed
+        if self.abandoned or not self.attempted:
+            return added if self.abandoned else removed
         return {"renamed": (self.recorded, self.attempted), **added, **removed}
 
 

@@ -147,7 +147,7 @@ async def _purge(connection: Connection, run: str) -> None:
             raise UsageError(f"run {run} is {snapshot.status}, only an ended run can be purged: cancel it first")
         if snapshot.status == "purged":
             break
-        reserved = snapshot.parent is None and await _made_unsafe_call(connection, snapshot)
+        reserved = snapshot.parent is None and await made_unsafe_call(connection, snapshot)
         emptied = _emptied(snapshot, now_of(connection)).model_copy(update={"reserved": reserved})
         if await storage.save(connection, emptied, current.seq, ttl=None if reserved else TOMBSTONE_TTL) is not None:
             failpoint("after_save")
@@ -173,7 +173,7 @@ async def _purge(connection: Connection, run: str) -> None:
     await connection.purge(HISTORY, names.history(run))
 
 
-async def _made_unsafe_call(connection: Connection, run: RunSnapshot) -> bool:
+async def made_unsafe_call(connection: Connection, run: RunSnapshot) -> bool:
     """Return whether a run or one of its sub-agents started an unsafe call, or may have: by starting another run."""
     if run.starts_from is not None:
         return True
@@ -186,7 +186,7 @@ async def _made_unsafe_call(connection: Connection, run: RunSnapshot) -> bool:
         return True
     for child in children_in(records):
         current = await storage.load(connection, child)
-        if current is not None and await _made_unsafe_call(connection, current.snapshot):
+        if current is not None and await made_unsafe_call(connection, current.snapshot):
             return True
     return False
 

@@ -48,6 +48,7 @@ from agentbook.runs.control import allow_as, end
 from agentbook.runs.effects import ensure
 from agentbook.runs.events import StepEvent
 from agentbook.runs.inputs import settle_committed
+from agentbook.runs.retention import made_unsafe_call
 from agentbook.runs.snapshots import AGENT_STEP, Final, RunSnapshot, StepSnapshot
 from agentbook.runs.storage import Versioned, output_of
 from agentbook.runs.timers import clock_of, now_of
@@ -184,19 +185,18 @@ class SubAgents:
         if await self._runs.find(run) is not None:
             await self._runs.go_on(run, cancelled=True)
 
-    async def land(self, run: str) -> bool:
-        if (context := self._open.get(run)) is None:
-            return False
-        context.stop(CancelSignal(f"run {run} is cancelled"))
-        was_in_flight = context.in_unsafe_call
-        while context.in_unsafe_call:  # noqa: ASYNC110 - rare, and spread over the journals of a tree
-            await asyncio.sleep(_LANDING)
-        return was_in_flight
+    async def land(self, run: str) -> None:
+        if (context := self._open.get(run)) is not None:
+            context.stop(CancelSignal(f"run {run} is cancelled"))
+            while context.in_unsafe_call:  # noqa: ASYNC110 - rare, and spread over the journals of a tree
+                await asyncio.sleep(_LANDING)
 
-    async def cancel(self, run: str, reason: str) -> None:
+    async def cancel(self, run: str, reason: str) -> bool:
         if (context := self._open.pop(run, None)) is not None:
             await context.close_cut_calls()
         await self._runs.cancel(run, reason)
+        child = await storage.load(self._parent.connection, run)
+        return child is not None and await made_unsafe_call(self._parent.connection, child.snapshot)
 
     def stop(self, signal: Signal | None) -> None:
         """Make every later call of the sub-agents raise a signal."""

@@ -1125,17 +1125,24 @@ _REPLAY = (
         "live/test_replay_guards.py::test_a_workflow_halts_before_a_fallback_exactly_if_a_timeout_dropped_the_result",
     ),
     Guard(
-        "timeouts: a cancellation in a cell counts as one",
-        "durable/context.py",
-        "execution.abandoned.cell_cancelled(unsafe, execution.root)",
+        "timeouts: those of a cell are seen, also if they cancel nothing",
+        "durable/code_tasks.py",
+        "execution.abandoned.timeout_fired(owner)",
         "pass",
         "live/test_replay_guards.py::test_a_cell_halts_before_a_fallback_exactly_if_a_timeout_dropped_the_result",
     ),
     Guard(
-        "timeouts: an agent that was given up in an unsafe call counts",
+        "timeouts: a refused fallback is refused again after the same error",
+        "durable/code_execution.py",
+        "if refused is not None and",
+        "if False and",
+        "live/test_replay_guards.py::test_a_resume_does_not_start_a_refused_fallback_if_the_sibling_fails_again",
+    ),
+    Guard(
+        "timeouts: an agent that was given up after an unsafe call counts",
         "durable/steps.py",
-        "error = TimedOutInUnsafeCall",
-        "pass",
+        "error = CancelledAfterUnsafeCall if",
+        "error = asyncio.CancelledError if",
         "live/test_replay_guards.py::test_a_timeout_around_parallel_steps_or_an_agent_halts_before_the_fallback",
     ),
     Guard(
@@ -1178,9 +1185,9 @@ _PROGRAMS = (
     ),
     Guard(
         "fallbacks in a cell: wait while a cancelled task is in an unsafe step",
-        "durable/code_execution.py",
-        "if call and self._cell is not None and (undecided :=",
-        "if False and (undecided :=",
+        "durable/abandoned_calls.py",
+        'if fate == "undecided" and not is_cleanup:',
+        "if False:",
         "live/test_cell_fallbacks.py::test_a_fallback_does_not_start_while_the_payment_that_timed_out_is_still_in_flight",
     ),
     Guard(

@@ -5,11 +5,13 @@ import io
 import threading
 import time
 import tracemalloc
+from contextlib import suppress
 from dataclasses import dataclass
 
 import numpy as np
 import pytest
 from live.test_plain_python import Bank, halted, of
+from processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, handler, tool, workflow
 from agentbook.errors import ConfigError, RunWaiting, StepMismatch
@@ -256,6 +258,30 @@ async def shielded(card):
     await asyncio.wait_for(asyncio.shield(card()), LIMIT)
 
 
+async def shielded_gather(card):
+    await asyncio.wait_for(asyncio.shield(asyncio.gather(card())), LIMIT)
+
+
+async def left_running(card):
+    _, pending = await asyncio.wait([asyncio.create_task(card())], timeout=LIMIT)
+    if pending:
+        raise TimeoutError
+
+
+async def raced_against_a_sleep(card):
+    tasks = [asyncio.create_task(card()), asyncio.create_task(asyncio.sleep(LIMIT))]
+    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    if tasks[0].cancel():
+        raise TimeoutError
+
+
+async def polled_with_progress(card):
+    payments = asyncio.gather(card())
+    while not payments.done():
+        with suppress(TimeoutError):
+            await asyncio.wait_for(asyncio.shield(payments), LIMIT)
+
+
 async def directly(card):
     async with asyncio.timeout(LIMIT):
         await card()
@@ -291,12 +317,12 @@ def checkout(bank, under_timeout):
     return program
 
 
-DROPS = [gathered, grouped, nested, cancelled_by_hand]
-DELIVERS = [directly, single_task, waited_for, each_with_its_own, polled]
+DROPS = [gathered, grouped, nested, cancelled_by_hand, shielded, shielded_gather, left_running, raced_against_a_sleep]
+DELIVERS = [directly, single_task, waited_for, each_with_its_own, polled, polled_with_progress]
 
 
 async def test_a_workflow_halts_before_a_fallback_exactly_if_a_timeout_dropped_the_result(book):
-    banks = {form: Bank() for form in (*DROPS, shielded, *DELIVERS)}
+    banks = {form: Bank() for form in (*DROPS, *DELIVERS)}
     runs = [book.start(workflow(form.__name__)(checkout(bank, form))) for form, bank in banks.items()]
     ends = await _outcomes(*runs)
     found = {
@@ -314,11 +340,13 @@ async def test_a_cell_halts_before_a_fallback_exactly_if_a_timeout_dropped_the_r
             async with book.run(form.__name__) as run:
                 await checkout(bank, form)(run)
         except StepMismatch as refused:
-            return bank.charged, refused.timed_out
+            await asyncio.to_thread(wait_until, lambda: bank.charged, 20)
+            return bank.charged, refused.abandoned
         return bank.charged, False
 
     found = await asyncio.gather(*map(outcome, [*DROPS, *DELIVERS]))
     assert found == [(["card"], True)] * len(DROPS) + [(["card", "receipt"], False)] * len(DELIVERS)
+    assert "call_at" not in vars(asyncio.get_running_loop())
 
 
 @pytest.mark.parametrize("is_added", [False, True])
@@ -338,15 +366,58 @@ async def test_after_a_timeout_the_user_chooses_between_the_result_and_the_fallb
     assert in_workflow.charged == in_block.charged == ["card", *["invoice"] * is_added, "receipt"]
 
 
+def test_a_loop_that_polls_its_payments_may_mail_each_receipt(book):
+    bank = Bank()
+
+    @workflow()
+    async def pipeline(run, _):
+        pending = {asyncio.create_task(run.step("pay", bank.charge, str(n), n * 0.7)) for n in (1, 2)}
+        while pending:
+            done, pending = await asyncio.wait(pending, timeout=0.5, return_when=asyncio.FIRST_COMPLETED)
+            for receipt in sorted(task.result() for task in done):
+                await run.step("mail", len, receipt)
+
+    book.start(pipeline).wait(20)
+    assert bank.charged == ["1", "2"]
+
+
+def test_a_resume_does_not_start_a_refused_fallback_if_the_sibling_fails_again(book):
+    bank = Bank()
+
+    def look_up():
+        wait_until(lambda: bank.asked, 20)
+        raise LookupError
+
+    @workflow()
+    async def sells(run, _):
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(run.step("card", bank.charge, "card", 0.7))
+                group.create_task(run.step("look up", look_up, replay="safe"))
+        except* LookupError:
+            await run.step("invoice", bank.charge, "invoice")
+
+    run = book.start(sells)
+    halted(run, "in flight")
+    run.resume()
+    halted(run, "in flight")
+    assert bank.charged == ["card"]
+    run.added("invoice")
+    run.wait(20)
+    assert bank.charged == ["card", "invoice"]
+
+
 async def test_a_timeout_around_parallel_steps_or_an_agent_halts_before_the_fallback(book):
-    bank, entered = Bank(), threading.Event()
+    bank = Bank()
 
     @tool(replay="unsafe")
     def pay() -> str:
-        entered.set()
-        return bank.charge("by agent", 2.5)
+        return bank.charge("by agent")
 
-    agent = Agent("clerk", model=ScriptedModel([ToolCall("pay", {}), "Paid."]), tools=[pay])
+    async def slow_after_paying(request):
+        return ToolCall("pay", {}) if request.messages[-1].role == "user" else await asyncio.sleep(9, "Paid.")
+
+    agent = Agent("clerk", model=slow_after_paying, tools=[pay])
     works = {
         "parallel": lambda run: run.parallel(
             Task("card", bank.charge, "card", 2.5), Task("slow", asyncio.sleep, 9, replay="safe")
