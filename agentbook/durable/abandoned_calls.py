@@ -57,17 +57,18 @@ class _Call:
     def concerns(self, asker: CodeTask) -> bool:
         """Return whether `asker` can be reacting to it: it is an ancestor of the caller, or a later task of one."""
         earlier = next((task for task in asker.lineage() if task.started < self.started), None)
-        return earlier in self.caller.lineage()
+        return any(task is earlier for task in self.caller.lineage())
 
 
 class AbandonedCalls:
     """Follows the unsafe steps of one execution through timeouts and cancellations. Names are those of the journal."""
 
-    __slots__ = ("_calls", "_in_cell", "_timed_out")
+    __slots__ = ("_calls", "_in_cell", "_interrupted", "_timed_out")
 
     def __init__(self, *, in_cell: bool) -> None:
         self._in_cell = in_cell
         self._calls: dict[str, list[_Call]] = {}
+        self._interrupted: set[CodeTask] = set()
         self._timed_out: dict[_Call, asyncio.Task[Any]] = {}  # each with the task that stopped waiting for it
 
     def calls_started(self, names: Iterable[str], caller: CodeTask) -> None:
@@ -100,6 +101,7 @@ class AbandonedCalls:
                 timed_out = self._timed_out.pop(call, None)
                 if (cancelled and not (returned and caller.parent is None)) or timed_out:
                     call.receivers = _receivers(caller.asyncio_task, cancelled=True) if cancelled and returned else ()
+                    self._interrupted.add(caller)
                 else:
                     calls.remove(call)
             if not calls:
@@ -111,13 +113,12 @@ class AbandonedCalls:
         if any(call in self._timed_out or call.fate(asker) != "delivered" for call in own):
             return None  # it was made before the timeout or cancellation, so it is no fallback
         is_cleanup = asker.parent is not None and asker.asyncio_task is not None and asker.asyncio_task.cancelling()
-        undecided = None
+        sees_later_calls, undecided = self._in_cell or asker.children or asker in self._interrupted, None
         for calls in self._calls.values():
-            if not (self._in_cell or asker.children) and calls[0].started > asker.started:
+            if not sees_later_calls and calls[0].started > asker.started:
                 break  # this one and all later ones are of siblings
             for call in calls:
-                if (fate := call.fate(asker)) == "delivered" and call in self._timed_out:
-                    fate = "abandoned"
+                fate = "undecided" if call in self._timed_out else call.fate(asker)
                 # A cell cannot tell which task started which.
                 if fate == "delivered" or not (self._in_cell or call.concerns(asker)):
                     continue

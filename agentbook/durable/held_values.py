@@ -112,7 +112,7 @@ class MutableValues:
         return tuple(keys), digests
 
     def _identify(self, value: object, depth: int) -> tuple[Hashable, Digests]:
-        if isinstance(value, tuple) and depth and len(items := cast("tuple[object, ...]", value)) <= _MAX_PARTS:
+        if issubclass(type(value), tuple) and depth and len(items := cast("tuple[object, ...]", value)) <= _MAX_PARTS:
             return self.identify({str(index): item for index, item in enumerate(items)}, depth - 1)
         if inspect.isroutine(value) or isinstance(value, functools.partial):
             function = cast("Callable[..., object]", value)

@@ -340,7 +340,6 @@ async def test_a_cell_halts_before_a_fallback_exactly_if_a_timeout_dropped_the_r
             async with book.run(form.__name__) as run:
                 await checkout(bank, form)(run)
         except StepMismatch as refused:
-            await asyncio.to_thread(wait_until, lambda: bank.charged, 20)
             return bank.charged, refused.abandoned
         return bank.charged, False
 
