@@ -8,7 +8,7 @@ import typer
 
 import agentbook
 from agentbook.cli import backups, demo, runs, serve, server, worker
-from agentbook.cli.output import NOT_DONE, error_text, fail, set_up_process
+from agentbook.cli.output import NOT_DONE, TakesValues, error_text, fail, set_up_process
 
 app = typer.Typer(
     name="agentbook",
@@ -19,18 +19,23 @@ app = typer.Typer(
     add_completion=True,
     pretty_exceptions_enable=False,
 )
-demo.add_to(app)
-server.add_lab(app)
-server.add_server(app)
-runs.add_runs(app)
-runs.add_inputs(app)
-runs.add_people(app)
-runs.add_journal(app)
-worker.add_worker(app)
-serve.add_serve(app)
-backups.add_backups(app)
-runs.add_prune(app)
-runs.add_dead_letters(app)
+app.command()(demo.demo)
+# Everything after ``--`` goes to JupyterLab as it is.
+app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options": True})(server.lab)
+for command in (server.up, server.down, server.status, server.doctor):
+    app.command()(command)
+for command in (runs.runs, runs.show, runs.attach, runs.resume, runs.retry, runs.rule, runs.fail, runs.cancel):
+    app.command()(command)
+for command in (runs.purge, runs.resolve, runs.graph):
+    app.command()(command)
+for command in (runs.steer, runs.followup, runs.inputs, runs.withdraw):
+    app.command(cls=TakesValues)(command)
+for command in (runs.pending, runs.answer, runs.approve, runs.deny):
+    app.command(cls=TakesValues)(command)
+for command in (worker.worker, serve.serve, serve.token, backups.backup, backups.restore, backups.move, runs.prune):
+    app.command()(command)
+app.add_typer(runs.journal, name="journal")
+app.add_typer(runs.dead, name="dead")
 
 
 def _version(asked: bool) -> None:

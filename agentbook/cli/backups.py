@@ -26,11 +26,6 @@ Replace = Annotated[bool, typer.Option("--replace", help="Delete the book that i
 Replicas = Annotated[int | None, typer.Option(help="Servers that keep each stream.", show_default="3 on a cluster")]
 
 
-def add_backups(app: typer.Typer) -> None:
-    for command in (backup, restore, move):
-        app.command()(command)
-
-
 def backup(file: File, folder: Folder = None, url: Url = None) -> None:
     """Write the whole book to one file. Its runs may go on meanwhile."""
 

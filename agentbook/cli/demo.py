@@ -22,10 +22,6 @@ from agentbook.views.text import legend, render
 _DEFAULT_FAULT = "inside_tool:refund"
 
 
-def add_to(app: typer.Typer) -> None:
-    app.command()(demo)
-
-
 def demo(
     crash: Annotated[
         str | None,

@@ -25,7 +25,6 @@ from agentbook.cli.output import (
     AsJson,
     Folder,
     RunId,
-    TakesValues,
     Url,
     as_json,
     bad_news,
@@ -72,14 +71,10 @@ Call = Annotated[str, typer.Argument(metavar="CALL", help="The call's key, as `p
 Decider = Annotated[str | None, typer.Option("--by", help="Who says so, if not you.")]
 Reason = Annotated[str | None, typer.Option("--reason", help="Why; the model reads it.")]
 
+journal = typer.Typer(help="Read and audit the journal of a run.", no_args_is_help=True)
 dead = typer.Typer(help="Messages that no engine could process, and their way back.", no_args_is_help=True)
 
 _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
-
-
-def add_runs(app: typer.Typer) -> None:
-    for command in (runs, show, attach, resume, retry, rule, fail, cancel, purge, resolve, graph):
-        app.command()(command)
 
 
 def runs(
@@ -307,13 +302,11 @@ def graph(
         say_lines(found.to_mermaid())
     elif format == "dot":
         say_lines(found.to_dot())
-    elif format == "svg":
+    else:
         svg = found.to_svg()
         if svg is None:
             raise MissingExtra("drawing a graph", "notebook")
         say_lines(svg)
-    else:
-        raise ConfigError(f"a graph has no format {format!r}")
 
 
 def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
@@ -366,11 +359,6 @@ def _padded(text: str, width: int) -> str:
 
 def _cut(text: str, width: int) -> str:
     return text if cell_len(text) <= width else set_cell_size(text, max(width - 1, 1)).rstrip() + "…"
-
-
-def add_inputs(app: typer.Typer) -> None:
-    for command in (steer, followup, inputs, withdraw):
-        app.command(cls=TakesValues)(command)
 
 
 def steer(
@@ -435,13 +423,7 @@ def _fields(given: Input) -> dict[str, object]:
     return {name: getattr(given, name) for name in names}
 
 
-def add_journal(app: typer.Typer) -> None:
-    group = typer.Typer(no_args_is_help=True, help="Read and audit the journal of a run.")
-    group.command("show")(show_journal)
-    group.command()(check)
-    app.add_typer(group, name="journal")
-
-
+@journal.command("show")
 def show_journal(
     run: RunId,
     folder: Folder = None,
@@ -460,6 +442,7 @@ def show_journal(
         say(f"{record.seq:>6}  round {where:<5} claim {record.claim[:6]}  {record.kind:<13} {_record_fields(record)}")
 
 
+@journal.command()
 def check(run: RunId, folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
     """Audit a run's journal: every rule that a correct history keeps. Exit 1 if it is damaged."""
     with opened(folder, url) as book:
@@ -504,11 +487,6 @@ def _record_fields(record: Record) -> str:
     fields = record.model_dump(mode="json", exclude_unset=True, by_alias=True, exclude=_ENVELOPE)
     text = " ".join(f"{name}={value!r}" for name, value in fields.items())
     return text if len(text) <= 160 else text[:157] + "…"
-
-
-def add_people(app: typer.Typer) -> None:
-    for command in (pending, answer, approve, deny):
-        app.command(cls=TakesValues)(command)
 
 
 def pending(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
@@ -572,10 +550,6 @@ def _stands(answer: object) -> str:
     return "approved" if answer is True else "denied"
 
 
-def add_dead_letters(app: typer.Typer) -> None:
-    app.add_typer(dead, name="dead")
-
-
 @dead.command("list")
 def list_(
     folder: Folder = None,
@@ -608,10 +582,6 @@ def replay(
     with opened(folder, url) as book:
         for number in [seq] if seq is not None else [letter.seq for letter in book.dead_letters()]:
             say(f"{number}: put back, of run {book.replay_dead(number)}")
-
-
-def add_prune(app: typer.Typer) -> None:
-    app.command()(prune)
 
 
 def prune(

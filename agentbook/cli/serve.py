@@ -37,11 +37,6 @@ class _For(StrEnum):
     work = "work"
 
 
-def add_serve(app: typer.Typer) -> None:
-    app.command()(serve)
-    app.command()(token)
-
-
 def serve(
     sources: Annotated[
         list[str] | None,

@@ -27,11 +27,6 @@ _INDEX = "00_index.ipynb"
 _PACKAGE = Path(agentbook.__file__).parent
 
 
-def add_server(app: typer.Typer) -> None:
-    for command in (up, down, status, doctor):
-        app.command()(command)
-
-
 def up(folder: Folder = None, url: Url = None) -> None:
     """Start the folder's nats-server, and make its streams. It ends when nobody has used it for a while.
 
@@ -112,11 +107,6 @@ def _say_checks(checks: list[jetstream_doctor.Check]) -> None:
     for check in checks:
         sign, style = _SIGNS[check.verdict]
         say(f"{sign} {check.name}: {check.found}" + (f" — {check.advice}" if check.advice else ""), style)
-
-
-def add_lab(app: typer.Typer) -> None:
-    """Add the command. Everything after ``--`` goes to JupyterLab as it is."""
-    app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options": True})(lab)
 
 
 def lab(

@@ -30,10 +30,6 @@ from agentbook.errors import ConfigError, JournalUnavailable
 from agentbook.worker.registry import startables_in
 
 
-def add_worker(app: typer.Typer) -> None:
-    app.command()(worker)
-
-
 def worker(
     source: Annotated[
         str,
