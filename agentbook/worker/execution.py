@@ -196,7 +196,8 @@ class Execution:
             beating.cancel()
             with contextlib.suppress(asyncio.CancelledError):
                 await beating
-            if self._context is not None and self._context.outcome == "step.completed":
+            # Without a journal, the engine may drop that event: an earlier one can have ended the turn.
+            if self._context is not None and self._context.journaled and self._context.outcome == "step.completed":
                 self._known.runs.pop(self.run, None)
 
     async def _note_code(self, run: RunSnapshot, task: Runnable) -> None:
