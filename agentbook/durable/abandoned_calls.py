@@ -25,7 +25,7 @@ class CancelledAfterUnsafeCall(asyncio.CancelledError):
 
 
 @dataclass(slots=True, eq=False)
-class _Call:
+class _WatchedCall:
     """An unsafe call that is in flight, or whose result may not have reached the code.
 
     Attributes:
@@ -67,16 +67,16 @@ class AbandonedCalls:
 
     def __init__(self, *, in_cell: bool) -> None:
         self._in_cell = in_cell
-        self._calls: dict[str, list[_Call]] = {}
+        self._calls: dict[str, list[_WatchedCall]] = {}
         self._interrupted: set[CodeTask] = set()
-        self._timed_out: dict[_Call, asyncio.Task[Any]] = {}  # each with the task that stopped waiting for it
+        self._timed_out: dict[_WatchedCall, asyncio.Task[Any]] = {}  # each with the task that stopped waiting for it
 
     def calls_started(self, names: Iterable[str], caller: CodeTask) -> None:
         """Record that a task waits for some unsafe steps. If it asks for an abandoned one again, it gets the result."""
         cancellations = 0 if caller.asyncio_task is None else caller.asyncio_task.cancelling()
         for name in names:
             in_flight = [call for call in self._calls.get(name, ()) if call.receivers is None]
-            self._calls[name] = [*in_flight, _Call(name, caller, cancellations)]
+            self._calls[name] = [*in_flight, _WatchedCall(name, caller, cancellations)]
 
     def timeout_fired(self, owner: asyncio.Task[Any] | None) -> None:
         """Record that a timeout of `owner` fires. A cell calls this on its kernel's thread."""

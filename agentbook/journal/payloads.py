@@ -57,6 +57,8 @@ async def spill(connection: Connection, run: str, data: bytes, what: str) -> byt
     if len(data) <= limit:
         return data
     fields = cast("Json", from_json(data))
+    if fields["kind"] == "question":  # its prompt is a string, which cannot hold a reference
+        fields["content"], fields["prompt"] = fields["prompt"], "(This question is stored as a large value.)"
     sizes = {name: len(to_json(fields[name])) for name in FIELDS if name in fields}
     for name in sorted(sizes, key=lambda name: -sizes[name]):
         if len(data) <= limit:
@@ -182,4 +184,6 @@ def filled_from(values: Mapping[str, bytes], record: Record) -> Record:
             cast("Json", fields[name])["partial"] = from_json(values[digest])
         else:
             fields[name] = from_json(values[digest])
+    if record.kind == "question":
+        fields["prompt"] = fields.pop("content")
     return from_fields(fields, record.seq)

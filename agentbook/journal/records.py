@@ -408,11 +408,13 @@ class Question(_Named, frozen=True):
 
     Attributes:
         repeats: of an approval, the keys of the earlier calls that this call may repeat.
+        content: only as stored: the reference to a large `prompt`.
     """
 
     kind: Literal["question"] = "question"
     id: str
     prompt: str
+    content: JsonValue = None
     schema_: JsonValue = Field(alias="schema")
     digest: str | None = None
     repeats: list[str] = Field(default_factory=list[str])

@@ -7,7 +7,15 @@ from reasons import raises_reason
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, failpoints, handler, sub_agent, tool
 from agentbook.durable.call_types import GivenAnswer, PreparedCall
-from agentbook.errors import AnswerRejected, ConfigError, QuestionPending, ReplayMismatch, RunEnded, UsageError
+from agentbook.errors import (
+    AnswerRejected,
+    ConfigError,
+    QuestionPending,
+    ReplayMismatch,
+    RunEnded,
+    RunWaiting,
+    UsageError,
+)
 from agentbook.journal.records import Answer, Pause, Question, ToolIntent, ToolResult
 
 pytestmark = pytest.mark.live
@@ -342,3 +350,16 @@ def test_a_handler_may_ask_for_approval_of_one_call(book):
     run.approve("r.main.0.0")
     assert run.wait(20) == "sent"
     assert run.check()
+
+
+def test_an_approval_that_is_larger_than_a_message_is_shown_whole(book):
+    letter = "x" * 2_000_000 + "the end"
+    mail = tool(name="mail", replay="unsafe", approve=True)(lambda text: len(text))
+    model = ScriptedModel([ToolCall("mail", {"text": letter}), "Sent."])
+    run = book.start(Agent("clerk", model=model, tools=[mail]), "Go")
+    with pytest.raises(RunWaiting) as waiting:
+        run.wait(20, until="pause")
+    (pending,) = book.pending()
+    assert [letter in text for text in (pending.prompt, str(waiting.value))] == [True, True]
+    run.approve(pending.subject)
+    assert run.wait(20) == "Sent."

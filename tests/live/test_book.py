@@ -180,6 +180,7 @@ class Calls:
             "retry": run.retry,
             "renamed": lambda: run.renamed("pay", "charge"),
             "added": lambda: run.added("charge"),
+            "removed": lambda: run.removed("charge"),
             "undone": lambda: run.undone("charge"),
             "resolve": lambda: run.resolve("r.agent.0.1", value="done"),
             "steer": lambda: run.steer("x"),
@@ -228,7 +229,7 @@ def test_the_table_of_calls_is_complete(book):
     # They tell what this process knows, and wait for nothing.
     immediate = {"status", "embedded", "redact", "last_run", "unrecorded"}
     assert public(Book) - immediate - {"astart", "run", "once"} == set(calls.book), "those are awaited"
-    assert public(Run) - {"stream", "selected"} == set(calls.run), "a stream is iterated by whoever awaits"
+    assert public(Run) - {"stream"} == set(calls.run), "a stream is iterated by whoever awaits"
 
 
 @pytest.mark.parametrize("loop", ["user", "service"])

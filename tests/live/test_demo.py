@@ -22,7 +22,8 @@ from agentbook import Agent, ScriptedModel, ToolCall
 from agentbook.cli import main
 from agentbook import demo as billing, demo as story
 
-# A model that refunds again when it reads that a refund may have happened.
+# A model that refunds again when it reads that a refund may have happened, and a tool that lets it.
+billing.refund.on_unknown = "tell_model"
 again = ToolCall("refund", {"order": 42, "cents": 5900})
 model = ScriptedModel([ToolCall("search_orders", {"customer": "ada"}), again, again, "refunded, I think"])
 story.agent = Agent("billing", model=model, tools=list(billing.agent.tools))

@@ -328,6 +328,6 @@ def test_steps_of_one_name_never_share_a_key(book):
         for customer in ("ada", "ben"):
             await run.step("given", lambda _, key: keys.append(key), customer, run.key("given"))
 
-    with pytest.raises(RunHalted, match="a service that knows the key would drop it"):
+    with pytest.raises(RunHalted, match="a service would drop the second"):
         book.start(charges).wait(20)
     assert [key.partition("@")[2] for key in keys] == ["inside", "inside·2", "given"]

@@ -207,7 +207,8 @@ def test_code_that_is_changed_here_while_its_run_waits_is_run_from_its_top(book)
 
     run = book.start(program("old"))
     wait_until(lambda: run.status == "waiting")
-    book.register(program("new"))
+    with pytest.warns(UserWarning, match="was redefined"):
+        book.register(program("new"))
     run.resume()
     run.answer("ok", True)
     assert run.wait(20) == "new"
