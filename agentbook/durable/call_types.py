@@ -268,6 +268,7 @@ class PreparedCall:
         transactional: in a saga, where it matters of a safe call, too, whether it happened.
         durable: whether the tool is handed its call, and so may ask, sleep and run steps.
         origin: as `NewCall.origin`.
+        function: the name of the tool's function, if known.
     """
 
     call: ToolCall
@@ -280,6 +281,7 @@ class PreparedCall:
     transactional: bool = False
     durable: bool = True
     origin: object = None
+    function: str | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -124,6 +124,7 @@ class StepCall(NamedTuple):
         made_by: the code that produces its value.
         went_on: as for `Facts.seen_error`.
         on_unknown: ``tell_model``: its caller is given an error in place of a halt.
+        repeats: the key of a tool call that took effect, and that it might repeat: the user decides whether it runs.
         attached: True if its function ends with its caller in a cell, too: it runs on that caller's loop.
     """
 
@@ -148,6 +149,7 @@ class StepCall(NamedTuple):
     caller: CodeTask | None = None
     went_on: int = 0
     on_unknown: OnUnknown = "halt"
+    repeats: str | None = None
     attached: bool = False
     is_event: bool = False
     agent: AgentLike | None = None

@@ -21,6 +21,7 @@ from agentbook import codec
 from agentbook.errors import StepMismatch
 from agentbook.journal.earlier_calls import EarlierCall
 from agentbook.journal.fold import PastCall
+from agentbook.journal.halts import start_of
 from agentbook.journal.records import Replay
 from agentbook.journal.replay_rules import call_text
 
@@ -42,6 +43,13 @@ class RepeatCheck(NamedTuple):
     same_reply: frozenset[str]
 
 
+class StepRepeatsError(Exception):
+    """An unsafe step might repeat a tool call. `Steps.run` turns this into a halt."""
+
+    def __init__(self, earlier: EarlierCall) -> None:
+        self.earlier = earlier
+
+
 class NewCall(NamedTuple):
     """A call for which the journal has no outcome.
 
@@ -55,6 +63,8 @@ class NewCall(NamedTuple):
         approved: True if the user has approved exactly this call.
         origin: the model request whose reply asked for a tool call, if an agent's loop knows it (`ToolOrigin`).
         repeat_check: set for a tool call that needs an approval if it may repeat an earlier call.
+        step_names: of an unsafe step that may repeat a tool call: its name and that of its function.
+        decided: the start of the newest step of that name that has been resolved.
     """
 
     kind: CallKind
@@ -66,6 +76,8 @@ class NewCall(NamedTuple):
     approved: bool = False
     origin: object = None
     repeat_check: RepeatCheck | None = None
+    step_names: frozenset[str] = frozenset()
+    decided: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,6 +187,10 @@ def admit(call: NewCall, state: GateState) -> Decision:
             return decision
     if call.replay == "unsafe" and (decision := _check_replay(state.replay)) is not None:
         return decision
+    for each in sorted(state.earlier_calls, key=lambda each: each.status != "unknown"):
+        undecided = each.status in ("resolved", "unseen") and start_of(each.call).seq > call.decided
+        if (each.status == "unknown" or undecided) and not call.step_names.isdisjoint(each.names):
+            return Halt(StepRepeatsError(each))
     if not call.approved and (repeated := [each for each in state.earlier_calls if _may_repeat(call, each, state)]):
         reasons = [call.approval or "", *map(_describe, repeated)]
         return AskApproval(" ".join(filter(None, reasons)), tuple(each.key for each in repeated))

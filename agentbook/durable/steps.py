@@ -38,6 +38,7 @@ from agentbook.durable.step_roles import step_span
 from agentbook.durable.tool_calls import ms_since
 from agentbook.errors import (
     JournalError,
+    OutcomeUnknown,
     Parked,
     PayloadTooLarge,
     RollingBack,
@@ -119,6 +120,10 @@ class Steps:
             raise RollingBack(f"Cannot start step {call.name!r}: no new step starts during a rollback")
         try:
             call = await self._admit(call)
+        except gate.StepRepeatsError as error:
+            if error.earlier.status == "unknown":
+                return StepOutcome(halted=error.earlier.halted)
+            call = call._replace(repeats=error.earlier.key)
         except StepMismatch as mismatch:
             if self.is_unknown(call):  # it has to be resolved in any case
                 return StepOutcome(halted=self.halted(call, self.facts.steps[call.name]))
@@ -147,7 +152,7 @@ class Steps:
         assert call.caller is not None, "it has been matched"
         execution, fields = call.caller.execution, dict[str, object]()
         replay = execution.replay_state(self._journal, call.asked, call) if call.replay == "unsafe" else None
-        use = await self._journal.admit_without_approval(call.for_gate(self._context.prefix), replay)
+        use = await self._journal.admit_without_approval(self._for_gate(call), replay)
         if use is not None:
             use = use if call.described is None else call.described.convert(use)
             call, fields["source"] = call._replace(function=use.outcome), use.source
@@ -156,6 +161,18 @@ class Steps:
             markers = execution.unmatched.relevant_to(self._named.writer, call.asked, call, first)
             fields["unmatched"] = max((marker.seq for marker in markers), default=None)
         return call._replace(told={**call.told, **fields}) if fields and replay is not None else call
+
+    def _for_gate(self, call: StepCall) -> gate.NewCall:
+        """Describe a step to the gate. A step inside a tool is covered by the check of that tool's call."""
+        new, fold = call.for_gate(self._context.prefix), self._journal.writer.fold
+        has_tool_calls = fold.children or fold.intents or fold.unknown_calls or fold.step_owners
+        if not has_tool_calls or call.replay == "safe" or call.agent is not None or self._context.prefix:
+            return new
+        function = call.function if call.described is None else call.described.function
+        names = frozenset((new.name, name_of(getattr(function, "function", function))))
+        resolved = (step.marker for step in self.facts.steps.values() if step.resolution and step.asked == call.asked)
+        own = self.facts.steps[call.name].marker if call.name in self.facts.steps else None
+        return new._replace(step_names=names, decided=max((each.seq for each in (*resolved, own) if each), default=0))
 
     def is_unknown(self, call: StepCall) -> bool:
         """Return whether a step has started and its outcome is unknown."""
@@ -200,6 +217,13 @@ class Steps:
             return recovered
         if (stopped := await self._start(call, running)) is not None:
             return StepOutcome(error=stopped)
+        if call.repeats is not None:
+            doubt = OutcomeUnknown(
+                f"the step was not executed: call {call.repeats} took effect, and may have done its work. Resolve the "
+                "step with value=… to skip it, or with did_not_happen=True to execute it"
+            )
+            await self._named.store_error(call.name, doubt, "unknown")
+            return StepOutcome(halted=self.halted(call, self.facts.steps[call.name]))
         on_late = self._late_result_handler(call)
         call, result = await self._call_function(call, running, on_late)
         if result.error is not None:

@@ -208,6 +208,8 @@ class ToolRunner:
             intended = intended.model_copy(update={"source": use.source})
         if execution.child:
             intended = intended.model_copy(update={"child": child_id(key)})
+        if execution.replay == "unsafe" and execution.function not in (None, call.name):
+            intended = intended.model_copy(update={"function": execution.function})
         if execution.on_unknown != "ask":
             intended = intended.model_copy(update={"on_unknown": execution.on_unknown})
         record = await self._writer.append(intended, what=f"the input of {call.name}")

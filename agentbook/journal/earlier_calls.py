@@ -27,19 +27,31 @@ class EarlierCall(NamedTuple):
         intent: the intent of that tool call, or of the safe tool that ran the step. None for a step outside tools.
         status: ``unknown``: its outcome is unknown. ``unmatched``: it completed in an attempt that was replaced, and
             no later attempt made it again. ``resolved``: it happened, but the model was told that this is unknown.
+            ``unseen``: it is a step that completed, but its tool ended with an error.
     """
 
     call: Call
     intent: ToolIntent | None
-    status: Literal["unknown", "unmatched", "resolved"]
+    status: Literal["unknown", "unmatched", "resolved", "unseen"]
 
     @property
     def key(self) -> str:
         return key_of(self.call)
 
+    @property
+    def names(self) -> set[str | None]:
+        """The names of its tool and of that tool's function; of a step inside a tool, also its own name."""
+        if self.intent is None:
+            return set()
+        step = None if isinstance(self.call, PastCall) else self.call.asked.partition("/")[2]
+        return {self.intent.name, self.intent.function, step}
+
+    @property
+    def halted(self) -> Halted:
+        return Halted(self.call, self.call.why_unknown, self.intent and self.intent.input)
+
     def as_halt(self, book: str) -> ResumeHalt:
-        call = self.call
-        return unpaused_halt(Halted(call, call.why_unknown, self.intent and self.intent.input), book=book)
+        return unpaused_halt(self.halted, book=book)
 
 
 async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, Fold]) -> list[EarlierCall]:
@@ -60,6 +72,7 @@ async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, F
         found.extend(_calls_in(fold, unmatched, is_live=is_live))
         approved.extend(_approved_in(fold))
         replaced = fold.children if all_calls is not None else {call.intent and call.intent.child for call in unmatched}
+        replaced = replaced | fold.failed_calls
         for child in [each for each in fold.children if each in replaced or each not in fold.checked_children]:
             before = len(found), len(approved), fold.child_claims[child]
             below = live.get(child) or await read_fold(connection, child, AGENT_STEP, None, FoldCache())
@@ -101,6 +114,8 @@ def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool) -> It
                 yield EarlierCall(step, intent, "unknown")
         elif intent is not None and intent.key in replaced and step.final_record is not None:
             yield EarlierCall(step, intent, "unmatched")
+        elif intent is not None and intent.key in fold.failed_calls and step.final_record is not None:
+            yield EarlierCall(step, intent, "unseen")
 
 
 def _approved_in(fold: Fold) -> Iterator[tuple[str, int]]:

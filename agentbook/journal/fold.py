@@ -86,6 +86,7 @@ class Fold:
         left_unmatched: what `unmatched_calls` found in the iterations that have ended.
         answered: the sequence of the newest commit that gave a final answer; 0 if there is none.
         step_owners: the intents of the tool calls that have started an unsafe step, by key.
+        failed_calls: the keys of those that ended with an error, and the runs of the sub-agents whose call did.
         children: the runs of the sub-agents that were started in any iteration.
         checked_children: the holder's cache of those in which `earlier_calls.py` found nothing; not stored in memos.
         child_claims: how often this process has claimed each of them; not stored either.
@@ -116,6 +117,7 @@ class Fold:
     left_unmatched: list[PastCall] = field(default_factory=list["PastCall"])
     answered: int = 0
     step_owners: dict[str, ToolIntent] = field(default_factory=dict[str, ToolIntent])
+    failed_calls: set[str] = field(default_factory=set[str])
     children: set[str] = field(default_factory=set[str])
     checked_children: set[str] = field(default_factory=set[str], compare=False)
     child_claims: Counter[str] = field(default_factory=Counter[str], compare=False)
@@ -215,6 +217,7 @@ class Fold:
                 call = PastCall(record.position, record)
                 past.calls[record.position] = call
                 self.intents[record.seq] = call
+                self.failed_calls.discard(record.child or record.key)
                 if record.child is not None:
                     self.children.add(record.child)
             case ToolPartial():
@@ -224,6 +227,8 @@ class Fold:
                 call.result = record
                 if leaves_unknown(record) and call.intent is not None and call.intent.child is None:
                     self.unknown_calls[record.intent] = call
+                if not call.happened and (intent := call.intent) and (intent.child or intent.key in self.step_owners):
+                    self.failed_calls.add(intent.child or intent.key)
             case ToolResult():
                 past.calls[record.position] = PastCall(record.position, None, record)
             case InputPlaced():

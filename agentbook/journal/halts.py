@@ -74,9 +74,9 @@ def halt_pause(fold: Fold) -> Pause | None:
     return closed if isinstance(closed, Pause) and closed.reason == "halt" else None
 
 
-def open_halts(fold: Fold) -> list[ResumeHalt]:
-    """Return the halts that stop the step now, in order; none once each one is resolved."""
-    pause = halt_pause(fold)
+def open_halts(fold: Fold, pause: Pause | None = None) -> list[ResumeHalt]:
+    """Return the unresolved calls that halt the step now, in order; or that halt a run above it, given its `pause`."""
+    pause = pause or halt_pause(fold)
     return [] if pause is None else [halt_signal(pause, call, fold.book) for call in _open(fold, pause)]
 
 

@@ -116,6 +116,7 @@ def _dump(fold: Fold) -> Json:
         "unmatched": [_call(call) for call in fold.left_unmatched],
         "answered": fold.answered,
         "step_owners": [_record(intent) for intent in fold.step_owners.values()],
+        "failed_calls": sorted(fold.failed_calls),
         "children": sorted(fold.children),
         "attempts": {str(number): _attempt(attempt) for number, attempt in fold.attempts.items()},
     }
@@ -159,6 +160,7 @@ def _load(stored: Json) -> Fold:
         left_unmatched=[unknown.get(call.intent.seq, call) for call in unmatched if call.intent is not None],
         answered=cast("int", stored["answered"]),
         step_owners={intent.key: intent for intent in owners},
+        failed_calls=set(cast("list[str]", stored["failed_calls"])),
         children=set(cast("list[str]", stored["children"])),
         spent=Spent.model_validate(stored["spent"]),
         below=Spent.model_validate(stored["below"]),

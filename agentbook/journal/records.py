@@ -228,6 +228,7 @@ class ToolIntent(Envelope, frozen=True):
     child: str | None = None
     source: str | None = None
     on_unknown: OnUnknown = "ask"
+    function: str | None = None
 
 
 class ToolPartial(Envelope, frozen=True):

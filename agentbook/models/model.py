@@ -16,7 +16,6 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
 from agentbook.durable.call_types import ToolCall
-from agentbook.durable.gate import Interceptor
 from agentbook.errors import ConfigError
 from agentbook.journal.redaction import Redactor
 from agentbook.models.messages import ModelReply, ModelRequest, ToolRequest, uncut, well_formed
@@ -25,6 +24,8 @@ from agentbook.models.readable import as_read
 
 if TYPE_CHECKING:
     from pydantic_ai.models import Model as PydanticAIModel
+
+    from agentbook.durable.gate import Interceptor
 
 Answer = ModelReply | str | ToolCall | Sequence[ToolCall]
 """What a model may answer with."""

@@ -184,5 +184,5 @@ async def _below(connection: Connection, run: str, fold: Fold) -> list[ResumeHal
     for child in dict.fromkeys(run_of(subject) for subject in (pause.subjects if pause is not None else ())):
         if child != run:
             below = await read_fold(connection, child, AGENT_STEP, None, FoldCache())
-            found += [halt for halt in open_halts(below) if run_of(halt.subject) == child]
+            found += [halt for halt in open_halts(below) or open_halts(below, pause) if run_of(halt.subject) == child]
     return found

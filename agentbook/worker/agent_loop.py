@@ -22,6 +22,7 @@ from agentbook import codec
 from agentbook.authoring import Agent, SubAgent, Tool
 from agentbook.authoring.agents import Output
 from agentbook.durable.call_types import PreparedCall, ToolCall, ToolFunction, ToolOutcome
+from agentbook.durable.functions import name_of
 from agentbook.durable.journal import Journal
 from agentbook.durable.tool_calls import ms_since
 from agentbook.errors import (
@@ -218,6 +219,7 @@ def _prepared(
     return PreparedCall(
         call, wanted.replay, _contained(wanted), "halt" if in_saga else wanted.on_unknown,
         approve=wanted.approve, reconcile=reconcile, transactional=in_saga, durable=wanted.wants_call,
+        function=name_of(wanted.function),
     )  # fmt: skip
 
 

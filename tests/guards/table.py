@@ -823,6 +823,20 @@ _REPETITIONS = (
         "live/test_repetitions.py::test_a_later_reply_needs_an_approval_that_shows_the_unknown_call",
     ),
     Guard(
+        "repetitions: an error of a tool hides the effects inside it",
+        "journal/fold.py",
+        "self.failed_calls.add(intent.child or intent.key)",
+        "pass",
+        "live/test_repetitions.py::test_a_tool_that_failed_after_an_effect_inside_it_needs_an_approval[step]",
+    ),
+    Guard(
+        "repetitions: a step does not repeat an unknown tool call",
+        "durable/gate.py",
+        "return Halt(StepRepeatsError(each))",
+        "pass",
+        "live/test_repetitions.py::test_a_step_halts_until_the_tool_call_that_it_might_repeat_is_resolved[name-False]",
+    ),
+    Guard(
         "repetitions: a removed tool may have been renamed",
         "durable/gate.py",
         " or intent.name in state.removed_tools",
@@ -1211,7 +1225,8 @@ _RULINGS = (
 
 GUARDS = (
     *_CELLS,
-    *_JOURNAL, *_REPLAY,
+    *_JOURNAL,
+    *_REPLAY,
     *_ERRORS,
     *_GATE,
     *_KEPT,

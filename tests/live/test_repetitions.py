@@ -422,3 +422,59 @@ def test_a_reconciler_can_ask_for_the_fencing_token(book, host):
     with pytest.raises(RunHalted):
         run.wait(20)
     assert fences == [run.journal()[0].seq]
+
+
+@pytest.mark.parametrize("through", ["step", "sub-agent"])
+def test_a_tool_that_failed_after_an_effect_inside_it_needs_an_approval(book, through):
+    bank = Bank(lost=0)
+
+    @tool(replay="safe", name="delegate")
+    async def with_step(input: str, *, call: ToolCall) -> str:  # noqa: A002 - as a sub-agent names it
+        await call.step("pay", bank.pay, 1)
+        raise RuntimeError("no delivery date")
+
+    junior = clerk(
+        [bank.tool(), bank.tool("credit", approve=True)], refund(1), ToolCall("credit", {"order": 1}), name="j"
+    )
+    delegate = with_step if through == "step" else sub_agent("delegate", "Refunds.", junior)
+    run = book.start(clerk([delegate], *[ToolCall("delegate", {"input": "Refund."})] * 2), "Go.")
+    if through == "sub-agent":
+        first = approval_of(run).subject
+        book.get(first.partition(".")[0]).cancel()
+        wait_until(lambda: [each for each in run.pending() if each.subject != first])
+    assert "which took effect" in approval_of(run).prompt
+    whole = fold(run.journal())
+    assert build(parse(Memo(whole.upto, "", 0, whole).encode())).fold == whole
+    assert bank.refunds == [1]
+
+
+@pytest.mark.parametrize(("same", "happened"), [("name", False), ("function", True), ("handler", False)])
+def test_a_step_halts_until_the_tool_call_that_it_might_repeat_is_resolved(book, same, happened):
+    bank = Bank()
+    pay_back = bank.tool("pay_back")
+
+    @workflow()
+    async def falls_back(run, _):
+        await run.agent("clerk", clerk([pay_back], ToolCall("pay_back", {"order": 1})), "Go.")
+        await run.step("other", lambda: None)
+        name, function = ("pay_back", bank.pay) if same == "name" else ("again", pay_back.function)
+        return await run.step(name, function, 1)
+
+    @handler("clerk")
+    async def by_hand(ctx):
+        await (await ctx.journal()).tool(refund(1), "unsafe", lambda _: bank.pay(1))
+        await ctx.complete(await (await ctx.plain_run()).step("refund", bank.pay, 1))
+
+    def halt():
+        wait_until(lambda: run.pending() or run.info.ended)
+        assert bank.refunds == [1]
+        return run.pending()[0].subject
+
+    run = book.start(by_hand if same == "handler" else falls_back)
+    call = halt()
+    run.resolve(call, **({"value": "refunded"} if happened else {"did_not_happen": True}))
+    if happened:
+        wait_until(lambda: run.info.ended or [each for each in run.pending() if each.subject != call])
+        run.resolve(halt(), value="refunded")
+    assert (run.wait(20), bank.refunds) == ("refunded", [1] if happened else [1, 1])
+    assert run.check(), run.check()

@@ -124,6 +124,9 @@ def test_retry_begins_the_turn_again_with_the_new_code_and_pays_no_call_twice(cr
     with pytest.raises(RunHalted):
         run.wait(20)
     run.retry()
+    wait_until(lambda: [each for each in run.pending() if each.kind == "approval"])
+    assert versions.ran == [100]  # the new call may be the completed one, reworded
+    run.approve(run.pending()[0].subject)
     assert run.wait(20) == "paid"
     assert versions.ran == [100, 999]
     assert {record.attempt for record in run.journal()} == {1, 2}
