@@ -6,7 +6,7 @@ import pytest
 from processes import wait_until
 from reasons import raises_reason
 
-from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
+from agentbook import Agent, Failure, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
 from agentbook.durable.call_types import did_not_happen
 from agentbook.errors import OutcomeUnknown, ResolutionRejected, RunHalted
 from agentbook.journal.check import repetitions
@@ -433,15 +433,14 @@ def test_a_tool_that_failed_after_an_effect_inside_it_needs_an_approval(book, th
         await call.step("pay", bank.pay, 1)
         raise RuntimeError("no delivery date")
 
-    junior = clerk(
-        [bank.tool(), bank.tool("credit", approve=True)], refund(1), ToolCall("credit", {"order": 1}), name="j"
-    )
+    async def gives_up(request):
+        if request.messages[-1].role == "user":
+            return refund(1)
+        raise Failure("no delivery date")
+
+    junior = Agent("junior", model=gives_up, tools=[bank.tool()])
     delegate = with_step if through == "step" else sub_agent("delegate", "Refunds.", junior)
     run = book.start(clerk([delegate], *[ToolCall("delegate", {"input": "Refund."})] * 2), "Go.")
-    if through == "sub-agent":
-        first = approval_of(run).subject
-        book.get(first.partition(".")[0]).cancel()
-        wait_until(lambda: [each for each in run.pending() if each.subject != first])
     assert "which took effect" in approval_of(run).prompt
     whole = fold(run.journal())
     assert build(parse(Memo(whole.upto, "", 0, whole).encode())).fold == whole
