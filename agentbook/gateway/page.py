@@ -26,12 +26,11 @@ from agentbook.gateway.access import PUBLIC, MayRead, TheBook, on_service, one_p
 from agentbook.gateway.bodies import JsonRoute, check_values
 from agentbook.gateway.operations import handle
 from agentbook.gateway.problems import Refused, problem_of
-from agentbook.live import widget_sources
 from agentbook.live.chat_actions import act
 from agentbook.live.followers import LiveRuns
 from agentbook.live.presenters import CardPresenter, DashboardPresenter, GraphPresenter, RunViews, Send, read_now
 from agentbook.runs.tokens import Right
-from agentbook.views import chat_display, graph_boxes
+from agentbook.views import chat_display, widget_sources
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.html import stylesheet
 from agentbook.views.timeline import Message
@@ -172,7 +171,7 @@ def page() -> Response:
 def page_file(name: str) -> Response:
     """Return a module or style sheet of the front end; ``views.css`` is the style that static views have too."""
     if name == "views.css":
-        return Response(stylesheet(more=chat_display.RULES + graph_boxes.RULES[1:]), media_type="text/css")
+        return Response(stylesheet("chat", "graph"), media_type="text/css")
     for file in widget_sources.folder().iterdir():
         if file.name == name and file.suffix in _MEDIA_TYPES:
             return FileResponse(file, media_type=_MEDIA_TYPES[file.suffix])

@@ -25,7 +25,7 @@ from agentbook.notebook.widgets import LiveWidget, timeline_widget
 from agentbook.notices import say
 from agentbook.runs import storage
 from agentbook.runs.snapshots import TERMINAL
-from agentbook.views.crash_laboratory import RULES, Experiment, Process
+from agentbook.views.crash_laboratory import Experiment, Process
 from agentbook.views.dashboard import line_of
 from agentbook.views.timeline import Message
 
@@ -197,7 +197,7 @@ class LaboratoryWidget(LiveWidget):
     """An experiment at a time; the next one ends the processes of the one before."""
 
     def __init__(self, book: Book, agents: Callable[[], Mapping[str, BaseAgent]]) -> None:
-        super().__init__(book, "crashlab", RULES)
+        super().__init__(book, "crashlab", ["crashlab"])
         self._book = book
         self._agents = agents
         self._pair: TwoHolders | None = None

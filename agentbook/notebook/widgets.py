@@ -38,14 +38,13 @@ from agentbook.live.presenters import (
     TimelinePresenter,
     read_now,
 )
-from agentbook.live.widget_sources import module
-from agentbook.views import chat_display, dashboard, graph_boxes
+from agentbook.views import chat_display, dashboard
 from agentbook.views import timeline as views_timeline
 from agentbook.views.card import Found, Frame, as_found
-from agentbook.views.chat_display import RULES
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.graph import RunGraph
 from agentbook.views.html import stylesheet
+from agentbook.views.widget_sources import module
 
 log = logging.getLogger(__name__)
 
@@ -67,7 +66,7 @@ class LiveWidget(anywidget.AnyWidget):
     Args:
         handle: what is shown, a run or a book.
         name: of its front-end module, for example ``timeline``.
-        style: rules that it adds to those of every view.
+        style: the sheets that it adds to the rules of every view, as for `stylesheet`.
         beside: the style sheets of the views that stand in it.
     """
 
@@ -77,8 +76,8 @@ class LiveWidget(anywidget.AnyWidget):
     _esm = traitlets.Unicode().tag(sync=True)
     _css = traitlets.Unicode().tag(sync=True)
 
-    def __init__(self, handle: Run | Book, name: str, style: str = "", beside: Sequence[str] = ()) -> None:
-        css = stylesheet(more=style) + "".join(map(module, ["shell.css", *beside, f"{name}.css"]))
+    def __init__(self, handle: Run | Book, name: str, style: Sequence[str] = (), beside: Sequence[str] = ()) -> None:
+        css = stylesheet(*style) + "".join(map(module, ["shell.css", *beside, f"{name}.css"]))
         super().__init__(_esm=module(f"{name}.js"), _css=css, run=handle.id, key=uuid.uuid4().hex)
         self._handle = handle
         self._service = handle.service if isinstance(handle, Book) else handle.book.service
@@ -148,7 +147,7 @@ class CardWidget(LiveWidget):
     """
 
     def __init__(self, card: RunCard) -> None:
-        super().__init__(card.run, "chat", RULES, beside=["timeline.css"])
+        super().__init__(card.run, "chat", ["chat"], beside=["timeline.css"])
         self._present(card)
         self._made = timestamp(card.run.book.connection.clock.now())
         self._displayed = False
@@ -302,7 +301,7 @@ class GraphWidget(LiveWidget):
     """The live graph of a run."""
 
     def __init__(self, handle: Run) -> None:
-        super().__init__(handle, "graph", graph_boxes.RULES)
+        super().__init__(handle, "graph", ["graph"])
         self._presenter = GraphPresenter(self.send, _views_of(handle).graph, selection_of(handle.book, handle.id))
 
     def __repr__(self) -> str:
@@ -324,7 +323,7 @@ class DashboardWidget(LiveWidget):
     """The live dashboard of a book; with `pending` only what waits for a person."""
 
     def __init__(self, book: Book, *, pending: bool = False) -> None:
-        super().__init__(book, "dashboard", RULES, beside=["chat.css"])
+        super().__init__(book, "dashboard", ["chat"], beside=["chat.css"])
         self._book = book
         self._live = _live.setdefault(book, LiveRuns(book))
         self._presenter = DashboardPresenter(self.send, self._live, RunQuery(pending=pending))

@@ -51,55 +51,6 @@ _SHOWN = 200
 
 _INLINE = 100
 
-RULES = """
- .ab-top{display:flex;flex-wrap:wrap;gap:2px 10px;align-items:baseline;padding:8px 14px;font-size:14px;
- line-height:1.5;border-bottom:1px solid var(--ab-line)}
- .ab-top>b{flex:1 1 auto;min-width:0;font-weight:600;overflow-wrap:break-word}
- .ab-news{padding:7px 14px;font-size:14px;line-height:1.5;border-bottom:1px solid var(--ab-line);
- background:color-mix(in srgb,var(--ab-fg) 5%,var(--ab-bg));overflow-wrap:break-word}
- .ab-talk{padding:12px 14px 3px;font-size:14px;line-height:1.5;overflow-wrap:break-word}
- .ab-entry{position:relative;margin:0 0 9px}
- .ab-by,.ab-fate{font-size:12px;color:var(--ab-dim)}
- .ab-spoken{position:absolute;width:1px;height:1px;overflow:hidden;clip-path:inset(50%);white-space:nowrap}
- .ab-entry .ab-text,.ab-ask .ab-text{white-space:pre-wrap;overflow-wrap:break-word;unicode-bidi:plaintext}
- .ab-entry.ab-person{width:fit-content;max-width:85%;margin-left:auto;padding:6px 12px;background:var(--ab-rep-bg);
- border-radius:12px 12px 2px 12px}
- .ab-entry.ab-question{border-left:3px solid var(--ab-line);padding:0 10px}
- .ab-entry.ab-call>summary{display:flex;flex-wrap:wrap;gap:0 8px;align-items:baseline;padding:2px 0 2px 16px}
- .ab-entry.ab-call>summary:before{content:"›"/"";position:absolute;left:2px}
- .ab-entry.ab-call[open]>summary:before{rotate:90deg}
- .ab-talk .ab-called,.ab-raised{min-width:0;color:var(--ab-fg);font-family:var(--jp-code-font-family,monospace)}
- .ab-talk .ab-raised{flex-basis:100%;color:var(--ab-unk);white-space:pre-wrap}
- .ab-talk .ab-how{margin-left:auto}
- .ab-entry.ab-note{font-size:12.5px;color:var(--ab-dim)}
- .ab-how.ab-is-running{color:var(--ab-rep)}
- .ab-how.ab-is-interrupted,.ab-how.ab-is-unknown{color:var(--ab-int);font-weight:600}
- .ab-how.ab-is-error,.ab-entry.ab-note.ab-is-error{color:var(--ab-unk)}
- .ab-talk .ab-label{font-size:12px;color:var(--ab-dim);margin:4px 0 1px}
- .ab-talk pre{margin:0 0 6px;padding:6px 9px;background:color-mix(in srgb,var(--ab-fg) 6%,var(--ab-bg));color:inherit;
- border-radius:5px;font:12.5px/1.5 var(--jp-code-font-family,monospace);white-space:pre-wrap;word-break:normal}
- .ab-entry.ab-call pre{max-height:260px;overflow:auto}
- .ab-past{color:var(--ab-dim)}
- .ab-md p,.ab-md ul,.ab-md ol{margin:0 0 6px;unicode-bidi:plaintext;max-width:90ch}
- .ab-md ul,.ab-md ol{padding-left:24px}
- .ab-md-heading{font-weight:700}
- .ab-md a{color:var(--ab-rep);text-decoration:underline}
- .ab-md code{font:12.5px/1.5 var(--jp-code-font-family,monospace);color:inherit;background:none;padding:0}
- .ab-md blockquote{margin:0 0 6px;padding:0 10px;border-left:3px solid var(--ab-line)}
- .ab-md-table{overflow-x:auto;margin:4px 0 8px}
- .ab-md-table table{border-collapse:collapse;margin:0;font-size:inherit;color:inherit;table-layout:auto}
- .ab-md-table tbody tr:nth-child(n){background:none}
- .ab-md-table tr>*{border:1px solid var(--ab-line);padding:2px 10px;text-align:left}
- .ab-md-table tr>.ab-md-right{text-align:right}
- .ab-md-table tr>.ab-md-center{text-align:center}
- .ab-ask{border:1px solid var(--ab-int);border-radius:8px;padding:9px 12px;margin:0 0 9px}
- .ab-ask b.ab-text{display:block}
- .ab-earlier{margin:0 0 10px}
- .ab-foot{border-top:1px solid var(--ab-line)}
- .ab-foot>summary{display:list-item;padding:7px 14px}
- .ab-foot>summary:focus-visible,.ab-entry>summary:focus-visible{outline-offset:-2px}
- .ab-foot div.agentbook-run{border-width:1px 0 0;border-radius:0}
-"""
 
 SHOWN = 200
 """Entries that a view gets when it opens, and that it gets more of when it asks."""
@@ -129,7 +80,7 @@ def render_html(chat: Chat, timeline: Timeline | None = None) -> str:
         + (news and f'<div class="ab-news">{news}</div>')
         + f'<div class="ab-talk">{"".join(talk) or _nothing()}</div>'
     )
-    style = stylesheet(more=RULES, of=f"{shown} ab-foot")
+    style = stylesheet("chat", of=f"{shown} ab-foot")
     if timeline is not None:
         below = f"<summary>{escape(frame.summary)}</summary>{html.render(timeline, head=False)}"
         shown += f'<details class="ab-foot"{" open" if frame.unfolded else ""}>{below}</details>'

@@ -12,16 +12,6 @@ from agentbook.views.html import SCOPE, stylesheet
 from agentbook.views.timeline import Timeline
 from agentbook.views.timeline_types import to_json
 
-RULES = """
- .ab-pair{display:grid;grid-template-columns:repeat(auto-fit,minmax(260px,1fr));gap:10px;padding:10px 14px}
- .ab-process{border:1.5px solid var(--ab-line);border-radius:6px;padding:7px 11px;overflow-wrap:anywhere}
- .ab-process b{display:block;font-weight:600}
- .ab-process.ab-is-killed,.ab-process.ab-is-fenced{border-color:var(--ab-unk)}
- .ab-process.ab-is-stalled{border-color:var(--ab-int);border-style:dashed}
- .ab-process.ab-is-running,.ab-process.ab-is-done{border-color:var(--ab-ran)}
-"""
-"""The style of both processes, static and live: what it adds to the style of every view."""
-
 
 @dataclass(frozen=True, slots=True)
 class Process:
@@ -72,6 +62,6 @@ class Experiment:
         )
         head = f'<div class="ab-head"><b>crash laboratory</b><span>{html.explained(self.headline)}</span></div>'
         shown = head + (f'<div class="ab-pair">{processes}</div>' if processes else "")
-        style = f"<style>{stylesheet(more=RULES, of=shown)}</style>"
+        style = f"<style>{stylesheet('crashlab', of=shown)}</style>"
         below = html.render(self.timeline) if self.timeline is not None else ""
         return {"text/html": f'<div class="{SCOPE}">{style}{shown}</div>{below}', "text/plain": str(self)}

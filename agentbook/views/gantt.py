@@ -403,7 +403,7 @@ def render_html(gantt: Gantt) -> str:
     agent = "" if gantt.agent is None else f' <span class="ab-dim"><bdi>{escape(gantt.agent)}</bdi></span>'
     return (
         f'<div class="{SCOPE}" role="figure" aria-label="Where the time of run {escape(gantt.run)} went">'
-        f"<style>{stylesheet(lists=True)}</style>"
+        f"<style>{stylesheet('lists')}</style>"
         f'<div class="ab-head"><b><bdi>{escape(gantt.run)}</bdi></b>{agent}<span class="ab-push"></span>'
         f' <span class="ab-dim">{escape(" · ".join(summary(gantt)))}</span></div>'
         f"{legend({span.state for line in gantt.lines for span in line.spans})}"

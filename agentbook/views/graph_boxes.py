@@ -20,16 +20,6 @@ if TYPE_CHECKING:
 _INCIDENTS: tuple[State, ...] = ("running", "interrupted", "error", "unknown")
 """The states that open a box and give it their colour, the strongest first."""
 
-RULES = """
- .ab-flow{display:flex;flex-wrap:wrap;gap:8px 6px;align-items:center}
- .ab-stage{display:flex;gap:6px;align-items:center;min-width:0}
- .ab-beside{display:grid;gap:4px;min-width:0}
- .ab-flow summary{color:var(--ab-fg);padding:2px 0}
- .ab-flow details>.ab-flow{margin:5px 0;--ab-edge:initial}
- .ab-turn .ab-flow details.ab-chip[open]{background:none}
- .ab-branch{flex-basis:100%;font-size:12px;color:var(--ab-dim)}
-"""
-
 
 @dataclass(frozen=True, slots=True)
 class GraphBox:
@@ -97,7 +87,7 @@ def render(graph: RunGraph) -> str:
         branch = f'<div class="ab-branch">{escape(box.after)}</div>' if box.after else ""
         parts.append(branch + _stage(inside, len(parts)))
     shown = f'<div class="ab-turn"><div class="ab-flow">{"".join(parts)}</div></div>'
-    style = stylesheet(more=RULES, of=shown)
+    style = stylesheet("graph", of=shown)
     return f'<div class="{SCOPE}" role="figure" aria-label="What happened"><style>{style}</style>{shown}</div>'
 
 

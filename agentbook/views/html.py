@@ -4,18 +4,20 @@ It is what a reopened notebook, GitHub and nbconvert show: no script, nothing lo
 chose is escaped: it is hostile. Without its style it is still a table whose columns are positions and whose rows are
 holders; with it, the boxes of a row wrap. A plain round is a list of its calls.
 
-The style is scoped to one class. Colours come from the front end where it has some: JupyterLab and VS Code say on
-`body` whether their theme is dark, anything else follows the system.
+The style, in `widgets/view_*.css`, is scoped to one class. Colours come from the front end where it has some:
+JupyterLab and VS Code say on `body` whether their theme is dark, anything else follows the system.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterator, Sequence
+from functools import cache
 from html import escape
 
 from agentbook.views.timeline import Head, Timeline
 from agentbook.views.timeline_types import Block, Chip, Fence, Row, outer_rows, own, signs
+from agentbook.views.widget_sources import module
 from agentbook.views.words import DECIDED_BY_DECLARATION, KINDS, MARKS, STATES, TERMS, plural
 
 _SHOWN_IN_FULL = 3
@@ -28,120 +30,6 @@ _TERM = re.compile(r"\b(claim|record|commit|fence|position|check)\b|\b(check)(?=
 SCOPE = "agentbook-run"
 
 _CLASS = re.compile(r"\bab-[\w-]+")
-
-_LIGHT = (
-    "--ab-bg:var(--jp-layout-color0,#fff);--ab-fg:var(--jp-ui-font-color0,#1b1f24);"
-    "--ab-dim:color-mix(in srgb,var(--ab-fg) 70%,var(--ab-bg));--ab-line:var(--jp-border-color2,#d7dce2);"
-    "--ab-soft:color-mix(in srgb,var(--ab-fg) 5%,var(--ab-bg));"
-    "--ab-ran:#0b6e4f;--ab-ran-bg:#e3f4ec;--ab-rep:#2557a7;--ab-rep-bg:#e7eefb;--ab-int:#8f5200;--ab-int-bg:#fff1dc;"
-    "--ab-unk:#9a1f4d;--ab-unk-bg:#fde8f0;--ab-fen:#666d76"
-)
-_DARK = (
-    "--ab-bg:var(--jp-layout-color0,#15181c);--ab-fg:var(--jp-ui-font-color0,#e8eaed);"
-    "--ab-dim:color-mix(in srgb,var(--ab-fg) 70%,var(--ab-bg));--ab-line:var(--jp-border-color2,#343a42);"
-    "--ab-soft:color-mix(in srgb,var(--ab-fg) 8%,var(--ab-bg));"
-    "--ab-ran:#5fd3a4;--ab-ran-bg:#173328;--ab-rep:#8db4ff;--ab-rep-bg:#1b2a45;--ab-int:#f2b25c;--ab-int-bg:#3a2a12;"
-    "--ab-unk:#ff8fb5;--ab-unk-bg:#3d1a29;--ab-fen:#9aa1aa"
-)
-_RULES = """
-{background:var(--ab-bg);color:var(--ab-fg);border:1px solid var(--ab-line);border-radius:8px;max-width:1180px;
- overflow:hidden;font:13px/1.4 system-ui,-apple-system,"Segoe UI",sans-serif;text-align:left;overflow-wrap:break-word}
- *{box-sizing:border-box}
- abbr[title]{text-decoration:underline dotted;text-decoration-thickness:1px;text-underline-offset:3px;cursor:help}
- .ab-head{display:flex;flex-wrap:wrap;gap:4px 14px;align-items:baseline;padding:9px 14px;background:var(--ab-soft);
- border-bottom:1px solid var(--ab-line)}
- .ab-head>*{min-width:0}
- .ab-head b{font-size:14px}
- .ab-state{font-weight:600;color:var(--ab-ran)}
- .ab-state.ab-tone-busy{color:var(--ab-rep)}
- .ab-state.ab-tone-quiet{color:var(--ab-dim)}
- .ab-state.ab-alarm,.ab-state.ab-tone-bad{color:var(--ab-unk)}
- .ab-state.ab-tone-you{color:var(--ab-int)}
- .ab-push{flex:1}
- .ab-dim,.ab-legend,.ab-words{color:var(--ab-dim)}
- .ab-head:last-child,.ab-turn:last-child{border-bottom:0}
- .ab-title{margin:0 0 4px;font-size:12.5px;font-weight:600;color:var(--ab-dim)}
- .ab-title em,summary em{font-style:normal;color:var(--ab-fg)}
- p.ab-story{margin:0 0 8px;max-width:860px;font-size:13px;line-height:1.45;color:var(--ab-fg)}
- summary{cursor:pointer;font-size:12.5px;color:var(--ab-dim)}
- .ab-argument{margin-top:4px;font:12.5px/1.5 var(--jp-code-font-family,monospace);white-space:pre-wrap;
- overflow-wrap:anywhere;unicode-bidi:isolate;direction:ltr}
- .ab-argument>summary{display:list-item;color:inherit}
- .ab-argument i{color:var(--ab-rep)}
- .ab-argument[open]>summary>span{display:none}
- .ab-argument[open]>summary:after{content:"fold";color:var(--ab-rep)}
- summary:focus-visible{outline:2px solid var(--ab-rep);outline-offset:2px}
- .ab-legend{display:flex;flex-wrap:wrap;gap:3px 16px;padding:6px 14px;font-size:12px;
- border-bottom:1px solid var(--ab-line)}
- .ab-legend i{font-style:normal;font-weight:600;color:var(--ab-fen)}
- .ab-legend i.ab-of-ran,.ab-legend i.ab-of-reran,.ab-legend i.ab-of-recorded{color:var(--ab-ran)}
- .ab-legend i.ab-of-replayed,.ab-legend i.ab-of-running{color:var(--ab-rep)}
- .ab-legend i.ab-of-interrupted{color:var(--ab-int)}
- .ab-legend i.ab-of-unknown,.ab-legend i.ab-of-error,.ab-legend i.ab-of-died,
- .ab-legend i.ab-of-gone{color:var(--ab-unk)}
- .ab-turn{padding:9px 14px 11px;border-bottom:1px solid var(--ab-line);margin:0}
- .ab-lines{margin:6px 0 0;padding:0 0 0 18px;list-style:none;font-size:12px;color:var(--ab-dim)}
- .ab-scroll{overflow-x:auto}
- table.ab-grid,table.ab-grid tbody{display:block;margin:0;border:0;font-size:13px;color:inherit}
- table.ab-grid tbody tr:nth-child(n){display:grid;gap:5px 9px;padding:0;background:none;
- grid-template-columns:repeat(auto-fill,minmax(clamp(170px,30%,230px),1fr))}
- table.ab-grid tr>*{text-align:left;padding:0;border:0;background:none;font-weight:400;max-width:none;min-width:0;
- white-space:normal;line-height:1.35}
- table.ab-grid .ab-who{grid-column:1/-1;border-left:3px solid var(--ab-fen);padding:0 8px;margin-top:4px}
- table.ab-grid .ab-who.ab-live{border-left-color:var(--ab-ran)}
- .ab-who b,.ab-chip b{font-weight:600}
- .ab-who small,.ab-pos{color:var(--ab-dim);font-size:11.5px}
- .ab-chip small{font-size:12px}
- .ab-pos,.ab-where,.ab-grid .ab-chip small{display:block}
- .ab-value,.ab-where{color:var(--ab-fg)}
- .ab-where{font:12px/1.5 ui-monospace,monospace}
- ul.ab-plain{display:flex;flex-wrap:wrap;align-items:flex-start;gap:5px 7px;margin:0;padding:0;list-style:none}
- .ab-plain small{display:inline-block;max-width:100%}
- .ab-turn .ab-chip{border:var(--ab-edge,1.5px solid);border-radius:6px;padding:3px 8px;min-width:0;margin:0}
- .ab-turn .ab-chip.ab-ran,.ab-turn .ab-chip.ab-reran{background:var(--ab-ran-bg);color:var(--ab-ran)}
- .ab-turn .ab-chip.ab-recorded{color:var(--ab-ran)}
- .ab-turn .ab-chip.ab-replayed{color:var(--ab-rep)}
- .ab-turn .ab-chip.ab-interrupted,.ab-turn .ab-chip.ab-waiting{background:var(--ab-int-bg);color:var(--ab-int)}
- .ab-turn .ab-chip.ab-unknown,.ab-turn .ab-chip.ab-error{color:var(--ab-unk);background:var(--ab-unk-bg)}
- .ab-turn .ab-chip.ab-running{color:var(--ab-rep);background:var(--ab-rep-bg)}
- .ab-chip.ab-reran{--ab-edge:3px double}
- .ab-chip.ab-replayed,.ab-chip.ab-unknown{--ab-edge:1.5px dashed}
- .ab-chip.ab-next,.ab-chip.ab-waiting,.ab-chip.ab-unanswered,.ab-chip.ab-fenced{--ab-edge:1.5px dotted;
- color:var(--ab-dim)}
- td.ab-cursor{box-shadow:0 0 0 3px color-mix(in srgb,var(--ab-rep) 40%,transparent)}
- td.ab-first{position:relative}
- td.ab-first:before{content:"";position:absolute;left:-8px;top:13px;border:6px solid transparent;
- border-left-color:currentColor;border-right:0}
- .ab-mark,.ab-more{align-self:center;min-width:0;font-size:12px;color:var(--ab-dim)}
- td.ab-mark.ab-commit{color:var(--ab-ran)}
- .ab-mark.ab-died,.ab-mark.ab-gone,.ab-mark.ab-cut,.ab-mark.ab-failed,.ab-mark.ab-fence-mark{color:var(--ab-unk)}
- td.ab-paused,td.ab-failed,td.ab-fence{grid-column:1/-1}
- table.ab-grid td.ab-fence{color:var(--ab-unk);font-size:12px;padding:9px 0 5px}
- table.ab-grid td.ab-fence.ab-closed{color:var(--ab-dim)}
- .ab-fence>span{display:flex;align-items:center;gap:8px}
- .ab-fence>span:before,.ab-fence>span:after{content:"";border-top:1.5px solid currentColor;flex:1 0 12px;
- opacity:.55}
- .ab-fence>span:before{flex:0 0 12px}
- .ab-turn.ab-heading{background:var(--ab-soft);padding:6px 14px}
- .ab-heading .ab-title{margin:0}
- .ab-words{padding:7px 14px;font-size:12px}
- .ab-words dl{margin:6px 0 0;display:grid;grid-template-columns:max-content 1fr;gap:2px 12px}
- .ab-words dt{font-weight:600;color:var(--ab-fg)}
- .ab-words dt,.ab-words dd{margin:0;padding:0;width:auto;float:none}
-"""
-
-
-_LISTS = """
- table.ab-list{border-collapse:collapse;border:0;margin:0 0 10px;font-size:13px;width:auto;table-layout:auto}
- table.ab-list tbody tr:nth-child(n){background:none}
- table.ab-list tr>*{padding:3px 14px 3px 0;border:0;border-bottom:1px solid var(--ab-line);text-align:right;
- vertical-align:top;font-weight:400;color:var(--ab-fg);white-space:normal;max-width:none;background:none}
- table.ab-list tr>*:first-child,table.ab-list tr>.ab-left{text-align:left}
- .ab-table{container-type:inline-size}
- table.ab-list bdi{display:inline-block;max-width:var(--ab-widest,30cqw);vertical-align:top}
- table.ab-list thead th{color:var(--ab-dim);font-size:12px}
- table.ab-list tfoot tr>*{font-weight:600;border-bottom:0}
-"""
 
 
 def render(timeline: Timeline, *, fold: bool | None = None, head: bool = True) -> str:
@@ -329,20 +217,25 @@ def explained(text: str) -> str:
     return _TERM.sub(explain, escape(text))
 
 
-def stylesheet(*, lists: bool = False, more: str = "", of: str | None = None) -> str:
+@cache
+def css(name: str) -> str:
+    """Return the text of ``widgets/view_{name}.css`` without comments, and with each rule on one line."""
+    return re.sub(r"(?s)/\*.*?\*/|\n +", "", module(f"view_{name}.css"))
+
+
+def stylesheet(*more: str, of: str | None = None) -> str:
     """The rules, each under the scope.
 
     Args:
-        lists: those of plain tables too.
-        more: those of a view of its own, one after the other.
+        more: the names, as for `css`, of the sheets that a view adds to the rules of every view.
         of: the HTML that they are for: rules that it has no use for are left out. None for all of them.
             A page may hold several such sheets, in any order: a rule that refines another one is the more specific.
     """
     scope = f".{SCOPE}"
     dark_theme = 'body:is([data-jp-theme-light="false"],.vscode-dark,.vscode-high-contrast)'
     light_theme = 'body:is([data-jp-theme-light="true"],.vscode-light)'
-    rules = _scoped(_RULES + (_LISTS[1:] if lists else "") + more[1:], of)
-    light, dark = (_colours(theme, rules, of) for theme in (_LIGHT, _DARK))
+    rules = _scoped("".join(map(css, ("base", *more))), of)
+    light, dark = (_colours(theme, rules, of) for theme in re.findall(r"\{(.*)\}", css("colours")))
     return (
         f"{scope}{{{light}}}"
         f"@media (prefers-color-scheme:dark){{:root:not(:has({light_theme})) {scope}{{{dark}}}}}"
@@ -357,14 +250,8 @@ def _colours(theme: str, rules: str, of: str | None) -> str:
 def _scoped(rules: str, of: str | None) -> str:
     used = None if of is None else set(_CLASS.findall(of))
     found: list[str] = []
-    for rule in rules.replace("\n ", "\n").strip().split("}\n"):
-        selectors, _, body = rule.partition("{")
-        kept = [
-            one
-            for one in selectors.replace("\n", "").split(",")
-            if used is None or used.issuperset(_CLASS.findall(one))
-        ]
+    for selectors, body in re.findall(r"(.+?)(\{.*\})", rules):
+        kept = [one for one in selectors.split(",") if used is None or used.issuperset(_CLASS.findall(one))]
         if kept:
-            under = ",".join(f"div.{SCOPE} {one}" if one else f"div.{SCOPE}" for one in kept)
-            found.append(f"{under}{{{body.replace(chr(10), '').removesuffix('}')}}}")
+            found.append(",".join(f"div.{SCOPE}" if one == "&" else f"div.{SCOPE} {one}" for one in kept) + body)
     return "".join(found)

@@ -10,16 +10,6 @@ from agentbook.views import html
 from agentbook.views.graph import RunGraph
 from agentbook.views.timeline import Timeline
 
-_STYLE = """
-body{margin:0 auto;max-width:1120px;padding:24px;font:15px/1.5 system-ui,-apple-system,"Segoe UI",sans-serif;
-background:#fff;color:#1b1f24}h1{font-size:20px;margin:0 0 4px}h2{font-size:15px;margin:28px 0 8px}
-p{margin:4px 0}.graph{overflow:auto;border:1px solid #d7dce2;border-radius:8px;padding:12px;background:#fff}
-.graph svg{max-width:100%;height:auto}pre{overflow:auto;border:1px solid #d7dce2;border-radius:8px;padding:12px}
-li.yes::marker{content:"✓  "}li.no::marker{content:"✗  "}li.no{font-weight:600;color:#9a1f4d}
-@media (prefers-color-scheme:dark){body{background:#15181c;color:#e8eaed}pre{border-color:#343a42}
-li.no{color:#ff8fb5}}
-"""
-
 
 def page(
     title: str,
@@ -40,7 +30,7 @@ def page(
     return "".join(
         [
             f'<!doctype html><html lang="en"><head><meta charset="utf-8"><title>{escape(title)}</title>',
-            f'<meta name="viewport" content="width=device-width"><style>{_STYLE}</style></head><body>',
+            f'<meta name="viewport" content="width=device-width"><style>{html.css("page")}</style></head><body>',
             f"<h1>{escape(title)}</h1>",
             *(f"<p>{escape(text)}</p>" for text in paragraphs),
             _list(claims),

@@ -6,17 +6,7 @@ from collections.abc import Sequence
 from html import escape
 
 from agentbook.notices import printable
-from agentbook.views.html import SCOPE, stylesheet
-
-# Where columns have no room, a row is a paragraph in which each value has its column's name before it.
-_LIST = f"div.{SCOPE} .ab-table table.ab-list"
-_NARROW = (
-    f"@container (max-width:700px){{{_LIST},{_LIST}>*{{display:block;--ab-widest:100%}}"
-    f"{_LIST} thead,{_LIST} td:empty{{display:none}}"
-    f"{_LIST} tr{{display:flex;flex-wrap:wrap;gap:0 14px;padding:5px 0;border-bottom:1px solid var(--ab-line)}}"
-    f"{_LIST} tr>*{{padding:0;border:0;min-width:0}}"
-    f'{_LIST} td[title]:before{{content:attr(title) " ";color:var(--ab-dim)}}}}'
-)
+from agentbook.views.html import SCOPE, css, stylesheet
 
 _FOLDED = 400
 """Characters of an approval's row beyond which it is folded; `widgets/chat_asks.js` does the same."""
@@ -67,7 +57,7 @@ def framed(label: str, headline: str, tables: str, alarm: str = "") -> str:
     needs = f'<span class="ab-state ab-tone-you">● {escape(alarm)}</span>' if alarm else ""
     shown = f'<div class="ab-head"><b><bdi>{escape(label)}</bdi></b> <span>{escape(headline)}</span> {needs}</div>'
     shown += f'<div class="ab-turn ab-table">{tables}</div>' if tables else ""
-    style = stylesheet(lists=True, of=shown) + _NARROW
+    style = stylesheet("lists", of=shown) + css("narrow").strip()
     return f'<div class="{SCOPE}" role="figure" aria-label="{escape(label)}"><style>{style}</style>{shown}</div>'
 
 

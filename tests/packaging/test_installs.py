@@ -20,14 +20,14 @@ from gateways import serve_command
 from nbformat.sign import NotebookNotary
 from packaging.requirements import Requirement
 
-from agentbook.live.widget_sources import module
+from agentbook.views.widget_sources import module
 
 LOOK = """
 import json, sys
 from pathlib import Path
 import agentbook
 from agentbook.cli.server import prepared
-from agentbook.live.widget_sources import module
+from agentbook.views.widget_sources import module
 print(json.dumps({
     "package": str(Path(agentbook.__file__).parent),
     "version": agentbook.__version__,

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from agentbook.errors import ConfigError
-from agentbook.live.widget_sources import module
+from agentbook.views.widget_sources import module
 
 WIDGETS = Path(__file__).parents[2] / "widgets"
 MODULES = sorted(path.name for path in WIDGETS.glob("*.js"))
