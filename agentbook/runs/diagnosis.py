@@ -16,7 +16,7 @@ from agentbook.runs import storage
 from agentbook.runs.engine import DURABLE
 from agentbook.runs.liveness import Stalled, ask_holder
 from agentbook.runs.pending import waiting_in
-from agentbook.runs.service_api import SERVICE
+from agentbook.runs.service_api import PING
 from agentbook.runs.snapshots import RunSnapshot
 
 Reason = tuple[Verdict, str, str]
@@ -54,7 +54,7 @@ async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Che
 
 
 async def _processes(connection: Connection) -> list[Check]:
-    answers = map(json.loads, await connection.survey(f"$SRV.PING.{SERVICE}", _ANSWER_SECONDS))
+    answers = map(json.loads, await connection.survey(PING, _ANSWER_SECONDS))
     ours = {"namespace": connection.names.namespace or ""}
     versions = {str(each.get("version")) for each in answers if each.get("metadata") == ours}
     if others := sorted(versions - {agentbook.__version__}):

@@ -24,9 +24,7 @@ An error has an empty reply with the headers ``Nats-Service-Error`` (what is wro
 (then the reply is the input), 413 too large, 422 a value is not allowed, 429 too many inputs are queued, 500 a
 fault of ours, 503 the server does not decide.
 
-Every engine is one instance of the service ``agentbook``. It answers what ``nats micro ls``, ``info`` and ``stats``
-ask, as the NATS services API has it. Unlike requests, these questions go to every instance, on ``$SRV.PING``,
-``$SRV.INFO`` and ``$SRV.STATS``, alone or followed by the service's name and an instance's id.
+Every engine answers ``$SRV.PING.agentbook`` with its version and namespace, which ``agentbook doctor`` checks.
 
     $ nats req api.inputs.submit '{"run": "order-42", "request_id": "m1", "mode": "steer", "content": "use staging"}'
 """
@@ -36,11 +34,8 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import os
 import re
-import time
-from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable
 from importlib.metadata import version
 from typing import cast
 
@@ -65,7 +60,6 @@ from agentbook.journal.redaction import Redactor
 from agentbook.runs import inputs
 from agentbook.runs.consumer import SERVERS_FAULT
 from agentbook.runs.inputs import StoredInput, outcome
-from agentbook.runs.timers import now_of
 
 log = logging.getLogger(__name__)
 
@@ -84,10 +78,7 @@ _CODES: tuple[tuple[type[AgentbookError], int], ...] = (
 
 Fields = dict[str, object]
 
-SERVICE = "agentbook"
-
-_DESCRIPTION = "Says something to running agents, and what became of it"
-_NANOSECONDS = 1_000_000_000
+PING = "$SRV.PING.agentbook"
 
 
 class _Refused(Exception):
@@ -107,44 +98,37 @@ class ServiceApi:
         self._redactor = redactor
         self._subscriptions: list[Subscription] = []
         self._answering: set[asyncio.Task[None]] = set()
-        self._serves = {"submit": self._submit, "get": self._get, "withdraw": self._withdraw}
-        subject = connection.names.subject
-        self._endpoints = {
-            name: Endpoint(f"inputs-{name}", subject("api", "inputs", name), QUEUE) for name in self._serves
-        }
-        self._discovery = Discovery(connection, list(self._endpoints.values()))
 
     async def start(self) -> None:
-        for name, serve in self._serves.items():
-            endpoint = self._endpoints[name]
-            subscription = await self._connection.subscribe(
-                endpoint.subject, self._at_once(endpoint, serve), QUEUE, wait=False
-            )
+        for name, serve in {"submit": self._submit, "get": self._get, "withdraw": self._withdraw}.items():
+            subject = self._connection.names.subject("api", "inputs", name)
+            subscription = await self._connection.subscribe(subject, self._at_once(serve), QUEUE, wait=False)
             self._subscriptions.append(subscription)
-        await self._discovery.start()
+        # The server handles subscriptions in order, so waiting for the last one covers them all.
+        self._subscriptions.append(await self._connection.subscribe(PING, self._ping, wait=True))
 
     async def close(self) -> None:
-        await self._discovery.close()
         for subscription in self._subscriptions:
             await subscription.close()
         for task in self._answering:
             task.cancel()
         await asyncio.gather(*self._answering, return_exceptions=True)
 
-    def _at_once(
-        self, endpoint: Endpoint, serve: Callable[[Fields], Awaitable[Fields]]
-    ) -> Callable[[Message], Awaitable[None]]:
+    async def _ping(self, message: Message) -> None:
+        answer = {"version": version("agentbook"), "metadata": {"namespace": self._connection.names.namespace or ""}}
+        await self._connection.respond(message, json.dumps(answer).encode())
+
+    def _at_once(self, serve: Callable[[Fields], Awaitable[Fields]]) -> Callable[[Message], Awaitable[None]]:
         """Answer each request in a task of its own, so that one that waits does not hold up the others."""
 
         async def begin(message: Message) -> None:
-            task = asyncio.create_task(self._answer(message, endpoint, serve))
+            task = asyncio.create_task(self._answer(message, serve))
             self._answering.add(task)
             task.add_done_callback(self._answering.discard)
 
         return begin
 
-    async def _answer(self, message: Message, endpoint: Endpoint, serve: Callable[[Fields], Awaitable[Fields]]) -> None:
-        begun = time.monotonic()
+    async def _answer(self, message: Message, serve: Callable[[Fields], Awaitable[Fields]]) -> None:
         data, headers = b"", dict[str, str]()
         room = self._connection.max_payload - _HEADERS_ROOM
         try:
@@ -157,7 +141,6 @@ class ServiceApi:
             headers = _error(_code(error), str(error) if isinstance(error, AgentbookError) else repr(error))
             if not isinstance(error, AgentbookError):
                 log.warning("a request on %s failed", message.subject, exc_info=error)
-        endpoint.count(time.monotonic() - begun, ":".join(reversed(headers.values())))
         await self._connection.respond(message, data, headers or None)
 
     async def _submit(self, given: Fields) -> Fields:
@@ -259,76 +242,3 @@ def _code(error: Exception) -> int:
 def _error(code: int, text: str) -> dict[str, str]:
     line = " ".join(text.split()).encode("ascii", "backslashreplace").decode()
     return {"Nats-Service-Error": line[:500], "Nats-Service-Error-Code": str(code)}
-
-
-@dataclass(slots=True)
-class Endpoint:
-    """One subject that the service answers, and how it went so far.
-
-    Attributes:
-        queue: the group of engines of which one answers.
-        errors: how many of these by an error.
-        last_error: the newest of them: code and text.
-        seconds: what all of them took, waits included.
-    """
-
-    name: str
-    subject: str
-    queue: str
-    requests: int = 0
-    errors: int = 0
-    last_error: str = ""
-    seconds: float = 0.0
-
-    def count(self, seconds: float, error: str = "") -> None:
-        self.requests += 1
-        self.seconds += seconds
-        if error:
-            self.errors += 1
-            self.last_error = error
-
-    def info(self) -> Fields:
-        return {"name": self.name, "subject": self.subject, "queue_group": self.queue, "metadata": {}}
-
-    def stats(self) -> Fields:
-        spent = round(self.seconds * _NANOSECONDS)
-        return {
-            "name": self.name, "subject": self.subject, "queue_group": self.queue,
-            "num_requests": self.requests, "num_errors": self.errors, "last_error": self.last_error,
-            "processing_time": spent, "average_processing_time": spent // max(self.requests, 1),
-        }  # fmt: skip
-
-
-class Discovery:
-    """Answers questions about one instance of the service. Lives on the service loop."""
-
-    def __init__(self, connection: Connection, endpoints: Sequence[Endpoint]) -> None:
-        self.id = os.urandom(11).hex()
-        self._connection = connection
-        self._endpoints = endpoints
-        self._started = now_of(connection)
-        self._subscriptions: list[Subscription] = []
-
-    async def start(self) -> None:
-        """Begin to answer. A user who may not subscribe there is not found, and nothing else."""
-        whom = ("", f".{SERVICE}", f".{SERVICE}.{self.id}")
-        asked = [f"$SRV.{verb}{each}" for verb in ("PING", "INFO", "STATS") for each in whom]
-        for subject in asked:  # the server handles them in order: once it has the last one, it has them all
-            subscription = await self._connection.subscribe(subject, self._answer, wait=subject == asked[-1])
-            self._subscriptions.append(subscription)
-
-    async def close(self) -> None:
-        for subscription in self._subscriptions:
-            await subscription.close()
-
-    async def _answer(self, question: Message) -> None:
-        verb = question.subject.split(".")[1]
-        answer: Fields = {
-            "type": f"io.nats.micro.v1.{verb.lower()}_response", "name": SERVICE, "id": self.id,
-            "version": version("agentbook"), "metadata": {"namespace": self._connection.names.namespace or ""},
-        }  # fmt: skip
-        if verb == "INFO":
-            answer |= {"description": _DESCRIPTION, "endpoints": [each.info() for each in self._endpoints]}
-        elif verb == "STATS":
-            answer |= {"started": self._started, "endpoints": [each.stats() for each in self._endpoints]}
-        await self._connection.respond(question, json.dumps(answer).encode())

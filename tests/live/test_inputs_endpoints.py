@@ -11,7 +11,7 @@ import time
 import pytest
 from processes import wait_until
 
-from agentbook import handler
+from agentbook import __version__, handler
 from agentbook.runs import inputs
 
 pytestmark = pytest.mark.live
@@ -75,8 +75,8 @@ class Client:
     def ask(self, name, **body):
         return self.raw(name, json.dumps({"run": "r", "request_id": "m"} | body))
 
-    def everybody(self, subject):
-        return self._say("all", subject, "")
+    def everybody(self, subject, body=""):
+        return self._say("all", subject, body)
 
 
 @contextlib.contextmanager
@@ -225,31 +225,9 @@ def test_a_fault_of_ours_is_answered_and_not_left_to_time_out(client, book, monk
     assert client.ask("get") == (None, "500")
 
 
-def test_the_service_is_found_and_says_what_it_answers_and_how_it_went(client, book):
-    client.ask("submit", mode="steer", content=1)
-    client.ask("get", request_id="none")
-    namespace = book.settings.namespace
-
-    def mine(found):
-        return [each for each in found if each["metadata"]["namespace"] == namespace]
-
-    for subject in ("$SRV.PING", "$SRV.PING.agentbook"):
-        (ping,) = mine(client.everybody(subject))
-        assert (ping["type"], ping["name"]) == ("io.nats.micro.v1.ping_response", "agentbook")
-    assert client.everybody(f"$SRV.PING.agentbook.{ping['id']}") == [ping]
-    (info,) = client.everybody(f"$SRV.INFO.agentbook.{ping['id']}")
-    assert info["type"] == "io.nats.micro.v1.info_response"
-    assert [(each["name"], each["subject"], each["queue_group"]) for each in info["endpoints"]] == [
-        (f"inputs-{name}", f"{namespace}.api.inputs.{name}", "agentbook") for name in ("submit", "get", "withdraw")
-    ]
-    (stats,) = client.everybody(f"$SRV.STATS.agentbook.{ping['id']}")
-    assert stats["type"] == "io.nats.micro.v1.stats_response"
-    submit, get, withdraw = stats["endpoints"]
-    assert (submit["num_requests"], submit["num_errors"], submit["last_error"]) == (1, 0, "")
-    assert (get["num_requests"], get["num_errors"]) == (1, 1)
-    assert get["last_error"].startswith("404:")
-    assert withdraw["num_requests"] == 0
-    assert 0 < submit["average_processing_time"] == submit["processing_time"]
+def test_an_engine_answers_a_ping_with_its_version_and_namespace(client, book):
+    expected = {"version": __version__, "metadata": {"namespace": book.settings.namespace}}
+    assert client.everybody("$SRV.PING.agentbook").count(expected) == 1
 
 
 def test_two_engines_are_two_instances_and_answer_each_request_once(new_book):
@@ -259,10 +237,9 @@ def test_two_engines_are_two_instances_and_answer_each_request_once(new_book):
     with client_of(book) as client:
         created = [client.ask("submit", request_id=f"m{n}", mode="steer", content=n)[0]["created"] for n in range(20)]
         assert created == [True] * 20
-        stats = [
-            each for each in client.everybody("$SRV.STATS.agentbook")
-            if each["metadata"]["namespace"] == other.settings.namespace
-        ]  # fmt: skip
-    assert len(stats) == 2
-    assert sum(each["endpoints"][0]["num_requests"] for each in stats) == 20
+        pings = client.everybody("$SRV.PING.agentbook")
+        request = json.dumps({"run": "r", "request_id": "m0"})
+        replies = client.everybody(f"{book.settings.namespace}.api.inputs.get", request)
+    assert [each["metadata"]["namespace"] for each in pings].count(other.settings.namespace) == 2
+    assert [each["request_id"] for each in replies] == ["m0"]
     run.cancel()
