@@ -19,7 +19,6 @@ from agentbook.errors import (
     NotFound,
     ResolutionRejected,
     RunEnded,
-    RunNotFound,
     UsageError,
 )
 from agentbook.ids import check_any_run_id, root_of, run_of, subject_of
@@ -58,9 +57,7 @@ async def answer(
     """
     # The questions of a sub-agent are its root's: only that one waits and is woken.
     run = root_of(run)
-    current = await storage.load(connection, run)
-    if current is None:
-        raise RunNotFound(f"there is no run {run!r}")
+    current = await storage.require(connection, run)
     snapshot = current.snapshot
     question = await _meant(connection, snapshot, subject_of(question, run))
     identity = f"{inputs.ANSWER}{question}"
@@ -194,9 +191,7 @@ async def resolve(
     subject = subject_of(subject, run)
     if root_of(run_of(subject)) == root_of(run):
         run = check_any_run_id(run_of(subject))
-    current = await storage.load(connection, run)
-    if current is None:
-        raise RunNotFound(f"there is no run {run!r}")
+    current = await storage.require(connection, run)
     snapshot = current.snapshot
     if snapshot.status == "purged":
         raise RunEnded(f"run {run} was purged")
@@ -241,9 +236,7 @@ async def rule(connection: Connection, run: str, ruling: StepRuling, *, redactor
         RunNotFound: there is no such run.
         ResolutionRejected, UsageError: as `agentbook.journal.resolutions.rule`.
     """
-    current = await storage.load(connection, run)
-    if current is None:
-        raise RunNotFound(f"there is no run {run!r}")
+    current = await storage.require(connection, run)
     snapshot = current.snapshot
     if snapshot.status != "halted":
         raise ResolutionRejected(f"run {run} is {snapshot.status}, not halted: say this once it is", "not_halted")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Iterable
+from functools import partial
 
 from agentbook.errors import JournalError, RunCancelledError, RunEnded
 from agentbook.jetstream.connection import Connection
@@ -27,12 +28,9 @@ async def cancel_children(connection: Connection, run: RunSnapshot) -> AsyncIter
     a cancellation reaches the whole tree, the top first.
     """
     for child in await open_children(connection, run):
-        current = await storage.load(connection, child)
-        while current is not None and not current.snapshot.ended:
-            final = Final(status="cancelled", reason=f"run {run.run} is {run.status}", at=now_of(connection))
-            saved = await storage.save(connection, finish(current.snapshot, final, undone=True), current.seq)
-            current = saved or await storage.load(connection, child)
-        if current is not None:
+        final = Final(status="cancelled", reason=f"run {run.run} is {run.status}", at=now_of(connection))
+        saved = await storage.change(connection, child, partial(finish, final=final, undone=True))
+        if (current := saved or await storage.load(connection, child)) is not None:
             yield current
 
 

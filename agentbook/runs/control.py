@@ -24,7 +24,6 @@ from agentbook.errors import (
     RunConflict,
     RunEnded,
     RunHalted,
-    RunNotFound,
     UsageError,
 )
 from agentbook.failpoints import failpoint
@@ -502,9 +501,7 @@ def _moved_on(now: Versioned) -> MovedOn:
 
 async def _load(connection: Connection, run: str, seen: RunSnapshot | None = None) -> Versioned:
     """Return a run. Raises `MovedOn` if it was dispatched since it was `seen`: of two equal requests, one wins."""
-    current = await storage.load(connection, run)
-    if current is None:
-        raise RunNotFound(f"there is no run {run!r}")
+    current = await storage.require(connection, run)
     if seen and current.snapshot.step.dispatch != seen.step.dispatch:
         raise _moved_on(current)
     return current
@@ -578,8 +575,8 @@ async def take_up(connection: Connection, first: RunSnapshot, *, takeover: bool 
                 return current
             if holder is not None and not takeover:
                 raise HeldElsewhere(first.run, holder)
-            taken = _taken(current.snapshot, first.book, now_of(connection), forced=holder is not None)
-            saved = await storage.save(connection, taken, current.seq)
+            taken = wanted(current.snapshot, now_of(connection), supersedes=True, forced=holder is not None)
+            saved = await storage.save(connection, taken.model_copy(update={"book": first.book}), current.seq)
         if saved is not None:
             failpoint("after_save")
             await ensure(connection, saved)
@@ -608,11 +605,7 @@ async def _committed(connection: Connection, run: RunSnapshot) -> bool:
 
 async def keep_head(connection: Connection, run: str, head: int) -> None:
     """Note where a run's journal begins, so that one that has lost its beginning is noticed."""
-    while (current := await storage.load(connection, run)) is not None and not current.snapshot.ended:
-        if current.snapshot.step.head is not None:
-            return
-        if await storage.save(connection, current.snapshot.with_step(head=head), current.seq):
-            return
+    await storage.change(connection, run, lambda now: now.with_step(head=head) if now.step.head is None else now)
 
 
 async def leave(connection: Connection, run: str, dispatch: int, pause: int) -> None:
@@ -630,8 +623,3 @@ async def leave(connection: Connection, run: str, dispatch: int, pause: int) -> 
         if await storage.save(connection, left.model_copy(update={"book": None}), current.seq):
             failpoint("after_save")
             return
-
-
-def _taken(run: RunSnapshot, book: str | None, at: str, *, forced: bool) -> RunSnapshot:
-    taken = wanted(run, at, supersedes=True, forced=forced)
-    return taken.model_copy(update={"book": book})

@@ -7,7 +7,7 @@ successor can publish it again after its writer died, and the server drops the r
 from __future__ import annotations
 
 import functools
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal, Self
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, TypeAdapter
 
@@ -156,7 +156,33 @@ def event_of(record: Commit | Pause | Resolution) -> StepEvent:
     )
 
 
-class Dispatch(BaseModel):
+class RunMessage(BaseModel):
+    """A message about one run, stored as JSON with a format version.
+
+    Attributes:
+        noun: what errors call this kind of message.
+    """
+
+    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+    noun: ClassVar[str]
+
+    v: int = FORMAT_VERSION
+    run: str
+    step: str
+
+    def encode(self) -> bytes:
+        return self.model_dump_json().encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        """Read a stored message. Raises `FormatVersion` if another version wrote it."""
+        message = cls.model_validate_json(data)
+        if message.v != FORMAT_VERSION:
+            raise other_format(f"{cls.noun} of run {message.run}", message.v)
+        return message
+
+
+class Dispatch(RunMessage):
     """One numbered dispatch of a run. The run's input is in the snapshot, not here.
 
     Attributes:
@@ -168,11 +194,8 @@ class Dispatch(BaseModel):
         trace: a W3C traceparent, or None.
     """
 
-    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+    noun = "a task"
 
-    v: int = FORMAT_VERSION
-    run: str
-    step: str
     dispatch: int
     iteration: int
     attempt: int
@@ -181,18 +204,3 @@ class Dispatch(BaseModel):
     woken: Literal["timer", "input"] | None = None
     forced: bool = False
     trace: str | None = None
-
-    def encode(self) -> bytes:
-        return self.model_dump_json().encode()
-
-    @classmethod
-    def decode(cls, data: bytes) -> Dispatch:
-        """Read a task message.
-
-        Raises:
-            FormatVersion: it was written by another version.
-        """
-        dispatch = cls.model_validate_json(data)
-        if dispatch.v != FORMAT_VERSION:
-            raise other_format(f"a task of run {dispatch.run}", dispatch.v)
-        return dispatch

@@ -21,6 +21,7 @@ from agentbook.errors import (
     JournalTruncated,
     JournalUnavailable,
     PayloadTooLarge,
+    RunNotFound,
 )
 from agentbook.ids import FORMAT_VERSION, other_format
 from agentbook.jetstream.connection import Connection
@@ -92,6 +93,13 @@ async def load(connection: Connection, run: str) -> Versioned | None:
     """
     stored = await connection.last(RUNS, connection.names.run(run))
     return None if stored is None else Versioned(decode_snapshot(stored.data, run), stored.seq)
+
+
+async def require(connection: Connection, run: str) -> Versioned:
+    """Read a run's snapshot like `load`, but raise `RunNotFound` if there is no such run."""
+    if (current := await load(connection, run)) is None:
+        raise RunNotFound(f"there is no run {run!r}")
+    return current
 
 
 async def change(connection: Connection, run: str, changed: Callable[[RunSnapshot], RunSnapshot]) -> Versioned | None:

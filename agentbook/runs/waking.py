@@ -11,12 +11,10 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 
-from pydantic import BaseModel, ConfigDict
-
 from agentbook.clock import LONGEST_WAIT
 from agentbook.errors import ConfigError
-from agentbook.ids import FORMAT_VERSION, other_format
 from agentbook.journal.records import timestamp
+from agentbook.runs.events import RunMessage
 from agentbook.runs.limits_and_retries import LONGEST_SECONDS
 from agentbook.runs.snapshots import Purpose, RunSnapshot, StepSnapshot
 
@@ -24,7 +22,7 @@ MODES = ("steer", "follow_up")
 """The modes of inputs that a wait for input is woken by, unless it names them."""
 
 
-class Wake(BaseModel):
+class Wake(RunMessage):
     """An instant that a step was waiting for, or that bounds it, has come.
 
     Attributes:
@@ -34,29 +32,11 @@ class Wake(BaseModel):
         until: the instant (RFC 3339 UTC). A timer of the same identity with another instant is stale.
     """
 
-    model_config = ConfigDict(frozen=True, extra="forbid", defer_build=True)
+    noun = "a timer"
 
-    v: int = FORMAT_VERSION
-    run: str
-    step: str
     purpose: Purpose
     dispatch: int
     until: str
-
-    def encode(self) -> bytes:
-        return self.model_dump_json().encode()
-
-    @classmethod
-    def decode(cls, data: bytes) -> Wake:
-        """Read a timer's message.
-
-        Raises:
-            FormatVersion: it was written by another version.
-        """
-        wake = cls.model_validate_json(data)
-        if wake.v != FORMAT_VERSION:
-            raise other_format(f"a timer of run {wake.run}", wake.v)
-        return wake
 
 
 @dataclass(frozen=True, slots=True)

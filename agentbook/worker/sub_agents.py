@@ -30,7 +30,6 @@ from agentbook.errors import (
     RunConflict,
     RunEnded,
     RunFailed,
-    RunNotFound,
     Signal,
     UsageError,
 )
@@ -441,7 +440,9 @@ class ChildRuns:
             RunConflict: its id is taken by a run of another agent or input.
             RunEnded: it was purged.
         """
-        current = await storage.create(self._connection, begun(first)) or await self._load(first.run)
+        current = await storage.create(self._connection, begun(first)) or await storage.require(
+            self._connection, first.run
+        )
         there = current.snapshot
         if there.status == "purged":
             raise RunEnded(f"run {first.run} was purged")
@@ -452,7 +453,7 @@ class ChildRuns:
     async def move(self, event: StepEvent) -> RunSnapshot:
         """Move a child by the event that its turn ended in."""
         while True:
-            current = await self._load(event.run)
+            current = await storage.require(self._connection, event.run)
             decision = advance(current.snapshot, event, at=now_of(self._connection))
             if isinstance(decision, Accepted):
                 saved = await storage.save(self._connection, decision.snapshot, current.seq)
@@ -468,7 +469,7 @@ class ChildRuns:
 
     async def still_waits(self, run: str) -> bool:
         """Return True if a child waits for an instant that has not come, or for answers of which none is given."""
-        wait = (await self._load(run)).snapshot.step.wait
+        wait = (await storage.require(self._connection, run)).snapshot.step.wait
         if wait is None or (wait.until is not None and wait.until <= now_of(self._connection)):
             return False
         answers = AnswersFromInputs(self._connection, run, AGENT_STEP)
@@ -477,7 +478,7 @@ class ChildRuns:
     async def go_on(self, run: str, *, cancelled: bool = False) -> RunSnapshot:
         """Have a child's turn go on after a pause, a halt or a failure; if that is said, after a cancellation too."""
         while True:
-            current = await self._load(run)
+            current = await storage.require(self._connection, run)
             child, step = current.snapshot, current.snapshot.step
             if child.ended and child.status != "failed" and not (cancelled and child.status == "cancelled"):
                 return child
@@ -494,7 +495,7 @@ class ChildRuns:
         """Begin to roll a child back: in a new attempt of the turn that it was in, or after its last one in another."""
         while True:
             await self.find(run)  # the last word of its journal comes first
-            current = await self._load(run)
+            current = await storage.require(self._connection, run)
             child, step = current.snapshot, current.snapshot.step
             if child.status == "aborted":
                 return child
@@ -513,12 +514,6 @@ class ChildRuns:
         """End a child and its own sub-agents; do nothing if it has not begun."""
         if await storage.load(self._connection, run) is not None:
             await end(self._connection, run, reason)
-
-    async def _load(self, run: str) -> Versioned:
-        current = await storage.load(self._connection, run)
-        if current is None:
-            raise RunNotFound(f"there is no run {run!r}")
-        return current
 
     async def _caught_up(self, current: Versioned) -> RunSnapshot:
         """Move a child by the last record of its journal, if that is still to be done: its writer may have died."""
