@@ -279,7 +279,8 @@ class Engine:
                 case Dropped(reason):
                     self.counts[f"dropped.{reason}"] += 1
                     if isinstance(happened, Arrival) and not again:
-                        await self._too_late(happened, current)
+                        if current.snapshot.ended:  # its sender may have died before it settled the input
+                            await settle_late(self._connection, happened)
                     elif again or reason == "run_ended":
                         # Whoever moved or ended it may have died before it said so.
                         await ensure(self._connection, current)
@@ -292,7 +293,8 @@ class Engine:
                         await self._look_once_more(current)
                     return
                 case Accepted(snapshot):
-                    if isinstance(happened, Arrival) and await self._is_over(happened):
+                    # Checked after the run is seen to wait, so no turn can read the input after the check.
+                    if isinstance(happened, Arrival) and await is_over(self._connection, happened):
                         self.counts["dropped.input_over"] += 1
                         return
                     saved = await storage.save(self._connection, snapshot, current.seq)
@@ -310,15 +312,6 @@ class Engine:
         """Remember a run as this process has just saved it: its next event need not read it again."""
         if not saved.snapshot.ended:
             self._known.put(saved.snapshot.run, saved, waits=saved.snapshot.status != "running")
-
-    async def _too_late(self, arrival: Arrival, run: Versioned) -> None:
-        """An input that was stored as its run ended does not stay queued; whoever sent it may have died."""
-        if run.snapshot.ended:
-            await settle_late(self._connection, arrival.run, arrival.step, arrival.request_id)
-
-    async def _is_over(self, arrival: Arrival) -> bool:
-        """True if a turn has read the input since; asked once the run is seen to wait, so none can after that."""
-        return await is_over(self._connection, arrival.run, arrival.step, arrival.request_id)
 
     async def _effects(self, before: Versioned, saved: Versioned, happened: StepEvent | Wake | Arrival) -> None:
         await ensure(self._connection, saved, new=True)

@@ -551,9 +551,9 @@ async def settle_ended(connection: Connection, run: RunSnapshot) -> None:
         await settle_one(connection, each)
 
 
-async def settle_late(connection: Connection, run: str, step: str, request_id: str) -> None:
+async def settle_late(connection: Connection, arrival: Arrival) -> None:
     """Mark an input of a run that has ended as unanswered, unless it was read or is settled."""
-    current = await get(connection, run, step, request_id)
+    current = await get(connection, arrival.run, arrival.step, arrival.request_id)
     if current is not None and current.unread:
         await settle_one(connection, current)
 
@@ -588,9 +588,9 @@ async def as_it_stands(connection: Connection, run: RunSnapshot) -> RunSnapshot:
     return run.shown
 
 
-async def is_over(connection: Connection, run: str, step: str, request_id: str) -> bool:
+async def is_over(connection: Connection, arrival: Arrival) -> bool:
     """True if an input is read or taken back by now: then it is nothing to wake a run for."""
-    current = await get(connection, run, step, request_id)
+    current = await get(connection, arrival.run, arrival.step, arrival.request_id)
     return current is not None and not current.unread
 
 
