@@ -30,8 +30,6 @@ from agentbook.journal.records import (
     ModelResponse,
     Record,
     ToolIntent,
-    ToolPartial,
-    ToolResult,
     decode,
     timestamp,
     ungrouped,
@@ -57,6 +55,8 @@ COLUMNS = (
 )  # fmt: skip
 
 _INTEGERS = ("iteration", "attempt", "position", "tokens", "replayed", "holder")
+_VALUES = ("response", "input", "output", "error", "interrupted", "reused", "content", "value", "action", "reason")
+"""The fields that the column `value` shows: the first one that a record has."""
 
 
 class Whole(NamedTuple):
@@ -369,6 +369,7 @@ def _rows(timeline: Timeline, records: Sequence[Record]) -> Iterator[dict[str, o
     names = {seq: record.name for seq, record in shown.items() if isinstance(record, ToolIntent)}
     for stored in ungrouped(*records):
         record = shown.get(stored.seq, stored)
+        started = names.get(getattr(record, "intent", 0))
         holder, worker = holders.get(record.claim, (None, None))
         yield {
             "seq": record.seq,
@@ -379,7 +380,7 @@ def _rows(timeline: Timeline, records: Sequence[Record]) -> Iterator[dict[str, o
             "attempt": record.attempt,
             "position": getattr(record, "position", None),
             "kind": stored.kind,
-            "name": getattr(record, "name", None) or getattr(record, "model", None) or names.get(_intent(record)),
+            "name": getattr(record, "name", None) or getattr(record, "model", None) or started,
             "declared": getattr(record, "replay", None),
             "ms": getattr(record, "ms", None),
             "tokens": views.costs.tokens(record) if isinstance(record, ModelResponse) else None,
@@ -392,23 +393,5 @@ def _rows(timeline: Timeline, records: Sequence[Record]) -> Iterator[dict[str, o
         }
 
 
-def _intent(record: Record) -> int:
-    return record.intent if isinstance(record, ToolResult | ToolPartial) else 0
-
-
 def _value(record: Record) -> object:
-    for field in (
-        "response",
-        "input",
-        "output",
-        "error",
-        "interrupted",
-        "reused",
-        "content",
-        "value",
-        "action",
-        "reason",
-    ):
-        if field in record.model_fields_set:
-            return getattr(record, field)
-    return None
+    return next((getattr(record, field) for field in _VALUES if field in record.model_fields_set), None)

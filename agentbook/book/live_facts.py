@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakKeyDictionary
 
@@ -32,7 +33,7 @@ from agentbook.views.words import LARGE_INPUT, input_note, instant, still_waits
 if TYPE_CHECKING:
     from agentbook.book.book import Book
     from agentbook.views.chat import Ask, Said
-    from agentbook.views.run_facts import LiveExecution, RefusedWrite, RunFacts
+    from agentbook.views.run_facts import RefusedWrite, RunFacts
 
 
 _KEPT = 50
@@ -49,35 +50,20 @@ Heard = Callable[[], None]
 Chosen = Callable[[int], None]
 
 
-@dataclass(frozen=True, slots=True)
-class AtWork:
-    """What is known of the holders of a run.
-
-    Attributes:
-        live: the one at work.
-        nobody: there is none.
-        silent: there is one, and it does not answer.
-    """
-
-    live: LiveExecution | None = None
-    nobody: bool = False
-    silent: bool = False
-
-
-async def at_work(connection: Connection, run: RunSnapshot) -> AtWork:
-    """Ask who works on a run; up to a second where somebody is there and does not answer."""
+async def at_work(connection: Connection, run: RunSnapshot) -> RunFacts:
+    """Ask who works on a run, and return only `live`, `nobody` and `silent`. A silent holder costs up to a second."""
     if run.step.status != "running":
-        return AtWork()
+        return views.run_facts.RunFacts()
     answer = await ask_holder(connection, run.run, run.step_name)
     if isinstance(answer, Holder):
-        return AtWork(views.run_facts.LiveExecution(answer.claim, answer.position))
-    return AtWork(nobody=answer is None, silent=answer is not None)
+        return views.run_facts.RunFacts(live=views.run_facts.LiveExecution(answer.claim, answer.position))
+    return views.run_facts.RunFacts(nobody=answer is None, silent=answer is not None)
 
 
-def facts(book: Book, run: RunSnapshot, found: AtWork) -> RunFacts:
-    """What is known of a run beside its records."""
-    refused = book.refusals.of(run.run)
-    return views.run_facts.facts_of(run, live=found.live, nobody=found.nobody, silent=found.silent, refused=refused)
+def facts(book: Book, run: RunSnapshot, found: RunFacts) -> RunFacts:
+    """What is known of a run beside its records, with what `at_work` has found."""
+    stored, refused = views.run_facts.facts_of(run), book.refusals.of(run.run)
+    return replace(stored, live=found.live, nobody=found.nobody, silent=found.silent, refused=refused)
 
 
 async def facts_now(book: Book, run: RunSnapshot) -> RunFacts:
@@ -165,45 +151,37 @@ def _said(given: StoredInput, text: str) -> Said:
 
 
 def _ask(waiting: Waiting) -> Ask:
-    name = visible(waiting.name)
+    name, cause = visible(waiting.name), prose(waiting.cause, 2_000)
+    ask = partial(views.chat.Ask, waiting.kind, waiting.subject, do=waiting.do)
     match waiting.kind:
         case "halt":
-            took = "" if waiting.input is None else f" with {views.chat.details(_stored(waiting.input))}"
+            took = "" if waiting.input is None else f" with {views.chat.details(codec.encode(waiting.input, 'input'))}"
             because = f" ({prose(waiting.cause, 500)})" if waiting.cause else ""
             detail = (
                 f"It was started at {instant(waiting.since)}{took} and nobody saw it end{because}. "
                 f"Look for its key {visible(waiting.key, 700)} where it would have happened: how did it end?"
             )
-            title = f"{name} may or may not have happened."
-            return views.chat.Ask("halt", waiting.subject, title, detail, do=waiting.do, since=waiting.since)
+            return ask(f"{name} may or may not have happened.", detail, since=waiting.since)
         case "approval":
-            title, until = printable(waiting.prompt), still_waits(waiting.until)
-            return views.chat.Ask("approval", waiting.subject, title, until, do=waiting.do)
+            return ask(printable(waiting.prompt), still_waits(waiting.until))
         case "question":
             choices = _choices(waiting.schema)
             described = schemas.described(waiting.schema)
             wanted = "" if choices or described == "string" else described
-            until = still_waits(waiting.until)
-            title = prose(waiting.prompt)
-            return views.chat.Ask("question", waiting.subject, title, until, choices, wanted, waiting.do)
+            return ask(prose(waiting.prompt), still_waits(waiting.until), choices, wanted)
         case "budget":
-            title = f"{name} has spent what it may."
-            return views.chat.Ask("budget", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)
+            return ask(f"{name} has spent what it may.", cause)
         case "bound":
-            title = f"{name} has reached its {waiting.subject}."
-            return views.chat.Ask("bound", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)
+            return ask(f"{name} has reached its {waiting.subject}.", cause)
         case "unreadable":
-            detail = f"{prose(waiting.cause, 2_000)} Next: {waiting.do}"
-            return views.chat.Ask("unreadable", waiting.subject, "This run cannot be read.", detail, do=waiting.do)
+            return ask("This run cannot be read.", f"{cause} Next: {waiting.do}")
         case "suspended":
-            title = f"{name} does nothing here until you say so."
-            return views.chat.Ask("suspended", waiting.subject, title, prose(waiting.cause, 2_000), do=waiting.do)
+            return ask(f"{name} does nothing here until you say so.", cause)
         case "parked":
             title = prose(waiting.raised) or f"{name} cannot go on as it is."
             # The stored advice is for a script; here there is a button.
             cause = waiting.cause.replace(f"start run {waiting.run} again with the same id and input", "resume the run")
-            detail = prose(cause, 2_000)
-            return views.chat.Ask("parked", waiting.subject, title, detail, do=waiting.do, since=waiting.since)
+            return ask(title, prose(cause, 2_000), since=waiting.since)
 
 
 def _choices(schema: JsonValue) -> tuple[tuple[str, str], ...]:
@@ -215,10 +193,6 @@ def _choices(schema: JsonValue) -> tuple[tuple[str, str], ...]:
     if not isinstance(names, list) or not 1 <= len(names) <= _CHOICES:
         return ()
     return tuple((visible(each if isinstance(each, str) else json.dumps(each)), json.dumps(each)) for each in names)
-
-
-def _stored(value: object) -> JsonValue:
-    return codec.encode(value, "input")
 
 
 class FencedHolders:

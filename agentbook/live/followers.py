@@ -21,7 +21,7 @@ from typing import cast
 from pydantic import JsonValue
 
 from agentbook.book import Book
-from agentbook.book.live_facts import AtWork, asks_of, at_work, facts, inputs_of
+from agentbook.book.live_facts import asks_of, at_work, facts, inputs_of
 from agentbook.book.outcome import newest_answer, resting
 from agentbook.errors import AgentbookError, JournalError, RunNotFound
 from agentbook.ids import root_of
@@ -97,8 +97,8 @@ class LiveRun:
         self._began, self._took = 0.0, (0.0, 0.0)
         self._snapshot: RunSnapshot | None = None
         self._loaded = self._announced = 0.0
-        self._at_work = AtWork()
-        self._asking: asyncio.Task[AtWork] | None = None
+        self._at_work = RunFacts()
+        self._asking: asyncio.Task[RunFacts] | None = None
         book.refusals.listen(run, self._refused)
 
     def show(self, view: LiveView) -> None:
@@ -306,10 +306,10 @@ class LiveRun:
             self._snapshot, self._loaded = versioned.snapshot, now
         return self._snapshot
 
-    async def _who(self, run: RunSnapshot) -> AtWork:
+    async def _who(self, run: RunSnapshot) -> RunFacts:
         """Who works on the run. What a holder has not answered yet is shown when it comes: nothing waits for that."""
         if not self.records:
-            return AtWork()  # before the first record, nobody can hold it
+            return RunFacts()  # before the first record, nobody can hold it
         if self._asking is None:
             self._asking = asyncio.create_task(at_work(self.book.connection, run), name=f"who works on {self.run}")
         await asyncio.wait([self._asking], timeout=_ANSWER_SECONDS)

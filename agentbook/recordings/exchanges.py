@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import os
 import threading
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
 
@@ -141,22 +141,14 @@ def _exchange(line: Json, before: list[Exchange]) -> Exchange:
     return Exchange(cast("str", line["run"]), cast("str", line["model"]), request, reply)
 
 
-@dataclass(slots=True)
-class _Turn:
-    """What one attempt of a turn holds so far."""
-
-    responses: list[ModelResponse] = field(default_factory=list[ModelResponse])
-    placed: list[InputPlaced] = field(default_factory=list[InputPlaced])
-
-
 def recorded_in(run: Run | LoadedRun) -> list[Exchange]:
     tree = run if isinstance(run, LoadedRun) else run.loaded()
     found = [tree, *tree.below.values()]
     return [each for part in found for each in exchanges_in(part.filled(), part.snapshot.input)]
 
 
-def exchanges_in(records: Sequence[Record], given: JsonValue) -> list[Exchange]:
-    """The exchanges of an agent that a run's journal tells of, those of each step in order.
+def exchanges_in(records: Sequence[Record], given: JsonValue) -> Iterator[Exchange]:
+    """The exchanges of an agent that a run's journal tells of, in order.
 
     A turn that was tried again counts as its last attempt has it: that is what the conversation went on with.
 
@@ -164,39 +156,33 @@ def exchanges_in(records: Sequence[Record], given: JsonValue) -> list[Exchange]:
         records: the run's records, with their large values.
         given: the run's input, as it is stored.
     """
-    steps = dict.fromkeys(record.step for record in records)
-    return [each for step in steps for each in _of_step([r for r in records if r.step == step], given)]
-
-
-def _of_step(records: Iterable[Record], given: JsonValue) -> Iterator[Exchange]:
     state: JsonValue = None
     before: list[Message] = [UserMessage(content=given)]
     preamble: JsonValue = None
     preambles: dict[int, JsonValue] = {}
-    attempts: dict[int, _Turn] = {}
+    attempts: dict[int, list[Record]] = {}
     for record in records:
-        turn = attempts.setdefault(record.attempt, _Turn())
+        turn = attempts.setdefault(record.attempt, [])
+        turn.append(record)
         match record:
             case ModelResponse():
                 preamble = record.preamble if record.preamble is not None else preamble
                 preambles[record.seq] = preamble
-                turn.responses.append(record)
-            case InputPlaced():
-                turn.placed.append(record)
             case Commit(advancing=True) if record.action != "abort":
                 state = restore(state, record)
                 messages = _conversation(state)
                 if messages is None:
                     return  # no agent of ours: its state is its own
                 said = [at for at in range(len(before), len(messages)) if isinstance(messages[at], AssistantMessage)]
-                for at, response in zip(said, turn.responses, strict=False):
+                for at, response in zip(said, (each for each in turn if isinstance(each, ModelResponse)), strict=False):
                     yield from _exchanges_of(response, preambles[response.seq], messages[:at])
                 before, attempts = messages, {}
             case _:
                 pass
     # The turn under way, or the one that failed: its first request is known, what came after it is not.
-    responses = [each for turn in attempts.values() for each in turn.responses]
-    placed = [_said(each) for turn in attempts.values() for each in turn.placed if each.position == 0]
+    unfinished = [each for turn in attempts.values() for each in turn]
+    responses = [each for each in unfinished if isinstance(each, ModelResponse)]
+    placed = [_said(each) for each in unfinished if isinstance(each, InputPlaced) and each.position == 0]
     if responses:
         yield from _exchanges_of(responses[-1], preambles[responses[-1].seq], [*before, *placed])
 

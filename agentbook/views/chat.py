@@ -56,7 +56,7 @@ from agentbook.views.step_calls import PROMPT, StepCalls, as_calls, stated_resul
 from agentbook.views.timeline import Head, Timeline
 from agentbook.views.timeline import build as timeline_of
 from agentbook.views.timeline_types import Block, Chip, kept, to_json
-from agentbook.views.untrusted_text import prose, sentence, visible
+from agentbook.views.untrusted_text import PROSE, prose, sentence, visible
 from agentbook.views.words import State, plural
 
 EntryKind = Literal["person", "agent", "call", "question", "note"]
@@ -287,27 +287,23 @@ def box(facts: RunFacts, asks: Sequence[Ask] = ()) -> Box:
     return Box("steer", words.BOX_STEER)
 
 
-def written(value: JsonValue) -> str:
+def written(value: JsonValue, limit: int = PROSE) -> str:
     """A value as people read it: a text as it is, anything else as JSON."""
     if is_blob(value):
         return words.LARGE_VALUE
-    return prose(value if isinstance(value, str) else _json(codec.plain(_without_images(value))))
+    return prose(value if isinstance(value, str) else _json(codec.plain(_without_images(value))), limit)
 
 
 def call_in(record: Record, records: Mapping[int, Record]) -> list[tuple[str, str]]:
     """What the call of a record was given and what it gave, each with its label; nothing of any other record."""
     shown = {each.seq: each for each in as_calls(records.values())}
-    return _call_in(shown.get(record.seq, record), shown)
-
-
-def _call_in(record: Record, records: Mapping[int, Record]) -> list[tuple[str, str]]:
-    match record:
+    match record := shown.get(record.seq, record):
         case ToolIntent():
             return [("called with", details(record.input))]
         case ToolResult():
-            intent, first = records.get(record.intent), records.get(record.reused or 0)
-            gave = _gave(first if isinstance(first, ToolResult) else record)
-            return [*(_call_in(intent, records) if intent else ()), ("came back", gave)]
+            intent, first = _paired(record, shown)
+            given = [("called with", details(intent.input))] if intent else []
+            return [*given, ("came back", _gave(first or record))]
         case ModelResponse():
             return [("came back", details(record.response))]
         case StepValue():
@@ -318,6 +314,12 @@ def _call_in(record: Record, records: Mapping[int, Record]) -> list[tuple[str, s
             return [("came back", _raised(record.error))]
         case _:
             return []
+
+
+def _paired(result: ToolResult, records: Mapping[int, Record]) -> tuple[ToolIntent | None, ToolResult | None]:
+    """Return the start of a result's call, and the earlier result that it reuses."""
+    intent, first = records.get(result.intent), records.get(result.reused or 0)
+    return intent if isinstance(intent, ToolIntent) else None, first if isinstance(first, ToolResult) else None
 
 
 def _without_images(value: JsonValue) -> JsonValue:
@@ -337,9 +339,7 @@ def _without_images(value: JsonValue) -> JsonValue:
 
 def details(value: JsonValue) -> str:
     """The same, shorter: what stands folded."""
-    if is_blob(value):
-        return written(value)
-    return prose(value if isinstance(value, str) else _json(codec.plain(_without_images(value))), _DETAILS)
+    return written(value, _DETAILS)
 
 
 def _json(value: JsonValue) -> str:
@@ -363,11 +363,8 @@ class Transcript:
         self._taken: dict[int, Entry] = {}
         self._turns: dict[tuple[int, int], list[int]] = {}
         self._failed: dict[tuple[int, int], int] = {}
-        self._results: dict[int, ToolResult] = {}
         self._ended: dict[int, ToolResult] = {}
-        self._intents: dict[int, ToolIntent] = {}
         self._steps: dict[str, list[StepAttempt | StepValue | StepError]] = {}
-        self._names: dict[int, str] = {}
         self._said: list[tuple[int, str]] = []
 
     @property
@@ -389,21 +386,15 @@ class Transcript:
         self._turns.setdefault(turn, []).append(record.seq)
         self._again.add(record.seq)
         match record:
-            case ToolIntent():
-                self._intents[record.seq] = record
-                self._names[record.seq] = record.name
-            case ToolResult():
-                self._results[record.seq] = record
-                if record.reused is None:
-                    self._ended[record.intent] = record
-                    self._again.add(record.intent)
+            case ToolResult(reused=None):
+                self._ended[record.intent] = record
+                self._again.add(record.intent)
             case StepAttempt() | StepValue() | StepError():
                 self._add_step(record)
-                self._names[record.seq] = record.name
             case StepValues():
                 for value in record.values:
                     self._add_step(value)
-            case Resolution(outcome="happened" | "failed") if record.of in self._intents:
+            case Resolution(outcome="happened" | "failed") if isinstance(self._records.get(record.of), ToolIntent):
                 self._ended[record.of] = stated_result(record)
                 self._again.add(record.of)
             case Commit(action="fail"):
@@ -506,7 +497,7 @@ class Transcript:
                     return self._answered(record, ended.output)
                 return self._call(record, record, ended)
             case ToolResult(reused=int()):
-                return self._call(record, self._intents.get(record.intent), self._results.get(record.reused or 0))
+                return self._call(record, *_paired(record, self._records))
             case StepAttempt():
                 return self._step(record)
             case StepValue() | StepError() if not self._has_marker(record):
@@ -532,8 +523,7 @@ class Transcript:
                 asked = "" if chip is None else f"{chip.name} · "
                 return self._note(record, "unanswered", asked + words.unanswered(record.at))
             case Resolution():
-                what = visible(self._names.get(record.of, f"record {record.of}"))
-                return self._note(record, "recorded", words.resolution(what, record))
+                return self._note(record, "recorded", words.resolution(self._called(record.of), record))
             case StepRuling():
                 return self._note(record, "recorded", f"{visible(record.name)}: {words.ruling(record)}")
             case SagaFailed():
@@ -541,7 +531,7 @@ class Transcript:
                     record, "error", f"{words.rollback(record.saga)} {words.rollback_began(record.cause)}"
                 )
             case SagaCompensated():
-                what = visible(self._names.get(record.of, f"record {record.of}"))
+                what = self._called(record.of)
                 return self._note(record, "ran" if record.error is None else "error", words.undo(what, record.error))
             case Pause(reason="halt"):
                 return self._note(record, "unknown", words.HALTED)
@@ -552,6 +542,9 @@ class Transcript:
             case _:
                 return None
 
+    def _called(self, seq: int) -> str:
+        return visible(getattr(self._records.get(seq), "name", f"record {seq}"))
+
     def _model(self, record: ModelResponse) -> Entry | None:
         if not (spoken := _spoken(record.response)):
             return None
@@ -559,13 +552,8 @@ class Transcript:
         return self._entry(record, "agent", self._speaker(record), spoken)
 
     def _call(self, record: ToolIntent | ToolResult, intent: ToolIntent | None, ended: ToolResult | None) -> Entry:
-        chip = self._chip(record)
         entry = replace(
-            self._entry(record, "call", visible(self._names.get(record.seq) or (intent.name if intent else "tool"))),
-            state=chip.state if chip is not None else "unknown",
-            note=chip.note if chip is not None else "",
-            declared=chip.declared if chip is not None else None,
-            child=chip.child if chip is not None else None,
+            self._call_entry(record, visible(intent.name if intent else "tool"), "unknown", ended and ended.error),
             given=None if intent is None else details(intent.input),
             gave=None if ended is None else _gave(ended),
         )
@@ -574,22 +562,25 @@ class Transcript:
         call = entry.who if intent is None else words.call(intent.name, intent.input)
         if ended is not None and ended.error is None and ended.interrupted is None:
             call += f" → {words.brief(_without_images(ended.output))}"
-        entry = _with_line(entry, call, chip, None if ended is None else ended.error)
-        return replace(entry, ms=ended.ms or None) if ended is not None and entry.state == "replayed" else entry
+        ms = (ended.ms or None) if ended is not None and entry.state == "replayed" else entry.ms
+        return replace(entry, call=call, ms=ms)
 
     def _step(self, record: StepAttempt | StepValue | StepError) -> Entry:
-        chip, same = self._chip(record), self._steps[record.name]
-        ended = next((each for each in reversed(same) if not isinstance(each, StepAttempt)), None)
-        entry = replace(
-            self._entry(record, "call", f"step {visible(record.name)}"),
-            state=chip.state if chip is not None else "recorded",
-            note=chip.note if chip is not None else "",
-            declared=chip.declared if chip is not None else None,
-            child=chip.child if chip is not None else None,
-            gave=details(ended.value) if isinstance(ended, StepValue) else _raised(ended.error) if ended else None,
-        )
-        call = visible(record.name) + (f" → {words.brief(ended.value)}" if isinstance(ended, StepValue) else "")
-        return _with_line(entry, call, chip, ended.error if isinstance(ended, StepError) else None)
+        ended = next((each for each in reversed(self._steps[record.name]) if not isinstance(each, StepAttempt)), None)
+        error, name = ended.error if isinstance(ended, StepError) else None, visible(record.name)
+        entry = self._call_entry(record, f"step {name}", "recorded", error)
+        if isinstance(ended, StepValue):
+            return replace(entry, call=f"{name} → {words.brief(ended.value)}", gave=details(ended.value))
+        return replace(entry, call=name, gave=error and _raised(error))
+
+    def _call_entry(self, record: Record, who: str, state: State, error: ErrorInfo | None) -> Entry:
+        """Return the entry of a tool call or step with what its chip says; `state` applies if it has no chip."""
+        chip = self._chip(record)
+        said = (error and sentence(f"{error.type}: {error.message}", 300), error and chip and chip.where)
+        entry = replace(self._entry(record, "call", who), state=state, error="\n".join(filter(None, said)) or None)
+        if chip is None:
+            return entry
+        return replace(entry, state=chip.state, note=chip.note, declared=chip.declared, child=chip.child, ms=chip.ms)
 
     def _answer(self, record: Answer) -> Entry:
         who = YOU if record.by is None else visible(record.by, 60)
@@ -642,11 +633,6 @@ class Transcript:
         parts = (f"round {record.iteration + 1}", attempt, how)
         where = " · ".join(part for part in parts if part)
         return Entry(str(record.seq), record.seq, kind, who, where, text, note=note)
-
-
-def _with_line(entry: Entry, call: str, chip: Chip | None, error: ErrorInfo | None) -> Entry:
-    said = (error and sentence(f"{error.type}: {error.message}", 300), error and chip and chip.where)
-    return replace(entry, call=call, ms=chip.ms if chip else None, error="\n".join(filter(None, said)) or None)
 
 
 def _chips(block: Block, start: int) -> dict[_ChipId, Chip]:

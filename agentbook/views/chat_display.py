@@ -47,9 +47,8 @@ from agentbook.views.timeline import Message, Timeline
 from agentbook.views.timeline_types import kept, to_json
 from agentbook.views.words import STATES, plural, vocabulary
 
-_SHOWN = 200
-
 _INLINE = 100
+_NOTHING = '<p class="ab-dim">nothing is said yet</p>'
 
 
 SHOWN = 200
@@ -63,8 +62,8 @@ def render_html(chat: Chat, timeline: Timeline | None = None) -> str:
         timeline: stands folded under it, as in the saved copy of a live card.
     """
     frame = chat.frame
-    entries = [entry for entry in chat.entries[:-_SHOWN] if entry.kind not in ("call", "note")]
-    entries += chat.entries[-_SHOWN:]
+    entries = [entry for entry in chat.entries[:-SHOWN] if entry.kind not in ("call", "note")]
+    entries += chat.entries[-SHOWN:]
     hidden = len(chat.entries) - len(entries)
     talk = [
         f'<p class="ab-dim ab-earlier">… without {plural(hidden, "earlier call")} …</p>' if hidden else "",
@@ -78,7 +77,7 @@ def render_html(chat: Chat, timeline: Timeline | None = None) -> str:
         f'<div class="ab-top"><b><bdi>{escape(frame.title)}</bdi></b> '
         f'<span class="ab-state ab-tone-{frame.tone}">● {escape(frame.state)}</span></div>'
         + (news and f'<div class="ab-news">{news}</div>')
-        + f'<div class="ab-talk">{"".join(talk) or _nothing()}</div>'
+        + f'<div class="ab-talk">{"".join(talk) or _NOTHING}</div>'
     )
     style = stylesheet("chat", of=f"{shown} ab-foot")
     if timeline is not None:
@@ -89,10 +88,6 @@ def render_html(chat: Chat, timeline: Timeline | None = None) -> str:
     return (
         f'<div class="{kind}" role="group" aria-label="Run: {escape(frame.title)}"><style>{style}</style>{shown}</div>'
     )
-
-
-def _nothing() -> str:
-    return '<p class="ab-dim">nothing is said yet</p>'
 
 
 def _html_entry(entry: Entry) -> str:
@@ -132,11 +127,11 @@ def _how(entry: Entry) -> str:
 
 
 def _called(entry: Entry) -> str:
-    meaning = STATES[entry.state].meaning if entry.state is not None else ""
+    title = "" if entry.state is None else f' title="{escape(STATES[entry.state].meaning)}"'
     error = f' <span class="ab-raised">{escape(entry.error)}</span>' if entry.error else ""
     return (
         f'<bdi class="ab-called">{escape(entry.call or entry.who)}</bdi><span class="ab-spoken"> · </span>'
-        f'<span class="ab-how ab-is-{entry.state}"{_title(meaning)}>{escape(_how(entry))}</span>{error}'
+        f'<span class="ab-how ab-is-{entry.state}"{title}>{escape(_how(entry))}</span>{error}'
     )
 
 
@@ -163,19 +158,15 @@ def _said(said: Said) -> str:
     return f'<div class="ab-entry ab-person ab-said">{_speaker(YOU, said.by)}{_lines(said.text)}{fate}</div>'
 
 
-def _title(text: str) -> str:
-    return f' title="{escape(text)}"' if text else ""
-
-
 def render_text(chat: Chat) -> str:
     """The chat as text: the newest entries, then what waits for a person, then what was said and is not read yet."""
     head = chat.head
     lines = [" · ".join(part for part in (chat.frame.title, head.agent, head.headline, head.check) if part)]
     lines += filter(None, [f"{chat.frame.lead} {chat.frame.news}".strip()])
-    hidden = len(chat.entries) - _SHOWN
+    hidden = len(chat.entries) - SHOWN
     if hidden > 0:
         lines += ["", f"… {plural(hidden, 'earlier message')} …"]
-    for entry in chat.entries[-_SHOWN:]:
+    for entry in chat.entries[-SHOWN:]:
         lines += ["", *_text_entry(entry)]
     for ask in chat.asks:
         lines += ["", *_text_ask(ask)]
@@ -189,7 +180,7 @@ def render_text(chat: Chat) -> str:
 
 
 def _text_entry(entry: Entry) -> Iterator[str]:
-    sign = f"{STATES[entry.state].sign} " if entry.state is not None else ""
+    sign = _sign(entry)
     past = " · of an attempt that failed" if entry.past else ""
     match entry.kind:
         case "call":

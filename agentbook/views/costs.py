@@ -6,7 +6,7 @@ nothing, and is told as what the replay saved.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 
 from agentbook.journal.records import FailedRequest, ModelResponse, Record, usage_in
@@ -14,7 +14,7 @@ from agentbook.usage import read_usage
 from agentbook.views import tables
 from agentbook.views.graph import children_of
 from agentbook.views.step_calls import as_calls
-from agentbook.views.timeline import Timeline
+from agentbook.views.timeline import Child, Timeline
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import plural
 
@@ -92,10 +92,6 @@ class Costs:
         return {"text/html": _html(self), "text/plain": str(self)}
 
 
-Child = Callable[[str], "tuple[Timeline, Sequence[Record]] | None"]
-"""A sub-agent's timeline and records, by its run's id; None where they are not known."""
-
-
 def costs(timeline: Timeline, records: Sequence[Record], child: Child = lambda _: None) -> Costs:
     """What a run cost, with its sub-agents.
 
@@ -103,25 +99,23 @@ def costs(timeline: Timeline, records: Sequence[Record], child: Child = lambda _
         child: finds the sub-agents' runs.
     """
     entries = list(_entries(timeline, records, child, ""))
-    models: dict[str, RequestCosts] = {}
-    turns: dict[str, RequestCosts] = {}
-    for model, turn, spent in entries:
-        models[model] = models.get(model, RequestCosts(model)) + spent
-        turns[turn] = turns.get(turn, RequestCosts(turn)) + spent
-    total = RequestCosts("total")
-    for spent in models.values():
-        total += spent
-    return Costs(timeline.head.run, total, tuple(models.values()), tuple(turns.values()))
+    models = _by_name(replace(spent, name=model) for model, _, spent in entries)
+    turns = _by_name(replace(spent, name=turn) for _, turn, spent in entries)
+    return Costs(timeline.head.run, sum(models, RequestCosts("total")), models, turns)
+
+
+def _by_name(parts: Iterable[RequestCosts]) -> tuple[RequestCosts, ...]:
+    sums: dict[str, RequestCosts] = {}
+    for spent in parts:
+        sums[spent.name] = sums.get(spent.name, RequestCosts(spent.name)) + spent
+    return tuple(sums.values())
 
 
 def summed(runs: Sequence[tuple[str, Costs]]) -> Costs:
     """What several runs cost together, from the title and the costs of each."""
-    models: dict[str, RequestCosts] = {}
-    for _, run in runs:
-        for spent in run.by_model:
-            models[spent.name] = models.get(spent.name, RequestCosts(spent.name)) + spent
+    models = _by_name(spent for _, run in runs for spent in run.by_model)
     by_run = tuple(replace(run.total, name=visible(title)) for title, run in runs)
-    return Costs(plural(len(runs), "run"), sum(by_run, RequestCosts("total")), tuple(models.values()), (), by_run)
+    return Costs(plural(len(runs), "run"), sum(by_run, RequestCosts("total")), models, (), by_run)
 
 
 def _entries(
@@ -218,9 +212,7 @@ def _shortened(spent: Sequence[RequestCosts]) -> list[RequestCosts]:
     if len(spent) <= _MOST_ROWS:
         return list(spent)
     half = _MOST_ROWS // 2
-    middle = RequestCosts(f"… {len(spent) - 2 * half:,} more …")
-    for each in spent[half:-half]:
-        middle += each
+    middle = sum(spent[half:-half], RequestCosts(f"… {len(spent) - 2 * half:,} more …"))
     return [*spent[:half], middle, *spent[-half:]]
 
 

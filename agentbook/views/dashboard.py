@@ -246,12 +246,6 @@ def line_to_json(line: RunLine) -> dict[str, JsonValue]:
     }
 
 
-def changed(old: Dashboard, new: Dashboard) -> list[RunLine]:
-    """The runs that stand otherwise than they did, or were not shown."""
-    before = {line.run: line for line in old.lines}
-    return [line for line in new.lines if before.get(line.run) != line]
-
-
 def order(shown: Dashboard) -> list[str]:
     return [line.run for line in shown.lines]
 
@@ -275,7 +269,8 @@ def change(old: Dashboard, new: Dashboard) -> Message | None:
     """What every view needs to show a newer dashboard; None if it shows the same."""
     if old == new:
         return None
-    lines = [line_to_json(each) for each in changed(old, new)]
+    before = {line.run: line for line in old.lines}
+    lines = [line_to_json(line) for line in new.lines if before.get(line.run) != line]
     return {
         "type": "runs", "lines": [*lines], "order": [*order(new)], "more": new.more, "headline": new.headline,
         "alarm": new.alarm,

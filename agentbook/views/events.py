@@ -5,9 +5,10 @@ Pure: who follows a run live, and who reads a file, hear the same.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from functools import partial
+from typing import Literal
 
 from pydantic import JsonValue
 
@@ -118,105 +119,81 @@ class Teller:
     recorded: int = 0
     _calls: StepCalls = field(default_factory=StepCalls)
     _holder: str | None = None
-    _positions: dict[int, int] = field(default_factory=dict[int, int])
     _results: dict[int, ToolResult] = field(default_factory=dict[int, ToolResult])
-    _names: dict[int, str] = field(default_factory=dict[int, str])
+    _started: dict[int, tuple[str, int | None]] = field(default_factory=dict[int, tuple[str, int | None]])
 
     def events(self, record: Record) -> Iterator[StreamEvent]:
         """The events of one more record; some have none."""
-        for fields in (told for each in ungrouped(record) for told in self._told(self._calls.shown(each))):
-            event: dict[str, Any] = {**fields}
-            yield StreamEvent(
-                run=record.run, step=record.step, iteration=record.iteration, attempt=record.attempt, seq=record.seq,
-                replayed=record.seq <= self.recorded, **event,
+        for shown in map(self._calls.shown, ungrouped(record)):
+            event = partial(
+                StreamEvent, run=record.run, step=record.step, iteration=record.iteration, attempt=record.attempt,
+                position=getattr(shown, "position", None), seq=record.seq, replayed=record.seq <= self.recorded,
             )  # fmt: skip
+            yield from self._told(shown, event)
 
-    def _told(self, record: Record | None) -> Iterator[dict[str, object]]:
+    def _told(self, record: Record | None, event: Callable[..., StreamEvent]) -> Iterator[StreamEvent]:
         match record:
             case Claim():
                 if before := self._holder:
-                    yield {"kind": "fenced", "name": record.worker, "text": before}
+                    yield event(kind="fenced", name=record.worker, text=before)
                 self._holder = record.worker
-                yield {"kind": "turn_started", "name": record.worker}
+                yield event(kind="turn_started", name=record.worker)
             case ModelResponse():
-                said = _text(record.response)
-                yield _at(record, "model_ended", name=record.model, text=said, value=record.response)
+                yield event(kind="model_ended", name=record.model, text=_text(record.response), value=record.response)
             case FailedRequest():
-                yield _at(
-                    record,
-                    "model_failed",
-                    name=record.model,
-                    text=record.again or "",
-                    value=record.response,
-                    error=_said(record.error),
-                )
+                again, error = record.again or "", _said(record.error)
+                yield event(kind="model_failed", name=record.model, text=again, value=record.response, error=error)
             case ToolIntent():
-                self._positions[record.seq] = record.position
-                self._names[record.seq] = record.name
-                yield _at(record, "tool_started", name=record.name, value=record.input, child=record.child)
+                self._started[record.seq] = record.name, record.position
+                yield event(kind="tool_started", name=record.name, value=record.input, child=record.child)
             case ToolPartial():
-                position, name = self._positions.get(record.intent), self._name(record.intent)
-                yield {"kind": "tool_emitted", "position": position, "name": name, "value": record.output}
+                name, position = self._started.get(record.intent, ("", None))
+                yield event(kind="tool_emitted", position=position, name=name, value=record.output)
             case ToolResult():
                 self._results[record.seq] = record
                 ended = self._results.get(record.reused, record) if record.reused is not None else record
                 unknown = ended.interrupted.cause if ended.interrupted is not None else ""
-                yield _at(
-                    record, "tool_ended", name=self._name(record.intent), text=unknown, value=ended.output,
-                    error=_said(ended.error),
-                )  # fmt: skip
+                name = self._name(record.intent)
+                yield event(kind="tool_ended", name=name, text=unknown, value=ended.output, error=_said(ended.error))
             case StepAttempt():
-                self._names[record.seq] = record.name
-                yield {"kind": "step_started", "name": record.name, "child": record.child}
+                self._started[record.seq] = record.name, None
+                yield event(kind="step_started", name=record.name, child=record.child)
             case StepValue():
-                yield {"kind": "step_ended", "name": record.name, "value": record.value}
+                yield event(kind="step_ended", name=record.name, value=record.value)
             case StepError():
-                yield {"kind": "step_ended", "name": record.name, "error": _said(record.error)}
-            case InputPlaced():
-                yield _at(
-                    record,
-                    "input_placed",
-                    name=record.mode,
-                    value=record.content,
-                    by=record.by,
-                    request_id=record.request_id,
-                )
+                yield event(kind="step_ended", name=record.name, error=_said(record.error))
+            case InputPlaced(mode=mode, request_id=request_id):
+                yield event(kind="input_placed", name=mode, value=record.content, by=record.by, request_id=request_id)
             case Question():
-                yield {"kind": "question", "name": record.id, "text": record.prompt}
+                yield event(kind="question", name=record.id, text=record.prompt)
             case Answer():
-                yield {"kind": "answer", "name": record.id, "value": record.value, "by": record.by}
+                yield event(kind="answer", name=record.id, value=record.value, by=record.by)
             case QuestionClosed():
-                yield {"kind": "unanswered", "name": record.id, "text": record.at}
+                yield event(kind="unanswered", name=record.id, text=record.at)
             case TimerFired():
-                yield {"kind": "timer_fired", "name": record.name or ""}
+                yield event(kind="timer_fired", name=record.name or "")
             case Resolution():
-                yield {
-                    "kind": "resolved", "name": self._name(record.of), "text": record.outcome, "value": record.value,
-                    "error": _said(record.error), "by": record.by,
-                }  # fmt: skip
+                name, error = self._name(record.of), _said(record.error)
+                yield event(
+                    kind="resolved", name=name, text=record.outcome, value=record.value, error=error, by=record.by
+                )
             case SagaFailed():
-                yield {"kind": "rolling_back", "error": _said(record.cause)}
+                yield event(kind="rolling_back", error=_said(record.cause))
             case SagaCompensated():
-                yield {"kind": "undone", "name": self._name(record.of), "error": _said(record.error)}
+                yield event(kind="undone", name=self._name(record.of), error=_said(record.error))
             case Pause():
                 self._holder = None
-                yield {"kind": "paused", "name": record.reason, "text": record.cause or "; ".join(record.subjects)}
+                yield event(kind="paused", name=record.reason, text=record.cause or "; ".join(record.subjects))
             case Commit():
                 self._holder = None
                 if record.advancing:
                     self._results.clear()  # only attempts of one turn take results over
-                yield {"kind": "turn_ended", "name": record.action, "error": _said(record.error)}
+                yield event(kind="turn_ended", name=record.action, error=_said(record.error))
             case _:
                 pass
 
     def _name(self, seq: int) -> str:
-        return self._names.get(seq, "")
-
-
-def _at(
-    record: ModelResponse | FailedRequest | ToolIntent | ToolResult | InputPlaced, kind: Kind, **fields: object
-) -> dict[str, object]:
-    return {"kind": kind, "position": record.position, **fields}
+        return self._started.get(seq, ("", None))[0]
 
 
 def _text(response: JsonValue) -> str:

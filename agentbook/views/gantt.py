@@ -10,17 +10,17 @@ have a line each; the calls between them share lines.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from heapq import nlargest
 from html import escape
-from itertools import groupby, pairwise
+from itertools import accumulate, groupby, pairwise
 from typing import NamedTuple
 
 from agentbook.journal.records import Record, StepValues
 from agentbook.views.html import SCOPE, legend, stylesheet
-from agentbook.views.timeline import Timeline
+from agentbook.views.timeline import Child, Timeline
 from agentbook.views.timeline_types import Block, Chip, ChipKind, Row, own
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import KINDS, STATES, State, duration, plural
@@ -182,12 +182,10 @@ class Gantt:
         Args:
             times: with durations; without them the text of a short run is the same whenever it is made again.
         """
-
         return render_text(self, times=times)
 
     def to_svg(self) -> str:
         """The picture alone, as an SVG element."""
-
         return draw(self)
 
     def __str__(self) -> str:
@@ -197,12 +195,7 @@ class Gantt:
         return f"<gantt of {self.run}: {sum(line.calls for line in self.lines)} calls, {self.holders} holders>"
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
-
         return {"text/html": render_html(self), "text/plain": self.text(times=False)}
-
-
-Child = Callable[[str], "tuple[Timeline, Sequence[Record]] | None"]
-"""A sub-agent's timeline and records, by its run's id; None where they are not known."""
 
 
 def gantt(
@@ -387,15 +380,9 @@ def _last(span: Span) -> int:
 
 
 def most_at_once(spans: Sequence[Span]) -> int:
-    edges = sorted(
-        [(span.begin, 1) for span in spans if span.end > span.begin]
-        + [(span.end, -1) for span in spans if span.end > span.begin]
-    )
-    most = running = 0
-    for _, change in edges:
-        running += change
-        most = max(most, running)
-    return most
+    lasting = [span for span in spans if span.end > span.begin]
+    edges = sorted(edge for span in lasting for edge in ((span.begin, 1), (span.end, -1)))
+    return max(accumulate(change for _, change in edges), default=0)
 
 
 def render_html(gantt: Gantt) -> str:
@@ -414,22 +401,20 @@ def render_html(gantt: Gantt) -> str:
 def draw(gantt: Gantt) -> str:
     """The picture alone: a row for the holders, then a row for each call."""
     scale = _Scale(gantt)
-    rows, picture = 0, [_band(scale, held, _TOP) for held in _merged(gantt, scale)]
+    y, picture = _TOP, [_band(scale, held, _TOP) for held in _merged(gantt, scale)]
     if picture:
         picture.append(_words(0, _TOP + 15, "holders", "dim"))
-        rows += 1
+        y += _ROW
     turn = ""
     for line in gantt.lines:
-        y = _TOP + rows * _ROW
         if line.turn != turn and not line.depth:
             turn = line.turn
             picture.append(f'<path d="M0 {y}H{_LEFT + _WIDTH}" {_paint(stroke="line")}/>')
             picture.append(_words(0, y + 15, turn, "dim"))
-            rows += 1
             y += _ROW
         picture += _line(scale, line, y)
-        rows += 1
-    height = _TOP + rows * _ROW + 4
+        y += _ROW
+    height = y + 4
     return (
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {_LEFT + _WIDTH + _RIGHT} {height}" role="img"'
         f' width="{_LEFT + _WIDTH + _RIGHT}" height="{height}" style="max-width:100%;height:auto"'
@@ -472,17 +457,12 @@ class _Scale:
     def axis(self, height: int) -> Iterator[str]:
         for begin, end in self.cuts:
             x = self.x(begin)
+            lasted = duration(end - begin)
+            label = _words(x + self.cut / 2, 12, f"⋯ {lasted}" if self.cut > _CUT / 2 else "⋯", "dim", anchor="middle")
             yield (
-                f"<g><title>{escape(f'nothing ran for {duration(end - begin)}')}</title>"
+                f"<g><title>nothing ran for {lasted}</title>"
                 f'<rect x="{x:.1f}" y="16" width="{self.cut:.1f}" height="{height - 18}" {_paint("line", 0.35)}/>'
-                + _words(
-                    x + self.cut / 2,
-                    12,
-                    f"⋯ {duration(end - begin)}" if self.cut > _CUT / 2 else "⋯",
-                    "dim",
-                    anchor="middle",
-                )
-                + "</g>"
+                f"{label}</g>"
             )
         edges = [0.0, *(edge for cut in self.cuts for edge in cut), self.total]
         free = 0.0
@@ -648,12 +628,9 @@ def beside(line: CallLine) -> str:
 def told(span: Span, *, times: bool = True) -> str:
     """What a holder did of a call."""
     word = STATES[span.state]
-    if not times:
-        return f"{word.sign} {word.word}"
     lasted = span.end - span.begin
-    return f"{word.sign} {word.word}" + (
-        f" {'≈ ' * span.estimated}{duration(lasted)}" if span.state != "replayed" and lasted else ""
-    )
+    took = f" {'≈ ' * span.estimated}{duration(lasted)}" if times and span.state != "replayed" and lasted else ""
+    return f"{word.sign} {word.word}{took}"
 
 
 def _spans(line: CallLine, times: bool) -> Iterator[str]:

@@ -26,6 +26,7 @@ import sysconfig
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import groupby
 from pathlib import Path
 from typing import Literal, NamedTuple, Protocol, cast
 
@@ -33,7 +34,7 @@ from pydantic import JsonValue
 
 from agentbook.errors import MissingExtra
 from agentbook.views import graph_boxes
-from agentbook.views.timeline import Head, Message, Timeline
+from agentbook.views.timeline import Message, Timeline
 from agentbook.views.timeline_types import Block, Chip, ChipKind, Mark, Row, own, to_json
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import KINDS, MODEL_SIGN, STATES, State, plural, spans, status
@@ -74,8 +75,6 @@ _MERMAID_SHAPES: dict[NodeKind, tuple[str, str]] = {
 }  # fmt: skip
 _ARROWS = {"next": "-->", "lost": "--x", "fence": "-.->"}
 _PLAIN = frozenset(" ,:·×–—…(/'’?!=◆■↺↻⚡⊘⋯◌✗✓‖†“”")
-
-_MOST_NODES = 240
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,17 +134,15 @@ class RunGraph:
 
     def to_mermaid(self) -> str:
         """A Mermaid flowchart; the same text for the same journal."""
-
         return to_mermaid(self)
 
     def to_dot(self) -> str:
-        """Graphviz source.
+        """Graphviz source, left to right.
 
         Raises:
             MissingExtra: the ``graphviz`` package is not installed.
         """
-
-        return to_dot(self)
+        return _dot(self)
 
     def to_svg(self) -> str | None:
         """The graph drawn by ``dot``, or by graphviz-pure where there is none; None without either.
@@ -153,8 +150,14 @@ class RunGraph:
         Raises:
             MissingExtra: the ``graphviz`` package is not installed.
         """
-
-        return to_svg(self)
+        program = renderer()
+        if program is None:
+            return None
+        done = subprocess.run(  # noqa: S603 - a program found on PATH or in our own environment, given no user words
+            [program, "-Tsvg"], input=self.to_dot().encode(), capture_output=True, timeout=_SECONDS, check=True
+        )
+        svg = done.stdout.decode()
+        return svg[svg.index("<svg") :]
 
     def shown_as(self, picture: Picture) -> RunGraph:
         """The same graph, which shows itself in a notebook as ``mermaid`` or ``svg``."""
@@ -174,7 +177,6 @@ class RunGraph:
 
     def _repr_mimebundle_(self, include: object = None, exclude: object = None) -> dict[str, str]:
         """One picture and text. Never two pictures: JupyterLab would pick Mermaid, which freezes on large ones."""
-
         bundle = {"text/plain": str(self)}
         if self.picture == "auto":
             return bundle | {"text/html": graph_boxes.render(self)}
@@ -293,19 +295,17 @@ class _Drawing:
     def add(
         self, kind: NodeKind, *lines: str, state: State | None = None, seq: int | None = None,
         edge: EdgeKind = "next", label: str = "",
-    ) -> str:  # fmt: skip
-        (node,) = self.fan([Node("", kind, tuple(line for line in lines if line), state, self.turn, seq)], edge, label)
-        return node
+    ) -> None:  # fmt: skip
+        self.fan([Node("", kind, tuple(line for line in lines if line), state, self.turn, seq)], edge, label)
 
-    def fan(self, nodes: Sequence[Node], edge: EdgeKind = "next", label: str = "") -> list[str]:
+    def fan(self, nodes: Sequence[Node], edge: EdgeKind = "next", label: str = "") -> None:
         ids: list[str] = []
         for node in nodes:
-            made = Node(f"n{len(self.nodes)}", node.kind, node.lines, node.state, node.turn, node.seq)
+            made = replace(node, id=f"n{len(self.nodes)}")
             self.nodes.append(made)
             self.edges += [Edge(tail, made.id, edge, label) for tail in self.tails]
             ids.append(made.id)
         self.tails = ids
-        return ids
 
     def _heading(self, block: Block) -> None:
         self.turn = None
@@ -403,12 +403,8 @@ class _Drawing:
     def _fold(self, title: str, rows: Sequence[Row]) -> None:
         calls = Counter(chip.name for row in rows for chip in row.chips if own(chip, row)).most_common(_KINDS_IN_A_FOLD)
         takeovers = sum(row.fence is not None and not row.fence.closed for row in rows)
-        self.add(
-            "fold",
-            title,
-            ", ".join(f"{name} ×{count}" for name, count in calls),
-            plural(takeovers, "takeover") if takeovers else "",
-        )
+        named = ", ".join(f"{name} ×{count}" for name, count in calls)
+        self.add("fold", title, named, plural(takeovers, "takeover") if takeovers else "")
 
 
 def _waits(mark: Mark) -> list[str]:
@@ -442,13 +438,8 @@ def _lasted(chip: Chip, row: Row) -> tuple[int, int]:
 
 
 def _shortened(chips: Sequence[Chip]) -> list[tuple[Chip, int]]:
-    merged: list[tuple[Chip, int]] = []
-    for chip in chips:
-        same = merged and (merged[-1][0].name, merged[-1][0].state) == (chip.name, chip.state)
-        if same:
-            merged[-1] = (merged[-1][0], merged[-1][1] + 1)
-        else:
-            merged.append((chip, 1))
+    alike = (list(same) for _, same in groupby(chips, lambda chip: (chip.name, chip.state)))
+    merged = [(same[0], len(same)) for same in alike]
     if len(merged) <= _CALLS_IN_A_TURN:
         return merged
     half = _CALLS_IN_A_TURN // 2
@@ -468,12 +459,7 @@ class _Canvas(Protocol):
     def subgraph(self, graph: _Canvas) -> object: ...
 
 
-def to_dot(graph: RunGraph) -> str:
-    """Graphviz source of a run's graph, left to right.
-
-    Raises:
-        MissingExtra: the ``graphviz`` package is not installed.
-    """
+def _dot(graph: RunGraph) -> str:
     try:
         import graphviz
     except ImportError:
@@ -519,22 +505,6 @@ def to_dot(graph: RunGraph) -> str:
     return whole.source
 
 
-def to_svg(graph: RunGraph) -> str | None:
-    """A run's graph as an SVG element; None if neither ``dot`` nor graphviz-pure is installed.
-
-    Raises:
-        MissingExtra: the ``graphviz`` package is not installed.
-    """
-    program = renderer()
-    if program is None:
-        return None
-    done = subprocess.run(  # noqa: S603 - a program found on PATH or in our own environment, given no user words
-        [program, "-Tsvg"], input=to_dot(graph).encode(), capture_output=True, timeout=_SECONDS, check=True
-    )
-    svg = done.stdout.decode()
-    return svg[svg.index("<svg") :]
-
-
 def renderer() -> str | None:
     """The program that draws: ``dot`` on PATH, else the one that the graphviz-pure wheel installs."""
     beside = Path(sysconfig.get_path("scripts"))
@@ -551,14 +521,12 @@ def to_mermaid(graph: RunGraph) -> str:
         lines += ["  end", f"  class {cluster.id} round"]
     lines += [f"  {_edge(edge)}" for edge in graph.edges]
     lines.append(f"  classDef round fill:none,stroke:{_GREY}")
-    painted: dict[str, list[str]] = {}
+    painted: dict[Paint, list[str]] = {}
     for node in graph.nodes:
-        painted.setdefault(paint(node).name, []).append(node.id)
-    colours = {paint(node).name: paint(node) for node in graph.nodes}
-    for name, ids in sorted(painted.items()):
-        colour = colours[name]
-        dash = ",stroke-dasharray:4 3" if colour.dashed else ""
-        lines.append(f"  classDef {name} fill:{colour.fill},stroke:{colour.line},color:{colour.text}{dash}")
+        painted.setdefault(paint(node), []).append(node.id)
+    for (name, fill, line, text, dashed), ids in sorted(painted.items()):
+        dash = ",stroke-dasharray:4 3" if dashed else ""
+        lines.append(f"  classDef {name} fill:{fill},stroke:{line},color:{text}{dash}")
         lines.append(f"  class {','.join(ids)} {name}")
     return "\n".join(lines) + "\n"
 
@@ -645,7 +613,7 @@ def with_children(graph: RunGraph, timeline: Timeline, graph_of: Callable[[str],
         child = called.get(node.seq) if node.kind == "agent" and node.seq is not None else None
         if child is None or child in drawn or (below := graph_of(child)) is None:
             continue
-        if len(nodes) + len(below.nodes) > _MOST_NODES:
+        if len(nodes) + len(below.nodes) > _MAX_NODES:
             break
         drawn.add(child)
         # The call stands for where it begins and how it ends.
@@ -673,11 +641,7 @@ def graph(drawn: RunGraph, timeline: Timeline) -> Message:
         seqs: list[JsonValue] = [seq for seq in found if seq is not None]
         label, state = " · ".join(node.lines), graph_boxes.state_of(node)
         nodes.append({"id": node.id, "kind": node.kind, "state": state, "label": label, "seqs": seqs})
-    return {"type": "graph", **head(timeline.head), "nodes": nodes, "boxes": to_json(graph_boxes.boxes(drawn))}
-
-
-def head(told: Head) -> Message:
-    return {"head": to_json(told)}
+    return {"type": "graph", "head": to_json(timeline.head), "nodes": nodes, "boxes": to_json(graph_boxes.boxes(drawn))}
 
 
 def select(seq: int) -> Message:

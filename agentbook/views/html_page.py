@@ -54,4 +54,4 @@ def _picture(graph: RunGraph) -> str:
         svg = None
     if svg is None:
         return f"<pre>{escape(str(graph))}</pre>"
-    return f'<div class="graph">{svg[svg.index("<svg") :]}</div>'
+    return f'<div class="graph">{svg}</div>'

@@ -98,23 +98,12 @@ class RunFacts:
     taken_by: Mapping[str, str] = field(default_factory=dict[str, str])
 
 
-def facts_of(
-    run: RunSnapshot,
-    *,
-    live: LiveExecution | None = None,
-    nobody: bool = False,
-    silent: bool = False,
-    refused: tuple[RefusedWrite, ...] = (),
-) -> RunFacts:
+def facts_of(run: RunSnapshot) -> RunFacts:
     run = run.shown
     return RunFacts(
         run=run.run,
         agent=run.type,
         status=run.status,
-        live=live,
-        nobody=nobody,
-        silent=silent,
-        refused=refused,
         step=run.step,
         saga=run.undoes,
         cause=_cause(run),

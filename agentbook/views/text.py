@@ -10,7 +10,7 @@ from agentbook.notices import printable
 from agentbook.views.timeline import Timeline
 from agentbook.views.timeline_types import Block, Chip, Row, outer_rows, signs
 from agentbook.views.untrusted_text import is_whole
-from agentbook.views.words import KINDS, MARKS, STATES, State, plural
+from agentbook.views.words import KINDS, MARKS, STATES, plural
 
 WIDTH = 100
 _NAME = 26
@@ -81,15 +81,11 @@ def _row(block: Block, row: Row, width: int) -> Iterator[str]:
         where = block.columns[chip.column].position
         left = f"    {'' if where is None else where:>{_WHERE - 4}}  {_padded(_named(chip), _NAME)} "
         left += f"{chip.declared or '':<7}"
-        yield from _wrapped(f"{_sign(chip.state)} {chip.note}", " " * (cell_len(left) + 2), width, first=left)
+        yield from _wrapped(f"{STATES[chip.state].sign} {chip.note}", " " * (cell_len(left) + 2), width, first=left)
         if chip.where is not None:
             yield from _wrapped(chip.where, " " * (_WHERE + 4), width)
     if row.mark is not None:
         yield from _wrapped(row.mark.text, " " * (_WHERE + 4), width, first=" " * (_WHERE + 2))
-
-
-def _sign(state: State) -> str:
-    return STATES[state].sign
 
 
 def _named(chip: Chip) -> str:

@@ -24,7 +24,7 @@ a message stays as short as what a reader can look at.
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
 from operator import attrgetter
@@ -132,6 +132,10 @@ class Timeline:
         return {"text/html": render(self), "text/plain": str(self)}
 
 
+Child = Callable[[str], tuple[Timeline, Sequence[Record]] | None]
+"""A sub-agent's timeline and records, by its run's id; None where they are not known."""
+
+
 def build(records: Sequence[Record], facts: RunFacts | None = None) -> Timeline:
     """The timeline of a run's journal.
 
@@ -173,7 +177,7 @@ class Growing:
         if (live := facts.live) is not None:
             claim = self._calls.claim(live.claim)
             facts = replace(facts, live=replace(live, claim=claim, position=self._calls.cursor(claim, live.position)))
-        blocks, purged = self._turns.blocks(facts), self._turns.purged
+        blocks, purged = self._turns.blocks(facts), self._turns.found.purged is not None
         if not blocks and not purged and (facts.step.unjournaled or facts.step.status == "failed"):
             blocks = [_summary(facts)]
         return Timeline(_head(self._records, blocks, self._work, purged, facts), tuple(blocks))
@@ -229,18 +233,16 @@ class _Turns:
 
     def __init__(self) -> None:
         self.turns: dict[tuple[int, int], TurnBlock] = {}
-        self.purged = False
-        self._found = Index()
+        self.found = Index()
         self._attempts: dict[int, int] = {}
         self._over: dict[tuple[int, int], Block] = {}
         self._told_of: object = None
 
     def add(self, record: Record) -> None:
-        self._found.add(record)
+        self.found.add(record)
         if record.kind == "purged":
-            self.purged = True
             return
-        self.turns.setdefault((record.iteration, record.attempt), TurnBlock()).add(record, self._found)
+        self.turns.setdefault((record.iteration, record.attempt), TurnBlock()).add(record, self.found)
         self._attempts[record.iteration] = max(record.attempt, self._attempts.get(record.iteration, 1))
 
     def blocks(self, facts: RunFacts) -> list[Block]:
@@ -253,8 +255,8 @@ class _Turns:
             block = self._over.get(at)
             if block is None:
                 turn = self.turns[at]
-                block = turn.block(self._found, facts, self._attempts[at[0]])
-                if self._found.fence_after(turn.last):
+                block = turn.block(self.found, facts, self._attempts[at[0]])
+                if self.found.fence_after(turn.last):
                     # The run has gone on: who is at work now says nothing more about it.
                     self._over[at] = block
             blocks.append(block)
@@ -274,7 +276,8 @@ def _head(records: Sequence[Record], blocks: Sequence[Block], work: _Work, purge
     turns = [block for block in blocks if block.rows]
     if turns:
         details.append(plural(len({block.iteration for block in turns}), "round"))
-    details += _attempts(status, facts)
+    if status == "failed" and facts.step.attempt > 1:  # an attempt that never got a holder has no row of its own
+        details.append(words.attempt(facts.step.attempt, facts.step.max_attempts))
     details += [plural(work.requests, "model call")] if work.requests else []
     details += [plural(len(work.tools), "tool")] if work.tools else []
     said = words.status(status, facts.step.wait)
@@ -317,12 +320,6 @@ def _running(block: Block) -> list[Chip]:
 
 def _left(status: str, turns: Sequence[Block], facts: RunFacts) -> bool:
     return status == "running" and bool(turns) and (turns[-1].outcome == "lost" or facts.silent)
-
-
-def _attempts(status: str, facts: RunFacts) -> list[str]:
-    """How often the turn that failed was tried: an attempt that never got a holder has no row of its own."""
-    step = facts.step
-    return [words.attempt(step.attempt, step.max_attempts)] if status == "failed" and step.attempt > 1 else []
 
 
 def _status(blocks: Sequence[Block]) -> str:

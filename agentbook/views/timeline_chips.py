@@ -156,7 +156,7 @@ class Slots:
     _edge: int = 0
 
     def add(self, record: Record, found: Index) -> None:
-        """One more record of the turn, which the index of its step's journal holds already."""
+        """One more record of the turn, which the index of the journal holds already."""
         if isinstance(record, Question | StepAttempt | StepValue | Timer):
             self._overtake(record)
         slot = _slot_id(record, found, self._of_record)
@@ -265,20 +265,13 @@ def _new(slot_id: SlotId, record: Record, edge: int, number: int) -> Slot:
         case "call":
             assert isinstance(name, int)
             return Slot(kind, (name, 1, 0), f"position {name}", name)
-        case "request":
-            assert isinstance(record, FailedRequest)
-            return Slot(kind, (record.position, 0, record.seq), "in vain")
+        case "request" | "input":
+            assert isinstance(record, FailedRequest | InputPlaced)
+            return Slot(kind, (record.position, 0, record.seq), "in vain" if kind == "request" else "input")
         case "earlier":
             return Slot(kind, (-1, 0, record.seq), "left open before")
-        case "input":
-            assert isinstance(record, InputPlaced)
-            return Slot(kind, (record.position, 0, record.seq), "input")
-        case "timer":
-            return Slot(kind, (edge, 0, record.seq), "sleep")
-        case "fired":
-            return Slot(kind, (edge, 0, record.seq), "timer")
-        case "saga":
-            return Slot(kind, (edge, 0, record.seq), "rollback")
+        case "timer" | "fired" | "saga":
+            return Slot(kind, (edge, 0, record.seq), {"timer": "sleep", "fired": "timer", "saga": "rollback"}[kind])
         case "step" | "question" | "resolution" | "ruling":
             label = kind if kind != "step" else f"step {visible(str(name), 24)}"
             return Slot(kind, (edge, 0, record.seq, number), label)  # the steps of a group share their sequence
@@ -370,13 +363,7 @@ def _own_tool(visit: Visit) -> Chip:
         case _:
             if visit.live:
                 begun = last(visit.before, ToolIntent)
-                note = (
-                    words.RUNNING
-                    if begun is None
-                    else words.GOES_ON
-                    if begun.child or visit.in_place
-                    else words.RUNNING_AGAIN
-                )
+                note = words.RUNNING if begun is None else _running_again(visit, begun)
                 return _tool(visit, "running", note + _emitted(visit), newest.seq)
             if visit.asleep and isinstance(newest, ToolIntent) and newest.replay == "safe":
                 # It asked a person, or sleeps: it was not lost.
@@ -442,10 +429,12 @@ def _foreign_tool(visit: Visit) -> Chip | None:
         # Its holder is about to close it, or to ask how it ended: only a safe call runs again just because it is open.
         return _tool(visit, "unknown", words.NOT_RUN_AGAIN, intent.seq)
     if visit.cursor:
-        return _tool(
-            visit, "running", words.GOES_ON if intent.child or visit.in_place else words.RUNNING_AGAIN, intent.seq
-        )
+        return _tool(visit, "running", _running_again(visit, intent), intent.seq)
     return _tool(visit, "next", words.STARTED_BEFORE, intent.seq)
+
+
+def _running_again(visit: Visit, begun: ToolIntent) -> str:
+    return words.GOES_ON if begun.child or visit.in_place else words.RUNNING_AGAIN
 
 
 def _no_result(visit: Visit) -> str:
@@ -526,17 +515,13 @@ def fact_chip(visit: Visit) -> Chip | None:
     if visit.in_cell and visit.live and isinstance(asks := visit.slot.records[-1], Question):
         name, command = _quoted(asks.prompt), _how_to_answer(asks)
         return Chip(visit.column, "question", name, None, "waiting", words.NEEDS_ANSWER, asks.seq, command=command)
-    if not visit.own:
-        described = _fact(visit, visit.before[-1]) if visit.before and visit.slot.kind != "ruling" else None
-        if described is None:
-            return None
-        kind, name, state, _, seq = described
-        note = words.REPLAYED_UNANSWERED if state == "unanswered" else words.REPLAYED
-        return visit.handed_out(Chip(visit.column, kind, name, None, "replayed", note, seq))
-    described = _fact(visit, visit.own[-1])
-    if described is None:
+    met = visit.own or (visit.before if visit.slot.kind != "ruling" else ())
+    if not met or (described := _fact(visit, met[-1])) is None:
         return None
     kind, name, state, note, seq = described
+    if not visit.own:
+        note = words.REPLAYED_UNANSWERED if state == "unanswered" else words.REPLAYED
+        return visit.handed_out(Chip(visit.column, kind, name, None, "replayed", note, seq))
     asked = last(visit.own, Question) if note == words.NEEDS_ANSWER else None
     return Chip(visit.column, kind, name, None, state, note, seq, command=asked and _how_to_answer(asked))
 

@@ -78,7 +78,7 @@ class TurnBlock:
         self._shown: dict[str, _ShownRow] = {}
 
     def add(self, record: Record, found: Index) -> None:
-        """One more record of the turn, which the index of its step's journal holds already."""
+        """One more record of the turn, which the index of the journal holds already."""
         self._records.append(record)
         self._claims.setdefault(record.claim, []).append(record)
         self._slots.add(record, found)

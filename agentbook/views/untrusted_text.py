@@ -17,7 +17,7 @@ _LABEL = 80
 _whole: ContextVar[bool] = ContextVar("whole", default=False)
 _IN_PROSE = {code: escape for code, escape in ESCAPES.items() if chr(code) not in "\u061c\u200e\u200f\u2028\u2029"}
 """Arabic and Hebrew need these marks, and in HTML they reach no further than their paragraph."""
-_PROSE = 20_000
+PROSE = 20_000
 
 
 @contextmanager
@@ -59,7 +59,7 @@ def visible(text: str, limit: int = _LABEL) -> str:
     return shown or ("(empty)" if not text else "(blank)")
 
 
-def prose(text: str, limit: int = _PROSE) -> str:
+def prose(text: str, limit: int = PROSE) -> str:
     """A text that a model, a tool or a person wrote, on its own lines, with nothing that acts on what is around it.
 
     A long one is cut, and says so.
