@@ -28,12 +28,10 @@ class AdapterCalls:
 
     @property
     def facts(self) -> Facts:
-        """What the journal holds now."""
         return self._run._named.facts
 
     @property
     def ended(self) -> bool:
-        """True once the run has ended."""
         return self._run._checks.ended
 
     @property

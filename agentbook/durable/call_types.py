@@ -464,5 +464,4 @@ Answers = Callable[[str], Awaitable[GivenAnswer | None]]
 
 
 async def no_answers(_: str) -> GivenAnswer | None:
-    """There is none."""
     return None

@@ -125,7 +125,6 @@ class CodeExecution:
 
     @property
     def current_task(self) -> CodeTask:
-        """The task that is making a call."""
         task = asking.get()
         return task if task is not None and task.execution is self else self.root
 
@@ -145,7 +144,6 @@ class CodeExecution:
         self._errors.append((seq, task))
 
     def was_observed(self, seq: int) -> bool:
-        """Return whether any task observed the error at `seq`."""
         return any(observed == seq for observed, _ in self._errors)
 
     def visible_errors(self, task: CodeTask) -> list[int]:
@@ -251,7 +249,6 @@ class CodeExecution:
         timer.fire()
 
     def passed(self, instant: datetime) -> None:
-        """Advance the code's time to an instant."""
         self.now = max(self.now, instant)
 
     @property

@@ -75,7 +75,6 @@ class CodeTask:
         self._counts: dict[Hashable, list[tuple[int, int]]] = {}
 
     def start_child(self) -> CodeTask:
-        """Register a task that this one starts."""
         self.children += 1
         child = CodeTask(self.execution, (*self.path, self.children), self)
         self.execution.tasks.add(child)

@@ -60,7 +60,6 @@ class CodeTimer(asyncio.TimerHandle):
             self._work()
 
     def cancel(self) -> None:
-        """Never fire."""
         if self.on_cancel is not None:
             self.on_cancel(self)
             self.on_cancel = None

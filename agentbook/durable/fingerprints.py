@@ -232,7 +232,6 @@ class Compiled(NamedTuple):
 
 
 def compiled(code: CodeType) -> Compiled:
-    """Read a code object, once."""
     if (known := _compiled.get(id(code))) is not None:
         return known
     instructions = [each for each in dis.get_instructions(code) if each.opname not in ("NOP", "EXTENDED_ARG")]

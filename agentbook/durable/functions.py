@@ -158,7 +158,6 @@ class StepCall(NamedTuple):
 
     @property
     def role(self) -> str | None:
-        """The kind of its role, if it has one."""
         return None if self.described is None else self.described.role.kind
 
     def for_gate(self, prefix: str) -> NewCall:

@@ -188,7 +188,6 @@ def _attributes(value: Any) -> list[object]:
 
 
 def has_stored_form(value: object) -> bool:
-    """Return True if a value can be journaled."""
     try:
         codec.encode(value)
     except ValueNotJournalable:
@@ -243,7 +242,6 @@ def firm_parts(
 
 
 def _assigned_by(function: object) -> frozenset[str]:
-    """Return the attributes that a function assigns."""
     code = getattr(function, "__code__", None)
     return _names(code, "STORE_ATTR") if isinstance(code, types.CodeType) else frozenset()
 

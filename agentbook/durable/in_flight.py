@@ -117,11 +117,9 @@ class InFlightStep:
 
     @property
     def shared(self) -> bool:
-        """True if several callers are waiting for the step."""
         return self._callers > 1
 
     async def wait_ended(self) -> None:
-        """Wait until the step has ended, whatever its outcome."""
         if self._outcome is None:
             waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._waiters.append(waiter)

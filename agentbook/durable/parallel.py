@@ -50,7 +50,6 @@ class TasksFailed(ExceptionGroup[Exception]):
 
     @classmethod
     def of(cls, message: str, failed: dict[str, Exception], values: dict[str, object]) -> TasksFailed:
-        """Make the group of some errors, each by the name of its task."""
         group = cls(message, list(failed.values()))
         group._names, group.values = list(failed), values
         return group
@@ -204,7 +203,6 @@ def raise_failures(steps: Steps, calls: Sequence[StepCall], outcomes: Sequence[S
 
 
 def halts(outcomes: Sequence[StepOutcome]) -> tuple[Halted, ...]:
-    """Return the steps of which a person must say how they ended."""
     return tuple(outcome.halted for outcome in outcomes if outcome.halted is not None)
 
 

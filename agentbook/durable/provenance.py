@@ -165,7 +165,6 @@ class _Walk:
         return state
 
     def add(self, part: str, value: object) -> None:
-        """Add something that a part consists of."""
         items = self._parts.setdefault(part, [])
         if type(value) is not FunctionType and (constant := _constant(value)) is not None:
             items.append(constant)

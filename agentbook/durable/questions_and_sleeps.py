@@ -132,7 +132,6 @@ class QuestionsAndSleeps:
         return digest
 
     async def _answer_to(self, id_: str, execution: CodeExecution) -> Answer:
-        """Wait for the answer to a question that is asked."""
         facts = self._named.facts
         if (closed := facts.closed.get(id_)) is not None:
             # The code gave up here, and will again.

@@ -211,7 +211,6 @@ class SagaHost:
 
     @property
     def id(self) -> str:
-        """The run's id."""
         return self.journal.writer.place.run
 
 

@@ -86,7 +86,6 @@ class Steps:
 
     @property
     def facts(self) -> Facts:
-        """The current named records of the journal."""
         return self._named.facts
 
     def key(self, name: str) -> str:
@@ -175,7 +174,6 @@ class Steps:
         return new._replace(step_names=names, decided=max((each.seq for each in (*resolved, own) if each), default=0))
 
     def is_unknown(self, call: StepCall) -> bool:
-        """Return whether a step has started and its outcome is unknown."""
         step = self.facts.steps.get(call.name)
         return step is not None and step.outcome_unknown
 
@@ -400,7 +398,6 @@ class Steps:
     def _classify(
         self, call: StepCall, running: InFlightStep, result: FunctionResult, error: BaseException
     ) -> ErrorOutcome:
-        """Return what an error implies about the step's effect."""
         if call.replay == "safe":
             return "failed"
         if not result.started:
@@ -444,7 +441,6 @@ class Steps:
         return recorded_outcome(resolution) if resolution.outcome == "happened" else None
 
     def _stop_reason(self, running: InFlightStep) -> BaseException | None:
-        """Return the reason why the function must not start, or None."""
         if running.cancelled:
             return asyncio.CancelledError(f"step {running.name} was cancelled")
         try:

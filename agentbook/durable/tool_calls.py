@@ -131,7 +131,6 @@ class ToolRunner:
             await append_result(self._writer, ended, intent.name)
 
     async def record_known(self) -> None:
-        """As `Journal.record_known`."""
         writer = self._writer
         await writer.decide_pending()
         for seq, call in list(writer.fold.intents.items()):

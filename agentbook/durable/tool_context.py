@@ -23,15 +23,7 @@ class ToolContext:
     """What a running tool may do durably, under the key of its call. Made anew each time the tool runs."""
 
     def __init__(self, journal: Journal, context: ExecutionContext, key: str, name: str, declared: Replay) -> None:
-        """Of a call.
-
-        Args:
-            journal: the handle that runs it.
-            context: the context of the run that the call belongs to.
-            key: the call's key.
-            name: the tool's name.
-            declared: ``safe`` or ``unsafe``, as the tool is declared.
-        """
+        """Create the context of the call `key` of the tool `name`, within the `context` of its run."""
         self.slot: asyncio.Semaphore | None = None
         self._journal = journal
         self._context = context
@@ -52,29 +44,23 @@ class ToolContext:
 
     @property
     def rests(self) -> bool:
-        """As `ToolContextPort.rests`."""
         return "_run" in self.__dict__ and self._run.pausing.rests
 
     def code(self) -> AbstractContextManager[None]:
-        """As `ToolContextPort.code`."""
         return self._run.code() if self._declared == "safe" else nullcontext()
 
     async def ask(self, name: str, prompt: str, schema: object) -> object:
-        """As `ToolCall.ask`."""
         return await self._called(self._run.ask(name, prompt, schema))
 
     async def sleep(self, name: str, seconds: float | timedelta) -> None:
-        """As `ToolCall.sleep`."""
         await self._called(self._run.sleep(name, seconds))
 
     async def sleep_until(self, name: str, when: datetime) -> None:
-        """As `ToolCall.sleep_until`."""
         await self._called(self._run.sleep_until(name, when))
 
     async def step(
         self, name: str, fn: Callable[..., object], args: tuple[object, ...], options: dict[str, object]
     ) -> object:
-        """As `ToolCall.step`."""
         step = cast("Callable[..., Coroutine[object, object, object]]", self._run.step)
         return await self._called(step(name, fn, *args, **options))
 

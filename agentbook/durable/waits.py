@@ -338,7 +338,6 @@ class PauseCoordinator:
         return True
 
     async def _pause(self) -> None:
-        """Store one pause for all that is blocked."""
         try:
             await self._store_pause()
         finally:
@@ -358,7 +357,6 @@ class PauseCoordinator:
         self._signal = signal
 
     def _next_timer(self) -> datetime | None:
-        """Return when the next timer of the code's own fires."""
         return min((timers.earliest for timers in self._timers if timers.earliest is not None), default=None)
 
 
@@ -454,7 +452,6 @@ def checked_instant(name: str, when: datetime, now: datetime) -> datetime:
 
 
 def wake_instant(timer: Timer) -> datetime:
-    """Return the instant that a timer names."""
     return datetime.fromisoformat(timer.wake_at)
 
 
