@@ -8,7 +8,7 @@ import typer
 
 import agentbook
 from agentbook.cli import backups, demo, runs, serve, server, worker
-from agentbook.cli.output import NOT_DONE, TakesValues, error_text, fail, set_up_process
+from agentbook.cli.output import NOT_DONE, TakesValues, error_text, fail, set_up_process, with_book
 
 app = typer.Typer(
     name="agentbook",
@@ -25,13 +25,13 @@ app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options"
 for command in (server.up, server.down, server.status, server.doctor):
     app.command()(command)
 for command in (runs.runs, runs.show, runs.attach, runs.resume, runs.retry, runs.rule, runs.fail, runs.cancel):
-    app.command()(command)
+    app.command()(with_book(command))
 for command in (runs.purge, runs.resolve, runs.graph):
-    app.command()(command)
+    app.command()(with_book(command))
 for command in (runs.steer, runs.followup, runs.inputs, runs.withdraw):
-    app.command(cls=TakesValues)(command)
+    app.command(cls=TakesValues)(with_book(command))
 for command in (runs.pending, runs.answer, runs.approve, runs.deny):
-    app.command(cls=TakesValues)(command)
+    app.command(cls=TakesValues)(with_book(command))
 for command in (worker.worker, serve.serve, serve.token, backups.backup, backups.restore, backups.move, runs.prune):
     app.command()(command)
 app.add_typer(runs.journal, name="journal")

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import functools
+import inspect
 import io
 import json
 import re
 import sys
 import traceback
 import warnings
-from collections.abc import Generator
+from collections.abc import Callable, Collection, Generator
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -21,7 +23,7 @@ from rich.text import Text
 from typer.core import TyperCommand
 
 from agentbook import system
-from agentbook.book import Book
+from agentbook.book import Book, Run
 from agentbook.book import open as open_book
 from agentbook.errors import AgentbookError, UsageError
 from agentbook.jetstream.server import Folder as EmbeddedFolder
@@ -147,6 +149,33 @@ def opened(folder: Path | None, url: str | None, *, new: bool = False) -> Genera
         refuse_no_book(settings)
     with open_book(url, settings=settings) as book:
         yield book
+
+
+def with_book(command: Callable[..., None]) -> Callable[..., None]:
+    """Add ``--dir`` and ``--url`` to a command whose first parameter is a `Book` or a `Run`, and open that for it.
+
+    A `Run` becomes the argument ``RUN``. Any other command is returned as it is.
+    """
+    first, *rest = inspect.signature(command, eval_str=True).parameters.values()
+    if first.annotation not in (Book, Run):
+        return command
+
+    @functools.wraps(command)
+    def call(folder: Path | None, url: str | None, **given: Any) -> None:
+        with opened(folder, url) as book:
+            command(book if first.annotation is Book else book.get(given.pop(first.name)), **given)
+
+    parameters = [first.replace(annotation=RunId), *rest] if first.annotation is Run else rest
+    for name, annotation in (("folder", Folder), ("url", Url)):
+        parameters.append(inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation))
+    declare_parameters(call, parameters)
+    return call
+
+
+def declare_parameters(command: Callable[..., None], parameters: Collection[inspect.Parameter]) -> None:
+    """Tell Typer the arguments and options of a command that takes them as ``**keywords``."""
+    vars(command)["__signature__"] = inspect.Signature(list(parameters))
+    command.__annotations__ = {each.name: each.annotation for each in parameters}
 
 
 def refuse_no_book(settings: Settings) -> None:

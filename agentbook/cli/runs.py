@@ -18,7 +18,7 @@ from rich.cells import cell_len, set_cell_size
 from rich.progress import track
 
 from agentbook import codec
-from agentbook.book import Input, Run, RunInfo
+from agentbook.book import Book, Input, Run, RunInfo
 from agentbook.book.answers import answer_in_words, json_or_text, left_to_caller, what_next
 from agentbook.cli.output import (
     BAD_NEWS,
@@ -33,6 +33,7 @@ from agentbook.cli.output import (
     say,
     say_lines,
     short_duration,
+    with_book,
 )
 from agentbook.errors import (
     ConfigError,
@@ -46,11 +47,9 @@ from agentbook.errors import (
     RunHalted,
     UsageError,
 )
-from agentbook.journal.check import CheckReport
 from agentbook.journal.records import Commit, Pause, Record
 from agentbook.notices import one_message, printable
 from agentbook.runs import copies, storage
-from agentbook.runs.limits_and_retries import bounds_in
 from agentbook.views.text import legend, render
 from agentbook.views.untrusted_text import prose, visible, whole
 from agentbook.views.words import still_waits
@@ -69,6 +68,7 @@ _ENVELOPE = {"v", "kind", "run", "step", "n", "at", "seq", "claim", "iteration",
 
 Call = Annotated[str, typer.Argument(metavar="CALL", help="The call's key, as `pending` says it.", show_default=False)]
 Decider = Annotated[str | None, typer.Option("--by", help="Who says so, if not you.")]
+Why = Annotated[str | None, typer.Option(help="Why; it is kept with the run.")]
 Reason = Annotated[str | None, typer.Option("--reason", help="Why; the model reads it.")]
 
 journal = typer.Typer(help="Read and audit the journal of a run.", no_args_is_help=True)
@@ -78,16 +78,14 @@ _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
 
 def runs(
-    folder: Folder = None,
-    url: Url = None,
+    book: Book,
     status: Annotated[str | None, typer.Option(help="Only runs with this status.")] = None,
     label: Annotated[str | None, typer.Option(help="Only runs with this label: NAME or NAME=VALUE.")] = None,
     limit: Annotated[int, typer.Option(help="At most so many, newest first.")] = 50,
     json: AsJson = False,
 ) -> None:
     """List the runs, newest first."""
-    with opened(folder, url) as book:
-        found = book.runs(status, label, limit)
+    found = book.runs(status, label, limit)
     if json:
         as_json([asdict(info) for info in found])
     elif not found and (status or label):
@@ -101,28 +99,25 @@ def runs(
 
 
 def show(
-    run: RunId,
-    folder: Folder = None,
-    url: Url = None,
+    run: Run,
     full: Annotated[bool, typer.Option("--full", help="Cut no message and no name, and fold no round.")] = False,
     json: AsJson = False,
 ) -> None:
     """Show a run's timeline: who did what, what was replayed, who fenced whom."""
-    with opened(folder, url) as book, whole() if full else nullcontext():
-        handle = book.get(run)
-        timeline, info = handle.timeline, handle.info
+    with whole() if full else nullcontext():
+        timeline, info = run.timeline, run.info
         if json:
             as_json({"run": asdict(info), "timeline": timeline.to_json()})
         else:
             shown = render(timeline, commands=True)
             say_lines(shown)
-            if full and (trace := _traceback(handle)) is not None:
+            if full and (trace := _traceback(run)) is not None:
                 say_lines(one_message(prose(trace)))
             elif info.where:
                 say(f"raised at {visible(info.where, 200)}")
             say_lines(legend(timeline), "dim")
             if "…" in shown and not full:
-                say(f"…: there is more, see `agentbook show {run} --full`", "dim")
+                say(f"…: there is more, see `agentbook show {run.id} --full`", "dim")
 
 
 def _traceback(run: Run) -> str | None:
@@ -167,16 +162,6 @@ def resume(
     """Hand runs to free workers, unless live holders have them; one that has reached a bound needs a higher one."""
     if bool(runs) == suspended:
         raise UsageError("say which: `agentbook resume RUN`, or `agentbook resume --suspended`")
-    bounds = bounds_in(
-        {
-            "max_iterations": max_iterations,
-            "timeout": timeout,
-            "max_duration": max_duration,
-            "max_tokens": max_tokens,
-            "max_cost": max_cost,
-            "max_model_calls": max_model_calls,
-        }
-    )
     told = {
         "dispatched": "dispatched: the next process that knows its agent goes on (run its script or notebook)",
         "viewing": "left alone: a live holder has it, or it waits; --force takes it over",
@@ -191,7 +176,10 @@ def resume(
         for run in runs:
             try:
                 handle = book.get(run)
-                resumed = handle.resume(force=force, budget=None, revision=None, **bounds)
+                resumed = handle.resume(
+                    force=force, max_iterations=max_iterations, timeout=timeout, max_duration=max_duration,
+                    max_tokens=max_tokens, max_cost=max_cost, max_model_calls=max_model_calls,
+                )  # fmt: skip
                 say(f"run {run}: {(resumed == 'viewing' and left_to_caller(handle)) or told[resumed]}")
             except JournalTruncated as damage:  # the others go on all the same
                 damaged = bad_news(damage)
@@ -199,11 +187,10 @@ def resume(
         raise damaged
 
 
-def retry(run: RunId, folder: Folder = None, url: Url = None) -> None:
+def retry(run: Run) -> None:
     """Begin the halted round of a run again, as a new attempt."""
-    with opened(folder, url) as book:
-        book.get(run).retry()
-    say(f"run {run}: a new attempt is dispatched")
+    run.retry()
+    say(f"run {run.id}: a new attempt is dispatched")
 
 
 def rule(
@@ -221,30 +208,16 @@ def rule(
     say(f"run {run}: the ruling is recorded")
 
 
-def fail(
-    run: RunId,
-    folder: Folder = None,
-    url: Url = None,
-    reason: Annotated[str | None, typer.Option(help="Why; it is kept with the run.")] = None,
-) -> None:
+def fail(run: Run, reason: Why = None) -> None:
     """Give a halted run up: it fails, and a saga is undone."""
-    with opened(folder, url) as book:
-        handle = book.get(run)
-        handle.fail(reason)
-        say(f"run {run} is {handle.status}")
+    run.fail(reason)
+    say(f"run {run.id} is {run.status}")
 
 
-def cancel(
-    run: RunId,
-    folder: Folder = None,
-    url: Url = None,
-    reason: Annotated[str | None, typer.Option(help="Why; it is kept with the run.")] = None,
-) -> None:
+def cancel(run: Run, reason: Why = None) -> None:
     """End a run now."""
-    with opened(folder, url) as book:
-        handle = book.get(run)
-        handle.cancel(reason)
-        say(f"run {run} is {handle.status}")
+    run.cancel(reason)
+    say(f"run {run.id} is {run.status}")
 
 
 def purge(
@@ -290,14 +263,11 @@ def resolve(
 
 
 def graph(
-    run: RunId,
-    folder: Folder = None,
-    url: Url = None,
+    run: Run,
     format: Annotated[GraphFormat, typer.Option(help="What to print.")] = "mermaid",  # noqa: A002 - the option's name
 ) -> None:
     """Print the graph of what really happened."""
-    with opened(folder, url) as book:
-        found = book.get(run).graph()
+    found = run.graph()
     if format == "mermaid":
         say_lines(found.to_mermaid())
     elif format == "dot":
@@ -361,32 +331,23 @@ def _cut(text: str, width: int) -> str:
     return text if cell_len(text) <= width else set_cell_size(text, max(width - 1, 1)).rstrip() + "…"
 
 
-def steer(
-    run: RunId, text: Text, folder: Folder = None, url: Url = None, id: Id = None, wait: Wait = None,  # noqa: A002
-    by: By = None,
-) -> None:  # fmt: skip
+def steer(run: Run, text: Text, id: Id = None, wait: Wait = None, by: By = None) -> None:  # noqa: A002
     """Say something to a running agent: it reads it after the next tool round."""
-    with opened(folder, url) as book:
-        _told(book.get(run).steer(text, request_id=id, by=by), wait)
+    _told(run.steer(text, request_id=id, by=by), wait)
 
 
-def followup(
-    run: RunId, text: Text, folder: Folder = None, url: Url = None, id: Id = None, wait: Wait = None,  # noqa: A002
-    by: By = None,
-) -> None:  # fmt: skip
+def followup(run: Run, text: Text, id: Id = None, wait: Wait = None, by: By = None) -> None:  # noqa: A002
     """Say something that an agent reads after its next final answer."""
-    with opened(folder, url) as book:
-        _told(book.get(run).follow_up(text, request_id=id, by=by), wait)
+    _told(run.follow_up(text, request_id=id, by=by), wait)
 
 
-def inputs(run: RunId, folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
+def inputs(run: Run, json: AsJson = False) -> None:
     """List what was said to a run, and what became of it."""
-    with opened(folder, url) as book:
-        found = book.get(run).inputs()
+    found = run.inputs()
     if json:
         as_json([_fields(each) for each in found])
     elif not found:
-        say(f"nothing was said to run {run}; `agentbook steer {run} TEXT` says something")
+        say(f"nothing was said to run {run.id}; `agentbook steer {run.id} TEXT` says something")
     for each in found if not json else ():
         if each.state == "closed":  # of a question that the run has given up: nobody said anything
             say(f"{each.request_id}  {each.told}")
@@ -396,17 +357,13 @@ def inputs(run: RunId, folder: Folder = None, url: Url = None, json: AsJson = Fa
 
 
 def withdraw(
-    run: RunId,
+    run: Run,
     id: Annotated[str, typer.Argument(metavar="ID", help="The input's id.", show_default=False)],  # noqa: A002
-    folder: Folder = None,
-    url: Url = None,
 ) -> None:
     """Take back what nobody has read yet. Exit 1 if it was read first."""
-    with opened(folder, url) as book:
-        handle: Run = book.get(run)
-        if not handle.withdraw(id):
-            state = next(each.told for each in handle.inputs() if each.request_id == id)
-            raise bad_news(f"input {id} cannot be withdrawn any more: {state}")
+    if not run.withdraw(id):
+        state = next(each.told for each in run.inputs() if each.request_id == id)
+        raise bad_news(f"input {id} cannot be withdrawn any more: {state}")
     say(f"input {id} is withdrawn: it is never read")
 
 
@@ -424,16 +381,12 @@ def _fields(given: Input) -> dict[str, object]:
 
 
 @journal.command("show")
+@with_book
 def show_journal(
-    run: RunId,
-    folder: Folder = None,
-    url: Url = None,
-    start: Annotated[int, typer.Option("--from", help="The first sequence wanted.")] = 1,
-    json: AsJson = False,
+    run: Run, start: Annotated[int, typer.Option("--from", help="The first sequence wanted.")] = 1, json: AsJson = False
 ) -> None:
     """Print the records of a run, one a line."""
-    with opened(folder, url) as book:
-        records = book.get(run).journal(start)
+    records = run.journal(start)
     if json:
         as_json([_as_json(record) for record in records])
         return
@@ -453,7 +406,11 @@ def check(run: RunId, folder: Folder = None, url: Url = None, json: AsJson = Fal
         except JournalError as damage:
             raise bad_news(damage) from damage
     if json:
-        as_json(_report(report))
+        found = [
+            {"rule": each.rule, "seq": each.seq, "text": each.text, "records": list(map(_as_json, each.records))}
+            for each in report.violations
+        ]
+        as_json({"clean": bool(report), "records": report.records, "violations": found})
     else:
         say_lines(report)
         for violation in report.violations:
@@ -461,22 +418,6 @@ def check(run: RunId, folder: Folder = None, url: Url = None, json: AsJson = Fal
                 say(f"    {record.encode().decode()}")
     if not report:
         raise typer.Exit(BAD_NEWS)
-
-
-def _report(report: CheckReport) -> dict[str, object]:
-    return {
-        "clean": bool(report),
-        "records": report.records,
-        "violations": [
-            {
-                "rule": violation.rule,
-                "seq": violation.seq,
-                "text": violation.text,
-                "records": [_as_json(record) for record in violation.records],
-            }
-            for violation in report.violations
-        ],
-    }
 
 
 def _as_json(record: Record) -> dict[str, object]:
@@ -489,10 +430,9 @@ def _record_fields(record: Record) -> str:
     return text if len(text) <= 160 else text[:157] + "…"
 
 
-def pending(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
+def pending(book: Book, json: AsJson = False) -> None:
     """List what waits for a person, the oldest first, each with the command that settles it."""
-    with opened(folder, url) as book:
-        found = book.pending()
+    found = book.pending()
     if json:
         as_json([asdict(each) | {"mismatch": each.mismatch and each.mismatch.model_dump()} for each in found])
     elif not found:
@@ -511,33 +451,26 @@ def pending(folder: Folder = None, url: Url = None, json: AsJson = False) -> Non
 
 
 def answer(
-    run: RunId,
+    run: Run,
     question: Annotated[str, typer.Argument(metavar="QUESTION", help="Its id, as `pending` and `show` say it.")],
     value: Annotated[str, typer.Argument(metavar="VALUE", help="JSON, else text.")],
-    folder: Folder = None,
-    url: Url = None,
     by: Decider = None,
 ) -> None:
     """Answer a question that a run waits for. The first answer stands."""
-    with opened(folder, url) as book:
-        given = answer_in_words(book.get(run), question, value, by=by)
-        _answered(book.get(run), f"{question} is answered: {given.content!r}")
+    given = answer_in_words(run, question, value, by=by)
+    _answered(run, f"{question} is answered: {given.content!r}")
 
 
-def approve(run: RunId, call: Call, folder: Folder = None, url: Url = None, by: Decider = None) -> None:
+def approve(run: Run, call: Call, by: Decider = None) -> None:
     """Let a call run that waits for an approval."""
-    with opened(folder, url) as book:
-        given = book.get(run).approve(call, by=by)
-        _answered(book.get(run), _stands(given.content))
+    run.approve(call, by=by)
+    _answered(run, "approved")
 
 
-def deny(
-    run: RunId, call: Call, folder: Folder = None, url: Url = None, by: Decider = None, reason: Reason = None
-) -> None:
+def deny(run: Run, call: Call, by: Decider = None, reason: Reason = None) -> None:
     """Do not let a call run, for good. The model reads it."""
-    with opened(folder, url) as book:
-        given = book.get(run).deny(call, by=by, reason=reason)
-        _answered(book.get(run), _stands(given.content))
+    run.deny(call, by=by, reason=reason)
+    _answered(run, "denied")
 
 
 def _answered(run: Run, how: str) -> None:
@@ -546,20 +479,13 @@ def _answered(run: Run, how: str) -> None:
         say(line)
 
 
-def _stands(answer: object) -> str:
-    return "approved" if answer is True else "denied"
-
-
 @dead.command("list")
+@with_book
 def list_(
-    folder: Folder = None,
-    url: Url = None,
-    run: Annotated[str | None, typer.Option(help="Only those of this run.")] = None,
-    json: AsJson = False,
+    book: Book, run: Annotated[str | None, typer.Option(help="Only those of this run.")] = None, json: AsJson = False
 ) -> None:
     """List the dead letters, the oldest first."""
-    with opened(folder, url) as book:
-        found = [letter for letter in book.dead_letters() if run in (None, letter.run)]
+    found = [letter for letter in book.dead_letters() if run in (None, letter.run)]
     if json:
         as_json([asdict(letter) for letter in found])
     elif not found:

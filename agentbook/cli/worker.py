@@ -6,13 +6,13 @@ tasks for a while gives up, with exit code 1; but not because the server is away
 
 from __future__ import annotations
 
+import inspect
 import os
 import time
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
-from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
 
@@ -24,13 +24,16 @@ from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.book.book import lingering
 from agentbook.book.code_loading import load_source
-from agentbook.cli.output import BAD_NEWS, Folder, Url, fail, say, settings_for, url_for
+from agentbook.cli.output import BAD_NEWS, Folder, Url, declare_parameters, fail, say, settings_for, url_for
 from agentbook.cli.processes import TICK_SECONDS, Stage, Stops, supervise, work_alone
 from agentbook.errors import ConfigError, JournalUnavailable
 from agentbook.worker.registry import startables_in
 
 
-def worker(
+@dataclass(frozen=True)
+class _Options:
+    """The arguments and options of `worker`, which each of its processes receives."""
+
     source: Annotated[
         str,
         typer.Argument(
@@ -38,72 +41,55 @@ def worker(
             help="A module, a .py file, or a notebook, of which the cells tagged `agentbook` are run.",
             show_default=False,
         ),
-    ],
-    types: Annotated[str | None, typer.Option(help="Only these types, with commas.")] = None,
+    ]
+    types: Annotated[str | None, typer.Option(help="Only these types, with commas.")] = None
     processes: Annotated[
         int | None,
         typer.Option(min=1, help="Processes to work in; of several, one that dies is replaced.", show_default="cores"),
-    ] = None,
-    concurrency: Annotated[int | None, typer.Option(min=1, help="Tasks to work on at once, in each process.")] = None,
-    folder: Folder = None,
-    url: Url = None,
-    engine: Annotated[bool, typer.Option(help="Move runs too; some process must.")] = True,
-    drain: Annotated[float, typer.Option(min=0, help="Seconds that a stop waits for the rounds in hand.")] = 20.0,
-    broken: Annotated[float, typer.Option(min=1, help="Seconds without pulling after which to give up.")] = 60.0,
-    quiet: Annotated[bool, typer.Option("--quiet", help="Say only what goes wrong.")] = False,
-) -> None:
+    ] = None
+    concurrency: Annotated[int | None, typer.Option(min=1, help="Tasks to work on at once, in each process.")] = None
+    folder: Folder = None
+    url: Url = None
+    engine: Annotated[bool, typer.Option(help="Move runs too; some process must.")] = True
+    drain: Annotated[float, typer.Option(min=0, help="Seconds that a stop waits for the rounds in hand.")] = 20.0
+    broken: Annotated[float, typer.Option(min=1, help="Seconds without pulling after which to give up.")] = 60.0
+    quiet: Annotated[bool, typer.Option("--quiet", help="Say only what goes wrong.")] = False
+
+
+def worker(**given: Any) -> None:
     """Work on the runs of a module's or notebook's agents, handlers and workflows, until it is stopped.
 
     SIGTERM or Ctrl-C (on Windows also Ctrl-Break) stops it: it takes no more tasks, lets the turns in hand finish, and
     gives the others back. A second one gives all back at once. Exit 1 if its tasks cannot be pulled for a while.
     """
-    work = partial(
-        _work,
-        source=source,
-        types=types,
-        concurrency=concurrency,
-        folder=folder,
-        url=url,
-        engine=engine,
-        drain=drain,
-        broken=broken,
-        quiet=quiet,
-    )
-    if (count := processes or system.usable_cores()) > 1:
+    options = _Options(**given)
+    work = partial(_work, options)
+    if (count := options.processes or system.usable_cores()) > 1:
         raise typer.Exit(supervise(work, count))
     work_alone(work)
 
 
-def _work(
-    asked: Stops,
-    reached: Callable[[Stage], None],
-    *,
-    source: str,
-    types: str | None,
-    concurrency: int | None,
-    folder: Path | None,
-    url: str | None,
-    engine: bool,
-    drain: float,
-    broken: float,
-    quiet: bool,
-) -> None:
+declare_parameters(worker, inspect.signature(_Options, eval_str=True).parameters.values())
+
+
+def _work(options: _Options, asked: Stops, reached: Callable[[Stage], None]) -> None:
+    source, types, engine = options.source, options.types, options.engine
     found, lacking = defined_in(source)
     wanted = [each.strip() for each in types.split(",") if each.strip()] if types is not None else sorted(found)
     unknown = [each for each in wanted if each not in found]
     if unknown or not wanted:
         missing = f"{source} has no type {', '.join(unknown) or 'of no name'}; it has: {', '.join(sorted(found))}"
         raise ConfigError("\n".join([missing, *lacking]))
-    settings = settings_for(folder)
-    if concurrency is not None:
-        settings = replace(settings, concurrency=concurrency)
+    settings = settings_for(options.folder)
+    if options.concurrency is not None:
+        settings = replace(settings, concurrency=options.concurrency)
 
     def tell(text: str) -> None:
-        if not quiet:
+        if not options.quiet:
             say(text)
 
     reached("connecting")
-    with asked, open_book(url_for(folder, url), settings=settings, engine=engine) as book:
+    with asked, open_book(url_for(options.folder, options.url), settings=settings, engine=engine) as book:
         book.register(*(found[each] for each in wanted))
         reached("working")
         tell(
@@ -112,12 +98,12 @@ def _work(
         )
         for each in lacking if types is None else ():
             tell(f"not served: {each}")
-        given_up = watch(book, asked, broken, tell)
+        given_up = watch(book, asked, options.broken, tell)
         if given_up is not None:
             fail(given_up)
             reached("given up")
             raise typer.Exit(BAD_NEWS)
-        finish_turns(book, asked, drain, tell)
+        finish_turns(book, asked, options.drain, tell)
         close(book, asked)
     tell(f"worker {os.getpid()} stopped")
 

@@ -30,10 +30,6 @@ if TYPE_CHECKING:
 _SECONDS = 0.5
 _RUNS = 200
 _ASKING = {"answer": ("question",), "approve": ("approval",), "deny": ("approval",), "resolve": ("halt",)}
-_OF_A_RUN = {
-    "timeline", "graph", "gantt", "costs", "journal", "check", "attach", "resume", "retry", "cancel", "steer",
-    "followup", "inputs", "withdraw", "chat", "fail", *_ASKING,
-}  # fmt: skip
 _VALUES: dict[str, tuple[str, ...]] = {
     "--format": ("auto", "mermaid", "svg"), "--durability": ("disk", "process"), "--status": STATUSES,
 }  # fmt: skip
@@ -105,11 +101,11 @@ def completions(line: str, names: dict[str, Any], magics: dict[str, dict[str, Ca
     elif begun.startswith("-"):
         found = sorted(set(_OPTION.findall(ours.__doc__ or "")))
     else:
-        found = _words(magic, _positional(given), names)
+        found = _words(magic, ours.__doc__ or "", _positional(given), names)
     return [each for each in found if each.startswith(begun)]
 
 
-def _words(magic: str, given: list[str], names: dict[str, Any]) -> list[str]:
+def _words(magic: str, usage: str, given: list[str], names: dict[str, Any]) -> list[str]:
     if magic == "turn":
         agents = {each.name for each in declared_in(names).values() if isinstance(each, BaseAgent)}
         return sorted(agents) if not given else []
@@ -117,7 +113,7 @@ def _words(magic: str, given: list[str], names: dict[str, Any]) -> list[str]:
         return ["up", "down", "status", "connect", "record"] if not given else []
     if magic == "crash":
         return [*failpoints(), "off", "wake"] if not given else []
-    if magic not in _OF_A_RUN:
+    if "[RUN]" not in usage:
         return []
     if not given:
         handles = [name for name, each in names.items() if isinstance(each, Run) and not name.startswith("_")]

@@ -21,20 +21,27 @@ class Arguments(argparse.ArgumentParser):
     """A parser whose errors are what IPython shows as one line.
 
     Args:
+        usage: its arguments as a usage line has them: ``[RUN] CALL [--wait] [--by NAME] [--format auto|svg]``.
+            A value called ``N`` is an integer, and one called ``SECONDS`` a float.
         hint: one more sentence for an error.
-        keeps: it has ``-o NAME``.
-        waits: it has ``--wait``.
     """
 
-    def __init__(self, magic: str, *, hint: str = "", keeps: bool = False, waits: bool = False) -> None:
+    def __init__(self, magic: str, usage: str = "", *, hint: str = "") -> None:
         # `-h` would end the kernel's cell by SystemExit; `%magic?` is the help.
         super().__init__(prog="magic", add_help=False, allow_abbrev=False, exit_on_error=False)
         self.magic = magic  # not as `prog`: argparse takes its % for a format
         self.usage_hint = hint
-        if waits:
-            self.add_argument("--wait", action="store_true")
-        if keeps:
-            self.add_argument("-o", dest="name", metavar="NAME")
+        self.set_defaults(parser=self)
+        for part in re.findall(r"\[[^]]+\]|\S+", usage):
+            name, _, value = part.strip("[]").partition(" ")
+            if not name.startswith("-"):
+                self.add_argument(name.lower(), metavar=name, nargs=None if part == name else "?")
+            elif not value:
+                self.add_argument(name, action="store_true")
+            elif "|" in value:
+                self.add_argument(name, choices=value.split("|"))
+            else:
+                self.add_argument(name, metavar=value, type={"N": int, "SECONDS": float}.get(value, str))
 
     def read(self, line: str) -> argparse.Namespace:
         """Read a magic's line.

@@ -24,6 +24,7 @@ from agentbook.authoring import BaseAgent
 from agentbook.authoring.runnables import declared_in
 from agentbook.book import Book, Input, Run
 from agentbook.book.answers import answer_in_words, json_or_text, left_to_caller, what_next
+from agentbook.book.book import open_books
 from agentbook.book.loop_thread import detached, interrupted
 from agentbook.book.origins import here, whose
 from agentbook.crashlab import failpoints, parse_fault
@@ -60,23 +61,39 @@ _FAILPOINTS = "\n".join(f"        {name:<20} {meaning}" for name, meaning in fai
 
 
 _ACTIONS = ("up", "down", "status", "connect", "record")
+_BOUNDS = " ".join(f"[--{bound.replace('_', '-')} {bound.upper()}]" for bound in (*STEP_BOUNDS, *BUDGET_BOUNDS))
+_CRASH_HINT = "For example %crash after_intent:refund. The failpoints: %crash?"
+_WHICH_CALLS = "%pending says which calls there are"
 
 
 T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., object])
+Method = Callable[..., object]
 
 
-def errors_in_one_line(magic: F) -> F:
-    """Show an error of ours as one line, without a traceback."""
+def magic(
+    usage: str | None = None, *, hint: str = "", expands: bool = True, cell: bool = False
+) -> Callable[[Method], Method]:
+    """Register a method as a magic that shows an error of ours as one line, without a traceback.
 
-    @functools.wraps(magic)
-    def call(*args: object) -> object:
-        try:
-            return magic(*args)
-        except AgentbookError as error:
-            raise UsageError(str(error)) from None
+    Args:
+        usage: its `Arguments`, which the method receives parsed. None passes the line as it is.
+        hint: one more sentence for an error in the arguments.
+        expands: whether IPython replaces ``$name`` and ``{name}`` in the line.
+        cell: it is a cell magic.
+    """
 
-    return cast("F", call)
+    def register(method: Method) -> Method:
+        @functools.wraps(method)
+        def call(self: Magics, line: str, *text: str) -> object:
+            name = f"{'%%' if cell else '%'}{method.__name__}"
+            try:
+                return method(self, line if usage is None else Arguments(name, usage, hint=hint).read(line), *text)
+            except AgentbookError as error:
+                raise UsageError(str(error)) from None
+
+        return (cell_magic if cell else line_magic)(call if expands else no_var_expand(call))
+
+    return register
 
 
 class AgentbookMagics(Magics):
@@ -99,12 +116,6 @@ class AgentbookMagics(Magics):
             return agentbook.current().get(text)
         except RunNotFound:
             raise RunNotFound(f"there is no run {text!r} in this book: %runs lists them") from None
-
-    def run_of(self, arguments: Arguments, line: str) -> tuple[Run, Namespace]:
-        """The run that a magic's line names, and its options."""
-        arguments.add_argument("run", metavar="RUN", nargs="?")
-        given = arguments.read(line)
-        return self.handle(given.run), given
 
     def run_before(self, line: str) -> tuple[Run | None, str]:
         """The run that the first word of a text names, if it names one, and the rest."""
@@ -189,10 +200,13 @@ class _ShownRun(Run):
 class TurnMagics(AgentbookMagics):
     """``%%turn``, and what is said to a run later."""
 
-    @cell_magic
-    @no_var_expand
-    @errors_in_one_line
-    def turn(self, line: str, cell: str) -> object:
+    @magic(
+        "AGENT [--run ID] [--conversation] [--timeline] [--again] [--wait] [-o NAME]",
+        hint="The cell's text is the message",
+        expands=False,
+        cell=True,
+    )
+    def turn(self, given: Namespace, cell: str) -> object:
         """Say the cell's text to an agent: ``%%turn AGENT [--wait] [--timeline] [--run ID] [-o NAME]``.
 
         The cell with its text is one run. Run it again at any time: after a crash it goes on, and what finished is not
@@ -206,15 +220,6 @@ class TurnMagics(AgentbookMagics):
         --conversation  after an answer the run does not count as finished: it waits for you, and is never purged
         -o NAME         keeps the run under that name
         """
-        arguments = Arguments("%%turn", hint="The cell's text is the message")
-        arguments.add_argument("agent", metavar="AGENT")
-        arguments.add_argument("--run", metavar="ID")
-        arguments.add_argument("--conversation", action="store_true")
-        arguments.add_argument("--timeline", action="store_true")
-        arguments.add_argument("--again", action="store_true")
-        arguments.add_argument("--wait", action="store_true")
-        arguments.add_argument("-o", dest="name", metavar="NAME")
-        given = arguments.read(line)
         text = cell.strip()
         if not text:
             raise UsageError(f"the cell is empty: write the message to {given.agent} below the first line")
@@ -224,50 +229,39 @@ class TurnMagics(AgentbookMagics):
         turn = TurnCell(agentbook.current(), agent, text, origin, laboratory.armed)
         laboratory.armed = None
         run, found = turn.named_run(given.run, again=given.again) if given.run else turn.own_run(again=given.again)
-        self.kept(run, given.name)
-        anew = None if given.run else lambda: self.kept(turn.anew(self.agent_of(given.agent)), given.name)
+        self.kept(run, given.o)
+        anew = None if given.run else lambda: self.kept(turn.anew(self.agent_of(given.agent)), given.o)
         card = RunCard(run, found=found, timeline=given.timeline, anew=anew)
         return shown_until_it_ends(run, card, waits=found is not None) if given.wait else _ShownRun(card)
 
-    @line_magic
-    @no_var_expand
-    @errors_in_one_line
+    @magic(expands=False)
     def steer(self, line: str) -> object:
         """Say something to a run while it works: ``%steer [RUN] TEXT``, ``run.steer(TEXT)``."""
         run, text = self._said("%steer", line)
         return run.steer(text)
 
-    @line_magic
-    @no_var_expand
-    @errors_in_one_line
+    @magic(expands=False)
     def followup(self, line: str) -> object:
         """Say something that is read after the next answer: ``%followup [RUN] TEXT``, ``run.follow_up(TEXT)``."""
         run, text = self._said("%followup", line)
         return run.follow_up(text)
 
-    @line_magic
-    @errors_in_one_line
-    def inputs(self, line: str) -> object:
+    @magic("[RUN] [-o NAME]")
+    def inputs(self, given: Namespace) -> object:
         """What was said to a run, and what became of it: ``%inputs [RUN] [-o NAME]``, ``run.inputs()``."""
-        run, given = self.run_of(Arguments("%inputs", keeps=True), line)
-        return self.kept(run.inputs(), given.name)
+        return self.kept(self.handle(given.run).inputs(), given.o)
 
-    @line_magic
-    @errors_in_one_line
-    def withdraw(self, line: str) -> object:
+    @magic("[RUN] ID")
+    def withdraw(self, given: Namespace) -> object:
         """Take back what nobody has read yet: ``%withdraw [RUN] ID``, ``run.withdraw(ID)``."""
-        arguments = Arguments("%withdraw")
-        arguments.add_argument("run", metavar="RUN", nargs="?")
-        arguments.add_argument("id", metavar="ID")
-        given = arguments.read(line)
         run = self.handle(given.run)
         run.withdraw(given.id)
         return next(each for each in run.inputs() if each.request_id == given.id)
 
-    def _said(self, magic: str, line: str) -> tuple[Run, str]:
+    def _said(self, name: str, line: str) -> tuple[Run, str]:
         run, text = self.run_before(line)
         if not text:
-            raise UsageError(f"write: {magic} [RUN] TEXT")
+            raise UsageError(f"write: {name} [RUN] TEXT")
         if run is None and _looks_like_an_id(word := text.split()[0]):
             raise UsageError(
                 f"there is no run {word!r} in this book: %runs lists them. If it is text, name a run before it"
@@ -286,40 +280,33 @@ def _looks_like_an_id(word: str) -> bool:
 class RunMagics(AgentbookMagics):
     """``%runs``, ``%attach``, ``%resume``, ``%retry``, ``%fail``, ``%cancel``."""
 
-    @line_magic
-    @errors_in_one_line
-    def runs(self, line: str) -> object:
+    @magic("[-o NAME] [--status STATUS] [--label LABEL] [--limit N]")
+    def runs(self, given: Namespace) -> object:
         """The runs, newest first: ``%runs [--status S] [--label NAME[=VALUE]] [--limit N] [-o NAME]``.
 
         The same as ``agentbook.current().runs(status, label, limit)``. ``%agentbook`` shows them live.
         """
-        arguments = Arguments("%runs", keeps=True)
-        arguments.add_argument("--status")
-        arguments.add_argument("--label")
-        arguments.add_argument("--limit", type=int, default=50)
-        given = arguments.read(line)
-        return self.kept(agentbook.current().runs(given.status, given.label, given.limit), given.name)
+        limit = 50 if given.limit is None else given.limit
+        return self.kept(agentbook.current().runs(given.status, given.label, limit), given.o)
 
-    @line_magic
-    @errors_in_one_line
-    def attach(self, line: str) -> object:
+    @magic("[RUN] [--wait] [-o NAME] [--force]")
+    def attach(self, given: Namespace) -> object:
         """Take up a run: ``%attach [RUN] [--force] [--wait] [-o NAME]``, ``agentbook.current().attach(RUN)``.
 
         Nothing that finished is repeated. This kernel works on it if the notebook defines its agent. A live holder
         elsewhere is left alone, unless --force fences it. With --wait the cell ends when the run does, and its value is
         the answer. -o NAME keeps the run under that name.
         """
-        run, given = self.run_of(_taking("%attach"), line)
+        run = self.handle(given.run)
         laboratory.settle(run)
         run.book.renew(run.id, resumed=True, begin=True, force=given.force)
         run = agentbook.current().attach(run.id, force=given.force)
         _say_who_is_missing(run)
-        self.kept(run, given.name)
+        self.kept(run, given.o)
         return shown_until_it_ends(run) if given.wait else run
 
-    @line_magic
-    @errors_in_one_line
-    def resume(self, line: str) -> object:
+    @magic(f"[RUN] [--wait] [-o NAME] [--force] {_BOUNDS}")
+    def resume(self, given: Namespace) -> object:
         """Have a run go on: ``%resume [RUN] [--force] [--wait] [-o NAME]``, ``run.resume()``.
 
         One that has reached a bound goes on with a higher one: --max-iterations, --max-tokens, --max-cost or
@@ -328,61 +315,43 @@ class RunMagics(AgentbookMagics):
         Says whether it was dispatched, or left to a live holder, which --force fences; then shows the run.
         --wait and -o are those of %attach.
         """
-        arguments = _taking("%resume")
-        for bound in (*STEP_BOUNDS, *BUDGET_BOUNDS):
-            arguments.add_argument(f"--{bound.replace('_', '-')}")
-        run, given = self.run_of(arguments, line)
+        run = self.handle(given.run)
         bounds = bounds_in(vars(given))
         laboratory.settle(run)
         run.book.renew(run.id, resumed=True, begin=True)
         resumed = run.resume(force=given.force, budget=None, revision=None, **bounds)
         say(f"run {run.id}: {(resumed == 'viewing' and left_to_caller(run)) or _RESUMED[resumed]}")
         _say_who_is_missing(run)
-        self.kept(run, given.name)
+        self.kept(run, given.o)
         return shown_until_it_ends(run) if given.wait else run
 
-    @line_magic
-    @errors_in_one_line
-    def retry(self, line: str) -> object:
+    @magic("[RUN] [--wait] [-o NAME]")
+    def retry(self, given: Namespace) -> object:
         """Begin a halted turn again, as a new attempt: ``%retry [RUN] [--wait] [-o NAME]``, ``run.retry()``."""
-        run, given = self.run_of(Arguments("%retry", keeps=True, waits=True), line)
+        run = self.handle(given.run)
         run.book.renew(run.id, resumed=True, begin=True)
         run.retry()
         say(f"run {run.id}: a new attempt is dispatched")
-        self.kept(run, given.name)
+        self.kept(run, given.o)
         return shown_until_it_ends(run) if given.wait else run
 
-    @line_magic
-    @no_var_expand
-    @errors_in_one_line
-    def fail(self, line: str) -> None:
+    @magic("[RUN] [--reason TEXT]", expands=False)
+    def fail(self, given: Namespace) -> None:
         """Give a halted run up: ``%fail [RUN] [--reason TEXT]``, ``run.fail(TEXT)``. A saga is undone."""
-        arguments = Arguments("%fail")
-        arguments.add_argument("--reason", metavar="TEXT")
-        run, given = self.run_of(arguments, line)
+        run = self.handle(given.run)
         run.book.renew(run.id, resumed=True, begin=True)
         run.fail(given.reason)
         say(f"run {run.id} is {run.status}")
 
-    @line_magic
-    @no_var_expand
-    @errors_in_one_line
-    def cancel(self, line: str) -> None:
+    @magic("[RUN] [--reason TEXT]", expands=False)
+    def cancel(self, given: Namespace) -> None:
         """End a run now: ``%cancel [RUN] [--reason TEXT]``, ``run.cancel(TEXT)``.
 
         Tools that run are cut; what they had started is recorded as unknown.
         """
-        arguments = Arguments("%cancel")
-        arguments.add_argument("--reason", metavar="TEXT")
-        run, given = self.run_of(arguments, line)
+        run = self.handle(given.run)
         run.cancel(given.reason)
         say(f"run {run.id} is {run.status}")
-
-
-def _taking(magic: str) -> Arguments:
-    arguments = Arguments(magic, keeps=True, waits=True)
-    arguments.add_argument("--force", action="store_true")
-    return arguments
 
 
 def _say_who_is_missing(run: Run) -> None:
@@ -400,16 +369,12 @@ def _say_who_is_missing(run: Run) -> None:
 class PeopleMagics(AgentbookMagics):
     """``%pending``, ``%answer``, ``%approve``, ``%deny``, ``%resolve``."""
 
-    @line_magic
-    @errors_in_one_line
-    def pending(self, line: str) -> object:
+    @magic("[-o NAME]")
+    def pending(self, given: Namespace) -> object:
         """What waits for a person, the oldest first: ``%pending [-o NAME]``, ``agentbook.current().pending()``."""
-        given = Arguments("%pending", keeps=True).read(line)
-        return self.kept(LivePending(agentbook.current()), given.name)
+        return self.kept(LivePending(agentbook.current()), given.o)
 
-    @line_magic
-    @no_var_expand
-    @errors_in_one_line
+    @magic(expands=False)
     def answer(self, line: str) -> object:
         """Answer a question that a run waits for: ``%answer [--by NAME] [RUN] QUESTION VALUE``.
 
@@ -429,11 +394,10 @@ class PeopleMagics(AgentbookMagics):
         run = run or self.handle(None)
         return self._answered(run, answer_in_words(run, question, _unquoted(line.strip()), by=by))
 
-    def _read_call(self, arguments: Arguments, line: str) -> Namespace:
-        given = arguments.read(line)
+    def _run_of_call(self, given: Namespace) -> Run:
         if given.run is None and self.run_before(given.call)[0] is not None:
-            arguments.error("the following arguments are required: CALL")
-        return given
+            given.parser.error("the following arguments are required: CALL")
+        return self.handle(given.run)
 
     def _answered(self, run: Run, answer: Input) -> Input:
         for line in what_next(run, "%"):
@@ -441,49 +405,36 @@ class PeopleMagics(AgentbookMagics):
         _say_who_is_missing(run)
         return answer
 
-    @line_magic
-    @no_var_expand
-    @errors_in_one_line
-    def approve(self, line: str) -> object:
+    @magic("[RUN] CALL [--by NAME]", hint=_WHICH_CALLS, expands=False)
+    def approve(self, given: Namespace) -> object:
         """Let a call run that waits for an approval: ``%approve [RUN] CALL [--by NAME]``, ``run.approve(CALL)``."""
-        arguments = _about_a_call("%approve")
-        given = self._read_call(arguments, line)
-        run = self.handle(given.run)
+        run = self._run_of_call(given)
         return self._answered(run, run.approve(given.call, by=given.by))
 
-    @line_magic
-    @no_var_expand
-    @errors_in_one_line
-    def deny(self, line: str) -> object:
+    @magic("[RUN] CALL [--by NAME] [--reason TEXT]", hint=_WHICH_CALLS, expands=False)
+    def deny(self, given: Namespace) -> object:
         """Do not let a call run, for good: ``%deny [RUN] CALL [--reason TEXT] [--by NAME]``, ``run.deny(CALL)``.
 
         The model reads that it was denied, and the reason.
         """
-        arguments = _about_a_call("%deny")
-        arguments.add_argument("--reason", metavar="TEXT")
-        given = self._read_call(arguments, line)
-        run = self.handle(given.run)
+        run = self._run_of_call(given)
         return self._answered(run, run.deny(given.call, by=given.by, reason=given.reason))
 
-    @line_magic
-    @no_var_expand
-    @errors_in_one_line
-    def resolve(self, line: str) -> None:
+    @magic(
+        "[RUN] CALL [--by NAME] [--value VALUE] [--error TEXT] [--did-not-happen] "
+        "[--evidence TEXT] [--min-age SECONDS]",
+        hint=_WHICH_CALLS,
+        expands=False,
+    )
+    def resolve(self, given: Namespace) -> None:
         """Say how a call ended: ``%resolve [RUN] CALL --value VALUE`` or ``--error TEXT`` or ``--did-not-happen``.
 
         The same as ``run.resolve(CALL, value=…)``. Also: [--evidence TEXT] [--by NAME] [--min-age SECONDS].
         --value says that it happened and what it returned (JSON, else text); --did-not-happen runs it again. Once each
         halted call is resolved, the run goes on.
         """
-        arguments = _about_a_call("%resolve")
-        arguments.add_argument("--value", metavar="VALUE")
-        arguments.add_argument("--error", metavar="TEXT")
-        arguments.add_argument("--did-not-happen", action="store_true")
-        arguments.add_argument("--evidence", metavar="TEXT")
-        arguments.add_argument("--min-age", type=float, metavar="SECONDS")
-        given = self._read_call(arguments, line)
         value = {} if given.value is None else {"value": json_or_text(given.value)}
-        run = self.handle(given.run)
+        run = self._run_of_call(given)
         run.resolve(
             given.call, **value, error=given.error, did_not_happen=given.did_not_happen, evidence=given.evidence,
             by=given.by, min_age=given.min_age,
@@ -495,14 +446,6 @@ class PeopleMagics(AgentbookMagics):
 
 
 _ANSWER = "%answer [--by NAME] [RUN] QUESTION VALUE"
-
-
-def _about_a_call(magic: str) -> Arguments:
-    arguments = Arguments(magic, hint="%pending says which calls there are")
-    arguments.add_argument("run", metavar="RUN", nargs="?")
-    arguments.add_argument("call", metavar="CALL")
-    arguments.add_argument("--by", metavar="NAME")
-    return arguments
 
 
 def _word(line: str) -> tuple[str, str]:
@@ -526,9 +469,7 @@ def _unquoted(text: str) -> str:
 class BookMagics(AgentbookMagics):
     """``%agentbook``."""
 
-    @line_magic
-    @no_var_expand
-    @errors_in_one_line
+    @magic(expands=False)
     def agentbook(self, line: str) -> Book | Models | None:
         """The server and the book: ``%agentbook up|down|status|connect URL``; alone, the book with its runs, live.
 
@@ -541,12 +482,10 @@ class BookMagics(AgentbookMagics):
         (nothing)                                    agentbook.current()
         down                                         agentbook.current().close(), and stops the folder's server
         """
-        arguments = Arguments("%agentbook", hint="See %agentbook?")
+        usage = "[--dir DIR] [--durability disk|process] [--recorded]"
+        arguments = Arguments("%agentbook", usage, hint="See %agentbook?")
         arguments.add_argument("action", metavar="|".join(_ACTIONS), nargs="?")
         arguments.add_argument("url", nargs="?", metavar="URL|FILE")
-        arguments.add_argument("--dir")
-        arguments.add_argument("--durability", choices=["disk", "process"])
-        arguments.add_argument("--recorded", action="store_true")
         arguments.add_argument("--tools", type=lambda names: names.split(","), action="extend", default=[])
         given = arguments.read(line)
         if given.action not in (None, *_ACTIONS):
@@ -567,9 +506,9 @@ class BookMagics(AgentbookMagics):
             )
         if given.action == "up":
             discard_empty_book()  # else it would be taken for the book that is kept
-            book = _open_book()
-            if book is None:
+            if not open_books:
                 return agentbook.open(dir=given.dir, durability=given.durability)
+            book = agentbook.current()
             if given.dir is not None and Path(given.dir).absolute() != book.settings.dir.absolute():
                 raise UsageError(f"a book is open in {book.settings.dir}: write `%agentbook down` first")
             if given.durability not in (None, book.settings.durability):
@@ -594,93 +533,66 @@ class BookMagics(AgentbookMagics):
         return None
 
 
-def _open_book() -> Book | None:
-    try:
-        return agentbook.current()
-    except agentbook.UsageError:
-        return None
-
-
 @magics_class
 class PictureMagics(AgentbookMagics):
     """``%timeline``, ``%chat``, ``%graph``, ``%gantt``, ``%costs``, ``%journal``, ``%check``."""
 
-    @line_magic
-    @errors_in_one_line
-    def timeline(self, line: str) -> None:
+    @magic("[RUN]")
+    def timeline(self, given: Namespace) -> None:
         """The live timeline of a run: ``%timeline [RUN]``. ``run.timeline`` is the same as it stands now."""
-        run, _ = self.run_of(Arguments("%timeline"), line)
-        show_timeline(run)
+        show_timeline(self.handle(given.run))
 
-    @line_magic
-    @errors_in_one_line
-    def chat(self, line: str) -> None:
+    @magic("[RUN]")
+    def chat(self, given: Namespace) -> None:
         """The live chat of a run: ``%chat [RUN]``. ``run.chat`` is the same as it stands now.
 
         What is written there steers the run or follows up, answers its question, or says how a call ended.
         """
-        run, _ = self.run_of(Arguments("%chat"), line)
-        RunCard(run).show()
+        RunCard(self.handle(given.run)).show()
 
-    @line_magic
-    @errors_in_one_line
-    def graph(self, line: str) -> object:
+    @magic("[RUN] [-o NAME] [--format auto|mermaid|svg] [--live]")
+    def graph(self, given: Namespace) -> object:
         """The graph of what happened: ``%graph [RUN] [--live] [--format auto|mermaid|svg] [-o NAME]``, ``run.graph()``.
 
         Of a run under way, or with --live, it is drawn again as the run goes on, and a click on a node selects its
         record in the timeline.
         """
-        arguments = Arguments("%graph", keeps=True)
-        arguments.add_argument("--format", choices=["auto", "mermaid", "svg"], default="auto")
-        arguments.add_argument("--live", action="store_true")
-        run, given = self.run_of(arguments, line)
-        drawn = run.graph().shown_as(given.format)
-        kept = self.kept(drawn, given.name)
-        if given.live or (given.format == "auto" and given.name is None and run.status not in TERMINAL):
+        run = self.handle(given.run)
+        drawn = run.graph().shown_as(given.format or "auto")
+        kept = self.kept(drawn, given.o)
+        if given.live or (given.format in (None, "auto") and given.o is None and run.status not in TERMINAL):
             return show_graph(run, drawn)
         return kept
 
-    @line_magic
-    @errors_in_one_line
-    def gantt(self, line: str) -> object:
+    @magic("[RUN] [-o NAME]")
+    def gantt(self, given: Namespace) -> object:
         """Where the time went: ``%gantt [RUN] [-o NAME]``, ``run.gantt()``."""
-        run, given = self.run_of(Arguments("%gantt", keeps=True), line)
-        return self.kept(run.gantt(), given.name)
+        return self.kept(self.handle(given.run).gantt(), given.o)
 
-    @line_magic
-    @errors_in_one_line
-    def costs(self, line: str) -> object:
+    @magic("[RUN] [-o NAME]")
+    def costs(self, given: Namespace) -> object:
         """What the models reported, tokens and money: ``%costs [RUN] [-o NAME]``, ``run.costs()``.
 
         Alone it sums up all runs: ``agentbook.current().costs()``.
         """
-        arguments = Arguments("%costs", keeps=True)
-        arguments.add_argument("run", metavar="RUN", nargs="?")
-        given = arguments.read(line)
-        return self.kept((agentbook.current() if given.run is None else self.handle(given.run)).costs(), given.name)
+        return self.kept((agentbook.current() if given.run is None else self.handle(given.run)).costs(), given.o)
 
-    @line_magic
-    @errors_in_one_line
-    def journal(self, line: str) -> object:
+    @magic("[RUN] [-o NAME]")
+    def journal(self, given: Namespace) -> object:
         """The records of a run as a DataFrame: ``%journal [RUN] [-o NAME]``, ``run.frame()``."""
-        run, given = self.run_of(Arguments("%journal", keeps=True), line)
-        return self.kept(shown_in_short(run.frame()), given.name)
+        return self.kept(shown_in_short(self.handle(given.run).frame()), given.o)
 
-    @line_magic
-    @errors_in_one_line
-    def check(self, line: str) -> object:
+    @magic("[RUN] [-o NAME]")
+    def check(self, given: Namespace) -> object:
         """Audit a run's journal: ``%check [RUN] [-o NAME]``, ``run.check()``."""
-        run, given = self.run_of(Arguments("%check", keeps=True), line)
-        return self.kept(run.check(), given.name)
+        return self.kept(self.handle(given.run).check(), given.o)
 
 
 @magics_class
 class CrashMagics(AgentbookMagics):
     """``%crash``."""
 
-    @line_magic
-    @no_var_expand
-    @errors_in_one_line
+    @magic(expands=False)
     def crash(self, line: str) -> None:
         """Kill the next run's process at a failpoint: ``%crash FAILPOINT[@ITERATION][:TOOL] [--stall] [--kernel]``.
 
@@ -697,10 +609,8 @@ class CrashMagics(AgentbookMagics):
 
         The failpoints, each a moment between two durable writes:
         """
-        arguments = Arguments("%crash", hint="For example %crash after_intent:refund. The failpoints: %crash?")
+        arguments = Arguments("%crash", "[--stall] [--kernel]", hint=_CRASH_HINT)
         arguments.add_argument("failpoint", metavar="FAILPOINT[@ITERATION][:TOOL]", nargs="?")
-        arguments.add_argument("--stall", action="store_true")
-        arguments.add_argument("--kernel", action="store_true")
         given = arguments.read(line)
         if given.failpoint is None:
             if given.stall or given.kernel:
