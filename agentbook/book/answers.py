@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import getpass
 import os
-from abc import abstractmethod
 from json import loads
 from typing import TYPE_CHECKING
 
@@ -13,7 +12,6 @@ from agentbook import codec
 from agentbook.book.outcome import goes_on, summary
 from agentbook.errors import AnswerRejected, UsageError
 from agentbook.journal.records import ErrorInfo
-from agentbook.journal.replay_rules import APPROVAL_PREFIX, approval_id
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.journal.tool_results import error_info
 from agentbook.notices import one_message
@@ -157,45 +155,15 @@ class Input:
         return await read(self._book, await inputs.outcome(self._book.connection, self._stored, timeout))
 
 
-class Approving:
-    """What a run's handle has for approvals."""
-
-    def approve(self, call: str, *, by: str | None = None) -> Input:
-        """Let a call run that waits for an approval. The first answer stands.
-
-        Args:
-            call: its key, or the id of its question, as `Book.pending` says it; or its step's name, ``pay-1.1``.
-            by: who says so, if not you.
-
-        Raises:
-            AnswerRejected: it was denied.
-            RunEnded: the run has ended.
-            UsageError: it does not ask for this approval (yet): none is given in advance.
-        """
-        return self.answer(_question(call), True, by=by)
-
-    def deny(self, call: str, *, by: str | None = None, reason: str | None = None) -> Input:
-        """Do not let a call run: for good. The model reads it as the call's result, an error of type ``Denied``.
-
-        Args:
-            call: its key, or the id of its question.
-            by: who says so, if not you.
-            reason: why; the model reads it too.
-
-        Raises:
-            AnswerRejected: it was approved.
-            RunEnded: the run has ended.
-            UsageError: it does not ask for this approval (yet).
-        """
-        return self.answer(_question(call), False, by=by, reason=reason)
-
-    @abstractmethod
-    def answer(self, question_id: str, value: object, *, by: str | None = None, reason: str | None = None) -> Input:
-        """Answer a question."""
-
-
-def _question(call: str) -> str:
-    return call if call.startswith(APPROVAL_PREFIX) else approval_id(call)
+async def submit(
+    book: Book, run: str, step: str | None, request_id: str, mode: str, content: object, by: str | None
+) -> tuple[StoredInput, bool, str]:
+    """Queue an input, on the service loop. Return it, whether it is new, and why a different content was not sent."""
+    connection, redactor = book.connection, book.redactor
+    stored, created = await inputs.submit(
+        connection, run, step, request_id=request_id, mode=mode, content=content, by=by, redactor=redactor
+    )
+    return stored, created, "" if created else await inputs.why_dropped(connection, stored, mode, content, redactor)
 
 
 async def read(book: Book, stored: StoredInput) -> Input:

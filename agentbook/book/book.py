@@ -15,13 +15,12 @@ import os
 import sys
 import threading
 import time
-from abc import abstractmethod
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, Self, get_args
+from typing import TYPE_CHECKING, Protocol, Self, get_args
 from weakref import WeakKeyDictionary
 
 from pydantic import SecretStr
@@ -30,6 +29,7 @@ from agentbook import system, views
 from agentbook.book.blocked_loop import name_blockers
 from agentbook.book.cells import Cells, InCells
 from agentbook.book.code_loading import refuse_while_loading
+from agentbook.book.export import live_views
 from agentbook.book.live_facts import FencedHolders
 from agentbook.book.loop_thread import LoopThread, closed, process_kind, refuse_on_our_loops
 from agentbook.book.outcome import RunInfo, info_now, summary
@@ -84,8 +84,6 @@ lingering: dict[Book, concurrent.futures.Future[None]] = {}
 
 _LINES = 25
 
-_show: Callable[[Any], object] | None = None
-
 STATUSES: tuple[str, ...] = get_args(Status)
 """What the status of a run can be."""
 
@@ -103,30 +101,7 @@ class RunList(list[RunInfo]):
         return views.dashboard.Dashboard(tuple(map(_line, self)), counts=counts)._repr_mimebundle_()  # pyright: ignore[reportPrivateUsage] - IPython's name for it
 
 
-class Showing:
-    """What a book has for being looked at."""
-
-    _closed: bool
-
-    def __repr__(self) -> str:
-        return f"<Book {'closed' if self._closed else 'open'}>"
-
-    def _ipython_display_(self) -> None:
-        if _show is None or self._closed:
-            raise NotImplementedError  # IPython then asks for what follows
-        _show(self)
-
-    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
-        if self._closed:
-            return {"text/plain": repr(self)}
-        return self.runs(limit=_LINES)._repr_mimebundle_()  # pyright: ignore[reportPrivateUsage] - IPython's name for it
-
-    @abstractmethod
-    def runs(self, status: str | None = None, label: str | None = None, limit: int = 50) -> RunList:
-        """The runs."""
-
-
-class Book(InCells, Starting, Showing):
+class Book(InCells, Starting):
     """An open connection to one JetStream, with an engine and a worker in this process.
 
     Made by `agentbook.open`. A context manager; closing it returns promptly whatever is
@@ -208,6 +183,19 @@ class Book(InCells, Starting, Showing):
     async def _answer(self, question: Message) -> None:
         taken = bool(question.data) and await self.worker.take_over(question.data)
         await self.connection.respond(question, TAKEN if taken else self.name.encode())
+
+    def __repr__(self) -> str:
+        return f"<Book {'closed' if self._closed else 'open'}>"
+
+    def _ipython_display_(self) -> None:
+        if "book" not in live_views or self._closed:
+            raise NotImplementedError  # IPython then asks for what follows
+        live_views["book"](self)
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        if self._closed:
+            return {"text/plain": repr(self)}
+        return self.runs(limit=_LINES)._repr_mimebundle_()  # pyright: ignore[reportPrivateUsage] - IPython's name for it
 
     def __enter__(self) -> Self:
         return self
@@ -362,7 +350,10 @@ class Book(InCells, Starting, Showing):
             "connected": self.connection.connected,
             "durability": self.settings.durability if self.embedded else "as the server has it",
             "engine": _health(self.engine) if self._with_engine else "left to others",
-            **_working(self.worker),
+            "worker": "healthy" if self.worker.healthy else f"not healthy: {self.worker.errors}",
+            "types": self.worker.types,
+            "holding": self.worker.holding,
+            "models": answers_are().said,
             "trouble": self.connection.trouble or "none",
         }
 
@@ -507,15 +498,6 @@ def _health(engine: Engine) -> str:
     return "starting" if engine.error is None else f"not healthy: {engine.error}"
 
 
-def _working(worker: Worker) -> dict[str, object]:
-    return {
-        "worker": "healthy" if worker.healthy else f"not healthy: {worker.errors}",
-        "types": worker.types,
-        "holding": worker.holding,
-        "models": answers_are().said,
-    }
-
-
 def current() -> Book:
     """The book that was opened last and is still open.
 
@@ -557,12 +539,6 @@ def _after_fork() -> None:
 
 
 system.after_fork(_after_fork)
-
-
-def show_books_with(show: Callable[[Any], object] | None) -> None:
-    """Show books as a front end's live views from now on; None for static ones."""
-    global _show
-    _show = show
 
 
 async def listed(

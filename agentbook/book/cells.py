@@ -270,6 +270,14 @@ def _of_run(
     return call
 
 
+def _of_handle(method: Callable[Concatenate[Run, P], T]) -> Callable[Concatenate[CellRun, P], T]:
+    @functools.wraps(method)
+    def call(self: CellRun, *args: P.args, **kwargs: P.kwargs) -> T:
+        return method(self.handle, *args, **kwargs)
+
+    return call
+
+
 async def _started(caller: CodeTask, method: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
     with code_of(caller):
         return await method(*args, **kwargs)
@@ -384,25 +392,11 @@ class CellRun(_Here):
         """
         await self._awaited(self._cell.complete(output))
 
-    def cancel(self, reason: str | None = None) -> None:
-        """End the run now. Functions under way are cut; what they had started is recorded as unknown."""
-        self.handle.cancel(reason)
-
-    @functools.wraps(Run.renamed)
-    def renamed(self, recorded: str, now: str) -> None:
-        self.handle.renamed(recorded, now)
-
-    @functools.wraps(Run.added)
-    def added(self, step: str) -> None:
-        self.handle.added(step)
-
-    @functools.wraps(Run.removed)
-    def removed(self, step: str) -> None:
-        self.handle.removed(step)
-
-    @functools.wraps(Run.resolve)
-    def resolve(self, subject: str, **said: Any) -> None:
-        self.handle.resolve(subject, **said)
+    cancel = _of_handle(Run.cancel)
+    renamed = _of_handle(Run.renamed)
+    added = _of_handle(Run.added)
+    removed = _of_handle(Run.removed)
+    resolve = _of_handle(Run.resolve)
 
 
 class InCells:

@@ -9,9 +9,9 @@ import base64
 import hashlib
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
@@ -57,6 +57,10 @@ COLUMNS = (
 _INTEGERS = ("iteration", "attempt", "position", "tokens", "replayed", "holder")
 _VALUES = ("response", "input", "output", "error", "interrupted", "reused", "content", "value", "action", "reason")
 """The fields that the column `value` shows: the first one that a record has."""
+
+
+live_views: dict[str, Callable[[Any], object]] = {}
+"""How a front end displays a ``run`` and a ``book`` live. Empty where there are only static views."""
 
 
 class Whole(NamedTuple):
@@ -113,7 +117,7 @@ class Readable(ABC):
     @property
     def timeline(self) -> Timeline:
         """Who did what at which position, and what was replayed."""
-        return views.timeline.build(self._all(), self._facts())
+        return self._with_records()[0]
 
     @property
     def chat(self) -> Chat:
@@ -133,7 +137,7 @@ class Readable(ABC):
             >>> run.gantt()  # doctest: +SKIP
             >>> print(run.gantt().text(times=False))  # doctest: +SKIP
         """
-        records, facts = self._all(), self._facts()
+        records, facts = self.journal(), self._facts()
         under_way = facts.status in ("running", "rolling_back")
         timeline = views.timeline.build(records, facts)
         return views.gantt.gantt(timeline, records, self._told, now=timestamp(self._clock.now()) if under_way else None)
@@ -170,19 +174,18 @@ class Readable(ABC):
         return None if found is None else found._with_records()
 
     def _with_records(self) -> tuple[Timeline, Sequence[Record]]:
-        records = self._all()
+        records = self.journal()
         return views.timeline.build(records, self._facts()), records
 
+    @abstractmethod
     def _child(self, run: str) -> Readable | None:
         """A sub-agent's run; None where it is not known."""
-        del run
-        return None
 
     def _beside(self) -> tuple[Sequence[Said], Sequence[Ask]]:
         return (), ()
 
     @abstractmethod
-    def _all(self) -> list[Record]:
+    def journal(self) -> list[Record]:
         """Every record, in order."""
 
     @abstractmethod
@@ -251,9 +254,6 @@ class LoadedRun(Readable):
             if isinstance(record, Commit) and record.seq == step.accepted_seq:
                 return cast("Commit", filled_from(self._blobs, record)).output
         raise JournalError(f"the commit that ended run {self.id} (record {step.accepted_seq}) is gone")
-
-    def _all(self) -> list[Record]:
-        return self._records
 
     def _to_show(self) -> tuple[list[Record], RunFacts]:
         return self.filled(), self._facts()

@@ -71,11 +71,6 @@ async def facts_now(book: Book, run: RunSnapshot) -> RunFacts:
     return facts(book, run, await at_work(book.connection, run))
 
 
-async def chat_facts(book: Book, run: RunSnapshot) -> tuple[list[Said], list[Ask]]:
-    """The inputs of a run, in order, and what it asks a person. Lives on the service loop."""
-    return await inputs_of(book.connection, run), await asks_of(book, run)
-
-
 async def inputs_of(connection: Connection, run: RunSnapshot) -> list[Said]:
     """The newest inputs of a run; answers are left out, they stand beside their questions."""
     found = await inputs.listed(connection, run.run, run.step_name)

@@ -204,25 +204,19 @@ async def _settled(connection: Connection, run: str, until_pause: bool) -> RunSn
         if resting(snapshot):
             if await nothing_queued(connection, snapshot):
                 return snapshot
-            await until(connection, run, lambda now, seen=snapshot: now != seen)
-            continue
-        if _waits(snapshot):
+        elif _waits(snapshot):
             open_questions = tuple(await questions_of(connection, snapshot))
             if len(open_questions) == len(asked_by(snapshot)):
                 prompts = [summary(each, 200) async for each in waiting_in(connection, snapshot) if each.prompt]
                 raise RunWaiting(run, info_of(snapshot).waits or "", open_questions, prompts)
-            # One is answered, and the engine has not heard of it yet.
-            await until(connection, run, lambda now, seen=snapshot: now != seen)
-            continue
-        if snapshot.status != "halted":
+        elif snapshot.status != "halted":
             return snapshot
-        halts = await halts_of(connection, snapshot)
-        if halts is not None:
+        elif (halts := await halts_of(connection, snapshot)) is not None:
             if not halts:
                 await raise_at_bound(connection, snapshot)
             cause = info_of(snapshot).cause or "no cause was recorded"
             raise RunHalted(run, cause, halts[0] if halts else None)
-        # Somebody has said how each call ended; the engine has not heard of it yet.
+        # An input, an answer or the last resolution is stored, and the engine has not processed it yet.
         await until(connection, run, lambda now, seen=snapshot: now != seen)
 
 
@@ -262,7 +256,7 @@ def _waits(run: RunSnapshot) -> bool:
     return run.status == "waiting" and not resting(run)
 
 
-def result_of(output: object, records: Sequence[Record], timeline: Timeline, turns: int) -> RunResult:
+def result_of(output: object, timeline: Timeline, records: Sequence[Record], turns: int) -> RunResult:
     """How a run went that ended with this output, after so many turns: not all of them need have records."""
     counts = Counter(chip.state for block in timeline.blocks for row in block.rows for chip in row.chips)
     return RunResult(

@@ -5,19 +5,18 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import warnings
-from collections.abc import AsyncGenerator, Callable, Generator
+from collections.abc import AsyncGenerator, Generator
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, overload
 
-from agentbook import views
-from agentbook.book.answers import NOT_GIVEN, Approving, Input, answer_of, person, read
+from agentbook.book.answers import NOT_GIVEN, Input, answer_of, person, read, submit
 from agentbook.book.event_stream import events, one_by_one
 from agentbook.book.event_stream import records as following
-from agentbook.book.export import LoadedRun, Readable, Whole, loaded, write
-from agentbook.book.live_facts import chat_facts, facts_now
+from agentbook.book.export import LoadedRun, Readable, Whole, live_views, loaded, write
+from agentbook.book.live_facts import asks_of, facts_now, inputs_of
 from agentbook.book.loop_thread import awaited, closed, detached, interrupted, refuse_on_our_loops, waited
 from agentbook.book.outcome import RunInfo, RunResult, check_tree, info_of, next_for_people, result_of
 from agentbook.book.waiting_reasons import outcome_with_reasons
@@ -27,6 +26,7 @@ from agentbook.journal.check import CheckReport
 from agentbook.journal.payloads import fetch_value, filled_to_show, reference, references
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Record, StepRuling
+from agentbook.journal.replay_rules import APPROVAL_PREFIX, approval_id
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.notices import AgentbookWarning
 from agentbook.runs import control, inputs, storage
@@ -43,12 +43,8 @@ if TYPE_CHECKING:
     from agentbook.views.events import StreamEvent
     from agentbook.views.run_facts import RunFacts
 
-Show = Callable[["Run"], object]
 
-_show: Show | None = None
-
-
-class Run(Readable, Approving):
+class Run(Readable):
     """A started run, or one attached to. It stays valid after the run has ended.
 
     Every method works from a cell, a script and a thread; ``await run`` from any loop.
@@ -68,7 +64,9 @@ class Run(Readable, Approving):
         self._shown: tuple[str, ...] = ()
 
     def _ipython_display_(self) -> None:
-        show_live(self)
+        if "run" not in live_views:
+            raise NotImplementedError  # IPython then asks for the static view
+        live_views["run"](self)
 
     @property
     def info(self) -> RunInfo:
@@ -145,8 +143,7 @@ class Run(Readable, Approving):
     def result(self) -> RunResult:
         """Wait for the run to end, and tell how it went. Raises as `wait`."""
         output = self.wait()
-        records = self.journal()
-        return result_of(output, records, views.timeline.build(records, self._facts()), self.info.turns)
+        return result_of(output, *self._with_records(), self.info.turns)
 
     def cancel(self, reason: str | None = None) -> None:
         """End the run now. Tools that run are cut; what they had started is recorded as unknown."""
@@ -352,7 +349,39 @@ class Run(Readable, Approving):
         self.book.renew(self.id)
         shown = [each for each in self._shown if question_id in (each, each.rpartition("·")[0])]
         question_id = shown[0] if len(shown) == 1 else question_id
-        return self.book.service.call(self._answered, question_id, value, by, reason)
+        stored = self.book.service.call(
+            answer, self.book.connection, self.id, question_id, value, by=by, reason=reason, redactor=self.book.redactor
+        )
+        return self.book.service.call(read, self.book, stored)
+
+    def approve(self, call: str, *, by: str | None = None) -> Input:
+        """Let a call run that waits for an approval. The first answer stands.
+
+        Args:
+            call: its key, or the id of its question, as `Book.pending` says it; or its step's name, ``pay-1.1``.
+            by: who says so, if not you.
+
+        Raises:
+            AnswerRejected: it was denied.
+            RunEnded: the run has ended.
+            UsageError: it does not ask for this approval (yet): none is given in advance.
+        """
+        return self.answer(approval_id(call.removeprefix(APPROVAL_PREFIX)), True, by=by)
+
+    def deny(self, call: str, *, by: str | None = None, reason: str | None = None) -> Input:
+        """Do not let a call run: for good. The model reads it as the call's result, an error of type ``Denied``.
+
+        Args:
+            call: its key, or the id of its question.
+            by: who says so, if not you.
+            reason: why; the model reads it too.
+
+        Raises:
+            AnswerRejected: it was approved.
+            RunEnded: the run has ended.
+            UsageError: it does not ask for this approval (yet).
+        """
+        return self.answer(approval_id(call.removeprefix(APPROVAL_PREFIX)), False, by=by, reason=reason)
 
     def pending(self, timeout: float = 3.0) -> list[Waiting]:
         """What this run needs of a person, as `Book.pending`; after an answer, its next question.
@@ -447,9 +476,6 @@ class Run(Readable, Approving):
         """The run as it stands now, as `agentbook.load` gives it, without a file."""
         return loaded(self.book.service.call(self._tree))
 
-    def _all(self) -> list[Record]:
-        return self.journal()
-
     def _to_show(self) -> tuple[list[Record], RunFacts]:
         return self.book.service.call(self._filled)
 
@@ -459,10 +485,11 @@ class Run(Readable, Approving):
         return None
 
     def _facts(self) -> RunFacts:
-        return self.book.service.call(self._known)
+        return self.book.service.call(facts_now, self.book, self.book.service.call(self._load))
 
     def _beside(self) -> tuple[list[Said], list[Ask]]:
-        return self.book.service.call(chat_facts, self.book, self._snapshot())
+        call, run = self.book.service.call, self._snapshot()
+        return call(inputs_of, self.book.connection, run), call(asks_of, self.book, run)
 
     def _make_room(self) -> None:
         """Free the caller's slot if it is the code of another run: it may look again and again, until this one ends."""
@@ -476,9 +503,6 @@ class Run(Readable, Approving):
     def _standing(self) -> RunSnapshot:
         run = self._snapshot()
         return self.book.service.call(inputs.as_it_stands, self.book.connection, run) if run.finishes else run.shown
-
-    async def _known(self) -> RunFacts:
-        return await facts_now(self.book, await self._load())
 
     async def _load(self) -> RunSnapshot:
         return (await self._versioned()).snapshot
@@ -505,24 +529,10 @@ class Run(Readable, Approving):
     def _submit(self, mode: str, content: object, request_id: str | None, by: str | None) -> Input:
         self.book._take_up_finished(self.id)  # pyright: ignore[reportPrivateUsage] - of one package
         identity = request_id if request_id is not None else new_run_id()
-        given, dropped = self.book.service.call(self._submitted, mode, content, identity, by)
+        stored, _, dropped = self.book.service.call(submit, self.book, self.id, None, identity, mode, content, by)
         if dropped:
             warnings.warn(dropped, AgentbookWarning, stacklevel=3)
-        return given
-
-    async def _submitted(self, mode: str, content: object, request_id: str, by: str | None) -> tuple[Input, str]:
-        connection, redactor = self.book.connection, self.book.redactor
-        stored, created = await inputs.submit(
-            connection, self.id, None, request_id=request_id, mode=mode, content=content, by=by, redactor=redactor
-        )
-        dropped = "" if created else await inputs.why_dropped(connection, stored, mode, content, redactor)
-        return await read(self.book, stored), dropped
-
-    async def _answered(self, question: str, value: object, by: str | None, reason: str | None) -> Input:
-        stored = await answer(
-            self.book.connection, self.id, question, value, by=by, reason=reason, redactor=self.book.redactor
-        )
-        return await read(self.book, stored)
+        return self.book.service.call(read, self.book, stored)
 
     async def _inputs(self) -> list[Input]:
         found = await inputs.listed(self.book.connection, self.id, (await self._load()).step_name)
@@ -552,20 +562,3 @@ class Run(Readable, Approving):
             for digest, name in references(record).items():
                 blobs[digest] = await fetch_value(self.book.connection, self.id, reference(record, name))
         return Whole(await storage.with_input(self.book.connection, snapshot), records, blobs)
-
-
-def show_runs_with(show: Show | None) -> None:
-    """Show runs as a front end's live views from now on; None for static ones."""
-    global _show
-    _show = show
-
-
-def show_live(run: Run) -> None:
-    """Show a run's live view.
-
-    Raises:
-        NotImplementedError: no front end has one; IPython then asks for the run's static view.
-    """
-    if _show is None:
-        raise NotImplementedError
-    _show(run)

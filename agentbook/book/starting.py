@@ -8,7 +8,7 @@ import warnings
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary
 
 from pydantic import JsonValue
@@ -42,8 +42,8 @@ if TYPE_CHECKING:
     from agentbook.book.book import Book
 
 
-class Serving:
-    """What a book has for serving agents, handlers and workflows."""
+class Starting:
+    """What a book has for starting runs, and for serving agents, handlers and workflows."""
 
     _started: WeakKeyDictionary[Runnable, str | None]
     """What this book has started runs with, and the variable of the notebook or script that held it."""
@@ -270,36 +270,6 @@ class Serving:
         book._check_open()  # pyright: ignore[reportPrivateUsage] - the book's own part
         return book
 
-
-def _variables(name: str) -> dict[str, Runnable]:
-    return {
-        variable: value
-        for variable, value in declared_in(vars(sys.modules["__main__"])).items()
-        if value.name == name and not variable.startswith("_")
-    }
-
-
-def _changed_hands(run: RunSnapshot, started: Started) -> dict[str, object]:
-    """Return what a snapshot notes of the notebook that takes it up; if that is another one, say so."""
-    began, now, what = run.origin, started.origin, started.what
-    if began is None or now is None:
-        return {}
-    if whose(began, now) != "other":
-        return {"origin": began.model_copy(update={"notebook": now.notebook, "host": now.host, "inode": now.inode})}
-    taken = run.taken_by | {what.code: now.name}
-    if taken != run.taken_by:
-        told = f"Run {run.run} was begun by {name_now(began, now)}. It goes on with this notebook's `{what.name}`."
-        warnings.warn_explicit(told, AgentbookWarning, now.name, 0)
-    return {"taken_by": taken}
-
-
-def _for_any_code(run: RunSnapshot) -> RunSnapshot:
-    return run.with_code(run.digest)
-
-
-class Starting(Serving):
-    """What a book has for starting runs."""
-
     def start(
         self,
         what: Runnable | TheirAgent | str,
@@ -481,6 +451,32 @@ class Starting(Serving):
         return self._open_book().redactor.text(text)
 
 
+def _variables(name: str) -> dict[str, Runnable]:
+    return {
+        variable: value
+        for variable, value in declared_in(vars(sys.modules["__main__"])).items()
+        if value.name == name and not variable.startswith("_")
+    }
+
+
+def _changed_hands(run: RunSnapshot, started: Started) -> dict[str, object]:
+    """Return what a snapshot notes of the notebook that takes it up; if that is another one, say so."""
+    began, now, what = run.origin, started.origin, started.what
+    if began is None or now is None:
+        return {}
+    if whose(began, now) != "other":
+        return {"origin": began.model_copy(update={"notebook": now.notebook, "host": now.host, "inode": now.inode})}
+    taken = run.taken_by | {what.code: now.name}
+    if taken != run.taken_by:
+        told = f"Run {run.run} was begun by {name_now(began, now)}. It goes on with this notebook's `{what.name}`."
+        warnings.warn_explicit(told, AgentbookWarning, now.name, 0)
+    return {"taken_by": taken}
+
+
+def _for_any_code(run: RunSnapshot) -> RunSnapshot:
+    return run.with_code(run.digest)
+
+
 def check_startable(
     what: object, *, conversation: bool = False, saga: bool = False, budget: Budget | None = None
 ) -> Runnable:
@@ -517,18 +513,7 @@ def check_startable(
 
 
 def first_snapshot(
-    what: Runnable,
-    run: str,
-    given: JsonValue,
-    *,
-    book: str,
-    title: str | None = None,
-    labels: dict[str, str] | None = None,
-    trace: str | None = None,
-    conversation: bool = False,
-    created: str | None = None,
-    saga: bool = False,
-    budget: Budget | None = None,
+    what: Runnable, run: str, given: JsonValue, *, book: str, created: str | None = None, **fields: Any
 ) -> RunSnapshot:
     """The snapshot that a run begins with.
 
@@ -537,13 +522,13 @@ def first_snapshot(
         given: its input, encoded.
         book: the id of the book that starts it.
         created: this instant, by the clock by which it waits; the machine's, if left out.
+        fields: further fields of the snapshot.
     """
     kind = "agent" if isinstance(what, BaseAgent) else "handler" if isinstance(what, Handler) else "workflow"
     step = StepSnapshot(retry=what.retry, timeout=what.timeout, loop=what.loop, self_timed=kind != "handler")
     return RunSnapshot(
-        run=run, title=title, labels=labels or {}, what=kind, type=what.name, code=what.pin, input=given,
-        created=created or timestamp(SystemClock().now()), step=step, book=book, trace=trace,
-        conversation=conversation, saga=saga, budget=budget,
+        run=run, what=kind, type=what.name, code=what.pin, input=given,
+        created=created or timestamp(SystemClock().now()), step=step, book=book, **fields,
     )  # fmt: skip
 
 

@@ -25,11 +25,6 @@ _BEARER = HTTPBearer(
 )
 
 
-async def on_service(book: Book, work: Coroutine[Any, Any, T]) -> T:
-    """Await work on the book's service loop, where its connection lives. It is cancelled with its caller."""
-    return await book.service.acall(work)
-
-
 def one_per_app(make: Callable[[Book], T]) -> Callable[[Request], Coroutine[Any, Any, T]]:
     """Return a dependency whose value is made at its first use: an app that is mounted in another has no lifespan."""
 

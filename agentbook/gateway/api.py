@@ -11,7 +11,7 @@ from fastapi.responses import PlainTextResponse
 from agentbook.book.export import exported
 from agentbook.errors import MissingExtra, RunEnded
 from agentbook.gateway import bodies, operations
-from agentbook.gateway.access import PUBLIC, MayRead, MayRun, MayTalk, TheBook, on_service, require
+from agentbook.gateway.access import PUBLIC, MayRead, MayRun, MayTalk, TheBook, require
 from agentbook.gateway.bodies import InputState, RunState, Wait, seconds
 from agentbook.gateway.problems import Refused, refusals
 from agentbook.runs import control, inputs
@@ -135,7 +135,7 @@ async def get_input(
 )  # fmt: skip
 async def withdraw_input(run: RunId, step: Step, request_id: str, book: TheBook, _: MayTalk) -> None:
     """Take back an input that nobody has read."""
-    now = await on_service(book, inputs.withdraw(book.connection, run, step, request_id))
+    now = await book.service.acall(inputs.withdraw(book.connection, run, step, request_id))
     if now.state not in ("withdrawn", "unanswered") or now.iteration is not None:
         detail = f"Input {request_id!r} of run {run} is read already, or about to be."
         raise Refused(409, "placed", detail, "Send another input that corrects it.")
@@ -172,7 +172,7 @@ async def resolve_call(
 ) -> RunState:
     """Say how a halted call ended. The first answer stands, and the same one again is fine."""
     found = await operations.handle(book, run)
-    await on_service(book, control.as_seen(book.connection, run, body.revision))
+    await book.service.acall(control.as_seen(book.connection, run, body.revision))
     said: dict[str, Any] = {
         "happened": {"value": body.value},
         "failed": {"error": body.error or "it failed"},
@@ -234,7 +234,7 @@ async def get_costs(run: RunId, book: TheBook, _: MayRead) -> bodies.RunCosts:
 async def export_run(run: RunId, book: TheBook, _: MayRead) -> Response:
     """Download a run with its sub-agents, as the lines of JSON that `agentbook.load` reads."""
     found = await operations.handle(book, run)
-    tree = await on_service(book, found._tree())  # pyright: ignore[reportPrivateUsage] - of one package
+    tree = await book.service.acall(found._tree())  # pyright: ignore[reportPrivateUsage] - of one package
     headers = {"Content-Disposition": f'attachment; filename="{run}.jsonl"'}
     return Response(await run_in_threadpool(exported, tree), headers=headers, media_type="application/octet-stream")
 

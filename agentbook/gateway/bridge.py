@@ -14,7 +14,7 @@ from agentbook import codec
 from agentbook.book import Book
 from agentbook.errors import JournalUnavailable
 from agentbook.gateway import bodies
-from agentbook.gateway.access import MayWork, on_service, one_per_app
+from agentbook.gateway.access import MayWork, one_per_app
 from agentbook.gateway.bodies import Wait, WorkerRoute, record_json, seconds
 from agentbook.gateway.problems import Refused, refusals
 from agentbook.jetstream.refusals import ApiError, Undecided
@@ -145,14 +145,14 @@ class Bridge:
 
     async def signed(self, ticket: str, caller: Grant) -> str:
         """Return a task's id, which is good only for this caller, at any gateway of the book."""
-        self._key = self._key or await on_service(self._book, tokens.signing_key(self._book.connection))
+        self._key = self._key or await self._book.service.acall(tokens.signing_key(self._book.connection))
         return f"{ticket}.{hmac.digest(self._key, f'{ticket}.{caller.name}'.encode(), 'sha256')[:16].hex()}"
 
     async def answer(self, work: Coroutine[Any, Any, T]) -> T:
         """Return what some work on the service loop comes to, or refuse in the bridge's words."""
         try:
             async with asyncio.timeout(_LONGEST):
-                return await on_service(self._book, self._provisioned(work))
+                return await self._book.service.acall(self._provisioned(work))
         except TaskOver as over:
             raise Refused(410 if over.why in ("stale", "committed") else 409, over.why, str(over), _DROP) from None
         except (TimeoutError, ApiError, Undecided, JournalUnavailable) as error:

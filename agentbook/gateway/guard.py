@@ -18,7 +18,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from agentbook.book import Book
 from agentbook.errors import AgentbookError, ConfigError
-from agentbook.gateway.access import CALLER, no_token, on_service
+from agentbook.gateway.access import CALLER, no_token
 from agentbook.gateway.problems import Refused, response_to, stopping, too_large
 from agentbook.runs import tokens
 
@@ -136,7 +136,7 @@ class Guard:
         connection = self.book.connection
         try:
             async with asyncio.timeout(_VERIFY_SECONDS):
-                grant = await on_service(self.book, tokens.verify(connection, token))
+                grant = await self.book.service.acall(tokens.verify(connection, token))
         except (TimeoutError, AgentbookError) as error:
             # Not the error's words, which name folders and servers: nobody knows yet who is asking.
             hint = "Try again in a moment. `agentbook status` tells its owner why."
@@ -163,7 +163,7 @@ class Guard:
 
     async def _until_invalid(self, token: str) -> Refused:
         try:
-            await on_service(self.book, tokens.until_invalid(self.book.connection, token))
+            await self.book.service.acall(tokens.until_invalid(self.book.connection, token))
         except AgentbookError:
             return stopping()
         return _invalid_token()

@@ -15,11 +15,10 @@ from fastapi.concurrency import run_in_threadpool
 
 from agentbook import codec
 from agentbook.authoring import WorkflowFunction
-from agentbook.book import Book, Run, outcome
+from agentbook.book import Book, Run, answers, outcome
 from agentbook.book.book import listed
 from agentbook.errors import NotFound, RunNotFound
 from agentbook.gateway import bodies
-from agentbook.gateway.access import on_service
 from agentbook.gateway.bodies import InputState, JournalPage, Pending, RunPage, RunState
 from agentbook.ids import check_any_run_id, root_of
 from agentbook.jetstream.connection import Connection
@@ -50,7 +49,7 @@ async def start(book: Book, wanted: bodies.StartRequest) -> bool:
 
 async def handle(book: Book, run: str) -> Run:
     """Return the handle of a run. Raises `RunNotFound`, also for one that was purged."""
-    await on_service(book, _load(book.connection, run))
+    await book.service.acall(_load(book.connection, run))
     return Run(book, run)
 
 
@@ -63,7 +62,7 @@ async def _load(connection: Connection, run: str) -> storage.Versioned:
 
 async def state(book: Book, run: str, wait: float = 0.0) -> RunState:
     """Return a run once it has ended or needs a person, or after `wait` seconds."""
-    return await on_service(book, _state(book.connection, check_any_run_id(run), wait))
+    return await book.service.acall(_state(book.connection, check_any_run_id(run), wait))
 
 
 async def _state(connection: Connection, run: str, wait: float) -> RunState:
@@ -101,14 +100,14 @@ async def runs(
         later = after is None or f"{run.created}_{run.run}" < after
         return later and agent in (None, run.shown_type) and only in (None, run.run)
 
-    found = await on_service(book, listed(book.connection, status, label, limit + 1, wanted))
+    found = await book.service.acall(listed(book.connection, status, label, limit + 1, wanted))
     page = [bodies.RunSummary(**_summary(info)) for info in found[:limit]]
     return RunPage(runs=page, next=f"{page[-1].created}_{page[-1].run_id}" if found[limit:] else None)
 
 
 async def pending(book: Book, only: str | None = None) -> list[Pending]:
     """Return what waits for a person; with `only`, in that run."""
-    found = await on_service(book, waiting_for_people(book.connection))
+    found = await book.service.acall(waiting_for_people(book.connection))
     return [_pending(each) for each in found if only in (None, each.run)]
 
 
@@ -124,34 +123,30 @@ def _pending(waiting: Waiting) -> Pending:
 
 async def cancel(book: Book, run: str, reason: str | None, by: str, revision: int | None = None) -> None:
     found = await handle(book, run)
-    await on_service(book, control.as_seen(book.connection, run, revision))
+    await book.service.acall(control.as_seen(book.connection, run, revision))
     await run_in_threadpool(found.cancel, f"{reason} (by {by})" if reason else f"stopped by {by}")
 
 
 async def submit(book: Book, run: str, step: str | None, sent: bodies.InputRequest, by: str) -> tuple[InputState, bool]:
     """Queue an input. Return it and True, or the original of its id and False."""
-    connection, redactor = book.connection, book.redactor
     await handle(book, run)
     await run_in_threadpool(book._take_up_finished, run)  # pyright: ignore[reportPrivateUsage] - of one package
-    stored, new = await on_service(book, inputs.submit(connection, run, step, **dict(sent), by=by, redactor=redactor))
-    dropped = not new and await on_service(
-        book, inputs.why_dropped(connection, stored, sent.mode, sent.content, redactor)
-    )
+    stored, new, dropped = await book.service.acall(answers.submit(book, run, step, **dict(sent), by=by))
     return await _input_state(book, stored, differs=bool(dropped)), new
 
 
 async def input_state(book: Book, run: str, step: str | None, request_id: str, wait: float = 0.0) -> InputState:
     """Return an input once nothing more will become of it, or after `wait` seconds."""
-    found = await on_service(book, inputs.find(book.connection, run, step, request_id))
+    found = await book.service.acall(inputs.find(book.connection, run, step, request_id))
     if found is None:
         raise NotFound(f"run {run} has no input {request_id!r}: it was never sent, or settled over seven days ago")
     if wait:
-        found = await on_service(book, inputs.outcome(book.connection, found, wait))
+        found = await book.service.acall(inputs.outcome(book.connection, found, wait))
     return await _input_state(book, found)
 
 
 async def _input_state(book: Book, stored: inputs.StoredInput, *, differs: bool = False) -> InputState:
-    content = codec.plain(await on_service(book, inputs.content_of(book.connection, stored)))
+    content = codec.plain(await book.service.acall(inputs.content_of(book.connection, stored)))
     told = {"run_id": stored.run, "content": content, "state": "queued" if stored.unread else stored.state}
     return InputState.model_validate({**dict(stored), **told, "differs": differs})
 
@@ -167,7 +162,7 @@ async def approve(book: Book, run: str, call: str, approved: bool, by: str, reas
 
 async def journal(book: Book, run: str, step: str, first: int, limit: int) -> JournalPage:
     """Return records of a run from a sequence on: fewer than `limit` if they are large."""
-    return await on_service(book, _journal(book.connection, run, step, first, limit))
+    return await book.service.acall(_journal(book.connection, run, step, first, limit))
 
 
 async def _journal(connection: Connection, run: str, step: str, first: int, limit: int) -> JournalPage:

@@ -22,7 +22,7 @@ from pydantic import BaseModel, Field
 from agentbook.book import Book
 from agentbook.book.live_facts import Selection
 from agentbook.errors import AgentbookError
-from agentbook.gateway.access import PUBLIC, MayRead, TheBook, on_service, one_per_app, require
+from agentbook.gateway.access import PUBLIC, MayRead, TheBook, one_per_app, require
 from agentbook.gateway.bodies import JsonRoute, check_values
 from agentbook.gateway.operations import handle
 from agentbook.gateway.problems import Refused, problem_of
@@ -229,7 +229,7 @@ async def page_message(run: str, asked: ViewMessage, book: TheBook, pages: ThePa
         for field in ("text", "value"):
             check_values(str(getattr(asked, field, "")).encode())
     try:
-        reply = await on_service(book, pages.answer(run, asked, caller.name))
+        reply = await book.service.acall(pages.answer(run, asked, caller.name))
     except AgentbookError as error:
         raise _for_a_person(error) from error
     return Response(json.dumps(reply), media_type="application/json")

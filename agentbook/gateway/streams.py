@@ -21,7 +21,7 @@ from agentbook import codec
 from agentbook.book import Book, event_stream
 from agentbook.errors import AgentbookError
 from agentbook.gateway import operations
-from agentbook.gateway.access import MayRead, TheBook, on_service
+from agentbook.gateway.access import MayRead, TheBook
 from agentbook.gateway.api import RunId, Step
 from agentbook.gateway.bodies import record_json
 from agentbook.gateway.problems import problem_of
@@ -126,7 +126,7 @@ async def _records(book: Book, run: str, first: int) -> Chunks:
             ready: list[bytes] = []
             for record in batch:
                 if large := references(record):
-                    record = await on_service(book, filled_to_show(book.connection, record))
+                    record = await book.service.acall(filled_to_show(book.connection, record))
                 ready.append(_event(record_json(record), str(record.seq)))
                 if large:
                     yield b"".join(ready)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Mapping
 
 from agentbook.book import Run
-from agentbook.book.answers import NOT_GIVEN, answer_of, json_or_text, person
+from agentbook.book.answers import NOT_GIVEN, answer_of, json_or_text, person, submit
 from agentbook.codec import schemas
 from agentbook.errors import MovedOn, UsageError
 from agentbook.journal.records import StepRuling
@@ -54,13 +54,11 @@ async def act(run: Run, asked: Mapping[str, object], by: str | None = None) -> b
         case "raise":
             await control.resume(connection, run.id, bounds=bounds_in({subject: _said(asked)}))
         case "resume":
-            await asyncio.to_thread(run.book.renew, run.id, resumed=True)
-            await control.resume_by_person(connection, run.id)
+            await asyncio.to_thread(run.resume)
         case "stop":
             await control.cancel(connection, run.id, f"stopped by {by or person()}")
         case "retry":
-            await asyncio.to_thread(run.book.renew, run.id, resumed=True)
-            await control.retry(connection, run.id)
+            await asyncio.to_thread(run.retry)
         case _:
             return False
     return True
@@ -80,12 +78,9 @@ async def _rule(run: Run, subject: str, since: str, ruling: str, by: str) -> Non
 async def _say(run: Run, request: str, mode: str, text: str, by: str | None) -> None:
     if mode == "answer":  # it would not be checked against its question
         raise UsageError("a message's mode is steer or follow_up: a question has its own box")
-    connection, redactor = run.book.connection, run.book.redactor
     await asyncio.to_thread(run.book._take_up_finished, run.id)  # pyright: ignore[reportPrivateUsage] - of one package
-    stored, created = await inputs.submit(
-        connection, run.id, None, request_id=request, mode=mode, content=text, by=by, redactor=redactor
-    )
-    if not created and (dropped := await inputs.why_dropped(connection, stored, mode, text, redactor)):
+    *_, dropped = await submit(run.book, run.id, None, request, mode, text, by)
+    if dropped:
         raise UsageError(dropped)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from agentbook.book import book, run
+from agentbook.book.export import live_views
 from agentbook.errors import MissingExtra, StepMismatch
 
 if TYPE_CHECKING:
@@ -37,8 +38,7 @@ def load(shell: InteractiveShell) -> None:
             note_cell(text)
     shell.events.register("pre_run_cell", _before_cell)
     shell.events.register("post_run_cell", _after_cell)
-    run.show_runs_with(show)
-    book.show_books_with(show_book)
+    live_views.update(run=show, book=show_book)
     capture()
 
 
@@ -56,8 +56,7 @@ def unload(shell: InteractiveShell) -> None:
     for kind, name in [(kind, name) for ours in MAGICS for kind, names in ours.magics.items() for name in names]:
         shell.magics_manager.magics[kind].pop(name, None)
     stop_to_complete(shell)
-    run.show_runs_with(None)
-    book.show_books_with(None)
+    live_views.clear()
     release()
 
 

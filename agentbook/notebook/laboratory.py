@@ -21,7 +21,7 @@ from agentbook.crashlab.processes import begin
 from agentbook.errors import AgentbookError, RunNotFound, UsageError
 from agentbook.ids import new_run_id
 from agentbook.notebook.example_agent import clerk
-from agentbook.notebook.widgets import LiveWidget, timeline_widget
+from agentbook.notebook.widgets import LiveWidget, TimelineWidget
 from agentbook.notices import say
 from agentbook.runs import storage
 from agentbook.runs.snapshots import TERMINAL
@@ -210,9 +210,6 @@ class LaboratoryWidget(LiveWidget):
     def __repr__(self) -> str:
         return "<crash laboratory>"
 
-    def _plain(self) -> str:
-        return repr(self)
-
     def show(self) -> None:
         """Display it here, and below it what it came to, for a saved notebook."""
         self.display(self._shown._repr_mimebundle_())
@@ -266,7 +263,7 @@ class LaboratoryWidget(LiveWidget):
             found = await storage.load(self._book.connection, pair.run.id)
             ended = found is not None and found.snapshot.status in TERMINAL
             if found is not None and not self._timeline:
-                self._timeline = timeline_widget(Run(self._book, pair.run.id)).model_id
+                self._timeline = TimelineWidget(Run(self._book, pair.run.id)).model_id
             shown = self._seen(pair, ended)
             if found is not None and not shown.can and line_of(found.snapshot).person:
                 shown = replace(shown, headline="the run needs you: answer it with %pending, in another cell")

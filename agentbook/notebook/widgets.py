@@ -28,7 +28,7 @@ from agentbook.book.live_facts import selection_of
 from agentbook.errors import RunNotFound
 from agentbook.journal.records import timestamp
 from agentbook.live.chat_actions import act
-from agentbook.live.followers import LiveRuns, LiveTimeline
+from agentbook.live.followers import LiveRuns
 from agentbook.live.presenters import (
     LINES,
     CardPresenter,
@@ -75,6 +75,7 @@ class LiveWidget(anywidget.AnyWidget):
     # Declared here: anywidget drops a `_css` that is only passed to it.
     _esm = traitlets.Unicode().tag(sync=True)
     _css = traitlets.Unicode().tag(sync=True)
+    _presenter: Any
 
     def __init__(self, handle: Run | Book, name: str, style: Sequence[str] = (), beside: Sequence[str] = ()) -> None:
         css = stylesheet(*style) + "".join(map(module, ["shell.css", *beside, f"{name}.css"]))
@@ -87,9 +88,9 @@ class LiveWidget(anywidget.AnyWidget):
     def _repr_mimebundle_(self, **_: object) -> dict[str, object]:
         shown = super()._repr_mimebundle_()
         widget = dict(shown[0] if isinstance(shown, tuple) else shown or {})
-        return {**widget, "text/plain": self._plain()}
+        return {**widget, "text/plain": repr(self)}
 
-    def _plain(self) -> str:
+    def __repr__(self) -> str:
         return repr(self._handle)
 
     def display(self, saved: Mapping[str, object]) -> None:
@@ -118,7 +119,7 @@ class LiveWidget(anywidget.AnyWidget):
 
     async def _answer(self, asked: dict[str, object]) -> None:
         """Answer a message of the front end. Runs on the service loop."""
-        raise NotImplementedError
+        await self._presenter.answer(asked)
 
     def _failed(self, asked: dict[str, object], done) -> None:
         if not done.cancelled() and (error := done.exception()) is not None:
@@ -129,15 +130,9 @@ class LiveWidget(anywidget.AnyWidget):
 class TimelineWidget(LiveWidget):
     """The live timeline of a run."""
 
-    def __init__(self, handle: Run, live: LiveTimeline) -> None:
+    def __init__(self, handle: Run) -> None:
         super().__init__(handle, "timeline")
-        self._presenter = TimelinePresenter(self.send, live, selection_of(handle.book, handle.id))
-
-    def __repr__(self) -> str:
-        return f"<timeline of {self._handle.id}>"
-
-    async def _answer(self, asked: dict[str, object]) -> None:
-        await self._presenter.answer(asked)
+        self._presenter = TimelinePresenter(self.send, _views_of(handle).timeline, selection_of(handle.book, handle.id))
 
 
 class CardWidget(LiveWidget):
@@ -155,9 +150,6 @@ class CardWidget(LiveWidget):
 
     def __repr__(self) -> str:
         return "<live card>"
-
-    def _plain(self) -> str:
-        return repr(self)
 
     def show(self) -> Future[None]:
         self._service.call(read_now, self._views.timeline, self._views.chat)
@@ -234,17 +226,14 @@ class RunCard:
 
     def show(self) -> Future[None]:
         """Display the card here. The future is done once its static part shows the run as it stands still."""
-        return self.widget().show()
-
-    def widget(self) -> CardWidget:
-        """Return the card as an anywidget, without a copy for saved notebooks."""
-        return CardWidget(self)
+        return CardWidget(self).show()
 
     def _ipython_display_(self) -> None:
         self.show()
 
     def _display_(self) -> CardWidget:
-        return self.widget()
+        """Return the card as an anywidget, without a copy for saved notebooks."""
+        return CardWidget(self)
 
 
 def show(run: Run) -> Future[None]:
@@ -254,8 +243,8 @@ def show(run: Run) -> Future[None]:
 
 def show_timeline(run: Run) -> Future[None]:
     """Display a live timeline of a run here. Returns as `show`."""
-    view = live_timeline(run)
-    widget = TimelineWidget(run, view)
+    view = _views_of(run).timeline
+    widget = TimelineWidget(run)
     run.book.service.call(read_now, view)
     widget.display(view.timeline._repr_mimebundle_())
     return _submit(run, view.on_still(lambda: widget.save(view.timeline._repr_mimebundle_())))
@@ -274,15 +263,6 @@ def _submit(run: Run, *parts: Coroutine[Any, Any, None]) -> Future[None]:
     shown = run.book.service.submit(both())
     shown.add_done_callback(_report)
     return shown
-
-
-def timeline_widget(run: Run) -> TimelineWidget:
-    return TimelineWidget(run, live_timeline(run))
-
-
-def live_timeline(run: Run) -> LiveTimeline:
-    """A run's timeline as it goes on: one for all that show it."""
-    return _views_of(run).timeline
 
 
 def _views_of(run: Run) -> RunViews:
@@ -307,12 +287,6 @@ class GraphWidget(LiveWidget):
     def __repr__(self) -> str:
         return f"<graph of {self._handle.id}>"
 
-    def _plain(self) -> str:
-        return repr(self)
-
-    async def _answer(self, asked: dict[str, object]) -> None:
-        await self._presenter.answer(asked)
-
 
 def show_graph(run: Run, drawn: RunGraph) -> None:
     """Display the live graph of a run here, and for a saved notebook the graph as it was drawn."""
@@ -329,9 +303,6 @@ class DashboardWidget(LiveWidget):
         self._presenter = DashboardPresenter(self.send, self._live, RunQuery(pending=pending))
         self._opened: dict[str, str] = {}  # run -> the model of its timeline
 
-    def __repr__(self) -> str:
-        return "<dashboard>"
-
     async def _answer(self, asked: dict[str, object]) -> None:
         request = str(asked.get("id"))
         if asked.get("type") == "open":
@@ -347,7 +318,7 @@ class DashboardWidget(LiveWidget):
         if run not in self._opened:
             if not await self._live.knows(run):
                 raise RunNotFound(f"there is no run {run!r} in this book")
-            self._opened[run] = timeline_widget(Run(self._book, run)).model_id
+            self._opened[run] = TimelineWidget(Run(self._book, run)).model_id
         return self._opened[run]
 
 

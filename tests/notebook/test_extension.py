@@ -26,10 +26,10 @@ def hooks(kernel):
     """How often each thing of ours hangs in the shell."""
     return kernel.value(
         "import sys\nfrom agentbook.notebook import magic_lines, tool_output\n"
-        "from agentbook.book import run as display\n"
+        "from agentbook.book.export import live_views\n"
         "(sum(each is magic_lines.await_magics for each in get_ipython().input_transformers_post),"
         " sum(hasattr(each, 'of_agentbook') for each in get_ipython().Completer.custom_matchers),"
-        " [type(each).__name__ for each in (sys.stdout, getattr(sys.stdout, 'stream', None))], display._show is None)"
+        " [type(each).__name__ for each in (sys.stdout, getattr(sys.stdout, 'stream', None))], not live_views)"
     )
 
 
