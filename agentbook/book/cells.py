@@ -224,6 +224,7 @@ class _Here:
         self._book = book
         self._cell = cell
         self._block = block
+        self._target: WorkflowContext | Saga = cell.plain
         block.cell_task()  # before the tasks that it begins
 
     @property
@@ -260,12 +261,12 @@ class _Here:
         return value
 
 
-def _of_run(
-    method: Callable[Concatenate[WorkflowContext, P], Awaitable[T]],
-) -> Callable[Concatenate[CellRun, P], Coroutine[Any, Any, T]]:
+def _forwarded(
+    method: Callable[Concatenate[Any, P], Awaitable[T]],
+) -> Callable[Concatenate[_Here, P], Coroutine[Any, Any, T]]:
     @functools.wraps(method)
-    async def call(self: CellRun, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await self._called(method, self._cell.plain, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
+    async def call(self: _Here, *args: P.args, **kwargs: P.kwargs) -> T:
+        return await self._called(method, self._target, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
 
     return call
 
@@ -286,7 +287,7 @@ async def _started(caller: CodeTask, method: Callable[P, Awaitable[T]], /, *args
 def _waiting_of_run(
     method: Callable[Concatenate[WorkflowContext, P], Awaitable[T]],
 ) -> Callable[Concatenate[CellRun, P], Coroutine[Any, Any, T]]:
-    waiting = _of_run(method)
+    waiting = _forwarded(method)
 
     @functools.wraps(method)
     async def call(self: CellRun, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -334,9 +335,9 @@ class CellRun(_Here):
         return await self._called(self._cell.plain.step, name, fn, *args, replay=replay, **more)
 
     agent = _waiting_of_run(WorkflowContext.agent)
-    stored = _of_run(WorkflowContext.stored)
-    parallel = _of_run(WorkflowContext.parallel)
-    first_completed = _of_run(WorkflowContext.first_completed)
+    stored = _forwarded(WorkflowContext.stored)
+    parallel = _forwarded(WorkflowContext.parallel)
+    first_completed = _forwarded(WorkflowContext.first_completed)
     sleep = _waiting_of_run(WorkflowContext.sleep)
     sleep_until = _waiting_of_run(WorkflowContext.sleep_until)
     _ask = _waiting_of_run(WorkflowContext.ask)
@@ -639,16 +640,6 @@ def _run_of(key: object) -> str:
     return f"once-{hashlib.sha256(key.encode(errors='surrogatepass')).hexdigest()[:32]}"
 
 
-def _of_saga(
-    method: Callable[Concatenate[Saga, P], Awaitable[T]],
-) -> Callable[Concatenate[CellSaga, P], Coroutine[Any, Any, T]]:
-    @functools.wraps(method)
-    async def call(self: CellSaga, *args: P.args, **kwargs: P.kwargs) -> T:
-        return await self._called(method, self._saga, *args, **kwargs)  # pyright: ignore[reportPrivateUsage]
-
-    return call
-
-
 class CellSaga(_Here):
     """A `Saga` of a cell's run.
 
@@ -659,7 +650,7 @@ class CellSaga(_Here):
     def __init__(self, book: Book, cell: HeldCell | EndedCell, block: CodeExecution, saga: Saga) -> None:
         super().__init__(book, cell, block)
         self.name = saga.name
-        self._saga = saga
+        self._target = self._saga = saga
 
     async def __aenter__(self) -> Self:
         await self._awaited(self._saga.__aenter__())
@@ -672,7 +663,7 @@ class CellSaga(_Here):
         self._saga.enclose(False)
         await self._awaited(self._saga.__aexit__(kind, error, trace))
 
-    do = _of_saga(Saga.do)
+    do = _forwarded(Saga.do)
 
 
 async def _next(order: Any) -> Completed | None:

@@ -11,7 +11,7 @@ import sys
 from contextvars import ContextVar
 from pathlib import Path
 from types import ModuleType
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 from agentbook.codec.scalars import NOTEBOOK, served
 from agentbook.errors import ConfigError
@@ -36,13 +36,6 @@ def refuse_while_loading() -> None:
             f"{source} opens a book while a worker loads it. Put what opens one and starts runs below "
             '`if __name__ == "__main__":`, which a worker leaves out; tools find its own book with agentbook.current().'
         )
-
-
-class Cell(NamedTuple):
-    """A tagged cell: its number in the notebook, counted from 1, and its text."""
-
-    number: int
-    text: str
 
 
 def load_source(source: str) -> dict[str, object]:
@@ -80,19 +73,19 @@ def _loaded(source: str) -> ModuleType:
         ) from None
 
 
-def tagged_cells(path: Path) -> list[Cell]:
-    """The cells of a notebook that a worker runs.
+def tagged_cells(path: Path) -> dict[int, str]:
+    """The cells of a notebook that a worker runs, by their numbers, counted from 1.
 
     Raises:
         ConfigError: it is not a notebook, no cell is tagged, or a tagged one holds a magic.
     """
     try:
         notebook = cast("dict[str, Any]", json.loads(path.read_text("utf-8")))
-        cells = [
-            Cell(number, "".join(cell["source"]))
+        cells = {
+            number: "".join(cell["source"])
             for number, cell in enumerate(notebook["cells"], start=1)
             if cell["cell_type"] == "code" and TAG in cell.get("metadata", {}).get("tags", ())
-        ]
+        }
     except (ValueError, KeyError, TypeError, AttributeError):
         raise ConfigError(f"{path.name} is not a notebook in the format of version 4") from None
     if not cells:
@@ -100,28 +93,26 @@ def tagged_cells(path: Path) -> list[Cell]:
             f"no cell of {path.name} is tagged {TAG!r}, and a worker runs only those. Tag the cells that define tools "
             "and agents: in JupyterLab, the gear at the right, Cell Tags, Add Tag."
         )
-    for cell in cells:
-        _refuse_magics(path, cell)
+    for number, text in cells.items():
+        _refuse_magics(f"{path.name}, cell {number}", text)
     return cells
 
 
-def _refuse_magics(path: Path, cell: Cell) -> None:
+def _refuse_magics(cell: str, text: str) -> None:
     """Magics need IPython, which a worker has not; what they do belongs into another cell."""
     try:
-        ast.parse(cell.text)
+        ast.parse(text)
         return
     except SyntaxError as error:
-        lines = cell.text.splitlines()
+        lines = text.splitlines()
         for number, line in enumerate(lines, start=1):
             if found := _MAGIC.match(line):
                 magic = (found[1] or found[2]).strip()
                 raise ConfigError(
-                    f"{path.name}, cell {cell.number}, line {number}: {magic} is IPython's, and a worker runs plain "
+                    f"{cell}, line {number}: {magic} is IPython's, and a worker runs plain "
                     f"Python. Move it to a cell without the tag {TAG!r}."
                 ) from None
-        raise ConfigError(
-            f"{path.name}, cell {cell.number}, line {error.lineno}: this is not Python: {error.msg}"
-        ) from None
+        raise ConfigError(f"{cell}, line {error.lineno}: this is not Python: {error.msg}") from None
 
 
 def _run_file(path: Path) -> ModuleType:
@@ -141,19 +132,19 @@ def _run_file(path: Path) -> ModuleType:
     return module
 
 
-def _run_cells(path: Path, cells: list[Cell]) -> ModuleType:
+def _run_cells(path: Path, cells: dict[int, str]) -> ModuleType:
     """Run the cells one after the other in one namespace, so that tracebacks and sources are found."""
     module = ModuleType(NOTEBOOK)
     sys.modules[module.__name__] = module
     sys.path.insert(0, str(path.parent))
-    for cell in cells:
-        name = f"{path.name}, cell {cell.number}"
-        lines = cell.text.splitlines(keepends=True)
+    for number, text in cells.items():
+        name = f"{path.name}, cell {number}"
+        lines = text.splitlines(keepends=True)
         if lines and not lines[-1].endswith("\n"):
             lines[-1] += "\n"
         # Without a time of change, linecache keeps what it is told; None as the third says it is no file.
-        linecache.cache[name] = (len(cell.text), None, lines, name)
-        exec(compile(cell.text, name, "exec"), vars(module))  # noqa: S102 - running it is what the person asked for
+        linecache.cache[name] = (len(text), None, lines, name)
+        exec(compile(text, name, "exec"), vars(module))  # noqa: S102 - running it is what the person asked for
     return module
 
 

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
 
-from agentbook import codec, system, views
+from agentbook import codec, views
 from agentbook.book.outcome import RunInfo, info_of
 from agentbook.clock import Clock, SystemClock
 from agentbook.errors import JournalError, MissingExtra
@@ -73,13 +73,6 @@ class Whole(NamedTuple):
     snapshot: RunSnapshot
     records: list[Record]
     blobs: dict[str, bytes]
-
-
-def write(path: Path, tree: Iterable[Whole]) -> None:
-    """Write a run and its sub-agents to a file, whole or not at all."""
-    unfinished = path.with_name(f"{path.name}.part")
-    unfinished.write_bytes(exported(tree))
-    system.replace(unfinished, path)
 
 
 def exported(tree: Iterable[Whole]) -> bytes:

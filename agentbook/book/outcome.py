@@ -259,29 +259,18 @@ def _waits(run: RunSnapshot) -> bool:
 def result_of(output: object, timeline: Timeline, records: Sequence[Record], turns: int) -> RunResult:
     """How a run went that ended with this output, after so many turns: not all of them need have records."""
     counts = Counter(chip.state for block in timeline.blocks for row in block.rows for chip in row.chips)
+    usage = Counter[str]()
+    for record in records:
+        usage.update(amounts(usage_in(record)))
+    times = [datetime.fromisoformat(record.at) for record in (*records[:1], *records[-1:])]
     return RunResult(
         output=output,
-        usage=_usage(records),
+        usage=dict(usage),
         turns=turns,
-        duration=_seconds(records),
+        duration=max(0.0, (times[1] - times[0]).total_seconds()) if times else 0.0,
         ran=counts["ran"] + counts["reran"],
         replayed=counts["replayed"],
     )
-
-
-def _usage(records: Sequence[Record]) -> dict[str, float]:
-    total: dict[str, float] = {}
-    for record in records:
-        for name, amount in amounts(usage_in(record)).items():
-            total[name] = total.get(name, 0) + amount
-    return total
-
-
-def _seconds(records: Sequence[Record]) -> float:
-    if not records:
-        return 0.0
-    first, last = (datetime.fromisoformat(record.at) for record in (records[0], records[-1]))
-    return max(0.0, (last - first).total_seconds())
 
 
 def resting(run: RunSnapshot) -> bool:

@@ -12,10 +12,11 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, overload
 
+from agentbook import system
 from agentbook.book.answers import NOT_GIVEN, Input, answer_of, person, read, submit
 from agentbook.book.event_stream import events, one_by_one
 from agentbook.book.event_stream import records as following
-from agentbook.book.export import LoadedRun, Readable, Whole, live_views, loaded, write
+from agentbook.book.export import LoadedRun, Readable, Whole, exported, live_views, loaded
 from agentbook.book.live_facts import asks_of, facts_now, inputs_of
 from agentbook.book.loop_thread import awaited, closed, detached, interrupted, refuse_on_our_loops, waited
 from agentbook.book.outcome import RunInfo, RunResult, check_tree, info_of, next_for_people, result_of
@@ -469,7 +470,9 @@ class Run(Readable):
             JournalTruncated: a large value is gone.
         """
         path = Path(path)
-        write(path, self.book.service.call(self._tree))
+        unfinished = path.with_name(f"{path.name}.part")  # so that the file is written whole or not at all
+        unfinished.write_bytes(exported(self.book.service.call(self._tree)))
+        system.replace(unfinished, path)
         return path
 
     def loaded(self) -> LoadedRun:

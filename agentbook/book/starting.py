@@ -316,8 +316,9 @@ class Starting:
         book = self._open_book()
         if isinstance(what, str):
             what = book.service.call(self._by_name, what)
-        what = check_startable(what, conversation=conversation, saga=saga, budget=budget)
-        with self._first(what, input, run_id, conversation, saga, budget, labels, title) as first:
+        modes: dict[str, Any] = {"conversation": conversation, "saga": saga, "budget": budget}
+        what = check_startable(what, **modes)
+        with self._first(what, input, run_id, labels, title, modes) as first:
             created = book.service.call(self._start, first, self._as_started(what), detached)
         return Run(book, first.run, is_new=created)
 
@@ -347,11 +348,12 @@ class Starting:
         book = self._open_book()
         if isinstance(what, str):
             what = await asyncio.wrap_future(book.service.submit(self._by_name(what)))
-        what = check_startable(what, conversation=conversation, saga=saga, budget=budget)
+        modes: dict[str, Any] = {"conversation": conversation, "saga": saga, "budget": budget}
+        what = check_startable(what, **modes)
         if what not in self._started:
             with suppress(ConfigError, MissingExtra):  # `_first` tells them, unless the run has ended
                 await asyncio.to_thread(prepare, what, book.redactor)
-        with self._first(what, input, run_id, conversation, saga, budget, labels, title) as first:
+        with self._first(what, input, run_id, labels, title, modes) as first:
             # Shielded: cut between its two writes, the run would be there, and nobody would work on it.
             created = await asyncio.shield(
                 asyncio.wrap_future(book.service.submit(self._start(first, self._as_started(what), detached)))
@@ -364,11 +366,9 @@ class Starting:
         what: Runnable,
         given: object,
         run_id: str | None,
-        conversation: bool,
-        saga: bool,
-        budget: Budget | None,
         labels: dict[str, str] | None,
         title: str | None,
+        modes: dict[str, Any],
     ) -> Generator[RunSnapshot]:
         book = self._open_book()
         run = check_run_id(run_id) if run_id is not None else new_run_id()
@@ -392,10 +392,8 @@ class Starting:
                 title=called,
                 labels=named,
                 trace=tracing.carried(),
-                conversation=conversation,
                 created=now_of(book.connection),
-                saga=saga,
-                budget=budget,
+                **modes,
             )
 
     async def _start(self, first: RunSnapshot, started: Started | None = None, detached: bool = False) -> bool:

@@ -20,6 +20,7 @@ from agentbook.jetstream.connection import Connection, connect, parse
 from agentbook.runs import backups
 from agentbook.runs.copies import suspended
 from agentbook.settings import Settings
+from agentbook.views.words import plural
 
 File = Annotated[Path, typer.Argument(metavar="FILE", help="The backup, a zip file.", show_default=False)]
 Replace = Annotated[bool, typer.Option("--replace", help="Delete the book that is there, for good.")]
@@ -34,7 +35,7 @@ def backup(file: File, folder: Folder = None, url: Url = None) -> None:
             return await backups.backup(connection, file, place)
 
     contents = asyncio.run(work())
-    say(f"{_runs(len(contents.trees))} of {contents.place} in {file} ({file.stat().st_size / 1e3:,.0f} kB)")
+    say(f"{plural(len(contents.trees), 'run')} of {contents.place} in {file} ({file.stat().st_size / 1e3:,.0f} kB)")
     say(f"To bring them back: agentbook restore {shlex.quote(str(file))}", "dim")
 
 
@@ -49,12 +50,13 @@ def restore(
     async def work() -> list[str]:
         async with _destination(settings, server, replicas) as (connection, place):
             unfinished = await backups.restore(connection, file, contents, replace=overwrite)
-            say(f"{_runs(len(contents.trees))} restored to {place}, as of {contents.made}")
+            say(f"{plural(len(contents.trees), 'run')} restored to {place}, as of {contents.made}")
             return unfinished
 
     if unfinished := asyncio.run(work()):
         there = " --url URL" if url else f" --dir {shlex.quote(str(folder))}" if folder else ""
-        say(f"Unfinished, and suspended: {_runs(len(unfinished))}. What they did after the backup may be done twice.")
+        count = plural(len(unfinished), "run")
+        say(f"Unfinished, and suspended: {count}. What they did after the backup may be done twice.")
         say(f"    agentbook pending{there}             lists them")
         say(f"    agentbook resume --suspended{there}  lets all go on; make sure that the old book is not in use")
 
@@ -73,12 +75,12 @@ def move(
     async def work() -> None:
         async with _source(folder, url) as (old, place), _destination(old.settings, to, replicas) as (new, there):
             contents, going = await backups.move(old, new, place, replace=overwrite)
-            say(f"{_runs(len(contents.trees))} moved to {there}")
+            say(f"{plural(len(contents.trees), 'run')} moved to {there}")
             if going:
-                say(f"Going on at the new server: {_runs(len(going))}. In {place} they are kept, suspended.")
+                say(f"Going on at the new server: {plural(len(going), 'run')}. In {place} they are kept, suspended.")
             if standing := await suspended(new):
                 how = "`agentbook pending` says why, `agentbook resume --suspended` lets them go on"
-                say(f"Suspended at the new server too: {_runs(len(standing))}. {how}.")
+                say(f"Suspended at the new server too: {plural(len(standing), 'run')}. {how}.")
             say("Now start your workers, scripts or notebooks with AGENTBOOK_URL set to the new server.")
 
     asyncio.run(work())
@@ -121,7 +123,3 @@ async def _destination(
             replicas = max(3, settings.replicas) if "cluster" in connection.server_info else 1
         connection.settings = replace(settings, replicas=replicas)
         yield connection, place if replicas == 1 else f"{place} ({replicas} replicas)"
-
-
-def _runs(count: int) -> str:
-    return f"{count:,} run{'s'[: count != 1]}"

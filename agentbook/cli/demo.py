@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
@@ -57,7 +57,8 @@ def demo(
             outcome = play(Path(folder), fault, settings, say_lines)
         finally:
             if keep is None:
-                _take_down(replace(settings, dir=Path(folder) / "store"))
+                with suppress(UsageError):  # its own book has just released it; the grace period ends the server
+                    down(replace(settings, dir=Path(folder) / "store"), force=True)
     _tell(outcome)
     if html is not None:
         html.write_text(_report(outcome), "utf-8")
@@ -81,14 +82,6 @@ def _report(outcome: Outcome) -> str:
 
 def _line(effect: Effect) -> str:
     return f"process {effect.pid}  {effect.kind:<5}  {effect.name:<13}  {effect.key}"
-
-
-def _take_down(settings: Settings) -> None:
-    try:
-        down(settings, force=True)
-    except UsageError:
-        # Its own book has just let go of it; the grace ends the server.
-        return
 
 
 def _tell(outcome: Outcome) -> None:

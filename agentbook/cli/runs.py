@@ -125,32 +125,30 @@ def _traceback(run: Run) -> str | None:
     return last.error.traceback if isinstance(last, Commit | Pause) and last.error is not None else None
 
 
-def attach(run: RunId, folder: Folder = None, url: Url = None, force: Force = False) -> None:
+def attach(book: Book, run: RunId, force: Force = False) -> None:
     """Watch a run until it ends; have it go on if nobody works on it. Exit 1 if it fails, halts or is cancelled."""
-    with opened(folder, url) as book:
-        handle = book.attach(run, force=force)
-        info = handle.info
-        if left := left_to_caller(handle):
-            say(f"run {run}: {left}. Watching for that; Ctrl-C leaves it")
-        else:
-            say(f"run {run} is {info.status}" + ("; Ctrl-C leaves it, it goes on" if info.ended is None else ""))
-        try:
-            say_lines(handle.wait())
-        except JournalError:
-            ended = book.service.call(storage.load, book.connection, run)
-            if ended is None or not ended.snapshot.finished:
-                raise
-            # A terminal does not have the class of a typed result.
-            say_lines(book.service.call(storage.output_of, book.connection, ended.snapshot, codec.shown))
-        except (Failure, RunHalted, RunCancelledError) as stopped:
-            raise bad_news(stopped) from stopped
+    handle = book.attach(run, force=force)
+    info = handle.info
+    if left := left_to_caller(handle):
+        say(f"run {run}: {left}. Watching for that; Ctrl-C leaves it")
+    else:
+        say(f"run {run} is {info.status}" + ("; Ctrl-C leaves it, it goes on" if info.ended is None else ""))
+    try:
+        say_lines(handle.wait())
+    except JournalError:
+        ended = book.service.call(storage.load, book.connection, run)
+        if ended is None or not ended.snapshot.finished:
+            raise
+        # A terminal does not have the class of a typed result.
+        say_lines(book.service.call(storage.output_of, book.connection, ended.snapshot, codec.shown))
+    except (Failure, RunHalted, RunCancelledError) as stopped:
+        raise bad_news(stopped) from stopped
 
 
 def resume(
+    book: Book,
     runs: Annotated[list[str] | None, typer.Argument(metavar="RUN…", help="The run's id, or several.")] = None,
     suspended: Annotated[bool, typer.Option("--suspended", help="All that a copy or a restore has suspended.")] = False,
-    folder: Folder = None,
-    url: Url = None,
     force: Force = False,
     max_iterations: Annotated[float | None, typer.Option(help="It may take so many rounds for one answer.")] = None,
     timeout: Annotated[float | None, typer.Option(help="It may work so many seconds at a stretch.")] = None,
@@ -169,20 +167,19 @@ def resume(
         "released": "no longer suspended: it goes on from where it was, once its script, cell or worker runs",
         "ended": "it has ended: nothing is left to do",
     }
-    with opened(folder, url) as book:
-        if not (runs := runs or book.service.call(copies.suspended, book.connection)):
-            say("no run is suspended")
-        damaged = None
-        for run in runs:
-            try:
-                handle = book.get(run)
-                resumed = handle.resume(
-                    force=force, max_iterations=max_iterations, timeout=timeout, max_duration=max_duration,
-                    max_tokens=max_tokens, max_cost=max_cost, max_model_calls=max_model_calls,
-                )  # fmt: skip
-                say(f"run {run}: {(resumed == 'viewing' and left_to_caller(handle)) or told[resumed]}")
-            except JournalTruncated as damage:  # the others go on all the same
-                damaged = bad_news(damage)
+    if not (runs := runs or book.service.call(copies.suspended, book.connection)):
+        say("no run is suspended")
+    damaged = None
+    for run in runs:
+        try:
+            handle = book.get(run)
+            resumed = handle.resume(
+                force=force, max_iterations=max_iterations, timeout=timeout, max_duration=max_duration,
+                max_tokens=max_tokens, max_cost=max_cost, max_model_calls=max_model_calls,
+            )  # fmt: skip
+            say(f"run {run}: {(resumed == 'viewing' and left_to_caller(handle)) or told[resumed]}")
+        except JournalTruncated as damage:  # the others go on all the same
+            damaged = bad_news(damage)
     if damaged is not None:
         raise damaged
 
@@ -194,18 +191,15 @@ def retry(run: Run) -> None:
 
 
 def rule(
-    run: RunId,
+    run: Run,
     ruling: Literal["added", "removed", "renamed"],
     steps: Annotated[list[str], typer.Argument(help="The step; for renamed, its recorded name and then its new one.")],
-    folder: Folder = None,
-    url: Url = None,
 ) -> None:
     """Confirm that a step of a halted run was added, removed or renamed, and resume the run."""
     if len(steps) != (expected := 2 if ruling == "renamed" else 1):
         raise UsageError(f"{ruling} takes {expected} step name(s), not {len(steps)}: see `agentbook pending`")
-    with opened(folder, url) as book:
-        getattr(book.get(run), ruling)(*steps)
-    say(f"run {run}: the ruling is recorded")
+    getattr(run, ruling)(*steps)
+    say(f"run {run.id}: the ruling is recorded")
 
 
 def fail(run: Run, reason: Why = None) -> None:
@@ -235,12 +229,10 @@ def purge(
 
 
 def resolve(
-    run: RunId,
+    run: Run,
     subject: Annotated[
         str, typer.Argument(metavar="CALL", help="The key of the halted call, as `show` and the run's cause say it.")
     ],
-    folder: Folder = None,
-    url: Url = None,
     value: Annotated[str | None, typer.Option(help="It happened and returned this: JSON, else text.")] = None,
     error: Annotated[str | None, typer.Option(help="It failed, with this text.")] = None,
     did_not_happen: Annotated[bool, typer.Option("--did-not-happen", help="It runs again.")] = False,
@@ -255,11 +247,8 @@ def resolve(
             "--did-not-happen (it runs again)"
         )
     given = {} if value is None else {"value": json_or_text(value)}
-    with opened(folder, url) as book:
-        book.get(run).resolve(
-            subject, **given, error=error, did_not_happen=did_not_happen, evidence=evidence, by=by, min_age=min_age
-        )
-    say(f"run {run}: {subject} is resolved" + (f": it returned {given['value']!r}" if given else ""))
+    run.resolve(subject, **given, error=error, did_not_happen=did_not_happen, evidence=evidence, by=by, min_age=min_age)
+    say(f"run {run.id}: {subject} is resolved" + (f": it returned {given['value']!r}" if given else ""))
 
 
 def graph(
@@ -345,7 +334,8 @@ def inputs(run: Run, json: AsJson = False) -> None:
     """List what was said to a run, and what became of it."""
     found = run.inputs()
     if json:
-        as_json([_fields(each) for each in found])
+        names = ("request_id", "mode", "state", "content", "by", "step", "iteration", "position")
+        as_json([{name: getattr(each, name) for name in names} for each in found])
     elif not found:
         say(f"nothing was said to run {run.id}; `agentbook steer {run.id} TEXT` says something")
     for each in found if not json else ():
@@ -375,11 +365,6 @@ def _told(given: Input, wait: float | None) -> None:
     say(f"{stands.request_id}: {stands.told}")
 
 
-def _fields(given: Input) -> dict[str, object]:
-    names = ("request_id", "mode", "state", "content", "by", "step", "iteration", "position")
-    return {name: getattr(given, name) for name in names}
-
-
 @journal.command("show")
 @with_book
 def show_journal(
@@ -396,15 +381,15 @@ def show_journal(
 
 
 @journal.command()
-def check(run: RunId, folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
+@with_book
+def check(book: Book, run: RunId, json: AsJson = False) -> None:
     """Audit a run's journal: every rule that a correct history keeps. Exit 1 if it is damaged."""
-    with opened(folder, url) as book:
-        try:
-            report = book.get(run).check()
-        except (JournalUnavailable, FormatVersion):
-            raise  # they say nothing about the journal's health
-        except JournalError as damage:
-            raise bad_news(damage) from damage
+    try:
+        report = book.get(run).check()
+    except (JournalUnavailable, FormatVersion):
+        raise  # they say nothing about the journal's health
+    except JournalError as damage:
+        raise bad_news(damage) from damage
     if json:
         found = [
             {"rule": each.rule, "seq": each.seq, "text": each.text, "records": list(map(_as_json, each.records))}
@@ -496,44 +481,41 @@ def list_(
 
 
 @dead.command()
+@with_book
 def replay(
+    book: Book,
     seq: Annotated[int | None, typer.Argument(metavar="SEQ", help="Its number.", show_default=False)] = None,
     everything: Annotated[bool, typer.Option("--all", help="Every one there is.")] = False,
-    folder: Folder = None,
-    url: Url = None,
 ) -> None:
     """Put a dead letter back, to be processed again: after an upgrade, for example."""
     if (seq is None) != everything:
         raise UsageError("say which: `agentbook dead replay SEQ`, or `--all`")
-    with opened(folder, url) as book:
-        for number in [seq] if seq is not None else [letter.seq for letter in book.dead_letters()]:
-            say(f"{number}: put back, of run {book.replay_dead(number)}")
+    for number in [seq] if seq is not None else [letter.seq for letter in book.dead_letters()]:
+        say(f"{number}: put back, of run {book.replay_dead(number)}")
 
 
 def prune(
+    book: Book,
     older_than: Annotated[str, typer.Option(help="A time such as 30d, 12h, 90m or 45s.", show_default=False)],
-    folder: Folder = None,
-    url: Url = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say which.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
 ) -> None:
     """Remove every run that ended longer ago than a time, for good."""
     age = duration(older_than)
-    with opened(folder, url) as book:
-        old = book.prune(age, dry_run=True)
-        if not old:
-            say(f"no run ended more than {older_than} ago")
-        elif dry_run:
-            say_lines("\n".join(old))
-            say(f"{len(old)} runs would be removed", "dim")
-        elif yes or typer.confirm(f"Remove {len(old)} runs for good?", abort=True):
-            left: dict[str, JournalError] = {}
-            for run in track(old, "removing", console=console):
-                with storage.unless_unreadable(run, left):
-                    book.purge(run)
-            say(f"{len(old) - len(left)} runs removed")
-            if left:
-                raise bad_news("\n".join(f"run {run} is not removed: {error}" for run, error in left.items()))
+    old = book.prune(age, dry_run=True)
+    if not old:
+        say(f"no run ended more than {older_than} ago")
+    elif dry_run:
+        say_lines("\n".join(old))
+        say(f"{len(old)} runs would be removed", "dim")
+    elif yes or typer.confirm(f"Remove {len(old)} runs for good?", abort=True):
+        left: dict[str, JournalError] = {}
+        for run in track(old, "removing", console=console):
+            with storage.unless_unreadable(run, left):
+                book.purge(run)
+        say(f"{len(old) - len(left)} runs removed")
+        if left:
+            raise bad_news("\n".join(f"run {run} is not removed: {error}" for run, error in left.items()))
 
 
 def duration(text: str) -> timedelta:

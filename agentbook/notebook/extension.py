@@ -10,24 +10,19 @@ from typing import TYPE_CHECKING
 
 from agentbook.book import book, run
 from agentbook.book.export import live_views
-from agentbook.errors import MissingExtra, StepMismatch
+from agentbook.errors import StepMismatch
+from agentbook.notebook.completion import begin_to_complete, stop_to_complete
+from agentbook.notebook.magic_lines import await_magics, keep_question_marks
+from agentbook.notebook.magics import MAGICS
+from agentbook.notebook.tool_output import capture, release
+from agentbook.notebook.turns import note_cell, trail
+from agentbook.notebook.widgets import show, show_book
 
 if TYPE_CHECKING:
     from IPython.core.interactiveshell import ExecutionInfo, ExecutionResult, InteractiveShell
 
 
 def load(shell: InteractiveShell) -> None:
-    try:
-        import anywidget  # pyright: ignore[reportUnusedImport]  # noqa: F401 - only asked whether it is there
-    except ImportError:
-        raise MissingExtra("%load_ext agentbook", "notebook") from None
-    from agentbook.notebook.completion import begin_to_complete
-    from agentbook.notebook.magic_lines import await_magics, keep_question_marks
-    from agentbook.notebook.magics import MAGICS
-    from agentbook.notebook.tool_output import capture
-    from agentbook.notebook.turns import note_cell, trail
-    from agentbook.notebook.widgets import show, show_book
-
     unload(shell)
     shell.register_magics(*MAGICS)
     begin_to_complete(shell)
@@ -43,11 +38,6 @@ def load(shell: InteractiveShell) -> None:
 
 
 def unload(shell: InteractiveShell) -> None:
-    from agentbook.notebook.completion import stop_to_complete
-    from agentbook.notebook.magic_lines import await_magics, keep_question_marks
-    from agentbook.notebook.magics import MAGICS
-    from agentbook.notebook.tool_output import release
-
     shell.input_transformers_post[:] = [each for each in shell.input_transformers_post if each is not await_magics]
     if keep_question_marks in shell.input_transformers_cleanup:
         shell.input_transformers_cleanup.remove(keep_question_marks)
@@ -61,15 +51,11 @@ def unload(shell: InteractiveShell) -> None:
 
 
 def _before_cell(info: ExecutionInfo) -> None:
-    from agentbook.notebook.turns import note_cell
-
     note_cell(info.raw_cell or "")
 
 
 def _after_cell(result: ExecutionResult | None) -> None:
     """Show the card of a run, with its rulings, under the `StepMismatch` that has ended a cell."""
-    from agentbook.notebook.widgets import show
-
     refused = _refused_runs(result and result.error_in_exec)
     for each in book.open_books:
         for run_id in refused.intersection(each.cells.refused):

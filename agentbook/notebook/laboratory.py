@@ -118,16 +118,14 @@ class Laboratory:
             self.end(run.id)
         return told
 
-    def wake(self, run_id: str | None = None) -> list[str]:
+    def wake(self) -> list[str]:
         """Let the processes go on that stand still, and tell what became of each."""
-        stalled = {name: each for name, each in self._victims.items() if each.state == "stalled"}
         told: list[str] = []
-        for name, child in stalled.items():
-            if run_id in (None, name):
-                refused, said = _woken(name, child)
-                told.append(said)
-                if refused:
-                    self.end(name)
+        for name, child in [(name, each) for name, each in self._victims.items() if each.state == "stalled"]:
+            refused, said = _woken(name, child)
+            told.append(said)
+            if refused:
+                self.end(name)
         return told
 
     def end_all(self) -> None:
@@ -283,10 +281,8 @@ class LaboratoryWidget(LiveWidget):
     async def _keep(self) -> None:
         assert self._pair is not None
         with suppress(RunNotFound):
-            shown = self._shown
             timeline = await asyncio.to_thread(lambda run: run.timeline, self._pair.run)
-            kept = Experiment(shown.run, shown.headline, shown.first, shown.second, (), timeline)
-            self.save(kept._repr_mimebundle_())
+            self.save(replace(self._shown, can=(), timeline=timeline)._repr_mimebundle_())
 
     def _fenced(self, pair: TwoHolders) -> bool:
         return self._woken and bool(self._book.refusals.of(pair.run.id))
