@@ -23,7 +23,6 @@ from weakref import WeakValueDictionary
 
 from agentbook import codec, views
 from agentbook.book.outcome import info_of, until_over
-from agentbook.errors import RunNotFound
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.outages import be_patient
@@ -273,8 +272,7 @@ class _Stream:
         """Hear the text, and find out how much of the journal is past."""
         be_patient()
         connection = self._book.connection
-        if await storage.load(connection, self._run) is None:
-            raise RunNotFound(f"there is no run {self._run!r} in this book")
+        await storage.require(connection, self._run)
         self._listening = await connection.subscribe(connection.names.tokens(self._run, "*"), self._hear)
         tail = await connection.last(JOURNAL, connection.names.journal(self._run, "*"))
         self._teller.recorded = 0 if tail is None else tail.seq

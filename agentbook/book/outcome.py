@@ -24,7 +24,6 @@ from agentbook.errors import (
     RunEnded,
     RunFailed,
     RunHalted,
-    RunNotFound,
     RunWaiting,
     SagaAborted,
     ToolError,
@@ -325,9 +324,7 @@ async def until(connection: Connection, run: str, reached: Callable[[RunSnapshot
             while True:
                 # Cleared before the look: what is announced while we look must not be lost.
                 heard.clear()
-                versioned = await storage.load(connection, run)
-                if versioned is None:
-                    raise RunNotFound(f"there is no run {run!r} in this book")
+                versioned = await storage.require(connection, run)
                 if reached(versioned.snapshot):
                     return versioned.snapshot
                 if pause >= _POLL_SECONDS and read != versioned.seq and asked_by(versioned.snapshot):
@@ -383,10 +380,7 @@ async def check_tree(connection: Connection, run: str) -> CheckReport:
 
 async def _audits(connection: Connection, run: str) -> list[tuple[CheckReport, list[Record]]]:
     # The snapshot first: the journal may then be ahead of it, never behind.
-    current = await storage.load(connection, run)
-    if current is None:
-        raise RunNotFound(f"there is no run {run!r} in this book")
-    snapshot = current.snapshot
+    snapshot = (await storage.require(connection, run)).snapshot
     settled = snapshot.status == "completed"
     report, records = await audit(connection, run, snapshot.step_name, turns=snapshot.step.commits, settled=settled)
     audits = [(report, records)]

@@ -82,7 +82,7 @@ class Run(Readable):
     @property
     def revision(self) -> int:
         """A number that grows whenever the run moves on; `resume` and `retry` take it."""
-        return self.book.service.call(self._versioned).seq
+        return self.book.service.call(storage.require, self.book.connection, self.id).seq
 
     def wait(
         self, timeout: float | None = None, *, until: Literal["pause"] | None = None, plain: bool = False
@@ -508,13 +508,7 @@ class Run(Readable):
         return self.book.service.call(inputs.as_it_stands, self.book.connection, run) if run.finishes else run.shown
 
     async def _load(self) -> RunSnapshot:
-        return (await self._versioned()).snapshot
-
-    async def _versioned(self) -> storage.Versioned:
-        versioned = await storage.load(self.book.connection, self.id)
-        if versioned is None:
-            raise RunNotFound(f"there is no run {self.id!r} in this book")
-        return versioned
+        return (await storage.require(self.book.connection, self.id)).snapshot
 
     async def _resolve(self, subject: str, answer: StatedOutcome, min_age: float | None) -> None:
         if (await self._load()).driver == "cell" and not subject.startswith(f"{self.id}~"):

@@ -98,7 +98,7 @@ async def load(connection: Connection, run: str) -> Versioned | None:
 async def require(connection: Connection, run: str) -> Versioned:
     """Read a run's snapshot like `load`, but raise `RunNotFound` if there is no such run."""
     if (current := await load(connection, run)) is None:
-        raise RunNotFound(f"there is no run {run!r}")
+        raise RunNotFound(f"there is no run {run!r} in this book")
     return current
 
 
