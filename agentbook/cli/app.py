@@ -33,7 +33,7 @@ for command in (runs.steer, runs.followup, runs.inputs, runs.withdraw):
 for command in (runs.pending, runs.answer, runs.approve, runs.deny):
     app.command(cls=TakesValues)(with_book(command))
 for command in (worker.worker, serve.serve, serve.token, backups.backup, backups.restore, backups.move, runs.prune):
-    app.command()(with_book(command))
+    app.command()(command)
 app.add_typer(runs.journal, name="journal")
 app.add_typer(runs.dead, name="dead")
 

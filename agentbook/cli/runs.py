@@ -50,6 +50,7 @@ from agentbook.errors import (
 from agentbook.journal.records import Commit, Pause, Record
 from agentbook.notices import one_message, printable
 from agentbook.runs import copies, storage
+from agentbook.runs.limits_and_retries import bounds_in
 from agentbook.views.text import legend, render
 from agentbook.views.untrusted_text import prose, visible, whole
 from agentbook.views.words import still_waits
@@ -146,9 +147,10 @@ def attach(book: Book, run: RunId, force: Force = False) -> None:
 
 
 def resume(
-    book: Book,
     runs: Annotated[list[str] | None, typer.Argument(metavar="RUN…", help="The run's id, or several.")] = None,
     suspended: Annotated[bool, typer.Option("--suspended", help="All that a copy or a restore has suspended.")] = False,
+    folder: Folder = None,
+    url: Url = None,
     force: Force = False,
     max_iterations: Annotated[float | None, typer.Option(help="It may take so many rounds for one answer.")] = None,
     timeout: Annotated[float | None, typer.Option(help="It may work so many seconds at a stretch.")] = None,
@@ -160,6 +162,16 @@ def resume(
     """Hand runs to free workers, unless live holders have them; one that has reached a bound needs a higher one."""
     if bool(runs) == suspended:
         raise UsageError("say which: `agentbook resume RUN`, or `agentbook resume --suspended`")
+    bounds = bounds_in(
+        {
+            "max_iterations": max_iterations,
+            "timeout": timeout,
+            "max_duration": max_duration,
+            "max_tokens": max_tokens,
+            "max_cost": max_cost,
+            "max_model_calls": max_model_calls,
+        }
+    )
     told = {
         "dispatched": "dispatched: the next process that knows its agent goes on (run its script or notebook)",
         "viewing": "left alone: a live holder has it, or it waits; --force takes it over",
@@ -167,19 +179,17 @@ def resume(
         "released": "no longer suspended: it goes on from where it was, once its script, cell or worker runs",
         "ended": "it has ended: nothing is left to do",
     }
-    if not (runs := runs or book.service.call(copies.suspended, book.connection)):
-        say("no run is suspended")
-    damaged = None
-    for run in runs:
-        try:
-            handle = book.get(run)
-            resumed = handle.resume(
-                force=force, max_iterations=max_iterations, timeout=timeout, max_duration=max_duration,
-                max_tokens=max_tokens, max_cost=max_cost, max_model_calls=max_model_calls,
-            )  # fmt: skip
-            say(f"run {run}: {(resumed == 'viewing' and left_to_caller(handle)) or told[resumed]}")
-        except JournalTruncated as damage:  # the others go on all the same
-            damaged = bad_news(damage)
+    with opened(folder, url) as book:
+        if not (runs := runs or book.service.call(copies.suspended, book.connection)):
+            say("no run is suspended")
+        damaged = None
+        for run in runs:
+            try:
+                handle = book.get(run)
+                resumed = handle.resume(force=force, budget=None, revision=None, **bounds)
+                say(f"run {run}: {(resumed == 'viewing' and left_to_caller(handle)) or told[resumed]}")
+            except JournalTruncated as damage:  # the others go on all the same
+                damaged = bad_news(damage)
     if damaged is not None:
         raise damaged
 
@@ -191,15 +201,18 @@ def retry(run: Run) -> None:
 
 
 def rule(
-    run: Run,
+    run: RunId,
     ruling: Literal["added", "removed", "renamed"],
     steps: Annotated[list[str], typer.Argument(help="The step; for renamed, its recorded name and then its new one.")],
+    folder: Folder = None,
+    url: Url = None,
 ) -> None:
     """Confirm that a step of a halted run was added, removed or renamed, and resume the run."""
     if len(steps) != (expected := 2 if ruling == "renamed" else 1):
         raise UsageError(f"{ruling} takes {expected} step name(s), not {len(steps)}: see `agentbook pending`")
-    getattr(run, ruling)(*steps)
-    say(f"run {run.id}: the ruling is recorded")
+    with opened(folder, url) as book:
+        getattr(book.get(run), ruling)(*steps)
+    say(f"run {run}: the ruling is recorded")
 
 
 def fail(run: Run, reason: Why = None) -> None:
@@ -229,10 +242,12 @@ def purge(
 
 
 def resolve(
-    run: Run,
+    run: RunId,
     subject: Annotated[
         str, typer.Argument(metavar="CALL", help="The key of the halted call, as `show` and the run's cause say it.")
     ],
+    folder: Folder = None,
+    url: Url = None,
     value: Annotated[str | None, typer.Option(help="It happened and returned this: JSON, else text.")] = None,
     error: Annotated[str | None, typer.Option(help="It failed, with this text.")] = None,
     did_not_happen: Annotated[bool, typer.Option("--did-not-happen", help="It runs again.")] = False,
@@ -247,8 +262,11 @@ def resolve(
             "--did-not-happen (it runs again)"
         )
     given = {} if value is None else {"value": json_or_text(value)}
-    run.resolve(subject, **given, error=error, did_not_happen=did_not_happen, evidence=evidence, by=by, min_age=min_age)
-    say(f"run {run.id}: {subject} is resolved" + (f": it returned {given['value']!r}" if given else ""))
+    with opened(folder, url) as book:
+        book.get(run).resolve(
+            subject, **given, error=error, did_not_happen=did_not_happen, evidence=evidence, by=by, min_age=min_age
+        )
+    say(f"run {run}: {subject} is resolved" + (f": it returned {given['value']!r}" if given else ""))
 
 
 def graph(
@@ -481,41 +499,44 @@ def list_(
 
 
 @dead.command()
-@with_book
 def replay(
-    book: Book,
     seq: Annotated[int | None, typer.Argument(metavar="SEQ", help="Its number.", show_default=False)] = None,
     everything: Annotated[bool, typer.Option("--all", help="Every one there is.")] = False,
+    folder: Folder = None,
+    url: Url = None,
 ) -> None:
     """Put a dead letter back, to be processed again: after an upgrade, for example."""
     if (seq is None) != everything:
         raise UsageError("say which: `agentbook dead replay SEQ`, or `--all`")
-    for number in [seq] if seq is not None else [letter.seq for letter in book.dead_letters()]:
-        say(f"{number}: put back, of run {book.replay_dead(number)}")
+    with opened(folder, url) as book:
+        for number in [seq] if seq is not None else [letter.seq for letter in book.dead_letters()]:
+            say(f"{number}: put back, of run {book.replay_dead(number)}")
 
 
 def prune(
-    book: Book,
     older_than: Annotated[str, typer.Option(help="A time such as 30d, 12h, 90m or 45s.", show_default=False)],
+    folder: Folder = None,
+    url: Url = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only say which.")] = False,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask.")] = False,
 ) -> None:
     """Remove every run that ended longer ago than a time, for good."""
     age = duration(older_than)
-    old = book.prune(age, dry_run=True)
-    if not old:
-        say(f"no run ended more than {older_than} ago")
-    elif dry_run:
-        say_lines("\n".join(old))
-        say(f"{len(old)} runs would be removed", "dim")
-    elif yes or typer.confirm(f"Remove {len(old)} runs for good?", abort=True):
-        left: dict[str, JournalError] = {}
-        for run in track(old, "removing", console=console):
-            with storage.unless_unreadable(run, left):
-                book.purge(run)
-        say(f"{len(old) - len(left)} runs removed")
-        if left:
-            raise bad_news("\n".join(f"run {run} is not removed: {error}" for run, error in left.items()))
+    with opened(folder, url) as book:
+        old = book.prune(age, dry_run=True)
+        if not old:
+            say(f"no run ended more than {older_than} ago")
+        elif dry_run:
+            say_lines("\n".join(old))
+            say(f"{len(old)} runs would be removed", "dim")
+        elif yes or typer.confirm(f"Remove {len(old)} runs for good?", abort=True):
+            left: dict[str, JournalError] = {}
+            for run in track(old, "removing", console=console):
+                with storage.unless_unreadable(run, left):
+                    book.purge(run)
+            say(f"{len(old) - len(left)} runs removed")
+            if left:
+                raise bad_news("\n".join(f"run {run} is not removed: {error}" for run, error in left.items()))
 
 
 def duration(text: str) -> timedelta:
