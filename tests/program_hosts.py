@@ -234,6 +234,8 @@ class Process:
         if (stored := await storage.load(world, RUN)) is None:
             await control.start(world, first_snapshot(self.declared, RUN, "Pay.", book="", created=now_of(world)))
         elif stored.snapshot.status == "halted" and not await halts_of(world, stored.snapshot):
+            if stored.snapshot.step.halt.startswith(_OWN_ERRORS):
+                self.bank.events.add(NEW_TRY)
             await self.continue_halted()
         while not (run := (await storage.load(world, RUN)).snapshot).ended:
             if run.step.status == "running":
