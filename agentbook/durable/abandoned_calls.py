@@ -71,6 +71,12 @@ class AbandonedCalls:
         self._interrupted: set[CodeTask] = set()
         self._timed_out: dict[_WatchedCall, asyncio.Task[Any]] = {}  # each with the task that stopped waiting for it
 
+    def continue_from(self, earlier: AbandonedCalls, root: CodeTask) -> None:
+        """Take over the calls that an earlier block of a cell's run has abandoned: the fallback may be in this one."""
+        for name, calls in list(earlier._calls.items()):
+            if any(call.receivers is not None and call.fate(root) == "abandoned" for call in calls):
+                self._calls[name] = [_WatchedCall(name, root, 0, receivers=())]
+
     def calls_started(self, names: Iterable[str], caller: CodeTask) -> None:
         """Record that a task waits for some unsafe steps. If it asks for an abandoned one again, it gets the result."""
         cancellations = 0 if caller.asyncio_task is None else caller.asyncio_task.cancelling()

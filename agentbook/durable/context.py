@@ -102,7 +102,7 @@ class WorkflowContext:
         self._matcher = StepMatcher(self._named, self._context.prefix, in_cell=self._in_cell)
         self._refused: CodeTask | None = None
         self._main = CodeExecution(journal.writer, self._context)
-        self._main.run = self
+        self._main.run, self._abandoned = self, self._main.abandoned
         self._main.timers.expired = self._expired
         shares = self._context.waiting == "pauses" and not self._context.prefix
         self._main.timers.changed = self._changed
@@ -130,7 +130,10 @@ class WorkflowContext:
         self._changes.reset()
         # A run that has ended tries nothing again, so its code is given the errors that it went on from.
         writer = self._journal.writer
-        return CodeExecution(writer, self._context, since=0 if self._checks.ended else writer.fold.upto)
+        execution = CodeExecution(writer, self._context, since=0 if self._checks.ended else writer.fold.upto)
+        execution.abandoned.continue_from(self._abandoned, execution.root)
+        self._abandoned = execution.abandoned
+        return execution
 
     def code(self) -> AbstractContextManager[None]:
         """What runs in this block is the run's own code, from its top: its tasks are told apart."""
@@ -510,11 +513,12 @@ class WorkflowContext:
             if refusal.abandoned and (ruling.ruling, ruling.name) == ("added", refusal.attempted):
                 await self._waits.stand(refused)  # so that the cell times out again, and reaches the call
 
-    async def idle(self, *, ends: bool = True) -> None:
+    async def idle(self, *, ends: bool = True, then: str = "") -> None:
         """Wait until no call of this run is in flight and every function has ended.
 
         Args:
             ends: whether a workflow or a handler's turn ends here. It may not while an unsafe call is unmatched.
+            then: what a ruling calls the work that follows in another execution, if any: it may be a fallback.
 
         Raises:
             Paused: one of them could not continue, and the run is paused for it.
@@ -530,6 +534,10 @@ class WorkflowContext:
                 mismatch = gate.mismatch(state.unmatched, "")
                 await (self._refuse(mismatch, self._main.root) if state.stalled else asyncio.sleep(gate.POLL))
             await self.pausing.ended()
+        root = self._main.root
+        while then and (found := self._abandoned.blocking(self._named.facts, root, "")) and found[1] == "abandoned":
+            async with self.pausing.under_way():
+                await self._refuse(gate.mismatch(found[0], then, abandoned=True), root)
         self._main.over = True
 
     async def land(self) -> None:

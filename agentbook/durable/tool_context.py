@@ -76,7 +76,7 @@ class ToolContext:
                     if task is not None and task is not asyncio.current_task():
                         task.cancel()
                 await self._run.cut()
-            await self._run.idle(ends=False)
+            await self._run.idle(ends=False, then="" if cut else "next reply")
             self._run.pausing.close()
         self._over = True
 

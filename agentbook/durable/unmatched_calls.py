@@ -59,7 +59,7 @@ class UnmatchedCalls:
         if not self._started:
             return
         facts = writer.fold.facts
-        after, related = 0, None
+        after, related, failed_at = 0, None, writer.fold.upto
         is_retry = call is not None and any(r.ruling == "retried" and r.name == call.name for r in facts.rulings)
         if self._in_cell and call is not None:
             role = call.described and call.described.role
@@ -67,8 +67,11 @@ class UnmatchedCalls:
             if (role and role.form) or (call.agent and call.agent.read_only):
                 # Until the block has replayed something, this is a new message to the agent and not a replay.
                 after = first or writer.fold.upto
+            elif (step := facts.steps.get(call.name)) and step.error and step.error.outcome == "failed":
+                failed_at = step.error.seq  # any later call may have been its fallback, even in another cell
         for recorded, (marker, relations) in self._started.items():
-            if marker.seq <= after or (related is not None and related.isdisjoint(relations)):
+            is_related = related is None or not related.isdisjoint(relations) or marker.seq > failed_at
+            if marker.seq <= after or not is_related:
                 continue
             if (not name or is_retry) and not facts.retried.isdisjoint(marker.after):
                 continue  # it followed an error that the user has retried: the code may take another path now

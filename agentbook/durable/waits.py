@@ -228,6 +228,7 @@ class PauseCoordinator:
     def go_on(self) -> None:
         """The run goes on after its pause, with the code that has waited."""
         self._signal = None
+        self.recheck()  # a call that never saw the pause still holds the reason for which it was blocked
         self._nested_halts.clear()
         for timers in self._timers:
             timers.release()

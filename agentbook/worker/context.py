@@ -227,7 +227,7 @@ class TaskContext(Turn):
             InputsQueued: an input is queued that the wait would be woken by: place it, and run another turn.
             ConfigError: an instant without a zone, a wait of more than ten years, an unknown mode.
         """
-        await self._idle()
+        await self._idle(then="next turn")
         wait = await self._wait(delay, until, until_input)
         if self.journaled:
             await self._end(await self._commit("continue", output=codec.encode(answer, "answer"), wait=wait))
@@ -405,12 +405,12 @@ class TaskContext(Turn):
         self._placement = self._placement or Placement(self._connection, journal.writer)
         return self._placement
 
-    async def _idle(self, *, ends: bool = True) -> None:
+    async def _idle(self, *, ends: bool = True, then: str = "") -> None:
         """Wait for the named steps of this turn, before it ends. Raises what pauses the run if one cannot go on."""
         if self.undoing is not None:
             raise RollingBack(f"run {self.run} is rolled back: no round of it ends otherwise any more")
         if self._workflow is not None:
-            await self._workflow.idle(ends=ends)
+            await self._workflow.idle(ends=ends, then=then)
 
     async def _commit(
         self, action: Literal["complete", "continue"], *, output: JsonValue = None, wait: Wait | None = None

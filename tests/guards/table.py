@@ -1083,6 +1083,27 @@ _OWNERSHIP = (
 
 _REPLAY = (
     Guard(
+        "timeouts: the next turn or reply may be a fallback",
+        "durable/context.py",
+        "while then and (found :=",
+        "while False and (found :=",
+        "live/test_replay_guards.py::test_a_fallback_in_the_next_block_turn_or_reply_is_refused_too",
+    ),
+    Guard(
+        "timeouts: the next block may be a fallback",
+        "durable/context.py",
+        "execution.abandoned.continue_from(self._abandoned, execution.root)",
+        "pass",
+        "live/test_replay_guards.py::test_a_fallback_in_the_next_block_turn_or_reply_is_refused_too",
+    ),
+    Guard(
+        "catching up: a cell's retry waits for all calls after its error",
+        "durable/unmatched_calls.py",
+        " or marker.seq > failed_at",
+        "",
+        "live/test_replay_guards.py::test_a_cell_does_not_retry_a_failed_step_past_a_later_call_of_another_cell",
+    ),
+    Guard(
         "catching up: a workflow does not end with an unmatched call",
         "durable/context.py",
         "while ends and not self._in_cell and",

@@ -365,6 +365,44 @@ async def test_after_a_timeout_the_user_chooses_between_the_result_and_the_fallb
     assert in_workflow.charged == in_block.charged == ["card", *["invoice"] * is_added, "receipt"]
 
 
+async def test_a_fallback_in_the_next_block_turn_or_reply_is_refused_too(book):
+    banks = in_block, in_turn, in_tool = Bank(), Bank(), Bank()
+
+    async def times_out(step, bank):
+        with suppress(TimeoutError):
+            await gathered(lambda: step("card", bank.charge, "card", LIMIT + 0.7))
+
+    @handler("turns")
+    async def turns(ctx):
+        run = await ctx.plain_run()
+        if ctx.iteration:
+            await ctx.complete(await run.step("invoice", in_turn.charge, "invoice"))
+        else:
+            await times_out(run.step, in_turn)
+            await ctx.continue_()
+
+    @tool(replay="safe")
+    async def pay(*, call: ToolCall) -> None:
+        await times_out(call.step, in_tool)
+
+    model = ScriptedModel([ToolCall("pay", {}), ToolCall("pay", {}), "Paid."])
+    runs = book.start(turns), book.start(Agent("clerk", model=model, tools=[pay]), "Pay.")
+    await in_cell(book, lambda run: times_out(run.step, in_block))
+    invoice = in_cell(book, charges(in_block, "invoice", name="invoice"))
+    ends = [*await asyncio.gather(invoice, return_exceptions=True), *await _outcomes(*runs)]
+    assert [bank.charged for bank in banks] == [["card"]] * 3
+    assert ["in flight" in str(end) for end in ends] == [True] * 3
+
+
+async def test_a_cell_does_not_retry_a_failed_step_past_a_later_call_of_another_cell(book):
+    bank = Bank("card")
+    await asyncio.gather(in_cell(book, charges(bank, "card")), return_exceptions=True)
+    await in_cell(book, charges(bank, "invoice", name="invoice"))
+    with pytest.raises(StepMismatch, match="'invoice' is recorded"):
+        await in_cell(book, charges(bank, "card"))
+    assert bank.charged == ["invoice"]
+
+
 def test_a_loop_that_polls_its_payments_may_mail_each_receipt(book):
     bank = Bank()
 

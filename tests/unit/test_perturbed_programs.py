@@ -136,3 +136,8 @@ async def program(run):
     process = HOSTS["workflow"](World(), SimpleNamespace(source=source), random.Random(0))
     end, left = process.execute()
     assert (end, list(faults(end, process.halts, left))) == ("completed", [])
+
+
+@pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
+def test_a_run_does_not_halt_again_for_a_step_that_was_resolved_beside_a_refused_call():
+    Trial("handler", 457).run()
