@@ -17,6 +17,7 @@ from agentbook import AgentbookError, crashlab
 from agentbook import open as open_book
 from agentbook.book.starting import first_snapshot
 from agentbook.crashlab import Fault
+from agentbook.errors import ResolutionRejected
 from agentbook.testing import audit
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
@@ -60,7 +61,7 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
         end, struck = time.monotonic() + SECONDS, 0
 
         def goes_on():
-            return time.monotonic() < end and (book.runs("running", limit=1) or book.runs("waiting", limit=1))
+            return time.monotonic() < end and any(book.runs(each, limit=1) for each in ("running", "waiting", "halted"))
 
         while goes_on():
             struck += 1
@@ -69,7 +70,12 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
             with crashlab.holder("agents.made_up:made_up", engine=False, settings=settings, fault=fault) as child:
                 while child.wait_changed(0.2) == "running" and goes_on():
                     for each in book.pending():
-                        if each.subject != "gift" and "None" not in (each.prompt or ""):
+                        if each.mismatch is not None:
+                            # Only programs that wait give up unsafe steps, and only that may halt a run.
+                            assert (each.mismatch.abandoned, int(each.run[1:]) % 2) == (True, 1), programs[each.run]
+                            with suppress(ResolutionRejected):  # it has this ruling already
+                                book.get(each.run).added(each.mismatch.attempted)
+                        elif each.subject != "gift" and "None" not in (each.prompt or ""):
                             with suppress(AgentbookError):  # it has this answer already, or has given up
                                 book.get(each.run).answer(each.subject, True)
         print(f"{struck} processes, {end - time.monotonic():.0f} s left")
