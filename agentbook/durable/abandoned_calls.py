@@ -71,11 +71,16 @@ class AbandonedCalls:
         self._interrupted: set[CodeTask] = set()
         self._timed_out: dict[_WatchedCall, asyncio.Task[Any]] = {}  # each with the task that stopped waiting for it
 
+    def __bool__(self) -> bool:
+        """Return whether a timeout or a cancellation has been seen to affect a call."""
+        return bool(self._interrupted or self._timed_out)
+
     def continue_from(self, earlier: AbandonedCalls, root: CodeTask) -> None:
         """Take over the calls that an earlier block of a cell's run has abandoned: the fallback may be in this one."""
         for name, calls in list(earlier._calls.items()):
             if any(call.receivers is not None and call.fate(root) == "abandoned" for call in calls):
                 self._calls[name] = [_WatchedCall(name, root, 0, receivers=())]
+                self._interrupted.add(root)
 
     def calls_started(self, names: Iterable[str], caller: CodeTask) -> None:
         """Record that a task waits for some unsafe steps. If it asks for an abandoned one again, it gets the result."""
@@ -98,7 +103,7 @@ class AbandonedCalls:
             returned: whether it received their outcomes.
             cancelled: whether it was cancelled meanwhile.
         """
-        for call, owner in list(self._timed_out.items()):
+        for call, owner in list(self._timed_out.items()) if self._timed_out else ():
             if call.receivers is None and owner in _receivers(call.caller.asyncio_task, cancelled=False):
                 del self._timed_out[call]  # it waits again, as a loop that polls does
         for name in names:

@@ -278,8 +278,11 @@ class UserLoop(_Loop):
         self.set_task_factory(tracked_task)
         self._code_tasks: WeakKeyDictionary[asyncio.Task[Any], Code] = WeakKeyDictionary()
 
-    def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> asyncio.Handle:
-        """Schedule a callback. While one of a run's code is queued, that run is given no further result."""
+    def count_callbacks(self) -> None:
+        """Report callbacks from now on. They matter only once some code has a second task or a timer, and cost time."""
+        vars(self)["call_soon"] = self._call_soon_counted
+
+    def _call_soon_counted(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> object:
         task = asking.get() if context is None else context.get(asking)
         if task is not None and task.callbacks < _MAX_CALLBACKS:
             task.callbacks += 1
@@ -293,6 +296,7 @@ class UserLoop(_Loop):
         task = asking.get()
         if task is None or task.execution.over:
             return super().call_at(when, callback, *args, context=context)
+        self.count_callbacks()
         return task.execution.set_timer(task, self, when, callback, args, context)
 
     def call_really_at(self, when: float, callback: Callable[[], object]) -> asyncio.TimerHandle:
@@ -322,6 +326,8 @@ def tracked_task(
     context = contextvars.copy_context() if context is None else context
     child = parent.start_child()
     context.run(asking.set, child)
+    if isinstance(loop, UserLoop):
+        loop.count_callbacks()
     task = asyncio.Task(work, loop=loop, context=context, **options)
     if isinstance(loop, UserLoop):
         loop.keep(task, parent.execution)

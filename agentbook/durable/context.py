@@ -28,7 +28,7 @@ from agentbook.durable.parallel import Completed
 from agentbook.durable.provenance import ChangeWarnings
 from agentbook.durable.questions_and_sleeps import QuestionsAndSleeps
 from agentbook.durable.saga import Saga, SagaHost, Sagas
-from agentbook.durable.step_matching import StepMatcher, mark_finished, take_back
+from agentbook.durable.step_matching import StepMatcher, take_back
 from agentbook.durable.steps import StepOutcome, Steps
 from agentbook.durable.waits import PauseCoordinator, UsageChecks
 from agentbook.errors import (
@@ -600,7 +600,8 @@ class WorkflowContext:
         unsafe = [call.name for call in calls if call.replay == "unsafe"]
         whole = group is None and len(unsafe) == len(calls) and not (calls and calls[0].agent)
         cancellations, returned = task.cancelling(), False
-        execution.abandoned.calls_started(unsafe, caller)
+        if unsafe:
+            execution.abandoned.calls_started(unsafe, caller)
         try:
             if execution.given_up and unsafe and not execution.abandoned.blocking(self._named.facts, caller, ""):
                 await self._waits.stand(caller)
@@ -679,7 +680,9 @@ class WorkflowContext:
             except asyncio.CancelledError:
                 if not whole or self._journal.stopped:
                     raise
-        mark_finished(calls, caller)
+        for call in calls:
+            if call.replay == "unsafe":
+                execution.matched.finished.add(call.name)
         for end in ends:
             if end.error is not None and end.seq:
                 execution.mark_observed(end.seq, caller)

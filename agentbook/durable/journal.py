@@ -198,9 +198,7 @@ class Journal:
     async def gate_state(self, call: gate.NewCall) -> gate.GateState:
         """Collect what the gate needs to know about this run to decide about `call`."""
         earlier = await self.earlier_calls() if (call.repeat_check or call.step_names) and self.earlier_calls else []
-        return gate.GateState(
-            interceptors=self.interceptors, earlier_calls=earlier, removed_tools=self._removed_tools(earlier)
-        )
+        return gate.GateState(self.interceptors, earlier, self._removed_tools(earlier) if earlier else ())
 
     def _removed_tools(self, earlier: Sequence[EarlierCall]) -> set[str]:
         run = self.writer.place.run

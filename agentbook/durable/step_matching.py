@@ -193,26 +193,27 @@ class StepMatcher:
         request = _Request(function, arguments, counter)
 
         names = self._equal_steps(call, request, digests, execution.matched)
-        spent = self._spent(call, names, execution.matched, execution.since) if counter is None else []
-        position = len(spent) if counter is None else execution.counts[counter]
+        spent = self._spent(call, names, execution.matched, execution.since) if names and counter is None else []
+        position = len(spent) if counter is None else execution.counts.get(counter, 0)
         name = names[position] if position < len(names) else self._new_name(call, request, task)
 
         if counter is not None:
-            execution.counts[counter] += 1
+            execution.counts[counter] = position + 1
         execution.matched.requests[name] = request
         execution.unmatched.match(name)
-        call = call._replace(name=name, caller=task)
-        fields = self._note_variant(call, digests, execution.matched) if digests else {}
+        fields = {**caller_fields(name, call.asked, task), "args": call.digest}
+        call = call._replace(name=name, caller=task, told=fields)
+        if digests:
+            fields |= self._note_variant(call, digests, execution.matched)
         if (step := self._named.facts.steps.get(name)) is not None and step.final_record is not None:
             self._warn_if_reused(call, digests, execution.matched)
-        fields |= caller_fields(name, call.asked, task) | {"args": call.digest}
         if classes:
             fields["classes"] = classes
         if call.replay == "unsafe":
-            fields["after"] = self._pinned_errors(task, spent)
+            fields["after"] = self._pinned_errors(task, spent) if spent else execution.visible_errors(task)
             if self._in_cell:
                 fields["function"] = function
-        return call._replace(told=fields)
+        return call
 
     def match_group(self, asked: str, calls: Sequence[StepCall], task: CodeTask) -> tuple[str, Asked]:
         """Return the name in the journal of a race or an order of steps, and the fields of its record."""
@@ -356,11 +357,6 @@ class StepMatcher:
 
     def _shown(self, call: StepCall) -> str:
         return call.asked.removeprefix(self._prefix)
-
-
-def mark_finished(calls: Iterable[StepCall], task: CodeTask) -> None:
-    """Record that a task has received the outcomes of some calls: an equal call after a failure is another try."""
-    task.execution.matched.finished.update(call.name for call in calls if call.replay == "unsafe")
 
 
 def take_back(calls: Iterable[StepCall], task: CodeTask, group: tuple[str, Asked] | None = None) -> None:

@@ -118,7 +118,7 @@ class Steps:
         if self._context.undoing is not None or not self.facts.failed.keys().isdisjoint(call.sagas):
             raise RollingBack(f"Cannot start step {call.name!r}: no new step starts during a rollback")
         try:
-            call = await self._admit(call)
+            call = await self._admit(call) if self._gate_has_facts(call) else call
         except gate.StepRepeatsError as error:
             if error.earlier.status == "unknown":
                 return StepOutcome(halted=error.earlier.halted)
@@ -142,6 +142,20 @@ class Steps:
         running.start(run(call, running), self._ended)
         return await running.join(detach=detach, shielded=lambda: self.is_shielded(call))
 
+    def _gate_has_facts(self, call: StepCall) -> bool:
+        """Return False if the gate's state is empty, so that it admits the call. That saves a tenth of a step."""
+        if self._journal.interceptors or call.replay == "safe":
+            return bool(self._journal.interceptors)
+        assert call.caller is not None, "it has been matched"
+        code = call.caller.execution
+        in_doubt = code.unmatched or code.abandoned or code.refusal or self.facts.refused_fallbacks
+        return bool(in_doubt or len(code.tasks) > 1 or self._has_tool_calls)
+
+    @property
+    def _has_tool_calls(self) -> bool:
+        fold = self._journal.writer.fold
+        return bool(fold.children or fold.intents or fold.unknown_calls or fold.step_owners)
+
     async def _admit(self, call: StepCall) -> StepCall:
         """Pass a call through the gate. Return it, with an interceptor's outcome in place of its function if need be.
 
@@ -163,9 +177,8 @@ class Steps:
 
     def _for_gate(self, call: StepCall) -> gate.NewCall:
         """Describe a step to the gate. A step inside a tool is covered by the check of that tool's call."""
-        new, fold = call.for_gate(self._context.prefix), self._journal.writer.fold
-        has_tool_calls = fold.children or fold.intents or fold.unknown_calls or fold.step_owners
-        if not has_tool_calls or call.replay == "safe" or call.agent is not None or self._context.prefix:
+        new = call.for_gate(self._context.prefix)
+        if not self._has_tool_calls or call.replay == "safe" or call.agent is not None or self._context.prefix:
             return new
         function = call.function if call.described is None else call.described.function
         names = frozenset((new.name, name_of(getattr(function, "function", function))))
