@@ -139,8 +139,8 @@ class Journal:
         """That of the workflow or handler whose named steps are in this journal, once it has any."""
         self.keeper: CodeKeeper | None = None
         """Keeps the code where it stands while the run waits; None where signals are raised through it."""
-        self.interceptors: tuple[gate.Interceptor, ...] = ()
-        """Decide about this run's new calls before the gate's own rules do."""
+        self.interceptors: Callable[[], tuple[gate.Interceptor, ...]] = tuple
+        """Returns what decides about this run's new calls before the gate's own rules do."""
         self.record_late: Callable[[LateResult], None] | None = None
         """Records a late result in the background; None where there is no worker to do so."""
         self.earlier_calls: Callable[[], Awaitable[list[EarlierCall]]] | None = None
@@ -198,7 +198,7 @@ class Journal:
     async def gate_state(self, call: gate.NewCall) -> gate.GateState:
         """Collect what the gate needs to know about this run to decide about `call`."""
         earlier = await self.earlier_calls() if (call.repeat_check or call.step_names) and self.earlier_calls else []
-        return gate.GateState(self.interceptors, earlier, self._removed_tools(earlier) if earlier else ())
+        return gate.GateState(self.interceptors(), earlier, self._removed_tools(earlier) if earlier else ())
 
     def _removed_tools(self, earlier: Sequence[EarlierCall]) -> set[str]:
         run = self.writer.place.run

@@ -144,8 +144,8 @@ class Steps:
 
     def _gate_has_facts(self, call: StepCall) -> bool:
         """Return False if the gate's state is empty, so that it admits the call. That saves a tenth of a step."""
-        if self._journal.interceptors or call.replay == "safe":
-            return bool(self._journal.interceptors)
+        if (interceptors := self._journal.interceptors()) or call.replay == "safe":
+            return bool(interceptors)
         assert call.caller is not None, "it has been matched"
         code = call.caller.execution
         in_doubt = code.unmatched or code.abandoned or code.refusal or self.facts.refused_fallbacks

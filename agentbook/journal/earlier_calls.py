@@ -93,8 +93,9 @@ def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool) -> It
     """Yield the earlier calls of one journal. A call that a live holder is still executing is not one of them."""
     running = fold.fence if is_live else None
     replaced = {key_of(call): call for call in unmatched}
+    is_settled = not (replaced or fold.unknown_calls) and all(call.result for call in fold.intents.values())
     # A key can have several starts: `did_not_happen` leads to another one. Only the newest counts.
-    for key, call in (replaced | {key_of(call): call for call in started_calls(fold)}).items():
+    for key, call in () if is_settled else (replaced | {key_of(call): call for call in started_calls(fold)}).items():
         intent = call.intent
         if intent is None or intent.replay == "safe" or intent.seq in fold.facts.compensated:
             continue

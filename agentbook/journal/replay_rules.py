@@ -223,7 +223,7 @@ def resolved_before(past: Fold, attempt: int) -> list[PastCall]:
 
 def same_reply(past: Fold, attempt: int, positions: Sequence[int], batch: Sequence[ToolDecision]) -> frozenset[str]:
     """Return the keys of the calls of one batch, which do not repeat each other."""
-    calls = (call for call in past.attempt(attempt).tool_calls() if call.position in positions)
+    calls = (call for call in map(past.attempt(attempt).calls.get, positions) if isinstance(call, PastCall))
     return frozenset((*map(past.key_at, calls), *_keys(past, batch)))
 
 
@@ -233,8 +233,8 @@ def siblings_by_id(past: Fold, attempt: int, position: int, call_id: str | None)
     Only different ids from the model show that: without them, the second call may be the handler's own retry.
     """
     calls = past.attempt(attempt).calls
-    replies = [at for at, call in calls.items() if at < position and isinstance(call, ModelResponse)]
-    for at in range(max(replies) + 1, position) if replies and call_id else ():
+    replies = (at for at in reversed(range(position)) if isinstance(calls.get(at), ModelResponse))
+    for at in range(next(replies, position) + 1, position) if call_id else ():
         call = calls.get(at)
         if isinstance(call, PastCall) and call.intent is not None and call.intent.call_id not in (None, call_id):
             yield call.intent.key

@@ -299,7 +299,7 @@ class Answering:
     instead: Callable[[Model], Model] = _itself
     heard: Heard | None = None
     said: str = "live"
-    interceptor: Interceptor = lambda _: None
+    interceptor: Interceptor | None = None
     set_up: Callable[[], object] | None = None
 
 

@@ -313,7 +313,8 @@ class Turn:
         journal.answers = self._durable.answers
         journal.inside = self._within_tool
         journal.record_late = partial(record_late_result, self._connection, asyncio.get_running_loop())
-        journal.interceptors = (lambda call: answers_are().interceptor(call),)  # a recording may be named mid-run
+        # Looked up for each call, because a recording may be named while the run is executing.
+        journal.interceptors = lambda: (recording,) if (recording := answers_are().interceptor) else ()
         journal.earlier_calls = self._earlier_calls
 
     async def _earlier_calls(self) -> list[EarlierCall]:

@@ -203,7 +203,7 @@ async def test_a_call_that_starts_again_passes_the_gate_again(connection, replay
     step = Step(connection)
     await outcome((await step.open()).tool(ToolCall("pay"), replay, _dies))
     journal = await step.open(dispatch=2)
-    journal.interceptors = (lambda _: Use("supplied"),)
+    journal.interceptors = lambda: (lambda _: Use("supplied"),)
     assert (
         await journal.tool(ToolCall("pay"), replay, lambda _: "executed", reconcile=not_found)
     ).value() == "supplied"
@@ -216,7 +216,7 @@ async def test_no_reconciler_is_asked_about_a_tool_call_that_an_interceptor_answ
         return happened("reconciled")
 
     journal = await Step(connection).open()
-    journal.interceptors = (lambda _: Use(error=OutcomeUnknown("as recorded")),)
+    journal.interceptors = lambda: (lambda _: Use(error=OutcomeUnknown("as recorded")),)
     assert (await journal.tool(ToolCall("pay"), "unsafe", _dies, reconcile=found)).interrupted is not None
 
 
