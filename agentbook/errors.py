@@ -687,11 +687,6 @@ class ResumeHalt(Paused):
         self.partial = tuple(partial)
         self.seq = seq
 
-    @property
-    def root_run(self) -> str:
-        """The run at the top of its tree, which goes on once it is resolved; the run itself if it is no sub-agent's."""
-        return self.run.partition("~")[0]
-
 
 class QuestionPending(Paused):
     """The run waits for a person's answer.

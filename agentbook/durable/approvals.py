@@ -11,13 +11,14 @@ of the call's name and input, which `journal/replay_rules.py` compares: a yes to
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from pydantic import JsonValue
 
-from agentbook.durable.call_types import Answers, Blocked, PreparedCall
-from agentbook.durable.gate import Admission, AskApproval, NewCall, RepeatCheck, Use
+from agentbook.durable.call_types import Blocked, PreparedCall
+from agentbook.durable.gate import AskApproval, NewCall, RepeatCheck, Use
 from agentbook.errors import JournalError, QuestionPending
 from agentbook.journal import replay_rules
 from agentbook.journal.named_records import NamedRecords
@@ -32,7 +33,9 @@ from agentbook.journal.replay_rules import (
     RunNow,
     Unresolved,
 )
-from agentbook.journal.writer import Writer
+
+if TYPE_CHECKING:
+    from agentbook.durable.journal import Journal
 
 _REFUSED = (
     "an earlier call of this tool may already have taken effect. Do not call it again. Tell the user that it must be "
@@ -62,24 +65,11 @@ Settled = Admitted | Recorded | Interrupted | Unresolved | Resolved | Reuse | De
 class Approvals:
     """The approvals of one claim."""
 
-    def __init__(
-        self,
-        writer: Writer,
-        answers: Callable[[], Answers],
-        recorded: Callable[[PreparedCall], JsonValue],
-        admit: Callable[[NewCall], Awaitable[Admission]],
-    ) -> None:
-        """Of a claim.
-
-        Args:
-            answers: tells where answers come from.
-            recorded: a call's input as its intent holds it.
-            admit: `Journal.admit`.
-        """
-        self._named = NamedRecords(writer)
-        self._answers = answers
+    def __init__(self, journal: Journal, recorded: Callable[[PreparedCall], JsonValue]) -> None:
+        """Create the approvals; `recorded` returns a call's input as its intent holds it."""
+        self._journal = journal
+        self._named = NamedRecords(journal.writer)
         self._recorded = recorded
-        self._admit = admit
 
     async def settle(
         self, places: Sequence[tuple[int, PreparedCall]], matches: Sequence[replay_rules.ToolDecision]
@@ -122,7 +112,7 @@ class Approvals:
                 approval=await _required_approval(execution),
                 repeat_check=self._repeat_check(position, execution, batch),
             )
-        decision = await self._admit(call)
+        decision = await self._journal.admit(call)
         if not isinstance(decision, AskApproval):
             return Admitted(key, intent, decision if isinstance(decision, Use) else None)
         if asked:
@@ -156,7 +146,7 @@ class Approvals:
         id_ = replay_rules.approval_id(key)
         if (known := self._named.facts.answers.get(id_)) is not None:
             return known
-        given = await self._answers()(id_)
+        given = await self._journal.answers(id_)
         if given is None:
             return None
         return await self._named.store_answer(id_, given.value, given.by, given.reason)

@@ -89,7 +89,6 @@ class CodeExecution:
     )  # fmt: skip
 
     def __init__(self, writer: Writer, context: ExecutionContext, *, since: int = 0) -> None:
-        """Start an execution on what the journal holds now; `since` as the attribute."""
         recorded, turn = _OwnRecords(writer, context.prefix, since), writer.place.iteration
         facts, in_cell = writer.fold.facts, context.waiting == "in_place"
         self.run: WorkflowContext | None = None

@@ -333,3 +333,9 @@ def tracked_task(
         loop.keep(task, parent.execution)
     child.follow(task)
     return task
+
+
+def is_cancelled() -> bool:
+    """Return True if this task was cancelled; False if user code raised `CancelledError` by itself."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0

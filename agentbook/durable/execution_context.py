@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple, Protocol
+from typing import Literal, Protocol
 
 from agentbook.clock import Clock, SystemClock
 from agentbook.durable.call_types import Answers, no_answers
@@ -12,19 +12,6 @@ from agentbook.durable.functions import AgentLike
 from agentbook.journal.records import ErrorInfo
 from agentbook.journal.rollback import RollbackSummary
 from agentbook.settings import Settings
-
-StepProgressKind = Literal["started", "ran", "replayed", "joined", "resolved", "failed", "unknown"]
-
-
-class StepProgress(NamedTuple):
-    """What a holder does with a named step, for the views that follow it."""
-
-    name: str
-    how: StepProgressKind
-
-
-def _ignore(_: StepProgress) -> None:
-    pass
 
 
 class SagaPort(Protocol):
@@ -115,7 +102,6 @@ class ExecutionContext:
         answers: where a person's answers come from.
         last_answer: takes no more answers to a question, by its id; gives the one that came before that.
         answer_so_far: gives the answer to a question if there is one, without waiting for it.
-        observe: called with the progress of each step; it must not block.
         sagas: told when a saga is entered, and when none is left.
         agents: gives what runs its agents; None where nothing new begins.
         turn: takes its previews, and has its inputs; None where nothing new begins.
@@ -131,7 +117,6 @@ class ExecutionContext:
     answers: Answers = no_answers
     last_answer: Answers = no_answers
     answer_so_far: Answers = no_answers
-    observe: Callable[[StepProgress], None] = _ignore
     sagas: SagaPort = field(default_factory=_NoSagaPort)
     agents: Callable[[], AgentsPort] | None = None
     turn: TurnPort | None = None

@@ -127,7 +127,7 @@ class Journal:
         """Calls that ran here."""
         self.tally: TallyPort | None = None
         """What steps that ask a model are held against; None where there can be no budget."""
-        self.observe: Callable[[CallProgress], None] = _ignore
+        self.observe: Callable[[CallProgress], None] | None = None
         """Called at each call's start and end; it must not block."""
         self.answers: Answers = no_answers
         """Where a person's answers come from."""
@@ -164,10 +164,7 @@ class Journal:
     @cached_property
     def runner(self) -> ToolRunner:
         """Runs the tool calls. Made at the first: a workflow has none."""
-        return ToolRunner(
-            self.writer, self._tell, lambda: self.inside, self._admitted, self._unknown_errors,
-            lambda: self.answers, self.admit, self.late_result,
-        )  # fmt: skip
+        return ToolRunner(self, self._unknown_errors)
 
     @property
     def position(self) -> int:
@@ -282,7 +279,7 @@ class Journal:
             past = replay_rules.decide_model_call(self.writer.fold, self.writer.place.attempt, position)
             if isinstance(past, replay_rules.Recorded):
                 assert isinstance(past.record, ModelResponse)
-                self._tell(CallProgress(position, "model", past.record.model, "replayed"))
+                self.tell(CallProgress(position, "model", past.record.model, "replayed"))
                 return cast("Response", codec.decode(copied(past.record.response)))
             if isinstance(past, replay_rules.FailedBefore):
                 self._position = position
@@ -293,7 +290,7 @@ class Journal:
             except BaseException:
                 self._position = position
                 raise
-            self._tell(CallProgress(position, "model", name, "started"))
+            self.tell(CallProgress(position, "model", name, "started"))
             begun = time.perf_counter()
             with tracing.model_span(name, {"agentbook.position": position}, self.writer.redactor.text) as opened:
                 try:
@@ -322,7 +319,7 @@ class Journal:
             record = await self.writer.append(response, what=f"the response of {name}")
             assert isinstance(record, ModelResponse)
             failpoint("after_model", record.iteration, name)
-            self._tell(CallProgress(position, "model", name, "ran"))
+            self.tell(CallProgress(position, "model", name, "ran"))
             return cast("Response", codec.decode(copied(record.response)))
 
     def failed_requests(self) -> list[FailedRequest]:
@@ -506,14 +503,15 @@ class Journal:
     @library
     async def pause(
         self, reason: Literal["sleep", "question", "halt", "parked", "requested", "left"], *, wait: Wait | None = None,
-        subjects: Sequence[str] = (), cause: str | None = None, error: ErrorInfo | None = None,
+        cause: str | None = None, error: ErrorInfo | None = None,
     ) -> Pause:  # fmt: skip
         """Stop inside the iteration: the holder's last record."""
         head = self.writer.fold.head or 0
-        pause = Pause(reason=reason, wait=wait, subjects=list(subjects), cause=cause, error=error, head=head)
+        pause = Pause(reason=reason, wait=wait, subjects=[], cause=cause, error=error, head=head)
         return await self._pause(pause)
 
-    async def _admitted(self) -> None:
+    async def admitted(self) -> None:
+        """Wait until the run is not paused: nothing is written before."""
         if self.shared is not None:
             await self.shared.admitted()
 
@@ -614,13 +612,14 @@ class Journal:
         failpoint("after_pause", record.iteration)
         return record
 
-    def _tell(self, moment: CallProgress) -> None:
+    def tell(self, moment: CallProgress) -> None:
         if moment.how in ("ran", "re-ran"):
             self.ran += 1
         elif moment.how != "started":
             self.replayed += moment.how in ("replayed", "reused")
             tracing.answered(moment.how, {"agentbook.position": moment.position, "agentbook.call": moment.name})
-        self.observe(moment)
+        if self.observe is not None:
+            self.observe(moment)
 
     def seek(self, position: int, count: int = 0) -> None:
         """Go to a position, for a remote worker, which numbers its calls. Raises unless `count` calls fit in there."""
@@ -677,7 +676,3 @@ class Journal:
             self._busy = False
             if self.shared is not None:
                 self.shared.changed()
-
-
-def _ignore(_: CallProgress) -> None:
-    pass

@@ -50,11 +50,6 @@ class QuestionsAndSleeps:
         self, journal: Journal, named: NamedRecords, context: ExecutionContext, pausing: PauseCoordinator,
         checks: UsageChecks, caller: Callable[[], CodeTask],
     ) -> None:  # fmt: skip
-        """Of a claim.
-
-        Args:
-            caller: returns the task that is making a call.
-        """
         self._journal = journal
         self._named = named
         self._context = context

@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import Protocol, Self, TypeVar, overload
 
 from agentbook import codec
+from agentbook.durable.code_tasks import is_cancelled
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.functions import Reconcile, StepCall, name_of
 from agentbook.durable.functions import call as call_function
@@ -342,7 +343,7 @@ class Sagas:
             return
         undoing = within.context.undoing
         back = undoing is not None or saga in facts.failed
-        given_up = isinstance(error, asyncio.CancelledError) and _is_cancelled() and within.pausing.goes_on
+        given_up = isinstance(error, asyncio.CancelledError) and is_cancelled() and within.pausing.goes_on
         if not (given_up or (_goes_back(error) if back else error is None or _fails(error))):
             return
         if within.checks.ended and not back:
@@ -493,12 +494,6 @@ class Sagas:
             return error
         recorded = self.within.named.facts.failed[saga].cause
         return ToolError(recorded.type, recorded.message)
-
-
-def _is_cancelled() -> bool:
-    """True if this task was cancelled; False if the code itself has raised `CancelledError`."""
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0
 
 
 def _fails(error: BaseException) -> bool:

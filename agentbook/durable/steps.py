@@ -22,7 +22,7 @@ from agentbook.codec.exceptions import error_to_stored
 from agentbook.durable import gate
 from agentbook.durable.abandoned_calls import CancelledAfterUnsafeCall
 from agentbook.durable.call_types import fence_argument, verdict_of
-from agentbook.durable.execution_context import ExecutionContext, StepProgress, StepProgressKind
+from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.functions import (
     OnLate,
     StepCall,
@@ -71,11 +71,6 @@ class Steps:
     def __init__(
         self, journal: Journal, named: NamedRecords, context: ExecutionContext, on_end: Callable[[], None]
     ) -> None:
-        """Create the executor.
-
-        Args:
-            on_end: called after each step has finished.
-        """
         self.in_flight: dict[str, InFlightStep] = {}
         self._journal = journal
         self._named = named
@@ -107,13 +102,11 @@ class Steps:
         detach = (self._detach and not call.attached) or call.agent is not None  # see `cancel_agent`
         running = self.in_flight.get(call.name)
         if running is not None:
-            self._report(call.name, "joined")
             return await running.join(detach=detach, shielded=lambda: self.is_shielded(call))
         recorded = self._recorded(call)
         if recorded is not None:
             self._journal.replayed += 1
             tracing.answered("replayed", {"agentbook.call": call.name})
-            self._report(call.name, "replayed")
             return recorded
         if self._context.undoing is not None or not self.facts.failed.keys().isdisjoint(call.sagas):
             raise RollingBack(f"Cannot start step {call.name!r}: no new step starts during a rollback")
@@ -281,7 +274,6 @@ class Steps:
         self, call: StepCall, running: InFlightStep, on_late: OnLate | None
     ) -> tuple[StepCall, FunctionResult]:
         """Call a step's function in a tracing span. Return the call, with a model's usage added, and the result."""
-        self._report(call.name, "started")
         self._role_failpoint(call, tool="after_intent")
         redact = self._named.writer.redactor.text
         with step_span(call.name, call.described, call.replay, redact) as span:
@@ -344,7 +336,6 @@ class Steps:
                 await agents.try_again(child)
             runs = {} if intercepted else {"child": child}
             await self._named.mark_started(call.name, {**call.told, "replay": "safe", **runs})
-        self._report(call.name, "started")
         result = await running.call(call.function if intercepted else agents.run, (child, call.agent, call.args[1]), {})
         if result.error is None:
             return await self._store_value(call, result.value)
@@ -383,7 +374,6 @@ class Steps:
                 return StepOutcome(error=error, halted=self.halted(call, self.facts.steps[call.name]))
             return StepOutcome(error=error)
         self._journal.ran += 1
-        self._report(call.name, "ran")
         return StepOutcome(record, seq=record.seq, at=record.at)
 
     async def _store_error(
@@ -393,13 +383,11 @@ class Steps:
         if advice := loop_advice(error):
             error.args = (f"{advice}{error}",)  # in a cell, the user sees only the exception
         if call.replay == "safe" and running.cancelled:
-            self._report(call.name, "failed")
             return StepOutcome(error=error)
         outcome = self._classify(call, running, result, error)
         raised = None if outcome == "unknown" or running.cancelled else error_to_stored(error)
         metadata = call.told if call.replay == "safe" else None
         record = await self._named.store_error(call.name, error, outcome, raised=raised, asked=metadata)
-        self._report(call.name, "unknown" if outcome == "unknown" else "failed")
         if raised is not None:
             return StepOutcome(error=as_recorded(error, record), seq=record.seq, at=record.at)
         if running.cancelled:
@@ -450,7 +438,6 @@ class Steps:
         resolution = await record_verdict(self._named, step.marker.seq, f"step {call.name}", verdict, live=live)
         if isinstance(resolution, str):
             return StepOutcome(halted=self.halted(call, step, resolution))
-        self._report(call.name, "resolved")
         return recorded_outcome(resolution) if resolution.outcome == "happened" else None
 
     def _stop_reason(self, running: InFlightStep) -> BaseException | None:
@@ -465,9 +452,6 @@ class Steps:
     def _ended(self, running: InFlightStep) -> None:
         del self.in_flight[running.name]
         self._on_end()
-
-    def _report(self, name: str, how: StepProgressKind) -> None:
-        self._context.observe(StepProgress(name, how))
 
 
 class StepOutcome(NamedTuple):

@@ -9,18 +9,18 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
+from collections.abc import Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 from pydantic import JsonValue
 
 from agentbook import codec, tracing
 from agentbook.durable.approvals import Admitted, Approvals, Settled
 from agentbook.durable.call_types import (
-    Answers,
     Binding,
     Blocked,
     CallProgress,
@@ -32,7 +32,7 @@ from agentbook.durable.call_types import (
     is_unpaused,
     outcome_of,
 )
-from agentbook.durable.gate import Admission, NewCall, Use
+from agentbook.durable.gate import Use
 from agentbook.durable.reconciling import reconciled
 from agentbook.errors import (
     JournalError,
@@ -54,38 +54,20 @@ from agentbook.journal.replay_rules import denial_of
 from agentbook.journal.tool_results import append_result, cut_outcome, denied_result, error_info, resolved_result
 from agentbook.journal.writer import Writer
 
+if TYPE_CHECKING:
+    from agentbook.durable.journal import Journal
+
 _tools: ContextVar[tuple[tuple[Writer, str, Replay], ...]] = ContextVar("tools", default=())
 
 
 class ToolRunner:
     """Runs the tool calls of one claim, and records their results."""
 
-    def __init__(
-        self,
-        writer: Writer,
-        tell: Callable[[CallProgress], None],
-        inside: Callable[[], MakeToolContext | None],
-        admitted: Callable[[], Awaitable[None]],
-        unknown_errors: Collection[str],
-        answers: Callable[[], Answers],
-        admit: Callable[[NewCall], Awaitable[Admission]],
-        late_result: Callable[[ToolIntent, object], None],
-    ) -> None:
-        """Make the runner of a claim.
-
-        Args:
-            inside: gives what makes the durable part of a tool, if there is one.
-            admitted: returns once the run is not paused: nothing is written before.
-            answers: as for `Approvals`, like `admit`.
-            late_result: as `Journal.late_result`.
-        """
-        self._writer = writer
+    def __init__(self, journal: Journal, unknown_errors: Collection[str]) -> None:
+        self._journal = journal
+        self._writer = journal.writer
         self._unknown_errors = unknown_errors
-        self._tell = tell
-        self._inside = inside
-        self._admitted = admitted
-        self._late_result = late_result
-        self.approvals = Approvals(writer, answers, lambda execution: self.recorded(execution.call), admit)
+        self.approvals = Approvals(journal, lambda execution: self.recorded(execution.call))
         self.begun: set[int] = set()
         """The intents of the calls that this holder has started."""
         self._running: set[ToolContextPort] = set()
@@ -254,11 +236,11 @@ class ToolRunner:
                 what=f"partial output of {name}",
             )
 
-        make, declared = self._inside(), execution.replay or "unsafe"
+        make, declared = self._journal.inside, execution.replay or "unsafe"
         may_not_repeat = declared == "unsafe" or execution.transactional
         inside = make(key, name, declared) if make is not None else None
         start = self._writer.fold.intents[intent].intent
-        on_late = partial(self._late_result, start) if start and may_not_repeat else None
+        on_late = partial(self._journal.late_result, start) if start and may_not_repeat else None
         binding = Binding(
             place.run,
             place.iteration,
@@ -271,7 +253,7 @@ class ToolRunner:
             lambda: self._writer.claimed_at,
             on_late,
         )
-        self._tell(CallProgress(position, "tool", name, "started"))
+        self._journal.tell(CallProgress(position, "tool", name, "started"))
         begun = time.perf_counter()
         ending: dict[str, object]
         try:
@@ -303,7 +285,7 @@ class ToolRunner:
             ending = {"error": error_info(error)}
         finally:
             ended = True
-        await self._admitted()
+        await self._journal.admitted()
         failpoint("inside_tool", place.iteration, name)
         record = ToolResult.model_validate({"position": position, "intent": intent, "ms": ms_since(begun), **ending})
         try:
@@ -352,7 +334,7 @@ class ToolRunner:
         return original
 
     def _ended(self, position: int, outcome: ToolOutcome) -> ToolOutcome:
-        self._tell(CallProgress(position, "tool", outcome.name, outcome.how))
+        self._journal.tell(CallProgress(position, "tool", outcome.name, outcome.how))
         return outcome
 
 

@@ -23,7 +23,6 @@ class ToolContext:
     """What a running tool may do durably, under the key of its call. Made anew each time the tool runs."""
 
     def __init__(self, journal: Journal, context: ExecutionContext, key: str, name: str, declared: Replay) -> None:
-        """Create the context of the call `key` of the tool `name`, within the `context` of its run."""
         self.slot: asyncio.Semaphore | None = None
         self._journal = journal
         self._context = context

@@ -78,8 +78,6 @@ class Replayer(TaskContext):
             TurnTask(asked, Limits(), run.snapshot, codec.decode(run.snapshot.input)),
             cache=FoldCache(),
             redactor=journal.writer.redactor,
-            held_elsewhere=_no_holder,
-            observe=lambda _: None,
         )
         self._journal, self._state = journal, journal.state
         self._placement = RecordedPlacement(_NO_SERVER, journal.writer)
@@ -104,10 +102,6 @@ class Replayer(TaskContext):
 
     async def _end(self, record: Commit | Pause) -> None:
         self.ended = True
-
-
-async def _no_holder() -> bool:
-    return False
 
 
 async def differences(run: LoadedRun, what: Runnable, *, strict: bool) -> list[str]:

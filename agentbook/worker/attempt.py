@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import cast
 
+from agentbook.durable.code_tasks import is_cancelled
 from agentbook.errors import (
     AgentbookError,
     Failure,
@@ -149,9 +150,3 @@ async def _is_late(context: TaskContext, error: BaseException) -> bool:
     if late:
         log.warning("run %s: its handler raised after the round had ended, which stands: %r", context.run, error)
     return late
-
-
-def is_cancelled() -> bool:
-    """Return True if this task was cancelled; False if user code raised `CancelledError` by itself."""
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0

@@ -255,14 +255,8 @@ async def claim_cell(loops: Loops, settings: Settings, worker: str, snapshot: Ru
         code=_CODE, head=step.head, accepted=step.accepted_seq, forced=step.forced, began_in=snapshot.began_in,
     )  # fmt: skip
     limits = Limits(settings.append_deadline, None, settings.max_calls)
-    turn = _CellTurn(
-        loops.user,
-        TurnTask(request, limits, snapshot, None),
-        cache=loops.cache,
-        redactor=loops.redactor,
-        held_elsewhere=_held_by_nobody_else,
-        observe=lambda _: None,
-    )
+    # No `held_elsewhere`: a book takes the run up before it claims, so another claim that came first is an older one.
+    turn = _CellTurn(loops.user, TurnTask(request, limits, snapshot, None), cache=loops.cache, redactor=loops.redactor)
     journal = await turn.journal()
     return HeldCell(turn, journal, await turn.durable_run(), loops.book)
 
@@ -276,8 +270,3 @@ async def ended_cell(loops: Loops, snapshot: RunSnapshot) -> EndedCell:
     writer = Writer(loops.user, place, new_claim_id(), fold, deadline=deadline, redactor=loops.redactor)
     status = snapshot.status if snapshot.ended else "completed"
     return EndedCell(snapshot, Journal(writer), status, loops.user)
-
-
-async def _held_by_nobody_else() -> bool:
-    """A book takes the run up before it claims, so another claim that came first is an older one."""
-    return False

@@ -67,10 +67,9 @@ class TaskContext(Turn):
         *,
         cache: FoldCache,
         redactor: Redactor,
-        held_elsewhere: Callable[[], Awaitable[bool]],
-        observe: Callable[[CallProgress], None],
+        held_elsewhere: Callable[[], Awaitable[bool]] | None = None,
+        observe: Callable[[CallProgress], None] | None = None,
     ) -> None:
-        """A context for a task. As `Turn`."""
         super().__init__(
             connection, task, cache=cache, redactor=redactor, held_elsewhere=held_elsewhere, observe=observe
         )
@@ -117,7 +116,7 @@ class TaskContext(Turn):
     def _go_on_early(self) -> asyncio.Task[None]:
         assert self._journal is not None, "it has paused"
         pause = self._paused[0] or self._journal.writer.fold.upto
-        return asyncio.create_task(go_on_early(self._connection, self.run, pause))
+        return asyncio.create_task(go_on_early(self.connection, self.run, pause))
 
     @library
     async def load_checkpoint(self) -> object:
@@ -162,7 +161,7 @@ class TaskContext(Turn):
 
     async def has_inputs(self) -> bool:
         """Return True if a steer or a follow-up is queued."""
-        return bool(await queued(self._connection, self.run, self.step, MODES))
+        return bool(await queued(self.connection, self.run, self.step, MODES))
 
     async def place_before(self, name: str, mode: str) -> None:
         """As `TurnPort.place_before`."""
@@ -253,7 +252,7 @@ class TaskContext(Turn):
         await self._idle(ends=False)
         wait = await self._wait(delay, until, until_input)
         if wait is None and until is not None:
-            wait = Wait(until=now_of(self._connection))
+            wait = Wait(until=now_of(self.connection))
         if wait is None:
             raise UsageError("ctx.pause has nothing to wait for: give seconds, until=… or until_input=…")
         if self.journaled:
@@ -279,7 +278,7 @@ class TaskContext(Turn):
         if retry_after is not None and (not retriable or not 0 <= retry_after < math.inf):
             raise ConfigError(f"retry_after={retry_after} needs retriable=True, and is a number of seconds from 0")
         info = error_info(error)
-        tracing.failed(self.traced.span, error, self._redactor.text)
+        tracing.failed(self.traced.span, error, self.redactor.text)
         await self.cut()
         if self.journaled:
             journal = await self.journal()
@@ -300,8 +299,8 @@ class TaskContext(Turn):
             Stale: another dispatch of this step is under way, for example after a time-out.
         """
         self._raise_signal()
-        current = await storage.load(self._connection, self.run)
-        signal = None if current is None else superseded(current.snapshot, self._task.request, journaled=self.journaled)
+        current = await storage.load(self.connection, self.run)
+        signal = None if current is None else superseded(current.snapshot, self.task.request, journaled=self.journaled)
         if signal is not None:
             self.stop(signal)
             raise signal
@@ -314,7 +313,7 @@ class TaskContext(Turn):
             cause: the same for people, and what to do.
             error: what the user's code raised, and where.
         """
-        tracing.failed(self.traced.span, raised, self._redactor.text)
+        tracing.failed(self.traced.span, raised, self.redactor.text)
         self.parked = Parked(self.run, cause)
         await self.cut()
         if self.journaled:
@@ -366,9 +365,9 @@ class TaskContext(Turn):
         if self._tally is None:
             journal = await self.journal()
             fold = journal.writer.fold
-            own = self._task.snapshot.budget
+            own = self.task.snapshot.budget
             bounds = budget if own is None else own.over(budget)
-            below = await spent_below(self._connection, fold)
+            below = await spent_below(self.connection, fold)
             self._tally = journal.tally = Tally(self.run, bounds, fold, below, self._tally_above())
         return self._tally
 
@@ -378,31 +377,31 @@ class TaskContext(Turn):
     @property
     def conversation(self) -> bool:
         """True if the run was started to go on after a final answer."""
-        return self._task.snapshot.conversation
+        return self.task.snapshot.conversation
 
     @property
     def finishes(self) -> bool:
         """True if the run counts as completed after each final answer, though it can go on."""
-        return self._task.snapshot.finishes
+        return self.task.snapshot.finishes
 
     @property
     def saga(self) -> bool:
         """True if what the run does is undone should it end otherwise than completed."""
-        return self._task.snapshot.saga
+        return self.task.snapshot.saga
 
     @property
     def undoes(self) -> bool:
         """True while a failure of this turn undoes something: in a saga, and while the run is rolled back."""
-        marked = self._task.snapshot.step.saga if self._workflow is None else self._workflow.within_saga
+        marked = self.task.snapshot.step.saga if self._workflow is None else self._workflow.within_saga
         return marked or self.saga or self.undoing is not None
 
     @property
     def retry(self) -> RetryPolicy | None:
         """How a failed attempt of the step is tried again; None if the run has no policy for it."""
-        return self._task.snapshot.step.retry
+        return self.task.snapshot.step.retry
 
     def _placement_in(self, journal: Journal) -> Placement:
-        self._placement = self._placement or Placement(self._connection, journal.writer)
+        self._placement = self._placement or Placement(self.connection, journal.writer)
         return self._placement
 
     async def _idle(self, *, ends: bool = True, then: str = "") -> None:
@@ -421,7 +420,7 @@ class TaskContext(Turn):
                 await self.sub_agents.end_left(journal)
             except Paused as paused:
                 raise await journal.block(paused.together or (paused,)) from None
-        placed = Placement(self._connection, journal.writer).placed
+        placed = Placement(self.connection, journal.writer).placed
         below = self._tally.below if self._tally is not None else None
         changed = below if below != journal.writer.fold.below else None
         reason = "answered" if self.answered else None
@@ -433,8 +432,8 @@ class TaskContext(Turn):
         self, delay: float | timedelta | None, until: datetime | None, until_input: bool | str | Collection[str]
     ) -> Wait | None:
         modes = modes_of(until_input)
-        wake_at = instant(clock_of(self._connection).now(), delay=delay, until=until)
-        if modes is not None and await queued(self._connection, self.run, self.step, modes):
+        wake_at = instant(clock_of(self.connection).now(), delay=delay, until=until)
+        if modes is not None and await queued(self.connection, self.run, self.step, modes):
             raise InputsQueued(
                 f"run {self.run} has inputs queued that this wait would be woken by: `await ctx.place_inputs(…)` them, "
                 "or end the round without a wait"

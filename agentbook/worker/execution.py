@@ -20,6 +20,7 @@ from enum import Enum, auto
 from agentbook import tracing
 from agentbook.authoring import BaseAgent, Runnable
 from agentbook.durable.call_types import CallProgress
+from agentbook.durable.code_tasks import is_cancelled
 from agentbook.durable.opening import JournalRequest, Limits
 from agentbook.durable.provenance import provenance_of
 from agentbook.errors import (
@@ -52,7 +53,7 @@ from agentbook.runs.storage import Versioned, input_of
 from agentbook.runs.timers import now_of
 from agentbook.runs.transitions import halted
 from agentbook.settings import Settings
-from agentbook.worker.attempt import attempt, end_raised, is_cancelled
+from agentbook.worker.attempt import attempt, end_raised
 from agentbook.worker.context import TaskContext
 from agentbook.worker.ownership import KnownCode, ask_owner, find_heir
 from agentbook.worker.registry import Registration, registration_of

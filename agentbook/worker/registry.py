@@ -52,7 +52,10 @@ class Registration:
 def registration_of(what: Runnable) -> Registration:
     match what:
         case BaseAgent():
-            return _of_agent(what)
+            turn, undo = _handler_of(what, _TURNS.forward), _handler_of(what, _TURNS.back)
+            return Registration(
+                what.name, turn, what.code, what.halting, what.reconcilers, what, what.transactional, undo
+            )
         case Handler():
             undo = partial(handler_undone, handler=what)
             return Registration(what.name, what.function, what.code, task=what, undo=undo)
@@ -97,13 +100,6 @@ def _handler_of(agent: BaseAgent, turn: AgentTurn) -> HandlerFunction:
         await turn(ctx, agent, sub_agents_of(ctx, agent))
 
     return handler
-
-
-def _of_agent(agent: BaseAgent) -> Registration:
-    return Registration(
-        agent.name, _handler_of(agent, _TURNS.forward), agent.code, agent.halting, agent.reconcilers, agent,
-        agent.transactional, _handler_of(agent, _TURNS.back),
-    )  # fmt: skip
 
 
 async def workflow_turn(ctx: TaskContext, flow: WorkflowFunction) -> None:

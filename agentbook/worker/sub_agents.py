@@ -90,9 +90,8 @@ class SubAgentContext(TaskContext):
             return False
 
         super().__init__(
-            parent.connection, task, cache=parent.cache, redactor=parent.redactor,
-            held_elsewhere=held_elsewhere, observe=lambda _: None,
-        )  # fmt: skip
+            parent.connection, task, cache=parent.cache, redactor=parent.redactor, held_elsewhere=held_elsewhere
+        )
         self.moved: RunSnapshot | None = None
         self._parent_writer = journal.writer
         self._parent = parent
@@ -128,13 +127,7 @@ class SubAgents:
     """The sub-agents that one turn of an agent calls. Made for each turn, and known to it as `Turn.sub_agents`."""
 
     def __init__(self, parent: TaskContext, agent: BaseAgent | None, turns: AgentTurns) -> None:
-        """The sub-agents of a turn.
-
-        Args:
-            parent: the turn.
-            agent: the agent whose turn it is; None if its code is not here.
-            turns: what executes a turn of an agent.
-        """
+        """Create the sub-agents of a turn; `agent` is None if the code of that turn's agent is not here."""
         self._parent = parent
         self._toolbox = {} if agent is None else agent.toolbox
         self._turns = turns

@@ -107,6 +107,10 @@ class Turn:
     user's code runs.
 
     Attributes:
+        connection: the user loop's connection.
+        task: what this turn was made from.
+        cache: what this worker knows of journals it has just written.
+        redactor: knows what must not be written.
         run: the run's id.
         step: the step's name.
         iteration: the turn, counted from 0.
@@ -119,9 +123,9 @@ class Turn:
     """
 
     __slots__ = (
-        "_cache", "_connection", "_durable", "_ending", "_held_elsewhere", "_journal", "_observe", "_parent_writer",
-        "_paused", "_preview", "_redactor", "_searching", "_signal", "_state", "_task", "attempt", "code",
-        "ended", "iteration", "outcome", "run", "step", "sub_agents", "traced",
+        "_durable", "_ending", "_held_elsewhere", "_journal", "_observe", "_parent_writer", "_paused", "_preview",
+        "_searching", "_signal", "_state", "attempt", "cache", "code", "connection", "ended", "iteration", "outcome",
+        "redactor", "run", "step", "sub_agents", "task", "traced",
     )  # fmt: skip
 
     def __init__(
@@ -131,8 +135,8 @@ class Turn:
         *,
         cache: FoldCache,
         redactor: Redactor,
-        held_elsewhere: Callable[[], Awaitable[bool]],
-        observe: Callable[[CallProgress], None],
+        held_elsewhere: Callable[[], Awaitable[bool]] | None = None,
+        observe: Callable[[CallProgress], None] | None = None,
     ) -> None:
         """A turn that has not claimed its journal yet.
 
@@ -148,10 +152,10 @@ class Turn:
         self.sub_agents: SubAgents | None = None
         self.code: UserCode | None = None
         self._parent_writer: Writer | None = None
-        self._connection = connection
-        self._task = task
-        self._cache = cache
-        self._redactor = redactor
+        self.connection = connection
+        self.task = task
+        self.cache = cache
+        self.redactor = redactor
         self._held_elsewhere = held_elsewhere
         self._observe = observe
         self._journal: Journal | None = None
@@ -164,26 +168,6 @@ class Turn:
         self._paused = 0, ""
 
     @property
-    def connection(self) -> Connection:
-        """The user loop's connection."""
-        return self._connection
-
-    @property
-    def task(self) -> TurnTask:
-        """What this turn was made from."""
-        return self._task
-
-    @property
-    def cache(self) -> FoldCache:
-        """What this worker knows of journals it has just written."""
-        return self._cache
-
-    @property
-    def redactor(self) -> Redactor:
-        """Knows what must not be written."""
-        return self._redactor
-
-    @property
     def claim(self) -> str | None:
         """The id of this holder's claim; None before `journal` has claimed."""
         return None if self._journal is None else self._journal.writer.claim
@@ -191,7 +175,7 @@ class Turn:
     @property
     def journaled(self) -> bool:
         """True if the step has a journal: this turn opened it, or an earlier one did."""
-        return self._journal is not None or self._task.request.head is not None
+        return self._journal is not None or self.task.request.head is not None
 
     @property
     def unwritten(self) -> str:
@@ -201,7 +185,7 @@ class Turn:
     @property
     def undoing(self) -> ErrorInfo | None:
         """Why the run is rolled back; None if it goes on."""
-        snapshot = self._task.snapshot
+        snapshot = self.task.snapshot
         if not snapshot.rolling_back or (final := snapshot.final) is None:
             return None
         return final.error or ErrorInfo(type=final.status.capitalize(), message=final.reason or "no reason was given")
@@ -224,18 +208,18 @@ class Turn:
         """
         self._raise_signal()
         if self._journal is None:
-            if not self.journaled and self._task.snapshot.step.turns:
+            if not self.journaled and self.task.snapshot.step.turns:
                 raise UsageError(
                     f"step {self.step} of run {self.run} has rounds without a journal: a journal can only be opened "
                     "from the first round on. Start it under another run id."
                 )
             try:
                 journal = await open_journal(
-                    self._connection,
-                    self._task.request,
-                    self._task.limits,
-                    cache=self._cache,
-                    redactor=self._redactor,
+                    self.connection,
+                    self.task.request,
+                    self.task.limits,
+                    cache=self.cache,
+                    redactor=self.redactor,
                     held=self._held_elsewhere,
                     parent=self._parent_writer,
                 )
@@ -244,9 +228,9 @@ class Turn:
                 self.stop(settled)
                 await self._publish_again(settled.seq)
                 raise
-            journal.observe = self._observed
+            journal.observe = self._observe
             journal.keeper = self.code
-            journal.writer.keeper = self._task.request.book
+            journal.writer.keeper = self.task.request.book
             self._equip(journal)
             self._journal = journal
             self._state = journal.state
@@ -264,8 +248,8 @@ class Turn:
         fold = self._journal.writer.fold
         self._paused = fold.upto, fold.closed_by.reason if isinstance(fold.closed_by, Pause) else ""
         self._journal.rest()
-        self._task = replace(self._task, snapshot=_NO_RUN)
-        self._observe, self._held_elsewhere, self._preview = _ignore, _nobody, None
+        self.task = replace(self.task, snapshot=_NO_RUN)
+        self._observe = self._journal.observe = self._held_elsewhere = self._preview = None
 
     async def go_on(self, task: TurnTask, observe: Callable[[CallProgress], None]) -> bool:
         """Let the code go on that has waited in this process, for the next dispatch of its turn.
@@ -273,21 +257,21 @@ class Turn:
         Returns:
             False if it must be run from its top: it is other code, or something was written that it has not waited for.
         """
-        before, now, journal = self._task.request, task.request, self._journal
+        before, now, journal = self.task.request, task.request, self._journal
         async with self._ending:
             upto, reason = self._paused
             if (
                 journal is None or self.code is None or not self.code.stands or not reason
-                or reason == "parked" or task.snapshot.rolling_back or self._connection.settings.replay_waits
+                or reason == "parked" or task.snapshot.rolling_back or self.connection.settings.replay_waits
                 or (now.place, now.code, now.forced) != (before.place, before.code, False)
             ):  # fmt: skip
                 return False
             try:
-                if not await reopen_journal(self._connection, journal, now, upto, self._cache):
+                if not await reopen_journal(self.connection, journal, now, upto, self.cache):
                     return False
             except Signal:
                 return False  # whoever opens it anew is told the same, and sees to it
-            self._task, self._observe, self._preview, self._signal = task, observe, self._new_preview(), None
+            self.task, journal.observe, self._preview, self._signal = task, observe, self._new_preview(), None
             self.ended, self.outcome, self._paused = False, "", (0, "")
         self.code.go_on()
         return True
@@ -303,16 +287,13 @@ class Turn:
             await self.code.cancel()
 
     def _new_preview(self) -> PreviewSender:
-        return PreviewSender(self._connection, self._connection.names.tokens(self.run, self.step), self._redactor)
-
-    def _observed(self, moment: CallProgress) -> None:
-        self._observe(moment)
+        return PreviewSender(self.connection, self.connection.names.tokens(self.run, self.step), self.redactor)
 
     def _equip(self, journal: Journal) -> None:
         self._durable = self._execution_context()
         journal.answers = self._durable.answers
         journal.inside = self._within_tool
-        journal.record_late = partial(record_late_result, self._connection, asyncio.get_running_loop())
+        journal.record_late = partial(record_late_result, self.connection, asyncio.get_running_loop())
         # Looked up for each call, because a recording may be named while the run is executing.
         journal.interceptors = lambda: (recording,) if (recording := answers_are().interceptor) else ()
         journal.earlier_calls = self._earlier_calls
@@ -321,22 +302,22 @@ class Turn:
         async with self._searching:  # one search at a time: each fills the cache for the next
             writers = self.writers()
             live = {each.place.run: each.fold for each in writers if not (each.ended_by or each.fold.closed_by)}
-            return await earlier_calls(self._connection, writers[0].fold, live)
+            return await earlier_calls(self.connection, writers[0].fold, live)
 
     def _within_tool(self, key: str, name: str, declared: Replay) -> ToolContext:
         assert self._journal is not None, "a tool runs"
         return ToolContext(self._journal, self._durable, key, name, declared)
 
     def _execution_context(self) -> ExecutionContext:
-        marked = self._task.snapshot.step.saga
-        answers = AnswersFromInputs(self._connection, self.run, self.step)
+        marked = self.task.snapshot.step.saga
+        answers = AnswersFromInputs(self.connection, self.run, self.step)
         return ExecutionContext(
-            settings=self._connection.settings,
+            settings=self.connection.settings,
             answers=answers,
             last_answer=answers.last,
-            sagas=SagaMark(self._connection, self.run, marked=marked),
+            sagas=SagaMark(self.connection, self.run, marked=marked),
             undoing=self.undoing,
-            clock=clock_of(self._connection),
+            clock=clock_of(self.connection),
         )
 
     def stop(self, signal: Signal | None) -> None:
@@ -422,18 +403,18 @@ class Turn:
         if not isinstance(record, Commit) or record.action in ("continue", "fail"):
             # Of a run that has ended nobody opens the journal again.
             await self._journal.writer.remember()
-            self._cache.keep(self.run, self.step, self._journal.writer.fold)
+            self.cache.keep(self.run, self.step, self._journal.writer.fold)
 
     async def _end_without_journal(self, kind: StepEventType, **fields: object) -> None:
         self._raise_signal()
         event = StepEvent.model_validate(
             {
                 "type": kind, "run": self.run, "step": self.step, "iteration": self.iteration,
-                "attempt": self.attempt, "dispatch": self._task.request.dispatch, **fields,
+                "attempt": self.attempt, "dispatch": self.task.request.dispatch, **fields,
             }
         )  # fmt: skip
-        data = self._redactor.encoded(event.encode())
-        limit = self._connection.settings.loop_state_max_bytes
+        data = self.redactor.encoded(event.encode())
+        limit = self.connection.settings.loop_state_max_bytes
         # Only these carry a state or an output; why a turn failed or stopped must be told in any case.
         if kind in ("step.continue", "step.completed") and len(data) > limit:
             raise PayloadTooLarge(
@@ -445,8 +426,8 @@ class Turn:
 
     async def _publish(self, event: StepEvent, data: bytes) -> None:
         await store(
-            self._connection,
-            self._connection.names.history(self.run),
+            self.connection,
+            self.connection.names.history(self.run),
             data,
             what=f"the event {event.type} of run {self.run}",
             msg_id=event.message_id,
@@ -455,7 +436,7 @@ class Turn:
         self.outcome = event.type
 
     async def _publish_again(self, seq: int) -> None:
-        stored = await self._connection.at(JOURNAL, seq)
+        stored = await self.connection.at(JOURNAL, seq)
         record = decode(stored.data, stored.seq) if stored else None
         if isinstance(record, Commit | Pause):
             event = event_of(record)
@@ -475,7 +456,7 @@ class Turn:
         """As `TurnPort.preview`."""
         if not isinstance(text, str):  # pyright: ignore[reportUnnecessaryIsInstance] - a handler may be untyped
             raise UsageError(f"ctx.stream takes text, not {type(text).__name__}")
-        request, journal = self._task.request, self._journal
+        request, journal = self.task.request, self._journal
         holder = journal.writer.fold.holder if journal is not None else None
         claimed = holder.seq if holder is not None else 0
         failed = journal.failed_requests() if journal is not None else []
@@ -493,14 +474,6 @@ class Turn:
 
 
 _NO_RUN = RunSnapshot(run="", what="handler", type="", input=None, created="", step=StepSnapshot())
-
-
-def _ignore(_: CallProgress) -> None:
-    pass
-
-
-async def _nobody() -> bool:
-    return False
 
 
 def superseded(snapshot: RunSnapshot, request: JournalRequest, *, journaled: bool) -> Signal | None:

@@ -167,7 +167,7 @@ class Worker:
             True if nothing is in hand any more; `stop` gives the rest back.
         """
         self._drained = True
-        await self._stop_pulling()
+        await _cancel_all(self._tasks.values())
         for execution in self._executions:
             if execution.remote:
                 execution.stop()  # its worker goes on through another gateway
@@ -180,7 +180,7 @@ class Worker:
         """Stop pulling, give back the tasks in hand, and wait until that is done."""
         if self._announcements is not None:
             await self._announcements.close()
-        await self._stop_pulling()
+        await _cancel_all(self._tasks.values())
         for execution in list(self._executions):
             execution.stop(0 if execution.remote else self.grace)
         if tasks := list(self._executions.values()):
@@ -189,9 +189,6 @@ class Worker:
                 # Its tool does not end. Without heartbeats the task goes to another worker after the ack wait.
                 task.cancel()
             await asyncio.gather(*refusing, return_exceptions=True)
-
-    async def _stop_pulling(self) -> None:
-        await _cancel_all(self._tasks.values())
 
     def _fetch_seconds(self) -> float:
         """Return how long one fetch may keep a slot: types take turns where slots are few."""

@@ -712,17 +712,12 @@ async def test_an_ended_run_returns_recorded_steps_and_refuses_new_ones(runs):
             await use
 
 
-async def test_watchers_are_told_what_becomes_of_each_step(runs):
-    seen = []
-    run = await runs.holder(observe=lambda moment: seen.append((moment.name, moment.how)))
+async def test_the_journal_counts_executed_and_replayed_steps(runs):
+    run = await runs.holder()
     await run.step("a", runs.does("a"))
     await run.step("a", runs.does("a"))
     await outcome(run.step("b", runs.does("b", EOFError())))
     await outcome(run.step("c", runs.does("c", ValueError())))
-    assert seen == [
-        ("a", "started"), ("a", "ran"), ("a", "replayed"), ("b", "started"), ("b", "unknown"), ("c", "started"),
-        ("c", "failed"),
-    ]  # fmt: skip
     assert (runs.journal.ran, runs.journal.replayed) == (1, 1)
 
 

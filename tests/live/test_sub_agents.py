@@ -181,7 +181,7 @@ def test_a_halt_deep_in_a_tree_halts_the_root_and_is_resolved_by_the_childs_key(
         run.wait(20)
     deep = f"{CHILD}~agent~0~1"
     halt = halted.value.halt
-    assert (halt.run, halt.root_run, halt.subject) == (deep, "r", f"{deep}.agent.0.1")
+    assert (halt.run, halt.subject) == (deep, f"{deep}.agent.0.1")
     assert book.get(deep).status == "halted"
     run.resolve(halt.subject, value="charged")
     with pytest.raises(RunHalted) as second:
