@@ -151,7 +151,6 @@ class Outcome:
     """What the demo saw.
 
     Attributes:
-        before: the effects and records at the moment of the kill; empty without one.
         effects: all effects in the end.
         story: what happened, line by line.
     """
@@ -160,7 +159,6 @@ class Outcome:
     timeline: Timeline
     graph: RunGraph
     report: CheckReport
-    before: tuple[list[Effect], list[Record]]
     effects: list[Effect]
     guarantees: list[Guarantee]
     story: list[str]
@@ -204,7 +202,7 @@ def play(folder: Path, fault: Fault | None, settings: Settings, tell: Tell) -> O
         report = run.check()
         done = list(effects(ledger))
         guarantees = _judge(before, done, report, code)
-        return Outcome(answer, run.timeline, run.graph(), report, before, done, guarantees, story)
+        return Outcome(answer, run.timeline, run.graph(), report, done, guarantees, story)
 
 
 def _die(book: Book, fault: Fault, settings: Settings, tell: Tell) -> tuple[Run, int]:

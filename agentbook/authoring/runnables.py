@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, cast
 
 from agentbook.authoring.agents import BaseAgent, SubAgent, WrappedAgent
@@ -36,13 +36,8 @@ def prepare(what: Runnable, redactor: Redactor) -> None:
     Raises:
         MissingExtra, ConfigError: what one of them raises that cannot be; the text says what to install or set.
     """
-    for agent in _agents(what):
-        agent.prepare(redactor)
-
-
-def _agents(what: Runnable) -> Iterator[BaseAgent]:
     if isinstance(what, BaseAgent):
-        yield what
+        what.prepare(redactor)
         for tool in what.tools:
             if isinstance(tool, SubAgent):
-                yield from _agents(tool.agent)
+                prepare(tool.agent, redactor)

@@ -21,12 +21,12 @@ from agentbook.codec.annotations import fault_of_result
 from agentbook.codec.scalars import spelled_out
 from agentbook.durable.call_types import ToolCall, fence_argument
 from agentbook.durable.fingerprints import Declared
-from agentbook.durable.functions import Reconcile, in_thread, name_of, returns
+from agentbook.durable.functions import Reconcile, in_thread, is_async, name_of, returns, without_partial
 from agentbook.durable.functions import call as call_function
 from agentbook.errors import ConfigError, InvalidInput, OutcomeUnknown
 from agentbook.ids import check_name
 from agentbook.journal.records import OnUnknown, Replay
-from agentbook.models.model import function_name, is_async
+from agentbook.models.model import function_name
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
@@ -122,12 +122,12 @@ class Tool(Declared, Generic[P, R]):
         if self._is_importable():
             return self.function.__qualname__
         # A validator cannot travel to another process; the function and its declaration can.
-        undo = self.compensation.undo if self.compensation is not None else None
-        declared = (
-            self.function, self.replay, self.name, self.description, self.timeout, self.on_unknown, self._approve,
-            self.reconcile, undo,
+        declare = partial(
+            Tool, replay=self.replay, name=self.name, description=self.description, timeout=self.timeout,
+            on_unknown=self.on_unknown, approve=self._approve, reconcile=self.reconcile,
+            compensate=self.compensation and self.compensation.undo,
         )  # fmt: skip
-        return _declared, declared
+        return declare, (self.function,)
 
     def _is_importable(self) -> bool:
         """True for a tool of a module, which another process finds there, with all that its annotations name."""
@@ -172,8 +172,7 @@ class Tool(Declared, Generic[P, R]):
     @property
     def approve(self) -> bool | Callable[[JsonValue], object]:
         """Whether a call of it needs an approval: True, False, or a function of the call's input that tells."""
-        constant = self._rule.constant
-        return self.needs_approval if constant is not False else False
+        return False if self._approve is False else self.needs_approval
 
     async def needs_approval(self, input: JsonValue) -> object:  # noqa: A002 - the journal's word for it
         """Whether a person must say that a call may run; a call that the tool does not take never runs anyway."""
@@ -316,23 +315,6 @@ def tool(
     return declare
 
 
-def _declared(
-    function: Callable[..., object],
-    replay: Replay,
-    name: str,
-    description: str,
-    timeout: float | None,
-    on_unknown: OnUnknown,
-    approve: Approval,
-    reconcile: Reconcile | None,
-    compensate: Undo | None,
-) -> Tool[..., object]:
-    return Tool(
-        function, replay=replay, name=name, description=description, timeout=timeout, on_unknown=on_unknown,
-        approve=approve, reconcile=reconcile, compensate=compensate,
-    )  # fmt: skip
-
-
 def _checked_name(function: object, name: str | None) -> str:
     if name is None:
         name = function_name(function)
@@ -344,8 +326,7 @@ def _checked_name(function: object, name: str | None) -> str:
 
 
 def _docstring(function: object) -> str:
-    while isinstance(function, functools.partial):
-        function = cast(object, function.func)
+    function = without_partial(function)
     if inspect.isroutine(function):
         return function.__doc__ or ""
     return type(function).__call__.__doc__ or type(function).__doc__ or ""
@@ -387,17 +368,11 @@ class Rule:
     def __init__(self, approve: Approval, tool: str, arguments: Collection[str]) -> None:
         self._approve = approve
         self._named: list[str] | None = None
-        self._tool = tool
         if isinstance(approve, bool):
             return
         if not callable(approve):
             raise ConfigError(f"tool {tool}: approve is True, False or a function that tells, not {approve!r}")
-        try:
-            parameters = list(inspect.signature(approve).parameters.values())
-        except (ValueError, TypeError):
-            raise ConfigError(
-                f"tool {tool}: approve={approve!r} has no readable signature; wrap it in a function"
-            ) from None
+        parameters = list(_parameters_of(approve, f"tool {tool}: approve=").values())
         if any(each.kind is each.VAR_KEYWORD for each in parameters):
             self._named = list(arguments)
         elif parameters and all(each.name in arguments for each in parameters):
@@ -408,11 +383,6 @@ class Rule:
                 f"tool {tool}: approve takes some of the tool's arguments by name ({names}), or its whole input as the "
                 f"only one; {approve!r} takes {', '.join(each.name for each in parameters) or 'nothing'}"
             )
-
-    @property
-    def constant(self) -> bool | None:
-        """What it always says; None if that depends on the call."""
-        return self._approve if isinstance(self._approve, bool) else None
 
     async def needs(self, typed: Mapping[str, object], given: JsonValue) -> object:
         """What it says of a call; a plain function is called in a thread.
@@ -442,10 +412,7 @@ class Compensation:
     def __init__(self, undo: Undo, tool: str, function: Callable[..., object], arguments: Collection[str]) -> None:
         if not callable(undo):
             raise ConfigError(f"tool {tool}: compensate={undo!r} is no function: it is called to undo a call")
-        try:
-            parameters = inspect.signature(undo).parameters.values()
-        except (ValueError, TypeError):
-            raise ConfigError(f"tool {tool}: {undo!r} has no readable signature; wrap it in a function") from None
+        parameters = _parameters_of(undo, f"tool {tool}: ").values()
         known = {*arguments, RESULT, CALL}
         by_name = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
         wrong = [each.name for each in parameters if each.kind not in by_name]
@@ -538,11 +505,15 @@ class Signature:
         return [keywords.pop(name) for name in self._positional], keywords
 
 
-def _parameters(function: Callable[..., object], name: str) -> dict[str, inspect.Parameter]:
+def _parameters_of(function: Callable[..., object], prefix: str) -> dict[str, inspect.Parameter]:
     try:
-        parameters = dict(inspect.signature(function).parameters)
+        return dict(inspect.signature(function).parameters)
     except (ValueError, TypeError):
-        raise ConfigError(f"tool {name}: {function!r} has no readable signature; wrap it in a function") from None
+        raise ConfigError(f"{prefix}{function!r} has no readable signature; wrap it in a function") from None
+
+
+def _parameters(function: Callable[..., object], name: str) -> dict[str, inspect.Parameter]:
+    parameters = _parameters_of(function, f"tool {name}: ")
     while isinstance(function, partial):
         # What a partial has fixed is no longer the model's to choose.
         for fixed in cast(dict[str, object], function.keywords):
@@ -555,8 +526,7 @@ def _parameters(function: Callable[..., object], name: str) -> dict[str, inspect
 
 
 def _hints(function: object, name: str) -> dict[str, Any]:
-    while isinstance(function, partial):
-        function = cast(object, function.func)
+    function = without_partial(function)
     target: Any = function if inspect.isroutine(function) else type(function).__call__
     try:
         return typing.get_type_hints(target, include_extras=True)
@@ -603,7 +573,8 @@ def faults(error: ValidationError, known: Sequence[str] = ()) -> str:
 
 
 def _fault(fault: Any, known: Sequence[str]) -> str:
-    where, kind = _where(fault["loc"]), str(fault["type"])
+    where = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in fault["loc"]).lstrip(".")
+    kind = str(fault["type"])
     if kind in ("missing", "missing_keyword_only_argument", "missing_argument"):
         return f"{where}: it is required, and missing"
     if kind in ("unexpected_keyword_argument", "extra_forbidden"):
@@ -613,10 +584,6 @@ def _fault(fault: Any, known: Sequence[str]) -> str:
     given = to_json(fault["input"], inf_nan_mode="constants", fallback=repr).decode("utf-8", "replace")
     shown = given if len(given) <= _SHOWN else f"{given[:_SHOWN]}…"
     return f"{where}: {said}, not {shown}" if where else f"{said}, not {shown}"
-
-
-def _where(location: tuple[int | str, ...]) -> str:
-    return "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in location).lstrip(".")
 
 
 def _whole_numbers(given: JsonValue) -> JsonValue:

@@ -87,7 +87,8 @@ def fields_of(cls: Any) -> dict[str, Callable[[], object] | None]:
             for name, field in cls.model_fields.items()
         }
     if is_namedtuple(cls):
-        return {name: _default(cls._field_defaults, name) for name in cls._fields}
+        defaults = cls._field_defaults
+        return {name: _constant(defaults[name]) if name in defaults else None for name in cls._fields}
     declared: dict[str, Callable[[], object] | None] = {}
     for field in dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ():
         if field.default is not dataclasses.MISSING:
@@ -261,10 +262,6 @@ def _decoded(stored: JsonValue, whole: Whole) -> dict[str, object]:
 
 def _constant(value: object) -> Callable[[], object]:
     return lambda: value
-
-
-def _default(defaults: Mapping[str, object], name: str) -> Callable[[], object] | None:
-    return _constant(defaults[name]) if name in defaults else None
 
 
 def _completed(

@@ -299,16 +299,13 @@ def _path_to_stored(value: PurePath) -> Fields:
     return {TAG: "path", "kind": type(value).__name__, "value": text_to_stored(str(value))}
 
 
-def _path_from_stored(stored: Fields) -> PurePath:
+def _path_from_stored(stored: Any) -> PurePath:
     kinds: dict[Any, type[PurePath]] = {cls.__name__: cls for cls in _PATHS}
+    text = stored["value"]
     try:
-        return kinds[stored["kind"]](_text(stored["value"]))
+        return kinds[stored["kind"]](text if isinstance(text, str) else _str_from_stored(text))
     except NotImplementedError as error:
         raise JournalError(f"a stored {stored['kind']} cannot exist on this system") from error
-
-
-def _text(stored: JsonValue) -> str:
-    return stored if isinstance(stored, str) else _str_from_stored(dict(stored) if isinstance(stored, dict) else {})
 
 
 def _str_from_stored(stored: Fields) -> str:

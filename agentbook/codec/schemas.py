@@ -8,16 +8,13 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-from typing import TYPE_CHECKING, Any, Never, cast
+from typing import Any, Never, cast
 
 from pydantic import JsonValue
 from pydantic_core import PydanticSerializationError, to_jsonable_python
 
 from agentbook.codec.scalars import TAG, TYPES, spelled_out
 from agentbook.errors import ValueNotJournalable
-
-if TYPE_CHECKING:
-    from jsonschema_rs import ValidationError
 
 _SHOWN = 200
 
@@ -50,7 +47,10 @@ def fault_of(value: object, schema: JsonValue) -> str:
     except ValueError:
         return ""  # no schema, or one that refers to what is elsewhere
     found = next(iter(check.iter_errors(cast("Any", given))), None)
-    return "" if found is None else _described_fault(found)
+    if found is None:
+        return ""
+    where = ".".join(str(part) for part in found.instance_path)
+    return (f"{where}: {found.message}" if where else found.message)[:_SHOWN]
 
 
 def described(schema: JsonValue) -> str:
@@ -76,11 +76,6 @@ def takes_the_same(recorded: JsonValue, now: JsonValue) -> bool:
 
 def _refuse(uri: str) -> Never:
     raise ValueError(f"{uri} is not fetched")
-
-
-def _described_fault(error: ValidationError) -> str:
-    where = ".".join(str(part) for part in error.instance_path)
-    return f"{where}: {error.message}"[:_SHOWN] if where else error.message[:_SHOWN]
 
 
 def canonical(value: JsonValue) -> bytes:

@@ -175,9 +175,7 @@ def _in_standard_zones(pd: Any, value: Any) -> Any:
     return value
 
 
-def _frame_from_stored(stored: Any, whole: Whole) -> object:
-    pd: Any = import_module("pandas")
-
+def _frame_from_stored(pd: Any, stored: Any, whole: Whole) -> object:
     index: Any = whole(stored["index"])
     columns = {n: _series(pd, data, index, whole) for n, data in enumerate(stored["data"])}
     frame = pd.DataFrame(columns, index=index)
@@ -191,18 +189,14 @@ def _series(pd: Any, stored: Any, index: Any, whole: Whole) -> Any:
     return pd.Series(array, index=index, dtype=array.dtype)
 
 
-def _series_from_stored(stored: Any, whole: Whole) -> object:
-    pd: Any = import_module("pandas")
-
+def _series_from_stored(pd: Any, stored: Any, whole: Whole) -> object:
     series = _series(pd, stored["data"], whole(stored["index"]), whole)
     series.name = whole(stored["name"])
     series.attrs = whole(stored.get("attrs", {}))
     return series
 
 
-def _index_from_stored(stored: Any, whole: Whole) -> object:
-    pd: Any = import_module("pandas")
-
+def _index_from_stored(pd: Any, stored: Any, whole: Whole) -> object:
     array = _array_of(pd, stored["data"], whole)
     index: Any = pd.Index(array, dtype=array.dtype, name=whole(stored["name"]))
     if "freq" in stored and index.freq is None:
@@ -210,51 +204,37 @@ def _index_from_stored(stored: Any, whole: Whole) -> object:
     return index
 
 
-def _range_from_stored(stored: Any, whole: Whole) -> object:
-    pd: Any = import_module("pandas")
-
+def _range_from_stored(pd: Any, stored: Any, whole: Whole) -> object:
     return pd.RangeIndex(stored["start"], stored["stop"], stored["step"], name=whole(stored["name"]))
 
 
-def _multi_from_stored(stored: Any, whole: Whole) -> object:
-    pd: Any = import_module("pandas")
-
+def _multi_from_stored(pd: Any, stored: Any, whole: Whole) -> object:
     levels = [whole(level) for level in stored["levels"]]
     codes = [whole(codes) for codes in stored["codes"]]
     return pd.MultiIndex(levels, codes, names=whole(stored["names"]))
 
 
-def _timestamp_from_stored(stored: Any, whole: Whole) -> object:
-    pd: Any = import_module("pandas")
-
+def _timestamp_from_stored(pd: Any, stored: Any, whole: Whole) -> object:
     instant: Any = pd.Timestamp(whole(stored["value"]))
     return instant.tz_localize("UTC").tz_convert(zone_from_stored(stored["zone"])) if "zone" in stored else instant
 
 
-def _constant_from_stored(stored: Any, whole: Whole) -> object:
-    pd: Any = import_module("pandas")
-
-    return pd.NA if stored[TAG] == "pandas.NA" else pd.NaT
-
-
-def _timedelta_from_stored(stored: Any, whole: Whole) -> object:
-    pd: Any = import_module("pandas")
-
-    return pd.Timedelta(whole(stored["value"]))
-
-
-FRAMES_FROM_STORED: dict[str, Callable[[Any, Whole], object]] = {
+_PANDAS_READERS: dict[str, Callable[[Any, Any, Whole], object]] = {
     "pandas.DataFrame": _frame_from_stored,
     "pandas.Series": _series_from_stored,
     "pandas.Index": _index_from_stored,
     "pandas.RangeIndex": _range_from_stored,
     "pandas.MultiIndex": _multi_from_stored,
     "pandas.Timestamp": _timestamp_from_stored,
-    "pandas.Timedelta": _timedelta_from_stored,
-    "pandas.Period": lambda stored, _: import_module("pandas").Period(ordinal=stored["ordinal"], freq=stored["freq"]),
-    "pandas.NA": _constant_from_stored,
-    "pandas.NaT": _constant_from_stored,
+    "pandas.Timedelta": lambda pd, stored, whole: pd.Timedelta(whole(stored["value"])),
+    "pandas.Period": lambda pd, stored, _: pd.Period(ordinal=stored["ordinal"], freq=stored["freq"]),
+    "pandas.NA": lambda pd, stored, _: pd.NA,
+    "pandas.NaT": lambda pd, stored, _: pd.NaT,
 }
+
+FRAMES_FROM_STORED: dict[str, Callable[[Any, Whole], object]] = dict.fromkeys(
+    _PANDAS_READERS, lambda stored, whole: _PANDAS_READERS[stored[TAG]](import_module("pandas"), stored, whole)
+)
 
 
 def array_to_stored(value: Any, part: Part) -> Fields | None:

@@ -118,7 +118,7 @@ def crash(failpoint: str, *, iteration: int | None = None, tool: str | None = No
         >>> with crashlab.crash("after_intent:refund"):  # doctest: +SKIP
         ...     book.start(agent, "refund order 42", run_id="order-42").wait()
     """
-    with _armed(_fault(failpoint, "crash", iteration, tool, nth)) as fault:
+    with _armed(failpoint, "crash", iteration, tool, nth) as fault:
         yield fault
 
 
@@ -129,17 +129,14 @@ def stall(failpoint: str, *, iteration: int | None = None, tool: str | None = No
     It keeps its connections and its claim, as a machine that was suspended does. Arguments and errors as for `crash`.
     A kernel cannot wake itself: from a terminal, ``kill -CONT`` and its process id. `holder` has a `wake`.
     """
-    with _armed(_fault(failpoint, "stall", iteration, tool, nth)) as fault:
+    with _armed(failpoint, "stall", iteration, tool, nth) as fault:
         yield fault
 
 
-def _fault(text: str, kind: FaultKind, iteration: int | None, tool: str | None, nth: int) -> Fault:
-    read = parse_fault(text, kind)
-    return Fault(read.failpoint, kind, read.iteration if iteration is None else iteration, tool or read.tool, nth)
-
-
 @contextmanager
-def _armed(fault: Fault) -> Generator[Fault]:
+def _armed(text: str, kind: FaultKind, iteration: int | None, tool: str | None, nth: int) -> Generator[Fault]:
+    read = parse_fault(text, kind)
+    fault = Fault(read.failpoint, kind, read.iteration if iteration is None else iteration, tool or read.tool, nth)
     install(fault)
     try:
         yield fault

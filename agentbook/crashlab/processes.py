@@ -305,9 +305,7 @@ class TwoHolders:
         second: the one that took it over; None before `take_over`.
     """
 
-    def __init__(
-        self, run: Run, first: HolderProcess, what: Runnable, settings: Settings, url: str | None = None
-    ) -> None:
+    def __init__(self, run: Run, first: HolderProcess, what: Runnable, settings: Settings, url: str | None) -> None:
         self.run = run
         self.first = first
         self.second: HolderProcess | None = None

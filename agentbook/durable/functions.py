@@ -387,7 +387,7 @@ async def call(
         on_late: as for `in_thread`.
     """
     with own_error_chain():
-        result = function(*args, **kwargs) if _is_async(function) else await in_thread(function, args, kwargs, on_late)
+        result = function(*args, **kwargs) if is_async(function) else await in_thread(function, args, kwargs, on_late)
         return await result if inspect.isawaitable(result) else result
 
 
@@ -395,7 +395,7 @@ def returns(function: Function) -> object:
     """The annotation of what a function returns; None if there is none that can be read here."""
     if type(function) is types.FunctionType:
         return _returns(function)
-    plain = _plain(function)
+    plain = without_partial(function)
     return _returns(plain if inspect.isroutine(plain) else type(plain).__call__)
 
 
@@ -414,17 +414,18 @@ def _returns(target: Function) -> object:
 
 def name_of(function: object) -> str:
     """What to call a function, a partial of one, or a callable object."""
-    return str(getattr(_plain(function), "__name__", type(function).__name__))
+    return str(getattr(without_partial(function), "__name__", type(function).__name__))
 
 
-def _is_async(function: Function) -> bool:
+def is_async(function: object) -> bool:
+    """Whether calling it gives something to await: async functions, partials of one, async callable objects."""
     if type(function) is types.FunctionType and function.__code__.co_flags & inspect.CO_COROUTINE:
         return True  # nearly always, and `inspect` takes ten times as long to say so
-    plain = _plain(function)
+    plain = without_partial(function)
     return inspect.iscoroutinefunction(plain) or inspect.iscoroutinefunction(type(plain).__call__)
 
 
-def _plain(function: object) -> object:
+def without_partial(function: object) -> object:
     while isinstance(function, functools.partial):
         function = cast("object", function.func)
     return function

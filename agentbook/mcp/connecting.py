@@ -104,8 +104,9 @@ async def connected(server: McpServer) -> AsyncGenerator[Client]:
                 async with asyncio.timeout(_CONNECT_SECONDS):
                     client = await opened.enter_async_context(await _client(server, said, opened))
             except Exception as error:
+                said.seek(0)
                 # anyio wraps what went wrong in groups.
-                why = _last_said(said) or _innermost(error)
+                why = said.read()[-_SAID:].strip() or _innermost(error)
                 raise ServerGone(f"{server.name} does not answer: {why}", asked=False) from error
             yield client
 
@@ -196,11 +197,6 @@ _links: WeakKeyDictionary[asyncio.AbstractEventLoop, dict[McpServer, Link]] = We
 def link(server: McpServer) -> Link:
     """The connection to a server that the tools of this loop share."""
     return _links.setdefault(asyncio.get_running_loop(), {}).setdefault(server, Link(server))
-
-
-def _last_said(said: IO[str]) -> str:
-    said.seek(0)
-    return said.read()[-_SAID:].strip()
 
 
 def _innermost(error: BaseException) -> str:

@@ -12,10 +12,10 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
 from agentbook.durable.call_types import ToolCall
+from agentbook.durable.functions import is_async, without_partial
 from agentbook.errors import ConfigError
 from agentbook.journal.redaction import Redactor
 from agentbook.models.messages import ModelReply, ModelRequest, ToolRequest, uncut, well_formed
@@ -210,11 +210,16 @@ async def replied(answer: AsyncIterator[object], index: int, who: str) -> AsyncG
     yield as_reply("".join(said), index, who) if reply is None else reply
 
 
-async def whole(answer: AsyncIterator[object], index: int, who: str) -> ModelReply:
-    """The reply that an async generator makes. Arguments and errors as for `replied`."""
-    pieces = [piece async for piece in replied(answer, index, who)]
-    assert isinstance(pieces[-1], ModelReply), "the reply comes last"
-    return pieces[-1]
+async def whole(
+    answer: AsyncIterator[object], index: int, who: str, tell: Callable[[str], None] = lambda _: None
+) -> ModelReply:
+    """The reply that an async generator makes; `tell` gets its text as it comes. Otherwise as for `replied`."""
+    async with aclosing(replied(answer, index, who)) as pieces:
+        async for piece in pieces:
+            if not isinstance(piece, str):
+                return piece
+            tell(well_formed(piece))
+    raise AssertionError("the reply comes last")
 
 
 async def ask(model: Model, request: ModelRequest, tell: Callable[[str], None]) -> ModelReply:
@@ -233,38 +238,17 @@ async def ask(model: Model, request: ModelRequest, tell: Callable[[str], None]) 
     if stream is None:
         return uncut(as_reply(await model.respond(request), request.replies, model.name), model.name)
     answer = cast("AsyncIterator[object]", stream(request))
-    reply: ModelReply | None = None
-    async with aclosing(replied(answer, request.replies, model.name)) as pieces:
-        async for piece in pieces:
-            if isinstance(piece, str):
-                tell(well_formed(piece))
-            else:
-                reply = piece
-    assert reply is not None, "the reply comes last"
-    return uncut(reply, model.name)
+    return uncut(await whole(answer, request.replies, model.name, tell), model.name)
 
 
 def is_generator(function: object) -> bool:
     """Whether calling it gives an async generator: a generator function, a partial of one, a callable object."""
-    while isinstance(function, partial):
-        function = cast(object, function.func)
-    if inspect.isasyncgenfunction(function):
-        return True
-    return callable(function) and inspect.isasyncgenfunction(type(function).__call__)
-
-
-def is_async(function: object) -> bool:
-    """Whether calling it gives something to await: async functions, partials of one, async callable objects."""
-    while isinstance(function, partial):
-        function = cast(object, function.func)
-    if inspect.iscoroutinefunction(function):
-        return True
-    return callable(function) and inspect.iscoroutinefunction(type(function).__call__)
+    function = without_partial(function)
+    return inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
 
 
 def function_name(function: object) -> str:
-    while isinstance(function, partial):
-        function = cast(object, function.func)
+    function = without_partial(function)
     return str(getattr(function, "__name__", type(function).__name__))
 
 

@@ -158,8 +158,8 @@ def name_of(model: object) -> str:
     return model
 
 
-def keys(environ: Mapping[str, str] = os.environ) -> dict[str, str]:
-    found = {name: bare(text) for name, text in environ.items() if name.endswith(_ENDINGS)}
+def keys() -> dict[str, str]:
+    found = {name: bare(text) for name, text in os.environ.items() if name.endswith(_ENDINGS)}
     return {name: text for name, text in found.items() if len(text) >= SHORTEST}
 
 

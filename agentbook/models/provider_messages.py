@@ -51,9 +51,6 @@ UNKNOWN_CALL = (
     "checked."
 )
 
-ADAPTER = PYDANTIC_AI
-"""Names the form in which responses are kept."""
-
 CALL = "call"
 """Names, by its number, the reply's tool call that a part is."""
 
@@ -136,7 +133,7 @@ def _image(image: Image) -> ImageUrl | BinaryContent:
 
 def response_of(message: AssistantMessage) -> ModelResponse:
     """A reply of the model, with all that its provider said if this adapter has recorded it."""
-    if message.provider is not None and message.provider.adapter == ADAPTER:
+    if message.provider is not None and message.provider.adapter == PYDANTIC_AI:
         kept = message.provider.response
         parts = [_part(cast("dict[str, JsonValue]", part), message) for part in cast("list[JsonValue]", kept["parts"])]
         response = ModelMessagesTypeAdapter.validate_python([{**kept, "parts": parts, "kind": "response"}])[0]
@@ -229,4 +226,4 @@ def _provider_data(response: ModelResponse) -> ProviderData | None:
             del kept["content"]  # it is the reply's text
         parts.append(cast("JsonValue", kept))
     fields = {name: dumped[name] for name in _KEPT if dumped.get(name) is not None}
-    return ProviderData(adapter=ADAPTER, response={**fields, "parts": parts})
+    return ProviderData(adapter=PYDANTIC_AI, response={**fields, "parts": parts})
