@@ -43,6 +43,7 @@ class Missed:
 def without(guard: Guard, folder: Path) -> None:
     """Put a copy of the package into a folder, without the guard."""
     shutil.copytree(ROOT / "agentbook", folder / "agentbook", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copytree(ROOT / "widgets", folder / "widgets", ignore=shutil.ignore_patterns("node_modules", "tests"))
     module = folder / "agentbook" / guard.file
     text = module.read_text()
     assert text.count(guard.code) == 1, f"{guard.name}: its text stands {text.count(guard.code)} times in {guard.file}"

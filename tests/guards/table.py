@@ -550,8 +550,8 @@ _COMPOSITION = (
     Guard(
         "a recorded step is not run again",
         "durable/steps.py",
-        "        recorded = self._recorded(call)\n",
-        '        recorded, call = None, call._replace(told={"args": call.digest})\n',
+        "            return recorded_outcome(step.final_record)\n        error =",
+        "            return None\n        error =",
         "live/test_compose_steps.py::test_a_recorded_step_is_returned_and_its_function_is_not_called",
     ),
     Guard(

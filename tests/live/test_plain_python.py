@@ -119,6 +119,13 @@ def halted(run, *words):
     return caught.value
 
 
+def result_or_halt(run):
+    try:
+        return run.wait(20)
+    except RunHalted as halt:
+        return halt
+
+
 async def comes(what, seconds):
     await asyncio.sleep(seconds)
     return what
@@ -250,7 +257,7 @@ def test_a_new_try_asks_no_failed_step_again_on_whose_error_something_stands(boo
     halted(run, "IndexError")
     mended.append(True)
     run.resume()
-    assert run.wait(20) == f"receipt for {'cash' if follows == 'a question' else 'second'}"
+    assert result_or_halt(run) == f"receipt for {'cash' if follows == 'a question' else 'second'}"
     assert bank.asked.count("first") == 1
 
 
@@ -725,7 +732,7 @@ def test_a_time_out_cuts_no_unsafe_step_and_its_value_is_given(book, gives_up):
         except TimeoutError:
             await run.step("charge", bank.charge, "second")
 
-    book.start(order).wait(20)
+    assert result_or_halt(book.start(order)) is None
     assert bank.charged == ["first"]
 
 
