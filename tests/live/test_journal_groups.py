@@ -37,8 +37,9 @@ async def stuck(runs, server, settings):
         direct, runs.step = runs.step, runs.step.over(lossy)
         await runs.holder("pauses", write_behind=True)
         runs.step = direct
-        await row(runs, NAMES[:GROUP])
-        await runs.run.stored()
+        for name in NAMES[:GROUP]:
+            await row(runs, [name])
+            await runs.run.stored()
         proxy.lose_next_ack(cut=False)
         await row(runs, NAMES[GROUP : 2 * GROUP])
         await proxy.stored.wait()
