@@ -682,7 +682,7 @@ class WorkflowContext:
                     raise
         for call in calls:
             if call.replay == "unsafe":
-                execution.matched.finished.add(call.name)
+                execution.matched.finished.setdefault(call.name, []).append(caller)
         for end in ends:
             if end.error is not None and end.seq:
                 execution.mark_observed(end.seq, caller)

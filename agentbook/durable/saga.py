@@ -322,11 +322,6 @@ class Sagas:
             )
         if step is not None and step.final_record is not None:
             return
-        if rollback.saga_has_ended(facts, saga):
-            raise ConfigError(
-                f"saga {saga!r} has ended, and nothing of it is undone any more: give the one that does {call.name!r} "
-                "a name of its own, run.saga(name)"
-            )
         if not inside:
             raise UsageError(f"saga {saga!r} is left: do {call.name!r} inside of its `async with` block")
 

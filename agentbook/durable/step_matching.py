@@ -7,7 +7,7 @@ A step is identified by its name and the digest of its arguments. Calls that are
 | with different mutable or unserializable values | different steps, identified by those values (`_Variants`) |
 | safe steps | different steps, identified by their task and their order in it |
 | agents | different steps, identified by their order |
-| unsafe steps | one step, until the code has seen it fail or be compensated |
+| unsafe steps | one step, until the calling task has seen it fail or be compensated |
 
 Each step has a name of its own in the journal: ``charge``, ``charge·2``. Matching only finds that name. Whether a step
 without a recorded outcome may start is decided by the gate.
@@ -95,7 +95,7 @@ class MatchedSteps:
         requests: how it asked for each step, by name in the journal.
         first_callers: the task that made a safe call first.
         first_variants: the first call with mutable values among equal ones: its name in the journal, and its values.
-        finished: the unsafe steps whose outcomes the code has received.
+        finished: the tasks that have received the outcome of each unsafe step.
     """
 
     __slots__ = ("finished", "first_callers", "first_variants", "requests", "values")
@@ -105,7 +105,7 @@ class MatchedSteps:
         self.requests: dict[str, _Request] = {}
         self.first_callers: dict[Hashable, CodeTask] = {}
         self.first_variants: dict[tuple[str, str], tuple[str, Digests]] = {}
-        self.finished: set[str] = set()
+        self.finished: dict[str, list[CodeTask]] = {}
 
 
 class _Variants:
@@ -193,7 +193,7 @@ class StepMatcher:
         request = _Request(function, arguments, counter)
 
         names = self._equal_steps(call, request, digests, execution.matched)
-        spent = self._spent(call, names, execution.matched, execution.since) if names and counter is None else []
+        spent = self._spent(call, names, task) if names and counter is None else []
         position = len(spent) if counter is None else execution.counts.get(counter, 0)
         name = names[position] if position < len(names) else self._new_name(call, request, task)
 
@@ -301,14 +301,15 @@ class StepMatcher:
             variants.add(call.name, digests)
         return {"held": digests, "distinct_by": variants.distinct_by} if variants.distinct_by else {"held": digests}
 
-    def _spent(self, call: StepCall, names: Sequence[str], matched: MatchedSteps, since: int) -> list[str]:
-        """Return the first tries of an unsafe step, as far as the code has seen them fail or be compensated."""
+    def _spent(self, call: StepCall, names: Sequence[str], task: CodeTask) -> list[str]:
+        """Return the first tries of an unsafe step, as far as `task` can have seen them fail or be compensated."""
         facts, spent = self._named.facts, list[str]()
         for name in names:
-            if name not in matched.finished or (step := facts.steps.get(name)) is None:
+            receivers = task.execution.matched.finished.get(name, ())
+            if not any(map(task.can_see, receivers)) or (step := facts.steps.get(name)) is None:
                 break
             if step.final_record is None:
-                is_spent = facts.seen_error(name, since, call.went_on) is not None
+                is_spent = facts.seen_error(name, task.execution.since, call.went_on) is not None
             else:
                 is_spent = step.marker is not None and not may_have_effect(facts, name)
             if not is_spent:

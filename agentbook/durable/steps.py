@@ -37,6 +37,7 @@ from agentbook.durable.reconciling import record_verdict
 from agentbook.durable.step_roles import step_span
 from agentbook.durable.tool_calls import ms_since
 from agentbook.errors import (
+    ConfigError,
     JournalError,
     OutcomeUnknown,
     Parked,
@@ -55,6 +56,7 @@ from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.halts import Halted
 from agentbook.journal.named_records import NamedRecords, as_recorded, recorded_error
 from agentbook.journal.records import ErrorOutcome, Record, Resolution, StepValue, usage_in
+from agentbook.journal.rollback import saga_has_ended
 from agentbook.journal.tool_results import loop_advice
 from agentbook.notices import AgentbookWarning
 
@@ -129,6 +131,11 @@ class Steps:
             return await self.run(call)  # it has started before, so its caller must learn how it ended
         if call.name in self.in_flight or self._recorded(call) is not None:
             return await self.run(call)  # another task started it while this one waited at the gate
+        if call.saga is not None and saga_has_ended(self.facts, call.saga):  # after the gate, which knows changed code
+            raise ConfigError(
+                f"saga {call.saga!r} has ended, so it cannot compensate {call.name!r}. Put the step into a saga with a "
+                "name of its own: run.saga(name)"
+            )
         running = self.in_flight[call.name] = InFlightStep(self._journal, call.name)
         running.write_behind = behind and call.replay == "safe" and call.described is None and call.saga is None
         run = self._run_agent if call.agent is not None else self._run_request if call.role == "model" else self._run
