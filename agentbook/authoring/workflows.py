@@ -12,8 +12,8 @@ from pydantic import JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
 from agentbook import codec
 from agentbook.authoring.tools import decoded, faults
+from agentbook.durable.call_types import is_async
 from agentbook.durable.fingerprints import Declared
-from agentbook.durable.functions import is_async
 from agentbook.errors import ConfigError, InvalidInput
 from agentbook.ids import check_name
 from agentbook.models.model import function_name

@@ -10,13 +10,15 @@ the call's siblings have ended and are recorded, because a pause is a holder's l
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import math
+import types
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from typing import Literal, Protocol, TypeVar, overload
+from typing import Literal, Protocol, TypeVar, cast, overload
 
 from pydantic import JsonValue
 
@@ -465,3 +467,17 @@ Answers = Callable[[str], Awaitable[GivenAnswer | None]]
 
 async def no_answers(_: str) -> GivenAnswer | None:
     return None
+
+
+def is_async(function: object) -> bool:
+    """Whether calling it gives something to await: async functions, partials of one, async callable objects."""
+    if type(function) is types.FunctionType and function.__code__.co_flags & inspect.CO_COROUTINE:
+        return True  # nearly always, and `inspect` takes ten times as long to say so
+    plain = without_partial(function)
+    return inspect.iscoroutinefunction(plain) or inspect.iscoroutinefunction(type(plain).__call__)
+
+
+def without_partial(function: object) -> object:
+    while isinstance(function, functools.partial):
+        function = cast("object", function.func)
+    return function

@@ -26,6 +26,7 @@ from pydantic_core import to_json
 
 from agentbook import codec
 from agentbook.codec.annotations import fault_of_result
+from agentbook.durable.call_types import is_async, without_partial
 from agentbook.durable.gate import NewCall
 from agentbook.durable.held_values import ARGUMENT, held_by, stable_form
 from agentbook.durable.provenance import Provenance, provenance_of
@@ -415,20 +416,6 @@ def _returns(target: Function) -> object:
 def name_of(function: object) -> str:
     """What to call a function, a partial of one, or a callable object."""
     return str(getattr(without_partial(function), "__name__", type(function).__name__))
-
-
-def is_async(function: object) -> bool:
-    """Whether calling it gives something to await: async functions, partials of one, async callable objects."""
-    if type(function) is types.FunctionType and function.__code__.co_flags & inspect.CO_COROUTINE:
-        return True  # nearly always, and `inspect` takes ten times as long to say so
-    plain = without_partial(function)
-    return inspect.iscoroutinefunction(plain) or inspect.iscoroutinefunction(type(plain).__call__)
-
-
-def without_partial(function: object) -> object:
-    while isinstance(function, functools.partial):
-        function = cast("object", function.func)
-    return function
 
 
 async def in_thread(

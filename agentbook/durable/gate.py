@@ -7,6 +7,7 @@ matches calls by position, and `step_matching.py` matches steps by name.
 **The gate fails closed.** If it cannot tell that an unsafe call is new, the call does not start.
 
 Pure: no clock, no network, no writing. `Journal.admit` is the one caller, and `Journal.gate_state` collects the facts.
+A step for which there are none is admitted without building the state (`Steps._gate_has_facts`).
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ import pytest
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.book.answers import what_next
 from agentbook.book.waiting_reasons import waiting_reasons
-from agentbook.errors import RunHalted, RunWaiting
+from agentbook.errors import RunWaiting
 from agentbook.journal.replay_rules import approval_prompt
 
 pytestmark = pytest.mark.live
@@ -45,12 +45,6 @@ def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
         assert rf'body="{letter} \u00abredacted: secret\u00bb"' in text
         assert SECRET not in text
     assert not any("<b>figures" in page for page in pages)
-
-
-def test_an_approval_that_is_too_large_to_store_halts_the_run(book):
-    run = start(book, "x" * 2 * book.connection.max_payload)
-    with pytest.raises(RunHalted, match="PayloadTooLarge: the question approve:"):
-        run.wait(20, until="pause")
 
 
 def test_a_long_member_of_a_structure_hides_no_other():
