@@ -257,8 +257,8 @@ def test_a_program_that_is_killed_at_any_record_does_nothing_twice_and_sees_agai
             end, seen = await play(program, world)
             assert seen[: len(before)] == before, context
             assert Counter(world.effects) == Counter(alive.effects), context
-            # A new try under a semaphore may halt. Which of its waiting calls is named depends on timing.
-            assert len({str(each).partition(" and this code asks")[0] for each in (end, result)}) == 1, context
+            # A new try under a semaphore may halt. Which calls the halt names depends on timing.
+            assert len({str(each).partition("StepMismatch: ")[:2] for each in (end, result)}) == 1, context
         return len(alive.moments)
 
     assert sum(loop.call(all_kills, seed) for seed in range(PROGRAMS)) > 8 * PROGRAMS
