@@ -411,7 +411,10 @@ class Outermost(AbstractCapability[Any]):
 
         if not self.durable.in_durable_context:
             return None
-        return WithRecordedTools(toolset.visit_and_replace(durable), self._hidden_tools)
+        return WithRecordedTools(toolset.visit_and_replace(durable), self._hidden_tools, self._is_overruled)
+
+    def _is_overruled(self, ctx: RunContext[Any]) -> bool:
+        return (steps := self.durable.steps_of(ctx)) is not None and ctx.tool_call_id in steps.overruled
 
     def _hidden_tools(self, ctx: RunContext[Any], offered: dict[str, Any]) -> AbstractToolset[Any] | None:
         if (steps := self.durable.steps_of(ctx)) is None:
@@ -475,7 +478,9 @@ class Outermost(AbstractCapability[Any]):
                 if isinstance(error, pydantic_ai.ApprovalRequired) and not ctx.tool_call_approved:
                     if steps.session.was_approved(self.durable.call_of(steps, ctx, call)):
                         raise
-                    ctx.tool_call_approved = True  # deferring it only now would put it behind the reply's other calls
+                    # Deferring it only now would put it behind the reply's other calls. Toolsets get another context.
+                    ctx.tool_call_approved = True
+                    steps.overruled.add(call.tool_call_id)
                     return await self._execute(steps, ctx, call, tool_def, args, handler)
         # Something has kept the call from its step. Hooks may mask a result, so they still see the recorded one.
         stand_in = self.durable.wrap_leaf(_stand_ins(ctx, {call.tool_name}))

@@ -56,6 +56,7 @@ class AgentSteps:
         deferred_ids: the calls that have needed an approval or an external result.
         failures: by call id, what the model reads about an error of an earlier try, unless a hook handles that error.
         now_invalid: the steps of recorded calls whose arguments a validator now refuses.
+        overruled: the recorded calls of this turn that a rule would now hold for an approval.
         streamed: True once the caller has asked for a stream.
     """
 
@@ -69,6 +70,7 @@ class AgentSteps:
         self.deferred_ids: set[str] = set()
         self.failures: dict[str | None, str] = {}
         self.now_invalid: set[str] = set()
+        self.overruled: set[str] = set()
         self.streamed = False
         self._check = base.InvocationCheck(session, _OTHER_WORK, enabled=check_deps)
         self._history: dict[str, Any] | None = None
@@ -164,6 +166,7 @@ class AgentSteps:
         recordable.answered(cast("Model", ctx.model), dumped)
         self._recorded_ids.clear()
         self.deferred_ids.clear()
+        self.overruled.clear()
         return dumped
 
     def _unrecorded(self) -> dict[str, object]:

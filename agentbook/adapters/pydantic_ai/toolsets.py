@@ -65,9 +65,13 @@ class WithId(WrapperToolset[Any], FunctionToolset[Any]):  # pyright: ignore[repo
 
 @dataclass
 class WithRecordedTools(WrapperToolset[Any]):
-    """Adds a stand-in for each tool that a recorded call needs, but that a filter or `prepare` now hides."""
+    """Adds a stand-in for each tool that a recorded call needs, but that a filter or `prepare` now hides.
+
+    An `overruled` call passes any approval rule: it is recorded, and needed no approval when it started.
+    """
 
     stand_ins: Callable[[RunContext[Any], dict[str, Any]], AbstractToolset[Any] | None]
+    overruled: Callable[[RunContext[Any]], bool]
     added: dict[str, AbstractToolset[Any]] = field(default_factory=dict[str, AbstractToolset[Any]], init=False)
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
@@ -80,6 +84,7 @@ class WithRecordedTools(WrapperToolset[Any]):
     async def call_tool(
         self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
     ) -> Any:
+        ctx = replace(ctx, tool_call_approved=True) if self.overruled(ctx) else ctx
         return await self.added.get(name, self.wrapped).call_tool(name, tool_args, ctx, tool)
 
 

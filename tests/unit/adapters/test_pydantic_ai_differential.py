@@ -22,7 +22,7 @@ from agentbook.book.run_blocks import InCells
 from agentbook.journal.check import check
 
 AGENTS = int(os.environ.get("GENERATED_AGENTS") or times(20))
-FOUND_DIFFERENCES = (57, 68, 114, 115, 132, 135, 144) if EXHAUSTIVE else (114, 115, 132)
+FOUND_DIFFERENCES = (57, 68, 114, 115, 132, 135, 144, 173) if EXHAUSTIVE else (114, 115, 132, 173)
 SEEDS = [int(os.environ["SEED"])] if os.environ.get("SEED") else sorted({*range(AGENTS), *FOUND_DIFFERENCES})
 
 
