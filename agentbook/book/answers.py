@@ -13,7 +13,7 @@ from agentbook.book.base import BookBase
 from agentbook.notices import one_message
 from agentbook.runs import inputs
 from agentbook.runs.inputs import StoredInput
-from agentbook.views.words import input_note
+from agentbook.views.words import input_status
 
 NOT_GIVEN: object = object()
 """The default of an argument for which None is a valid value."""
@@ -52,11 +52,11 @@ class Input:
         run: the run's id.
         step: the ``{step}`` of the run's subjects and URLs.
         request_id: the idempotency key. Sending the same id again returns the original input.
-        mode: ``steer``, ``follow_up`` or ``answer``.
+        mode: ``steer``, ``follow_up``, ``answer``, or ``early`` for an answer that is kept for its question.
         content: the message.
         by: the sender; None for the run's owner.
         state: ``queued``, ``claimed``, ``placed``, ``done``, ``withdrawn``, ``unanswered`` (the run ended before or
-            during the turn that read it) or ``closed`` (its question timed out).
+            during the turn that read it), ``closed`` (its question timed out) or ``refused`` (an invalid early answer).
         iteration: the turn that read it, or None.
         position: the position in that turn of the call that read it, or None.
     """
@@ -76,7 +76,7 @@ class Input:
     @property
     def status_text(self) -> str:
         """A sentence that describes the input's state to the user."""
-        return input_note(self.mode, self.state, self.iteration, self.position, self._stored.at)
+        return input_status(self._stored)
 
     async def outcome(self, timeout: float | None = None) -> Input:
         """Wait up to `timeout` seconds until the input is done, withdrawn or unanswered, and return its state."""

@@ -26,7 +26,7 @@ from agentbook.runs.liveness import Holder, ask_holder
 from agentbook.runs.pending import Waiting, waiting_in
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views.untrusted_text import prose, visible
-from agentbook.views.words import LARGE_INPUT, input_note, instant, still_waits
+from agentbook.views.words import LARGE_INPUT, input_status, instant, still_waits
 
 if TYPE_CHECKING:
     from agentbook.views.chat_types import Ask, InputStatus
@@ -62,7 +62,7 @@ async def facts_now(book: BookBase, run: RunSnapshot) -> RunFacts:
 
 async def inputs_of(connection: Connection, run: RunSnapshot) -> list[InputStatus]:
     """Return the newest inputs of a run, except answers: those are shown with their questions."""
-    found = await inputs.listed(connection, run.run, run.step_name)
+    found = await inputs.listed(connection, run.run, "*")
     messages = [item for item in found if item.mode != "answer"]
     return [_said(item, await _text_of(connection, item)) for item in messages[-_KEPT:]]
 
@@ -131,10 +131,10 @@ def _said(stored: StoredInput, text: str) -> InputStatus:
         text=text,
         state=stored.state,
         sign=views.chat.SIGNS[stored.state],
-        delivery=input_note(stored.mode, stored.state, stored.iteration, stored.position),
+        delivery=input_status(stored),
         by=None if stored.by is None else visible(stored.by, 60),
         open=stored.state == "queued",
-        unread=stored.state in ("queued", "claimed") or (stored.state == "unanswered" and stored.iteration is None),
+        unread=stored.unread or (stored.state in ("unanswered", "refused") and stored.iteration is None),
     )
 
 

@@ -38,7 +38,7 @@ from agentbook.runs.liveness import holding_of, needs_caller
 from agentbook.runs.pending import Waiting, WaitingKind, waiting_in
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views.untrusted_text import gist
-from agentbook.views.words import LEFT_TO_CALLER, input_note, plural
+from agentbook.views.words import LEFT_TO_CALLER, input_status, plural
 from agentbook.worker.code_binding import ask_owner
 
 T = TypeVar("T")
@@ -286,15 +286,25 @@ async def withdraw(book: BookBase, run: str, request_id: str, step: str | None =
     found = await inputs.withdraw(book.connection, run, step, request_id, by=current_user())
     if found.state in ("withdrawn", "unanswered") and found.iteration is None:
         return Result(found, f"input {request_id} is withdrawn and will not be read")
-    state = input_note(found.mode, found.state, found.iteration, found.position, found.at)
+    state = input_status(found)
     return Result(found, f"too late to withdraw input {request_id}: {state}", ok=False)
 
 
 async def answer(
-    book: BookBase, run: str, question: str, value: object, *, by: str | None = None, reason: str | None = None
-) -> Result[Input]:
+    book: BookBase, run: str, question: str, value: object, *, by: str | None = None, reason: str | None = None,
+    early: bool = False, request_id: str | None = None,
+) -> Result[Input]:  # fmt: skip
     """Answer a question. A `TypedText` is read as JSON if the question accepts that, and as a string otherwise."""
+    if request_id is not None and not early:
+        raise UsageError("Only an early answer takes a request id. Repeating any other answer has no effect.")
     await _update_code(book, run)
+    if early:
+        value = json_or_text(value.text) if isinstance(value, TypedText) else value
+        kept = await answers.keep(
+            book.connection, run, question, value, request_id, by=by, reason=reason, redactor=book.redactor
+        )
+        sent = await read(book, kept)
+        return Result(sent, f"run {run}: {sent.request_id}: {sent.status_text}")
     rejections: list[OperationRejected] = []
     # The string may only look like JSON: 12345 can be a postcode.
     for candidate in (json_or_text(value.text), value.text) if isinstance(value, TypedText) else (value,):

@@ -434,7 +434,10 @@ class Run(Readable):
         """Send a message that the run reads after its next final answer. The arguments are those of `steer`."""
         return self._send("follow_up", content, request_id, by)
 
-    def answer(self, question_id: str, value: object, *, by: str | None = None, reason: str | None = None) -> Input:
+    def answer(
+        self, question_id: str, value: object, *, by: str | None = None, reason: str | None = None,
+        early: bool = False, request_id: str | None = None,
+    ) -> Input:  # fmt: skip
         """Answer an open question, without waiting for the run. The first answer is final; repeating it has no effect.
 
         Args:
@@ -443,6 +446,8 @@ class Run(Readable):
             value: the answer, which is validated against the question's schema.
             by: who answered, if that is not you.
             reason: stored with the answer.
+            early: if no question with this name is open, keep the answer for the next one, which validates it.
+            request_id: the idempotency key of an early answer. Defaults to the question's name.
 
         Raises:
             UsageError: the run has not asked this question. The message lists the open ones.
@@ -450,8 +455,10 @@ class Run(Readable):
                 the run has ended. Its `reason` says which.
         """
         shown = [question for question in self._shown if question_id in (question, question.rpartition("·")[0])]
-        question_id = shown[0] if len(shown) == 1 else question_id
-        return execute(self, operations.answer, question_id, value, by=by, reason=reason).value
+        question_id = shown[0] if len(shown) == 1 and not early else question_id
+        return execute(
+            self, operations.answer, question_id, value, by=by, reason=reason, early=early, request_id=request_id
+        ).value
 
     def approve(
         self, call: str, *, arguments: Mapping[str, object] | None = None, value: object = NOT_GIVEN,
@@ -623,7 +630,7 @@ class Run(Readable):
         return self.book.service.call(read, self.book, sent.stored)
 
     async def _inputs(self) -> list[Input]:
-        found = await inputs.listed(self.book.connection, self.id, (await self._load()).step_name)
+        found = await inputs.listed(self.book.connection, (await self._load()).run, "*")
         return [await read(self.book, stored) for stored in found]
 
     async def _records(self, start: int) -> list[Record]:

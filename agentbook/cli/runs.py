@@ -471,9 +471,11 @@ def answer(
     question: Annotated[str, typer.Argument(metavar="QUESTION", help="Its id, as shown by `pending` and `show`.")],
     value: Annotated[str, typer.Argument(metavar="VALUE", help="JSON, or a plain string.")],
     by: Decider = None,
+    early: Annotated[bool, typer.Option("--early", help="Keep the answer until the run asks this question.")] = False,
+    id: Id = None,  # noqa: A002 - the option's name
 ) -> None:
     """Answer an open question. The first answer is final."""
-    _answered(run, execute(run, operations.answer, question, TypedText(value), by=by).text)
+    _answered(run, execute(run, operations.answer, question, TypedText(value), by=by, early=early, request_id=id).text)
 
 
 def approve(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
@@ -10,7 +10,7 @@ from agentbook.clock import Clock, SystemClock
 from agentbook.durable.step_functions import AgentLike
 from agentbook.durable.tool_call_types import Answers, no_answers
 from agentbook.journal.compensation_order import RollbackSummary
-from agentbook.journal.records import ErrorInfo
+from agentbook.journal.records import ErrorInfo, Question
 from agentbook.settings import Settings
 
 
@@ -78,6 +78,7 @@ class ExecutionContext:
             pauses after its other calls have finished. ``raises`` (a tool): the call raises its signal.
         answers: looks up the answer to a question. `answer_so_far` does so without waiting.
         last_answer: closes a question to further answers, and returns the one that arrived before.
+        deliver_early: turns an answer that was kept for a recorded question into its answer.
         sagas: None for a run that only its holder can end.
         agents: returns the runner of child agents. Like `turn`, it is None if no new call can start.
         on_agent: called with the step's name and the agent of each `run.agent`, also in a replay.
@@ -93,6 +94,7 @@ class ExecutionContext:
     answers: Answers = no_answers
     last_answer: Answers = no_answers
     answer_so_far: Answers = no_answers
+    deliver_early: Callable[[Question], Awaitable[None]] | None = None
     sagas: SagaPort | None = None
     agents: Callable[[], AgentsPort] | None = None
     on_agent: Callable[[str, AgentLike], None] = lambda _name, _agent: None

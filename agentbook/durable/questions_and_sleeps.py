@@ -41,6 +41,7 @@ from agentbook.errors import (
     UsageError,
 )
 from agentbook.journal.records import Answer, Timer, timestamp
+from agentbook.journal.replay_by_position import key_of_approval
 from agentbook.journal.workflow_records import Editable, NamedRecords
 
 T = TypeVar("T")
@@ -165,11 +166,16 @@ class QuestionsAndSleeps:
                 return await self._write(id_, storing)
             execution.timers.expire_next(caller)  # the original has waited in vain
         del facts
+        await self._deliver_early(id_)
         while (submitted := await self._context.answers(id_)) is None:
             if self.mode != "pauses":
                 raise self._pending(id_)
             await self._pausing.wait(self._pending(id_))
         return await self._write(id_, self._named.store_answer(id_, submitted.value, submitted.by, submitted.reason))
+
+    async def _deliver_early(self, id_: str) -> None:
+        if self._context.deliver_early is not None and key_of_approval(id_) is None:
+            await self._context.deliver_early(self._named.facts.questions[id_])
 
     def _from_original(self, kind: CallKind, name: str, prompt: str | None = None) -> Use | None:
         """In a fork, return the outcome of the original's matching question or sleep, if it has one."""
@@ -195,6 +201,7 @@ class QuestionsAndSleeps:
         facts = self._named.facts
         if id_ in facts.answers or id_ in facts.closed or id_ not in facts.questions:
             return facts.answers.get(id_)
+        await self._deliver_early(id_)  # the timeout may have fired before the first look
         if self.mode == "in_place":
             submitted = await self._context.answer_so_far(id_)  # a cell closes it later, in `pin_cancelled_calls`
         elif (submitted := await self._context.last_answer(id_)) is None:

@@ -189,7 +189,7 @@ async def answer_question(
     run: RunId, question: Subject, body: bodies.AnswerRequest, book: TheBook, caller: MayTalk
 ) -> InputState:
     """Answer a question. The first answer is final, and repeating it has no effect."""
-    result = await execute(book, run, operations.answer, question, body.value, by=caller.name, reason=body.reason)
+    result = await execute(book, run, operations.answer, question, by=caller.name, **dict(body))
     return await resources.answered(book, result)
 
 

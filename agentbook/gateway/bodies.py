@@ -238,6 +238,10 @@ class AnswerRequest(_Request):
     value: Any
     """Must match the question's `schema`."""
     reason: Remark | None = None
+    early: bool = False
+    """If no question with this name is open, keep the answer for the next one."""
+    request_id: str | None = Field(None, min_length=1, max_length=inputs.LONGEST_ID, pattern=r"^[^\x00-\x1f]+$")
+    """The idempotency key of an early answer. Defaults to the question's name."""
 
 
 class ApprovalRequest(_Request):
@@ -397,8 +401,10 @@ class InputState(_Response):
     by: str | None
     """The name of its sender's token."""
     at: Instant
-    state: Literal["queued", "placed", "done", "unanswered", "withdrawn", "closed"]
+    state: Literal["queued", "placed", "done", "unanswered", "withdrawn", "closed", "refused"]
     """`done`: the turn that read it has ended. `unanswered`: the run ended first. `closed`: a question timed out."""
+    refusal: str | None
+    """Why its question `refused` an early answer."""
     iteration: int | None
     """The turn that read it, counted from 0."""
     position: int | None

@@ -15,6 +15,7 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.codec import schemas
+from agentbook.durable.step_functions import check_name
 from agentbook.durable.tool_call_types import SubmittedAnswer
 from agentbook.errors import NotFound, OperationRejected, RunEnded, UsageError
 from agentbook.ids import check_any_run_id, root_of, run_of, subject_of
@@ -26,7 +27,7 @@ from agentbook.journal.redaction import Redactor
 from agentbook.journal.replay_by_position import key_of_approval, verdict
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.notices import how_to_answer
-from agentbook.runs import inputs, storage
+from agentbook.runs import early_answers, inputs, storage
 from agentbook.runs.control import resume
 from agentbook.runs.dispatching import halts_of
 from agentbook.runs.events import event_of
@@ -79,6 +80,37 @@ async def answer(
         redactor=redactor,
     )  # fmt: skip
     return stored if created else await _first_answer(connection, question, stored, value, redactor)
+
+
+async def keep(
+    connection: Connection, run: str, question: str, value: object, request_id: str | None, *,
+    by: str | None, reason: str | None, redactor: Redactor,
+) -> StoredInput:  # fmt: skip
+    """Keep an answer for the next open question with this name. Idempotent by `request_id`, which defaults to the name.
+
+    Raises:
+        UsageError: `question` is an approval.
+        OperationRejected: the id was used for a different answer, or the question has refused the value.
+    """
+    run, question = root_of(run), subject_of(check_name("question", question), run)
+    if key_of_approval(question) is not None:
+        raise UsageError(f"Cannot answer {question!r} early: a call can be approved only after it was requested.")
+    redactor.refuse_in_name(question)
+    stored, created = await inputs.submit(
+        connection, run, None, request_id=f"{inputs.EARLY}:{request_id or question}", mode=inputs.EARLY, content=value,
+        by=by, reason=reason, question=question, redactor=redactor,
+    )  # fmt: skip
+    if not created and stored.question != question:
+        raise OperationRejected(f"Request id {request_id!r} was used for {stored.question!r}.", "already_answered")
+    if not created and (warning := await inputs.why_dropped(connection, stored, inputs.EARLY, value, redactor)):
+        raise OperationRejected(warning, "already_answered")
+    await early_answers.deliver_if_asked(connection, stored)
+    stored = await inputs.get(connection, run, stored.step, stored.request_id) or stored
+    if stored.state == "refused":
+        raise OperationRejected(
+            f"Invalid answer to question {question!r} of run {run}: {stored.refusal}", "wrong_answer"
+        )
+    return stored
 
 
 async def _first_answer(
@@ -320,6 +352,9 @@ class AnswersFromInputs:
             await inputs.move(self._connection, stored, state="placed")
         return SubmittedAnswer(await inputs.content_of(self._connection, stored), stored.by, stored.reason)
 
+    async def deliver_early(self, question: Question) -> None:
+        await early_answers.deliver(self._connection, self._run, self._step, question)
+
     async def last(self, question: str) -> SubmittedAnswer | None:
         """Close a question. Return the answer if one arrived first, otherwise None."""
         stored = await inputs.close_question(self._connection, self._run, self._step, question)
@@ -327,6 +362,16 @@ class AnswersFromInputs:
 
 
 class AwaitedAnswers(AnswersFromInputs):
+    """Waits in place for each answer, as a cell does."""
+
+    def __init__(self, connection: Connection, run: str, step: str) -> None:
+        super().__init__(connection, run, step)
+        self._asked: dict[str, Question] = {}
+
+    async def deliver_early(self, question: Question) -> None:
+        self._asked[question.id] = question
+        await super().deliver_early(question)
+
     async def __call__(self, question: str) -> SubmittedAnswer:
         notified = asyncio.Event()
 
@@ -334,7 +379,7 @@ class AwaitedAnswers(AnswersFromInputs):
             notified.set()
 
         # Storing an answer also publishes a core NATS message, which serves only as a signal to read the input.
-        subject = self._connection.names.input(self._run, self._step, f"answer:{question}")
+        subject = self._connection.names.subject("input", self._run, ">")
         subscription = await self._connection.subscribe(subject, notify)
         try:
             while (answer := await self.so_far(question)) is None:
@@ -343,6 +388,8 @@ class AwaitedAnswers(AnswersFromInputs):
                     async with asyncio.timeout(_POLL_SECONDS):
                         await notified.wait()
                     await asyncio.sleep(_STORED_SECONDS)
+                if question in self._asked:
+                    await self.deliver_early(self._asked[question])
             return answer
         finally:
             await subscription.close()

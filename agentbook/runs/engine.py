@@ -23,12 +23,12 @@ from agentbook.jetstream.reading import Delivery
 from agentbook.jetstream.streams import HISTORY, INPUTS, TIMERS
 from agentbook.journal.reader import RunCache
 from agentbook.journal.records import timestamp
-from agentbook.runs import control, storage
+from agentbook.runs import control, early_answers, storage
 from agentbook.runs.consumer import SERVER_ERRORS, Consumer, Source, nap
 from agentbook.runs.dispatching import ensure
 from agentbook.runs.events import StepEvent
 from agentbook.runs.events import decode as decode_event
-from agentbook.runs.inputs import StoredInput, is_over, settle_late, waking_input
+from agentbook.runs.inputs import EARLY, StoredInput, is_over, settle_late, waking_input
 from agentbook.runs.reconciler import Reconciler
 from agentbook.runs.retention import Ages
 from agentbook.runs.snapshots import RunSnapshot
@@ -242,6 +242,8 @@ class Engine:
         """Wake a run for a new input. The stored input is the trigger, so there is no notification to lose."""
         try:
             stored = StoredInput.decode(delivery.data, delivery.seq)
+            if stored.unread and stored.mode == EARLY:
+                await early_answers.deliver_if_asked(self._connection, stored)
             if stored.unread:
                 arrival = Arrival(run, stored.step, stored.mode, stored.request_id)
                 await self._advance(arrival, again=delivery.delivered > 1)

@@ -51,16 +51,19 @@ from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.storage import compare_and_swap
 from agentbook.runs.wake_conditions import MODES, Arrival, message_wakes
 
-Mode = Literal["steer", "follow_up", "answer"]
-State = Literal["queued", "claimed", "placed", "done", "withdrawn", "unanswered", "closed"]
+Mode = Literal["steer", "follow_up", "answer", "early"]
+State = Literal["queued", "claimed", "placed", "done", "withdrawn", "unanswered", "closed", "refused"]
 
-SETTLED: frozenset[str] = frozenset({"done", "withdrawn", "unanswered", "closed"})
+SETTLED: frozenset[str] = frozenset({"done", "withdrawn", "unanswered", "closed", "refused"})
 """The terminal states of an input. Such an input is kept for seven days, during which its id is deduplicated."""
 
 SETTLED_TTL = "168h"
 
 ANSWER = "answer:"
 """Prefix of an answer's request id. The question's id follows."""
+
+EARLY = "early"
+"""The mode of an early answer, the prefix of its request id, and the ``{step}`` token of its subject."""
 
 LONGEST_ID = 200
 """Maximum length of a request id or a sender's name, in characters."""
@@ -85,13 +88,14 @@ class StoredInput(BaseModel):
 
     Attributes:
         request_id: an id chosen by the sender, used for deduplication.
-        mode: ``steer`` joins the conversation after the next tool calls, ``follow_up`` after a final answer, and
-            ``answer`` answers a question.
+        mode: ``steer`` joins the conversation after the next tool calls, ``follow_up`` after a final answer,
+            ``answer`` answers a question, and ``early`` is kept for the question with the name `question`.
         content: the serialized content, or a reference to it if it is large.
         by: the sender, or None for the run's owner. Content from any other sender is untrusted.
         state: ``queued``; ``claimed`` by a holder; ``placed`` in the conversation; ``done`` once that turn is
             committed; ``withdrawn``; ``unanswered`` if the run ended before reading it or during the turn that read it;
-            or ``closed`` if the question timed out.
+            ``closed`` if the question timed out; or ``refused`` by its question, for the reason `refusal`.
+        link: for an early answer, the request id of its copy; for that copy, the id of the early answer.
         first: sequence of the submission, which orders inputs. None in the submission itself.
         iteration: the turn that placed the input.
         position: the position of that turn's next call at the time.
@@ -109,6 +113,9 @@ class StoredInput(BaseModel):
     content: JsonValue = None
     by: str | None = None
     reason: str | None = None
+    question: str | None = None
+    link: str | None = None
+    refusal: str | None = None
     state: State = "queued"
     first: int | None = None
     iteration: int | None = None
@@ -162,6 +169,7 @@ async def submit(
     content: object,
     by: str | None = None,
     reason: str | None = None,
+    question: str | None = None,
     redactor: Redactor,
 ) -> tuple[StoredInput, bool]:
     """Queue an input for a run. Idempotent by `request_id`.
@@ -192,21 +200,26 @@ async def submit(
         raise RunEnded(f"Run {run} is {snapshot.status} and accepts no more inputs. Start another run.")
     if mode == "answer":
         await check_asked(connection, snapshot, request_id.removeprefix(ANSWER))
-    await _check_capacity(connection, run, step)
+    await _check_capacity(connection, run, EARLY if mode == EARLY else step)
     new_input = StoredInput(
         run=run, step=step, request_id=request_id, mode=cast("Mode", mode),
         content=await spilled(connection, run, value, "an input"), by=by, at=timestamp(connection.clock.now()),
-        reason=None if reason is None else redactor.text(shortened(reason)),
+        reason=None if reason is None else redactor.text(shortened(reason)), question=question,
     )  # fmt: skip
-    stored = await _write(connection, new_input, 0)
-    if stored is None:
-        original = await get(connection, run, step, request_id)
-        assert original is not None, "a concurrent submission with this id won"
-        return original, False
+    stored, created = await create(connection, new_input)
     # The run may have ended in the meantime, and the engine may have settled its inputs without seeing this one.
-    if (await place_of(connection, run, step))[0].ended:
+    if created and (await place_of(connection, run, step))[0].ended:
         return await settle_one(connection, stored), True
-    return stored, True
+    return stored, created
+
+
+async def create(connection: Connection, new_input: StoredInput) -> tuple[StoredInput, bool]:
+    """Store an input unless its id exists. Return the input with that id, and whether this call stored it."""
+    if (stored := await _write(connection, new_input, 0)) is not None:
+        return stored, True
+    original = await get(connection, new_input.run, new_input.step, new_input.request_id)
+    assert original is not None, "a concurrent submission with this id won"
+    return original, False
 
 
 async def why_dropped(
@@ -223,7 +236,7 @@ async def why_dropped(
 
 
 async def get(connection: Connection, run: str, step: str, request_id: str) -> StoredInput | None:
-    stored = await connection.last(INPUTS, connection.names.input(run, step, request_id))
+    stored = await connection.last(INPUTS, _subject(connection, run, step, request_id))
     return None if stored is None else _read(stored)
 
 
@@ -235,6 +248,7 @@ async def find(connection: Connection, run: str, step: str | None, request_id: s
 async def listed(connection: Connection, run: str, step: str, *, rare: bool = False) -> list[StoredInput]:
     """Return all inputs of a run in submission order. Raises `JournalUnavailable` if the replicas keep lagging.
 
+    Early answers have the `step` `EARLY`, and ``*`` lists both kinds.
     Pass `rare` if the run probably has none, which saves a request in that case.
     """
     subject = connection.names.subject("input", run, step, "*")
@@ -268,7 +282,7 @@ async def withdraw(connection: Connection, run: str, step: str | None, request_i
     while True:
         current = await get(connection, run, step, request_id)
         if current is None:
-            known = [item.request_id for item in await listed(connection, run, step) if item.mode != "answer"]
+            known = [item.request_id for item in await listed(connection, run, "*") if item.mode != "answer"]
             detail = f"Its inputs are {', '.join(known[-_MAX_LISTED:])}" if known else "It has received no inputs."
             raise NotFound(f"Run {run} has no input {request_id!r}. {detail}")
         if current.state == "placed":
@@ -309,7 +323,7 @@ async def close_question(connection: Connection, run: str, step: str, question: 
 async def settle_one(connection: Connection, current: StoredInput) -> StoredInput:
     """Give an ended run's input its terminal state: ``done`` for an answer that was read, otherwise ``unanswered``."""
     while not current.settled:
-        read = current.mode == "answer" and current.state == "placed"
+        read = current.mode in ("answer", EARLY) and current.state == "placed"
         moved = await move(connection, current, state="done" if read else "unanswered")
         if moved is not None:
             return moved
@@ -326,10 +340,10 @@ async def content_of(connection: Connection, stored: StoredInput) -> JsonValue:
 def _check(request_id: str, mode: str, by: object) -> None:
     if mode not in get_args(Mode):
         raise ConfigError(f"Invalid mode {mode!r}: expected 'steer' or 'follow_up'.")
-    _check_text("request_id", "request id", request_id, LONGEST_ANSWER_ID if mode == "answer" else LONGEST_ID)
-    if request_id.startswith(ANSWER) and mode != "answer":
+    _check_text("request_id", "request id", request_id, LONGEST_ID if mode in MODES else LONGEST_ANSWER_ID)
+    if mode in MODES and (prefix := request_id[: request_id.find(":") + 1]) in (ANSWER, f"{EARLY}:"):
         # An input with this prefix would be read as the answer to a question.
-        raise ConfigError(f"Invalid request id {request_id!r:.80}: the prefix {ANSWER!r} is reserved for answers.")
+        raise ConfigError(f"Invalid request id {request_id!r:.80}: the prefix {prefix!r} is reserved for answers.")
     if by is not None:
         _check_text("by", "sender name", by)
 
@@ -372,12 +386,17 @@ async def _check_capacity(connection: Connection, run: str, step: str) -> None:
         )
 
 
+def _subject(connection: Connection, run: str, step: str, request_id: str) -> str:
+    # Early answers have their own token, so that a question can look for them without reading all earlier answers.
+    return connection.names.input(run, EARLY if request_id.startswith(f"{EARLY}:") else step, request_id)
+
+
 def _read(stored: Stored) -> StoredInput:
     return StoredInput.decode(stored.data, stored.seq)
 
 
 async def _write(connection: Connection, new_input: StoredInput, expect: int) -> StoredInput | None:
-    subject = connection.names.input(new_input.run, new_input.step, new_input.request_id)
+    subject = _subject(connection, new_input.run, new_input.step, new_input.request_id)
     what = f"input {new_input.request_id} of run {new_input.run}"
     ttl = SETTLED_TTL if new_input.state in SETTLED else None
     seq = await compare_and_swap(connection, INPUTS, subject, new_input.encode(), expect, what=what, ttl=ttl)
@@ -535,7 +554,7 @@ async def settle_ended(connection: Connection, run: RunSnapshot) -> None:
     if await connection.last(INPUTS, connection.names.subject("input", run.run, ">"), rare=True) is None:
         return
     await settle_committed(connection, run)
-    for item in await listed(connection, run.run, run.step_name):
+    for item in await listed(connection, run.run, "*"):
         await settle_one(connection, item)
 
 
@@ -591,7 +610,7 @@ async def outcome(connection: Connection, current: StoredInput, timeout: float |
         moved.set()
 
     # Each state change also publishes a core NATS message, which serves only as a signal to read the input.
-    subject = connection.names.input(current.run, current.step, current.request_id)
+    subject = _subject(connection, current.run, current.step, current.request_id)
     subscription = await connection.subscribe(subject, wake)
     try:
         async with asyncio.timeout(timeout):
@@ -622,7 +641,7 @@ async def outcome(connection: Connection, current: StoredInput, timeout: float |
 async def check_asked(connection: Connection, run: RunSnapshot, question: str) -> None:
     """Raise `UsageError` if `question` is an approval that the root `run` has not requested yet.
 
-    Other questions may be answered in advance. An approval may not, because the call to approve is not known yet.
+    An approval cannot be given in advance, because the call to approve is not known yet.
     """
     key = key_of_approval(question)
     if key is None:

@@ -63,7 +63,10 @@ LONGEST = 20_000
 
 GAP = "…"
 
-SIGNS = {"queued": "⋯", "claimed": "⋯", "placed": "✓", "done": "✓", "withdrawn": "⊘", "unanswered": "✗", "closed": "∅"}
+SIGNS = {
+    "queued": "⋯", "claimed": "⋯", "placed": "✓", "done": "✓", "withdrawn": "⊘", "unanswered": "✗", "closed": "∅",
+    "refused": "✗",
+}  # fmt: skip
 """The symbol for each state of an input."""
 
 

@@ -192,7 +192,7 @@ def render_text(chat: ChatData) -> str:
         lines += [] if entry.asked and (entry.state == "error" or entry.kind == "model") else ["", *_text_entry(entry)]
     for ask in chat.asks:
         lines += ["", *_text_ask(ask)]
-    waiting = [queued for queued in chat.queue if queued.open]
+    waiting = [queued for queued in chat.queue if queued.open or queued.state == "refused"]
     if waiting:
         lines += ["", "not read yet:"]
         lines += [

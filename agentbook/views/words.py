@@ -19,6 +19,7 @@ from agentbook.codec.formats import outline
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import Answer, Claim, Commit, ErrorInfo, Pause, Resolution, StepRuling, Wait
 from agentbook.journal.replay_by_position import call_text, changed_arguments, verdict
+from agentbook.runs.inputs import StoredInput
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.views.untrusted_text import gist, sentence, visible
 
@@ -329,6 +330,15 @@ def override(record: StepRuling) -> str:
         "withdrawn": "withdrew this message",
     }
     return f"{visible(record.by, 40)} {decided[record.ruling]}"
+
+
+def input_status(stored: StoredInput) -> str:
+    """Describe the state of a stored input."""
+    if stored.refusal is not None:
+        return f"refused by question {stored.question!r}: {stored.refusal}"
+    if stored.question is not None and stored.unread:
+        return f"kept until the run asks {stored.question!r}"
+    return input_note(stored.mode, stored.state, stored.iteration, stored.position, stored.at)
 
 
 def input_note(

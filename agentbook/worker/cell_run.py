@@ -223,7 +223,7 @@ class _CellTurn(Turn):
     def _execution_context(self) -> ExecutionContext:
         answers = AwaitedAnswers(self.connection, self.run, self.step)
         cell = {"answers": answers, "last_answer": answers.last, "answer_so_far": answers.so_far}
-        return replace(super()._execution_context(), waiting="in_place", **cell)
+        return replace(super()._execution_context(), waiting="in_place", deliver_early=answers.deliver_early, **cell)
 
 
 async def claim_cell(loops: Loops, settings: Settings, worker: str, snapshot: RunSnapshot) -> HeldCell:

@@ -345,6 +345,7 @@ class Turn:
             settings=self.connection.settings,
             answers=answers if self.task.stop is None else partial(answer_for_stop, answers, self.task.stop.by),
             last_answer=answers.last,
+            deliver_early=answers.deliver_early,
             sagas=SagaMark(self.connection, self.run, marked=marked),
             undoing=self.undoing,
             clock=self.connection.clock,

@@ -235,6 +235,16 @@ def test_first_valid_answer_is_final(http):
     assert [http.post(size["path"], json={"value": each}).status_code for each in (42, 43)] == [200, 409]
 
 
+def test_an_early_answer_is_kept_or_refused(http):
+    started(http, "early", "sizes")
+    event = {"value": "big", "early": True, "request_id": "e1"}
+    assert refusal(http.post("/runs/early/answers/size/eu", json=event)) == (422, "wrong_answer")
+    assert http.get("/runs/early/steps/main/inputs/early:e1").json()["refusal"]
+    kept = http.post("/runs/early/answers/colour", json={**event, "request_id": "e2"}).json()
+    assert (kept["mode"], kept["state"], kept["by"]) == ("early", "queued", "ada")
+    assert http.post("/runs/missing/answers/size", json=event).status_code == 404
+
+
 @pytest.mark.anyio
 async def test_a_wait_ends_when_the_run_of_a_cell_asks(http, gateway):
     def colleague():

@@ -422,15 +422,17 @@ def test_a_record_that_cannot_be_read_is_damage(new_book, agentbook_settings):
 def test_a_value_may_begin_with_a_dash_and_a_mistyped_option_is_no_value(book, cli):
     @workflow()
     async def freezer(run, _):
-        return [await run.ask("degrees", "How cold?", float), await run.ask("list", "What is in it?", str)]
+        degrees, content = await run.ask("degrees", "How cold?", float), await run.ask("list", "What is in it?", str)
+        return [degrees, content, await run.ask("open", "Is it open?", bool)]
 
     run = book.start(freezer, run_id="r")
     wait_until(book.pending, 20)
+    cli("answer", "r", "open", "true", "--early", "--id", "door")
     cli("answer", "r", "degrees", "-5.5", "--by", "ada")
     wait_until(book.pending, 20)
     cli("answer", "r", "list", "--jsno", code=2)
     cli("answer", "r", "list", "- peas")
-    assert run.wait(20) == [-5.5, "- peas"]
+    assert run.wait(20) == [-5.5, "- peas", True]
 
 
 def test_server_commands_use_agentbook_url_unless_dir_is_given(book, tmp_path):

@@ -58,5 +58,5 @@ def test_settled_and_unread_states():
     inputs = [StoredInput.decode(stored(state=state), 1) for state in every]
     assert [each.settled for each in inputs] == [False, False, False, True, True, True, True]
     assert [each.unread for each in inputs] == [True, True, False, False, False, False, False]
-    assert {"done", "withdrawn", "unanswered", "closed"} == SETTLED
+    assert {"done", "withdrawn", "unanswered", "closed", "refused"} == SETTLED
     assert SETTLED_TTL == "168h", "seven days"
