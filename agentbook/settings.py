@@ -41,7 +41,7 @@ class Settings:
         retention: Seconds for which a finished run is kept.
         server_grace: Seconds that the embedded server keeps running after its last client exits.
         concurrency: The maximum number of tasks that a book executes at once.
-        replicas: The number of replicas of each stream on a cluster (1 to 5).
+        replicas: The number of replicas of new streams (1 to 5). By default, 3 if the servers can hold them, else 1.
         unknown_errors: Qualified names of exception classes that mean a call's outcome is unknown.
         secrets: Names of environment variables whose values are redacted from records.
         legacy_step_events: Accept lifecycle events that carry no identity.
@@ -72,7 +72,7 @@ class Settings:
     retention: float = 30 * 86400.0
     server_grace: float = 60.0
     concurrency: int = 64
-    replicas: int = 1
+    replicas: int | None = None
     unknown_errors: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
     legacy_step_events: bool = False
@@ -84,7 +84,7 @@ class Settings:
             raise ConfigError(f"durability must be 'disk' or 'process', not {self.durability!r}")
         if not 1 <= self.restart_limit <= 1000:
             raise ConfigError(f"restart_limit must be from 1 to 1000, not {self.restart_limit}")
-        if not 1 <= self.replicas <= 5:
+        if self.replicas is not None and not 1 <= self.replicas <= 5:
             raise ConfigError(f"replicas must be from 1 to 5, not {self.replicas}")
         for name in ("ack_wait", "append_deadline", "catch_up_timeout", "retention", "server_grace"):
             if not 0 < getattr(self, name) < math.inf:
@@ -138,7 +138,17 @@ class Settings:
 
 
 def url_from_environment() -> str | None:
-    return os.environ.get(f"{_PREFIX}URL", "").strip() or None
+    """Return ``AGENTBOOK_URL`` if it is set, otherwise the contents of the file that ``AGENTBOOK_URL_FILE`` names."""
+    url, path = os.environ.get(f"{_PREFIX}URL"), os.environ.get(f"{_PREFIX}URL_FILE")
+    if url is not None or not path:
+        return (url or "").strip() or None
+    try:
+        url = Path(path).read_text("utf-8", "replace").strip()
+    except OSError as error:
+        raise ConfigError(f"Cannot read the file that {_PREFIX}URL_FILE names: {error.strerror}.") from None
+    if not url:  # the embedded server would silently be another book
+        raise ConfigError(f"{_PREFIX}URL_FILE names an empty file. Write the server's URL to {path}.")
+    return url
 
 
 def _parse(variable: str, text: str, default: object) -> object:
@@ -154,6 +164,9 @@ def _parse(variable: str, text: str, default: object) -> object:
             case None if variable == f"{_PREFIX}HEARTBEAT":
                 kind = "float"
                 return float(text)
+            case None if variable == f"{_PREFIX}REPLICAS":
+                kind = "int"
+                return int(text)
             case tuple():
                 return tuple(part.strip() for part in text.split(",") if part.strip())
             case Path():

@@ -159,6 +159,7 @@ class _Notebooks:
         folder = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="agentbook-"))
         environment = self._cleanup.enter_context(pytest.MonkeyPatch.context())
         environment.delenv("AGENTBOOK_URL", raising=False)
+        environment.delenv("AGENTBOOK_URL_FILE", raising=False)
         environment.setenv("AGENTBOOK_DIR", f"{folder}/store")
         environment.setenv("AGENTBOOK_SERVER_GRACE", "2")
         environment.setenv(FORCED, "recorded")

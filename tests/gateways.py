@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 from contextlib import ExitStack, contextmanager
+from pathlib import Path
 
 import httpx2
 import uvicorn
@@ -56,16 +57,17 @@ def environment_of(book):
 
 @contextmanager
 def serve_command(book, *arguments, port=0, env=None, cwd=None, python=sys.executable):
-    """Run `agentbook serve` on the same book. The gateway also has the `process`, and the `link` that it printed."""
+    """Run `agentbook serve` on the same book. The gateway also has the `process`, and the owner's `link`."""
     command = [python, "-m", "agentbook", "serve", "--port", str(port), *map(str, arguments)]
     env = environment_of(book) | (env or {})
     with subprocess.Popen(command, env=env, cwd=cwd, stdout=subprocess.PIPE, encoding="utf-8") as process:
         try:
-            links = (re.search(r"http\S+:(\d+)/#token=\S+", line) for line in process.stdout)
-            link = next(filter(None, links), None)
-            assert link, "`agentbook serve` ended without a link"
-            with Gateway(book, int(link[1])) as served:
-                served.process, served.link = process, link[0]
+            addresses = (re.search(r"^serving .* on (http\S+:(\d+))", line) for line in process.stdout)
+            address = next(filter(None, addresses), None)
+            assert address, "`agentbook serve` ended without an address"
+            token = Path(cwd or "", re.match(r"The owner's token is in (.*)\. For", next(process.stdout))[1]).read_text()
+            with Gateway(book, int(address[2])) as served:
+                served.process, served.link = process, f"{address[1]}/#token={token}"
                 yield served
         finally:
             process.kill()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import os
 import sys
 import warnings
 from collections.abc import AsyncGenerator, Callable, Generator, Iterable, Mapping
@@ -578,12 +579,17 @@ class Run(Readable):
     def export(self, path: str | Path) -> Path:
         """Write the run and its sub-agents to a file for `agentbook.load`, replacing that file. Return its path.
 
+        Only the current user can read the file, because it holds every input and result.
+
         Raises:
             JournalError: A large value is missing from the store.
         """
         path = Path(path)
         unfinished = path.with_name(f"{path.name}.part")  # so that the file is written whole or not at all
-        unfinished.write_bytes(exported(self.book.service.call(self._tree)))
+        data = exported(self.book.service.call(self._tree))
+        unfinished.unlink(missing_ok=True)  # a leftover would keep its mode
+        with os.fdopen(system.create_private(unfinished), "wb") as file:
+            file.write(data)
         system.replace(unfinished, path)
         return path
 

@@ -17,6 +17,7 @@ from agentbook.cli.output import Folder, Url, refuse_no_book, say, settings_for,
 from agentbook.errors import UsageError
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, connect, parse
+from agentbook.jetstream.streams import REPLICAS
 from agentbook.runs import backups
 from agentbook.runs.copies import suspended
 from agentbook.settings import Settings
@@ -126,6 +127,6 @@ async def _destination(
 ) -> AsyncGenerator[tuple[Connection, str]]:
     async with _connected(settings, url) as (connection, place):
         if replicas is None:
-            replicas = max(3, settings.replicas) if "cluster" in connection.server_info else 1
+            replicas = (settings.replicas or REPLICAS) if "cluster" in connection.server_info else 1
         connection.settings = replace(settings, replicas=replicas)
         yield connection, place if replicas == 1 else f"{place} ({replicas} replicas)"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
@@ -44,13 +45,14 @@ def serve(
     max_body: Annotated[
         int | None, typer.Option(min=1, help="The request size limit in bytes.", show_default="16 MiB")
     ] = None,
-    drain: Annotated[float, typer.Option(min=0, help="Seconds to wait for turns in flight on shutdown.")] = 1.0,
+    drain: Annotated[float, typer.Option(min=0, help="Seconds to wait for turns in flight on shutdown.")] = 20.0,
     folder: Folder = None,
     url: Url = None,
 ) -> None:
     """Serve the book over HTTP: a web page, an API, and a bridge for workers in any language.
 
-    The printed link has full access. Create restricted links with `agentbook token`.
+    On a terminal, it prints a link with full access. Create restricted links with `agentbook token`. On SIGTERM or
+    Ctrl-C, it drains like a worker.
     """
     require_extra()
     from agentbook.gateway import application, server
@@ -67,9 +69,11 @@ def serve(
         own, path = _own_token(book)
         book.service.call(tokens.note_address, book.connection, urls[0])
         offered = f"{', '.join(sorted(agents)) or 'the book'}{'' if works else ' without a worker'}"
+        # Any other output may be kept as a log.
+        link = f"\n    {_link(urls[0], own)}\n\nThis link has full access. " if sys.stdout.isatty() else ""
         say_lines(
-            f"serving {offered} on {urls[-1]} · stop it with Ctrl-C\n\n    {_link(urls[0], own)}\n\n"
-            f"This link has full access; its token is in {path}. For a colleague: agentbook token NAME --for talk"
+            f"serving {offered} on {urls[-1]} · stop it with Ctrl-C\n{link}"
+            f"The owner's token is in {path}. For a colleague: agentbook token NAME --for talk"
         )
         web = server.Server(app, certfile, keyfile)
         # Uvicorn runs in a thread so that this one handles signals, and stops worker and web server together.
@@ -78,9 +82,9 @@ def serve(
             serving.add_done_callback(lambda _: web.should_exit or stops())
             try:
                 worker.watch(book, stops, math.inf, say)
+                worker.finish_turns(book, stops, drain, say)  # first, so that open streams receive the answers
             finally:
                 web.should_exit = True
-            worker.finish_turns(book, stops, drain, say)
             serving.result()
         worker.close(book, stops)
 

@@ -298,7 +298,7 @@ async def prove_call(
     "/healthz", tags=["gateway"], dependencies=[PUBLIC], responses=refusals({503: "The server is unavailable."})
 )
 async def get_health(book: TheBook) -> bodies.Health:
-    """Report whether the gateway can reach its book. No token is required."""
-    if not book.connection.connected or book.connection.trouble:
+    """Report whether the gateway can reach its book. A cluster's election is not a failure. No token is required."""
+    if not book.connection.healthy:
         raise Refused(503, "unavailable", "The book's server is unavailable.", "See `agentbook status` for the cause.")
     return bodies.Health(ok=True)

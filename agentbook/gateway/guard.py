@@ -90,7 +90,9 @@ class Guard:
                         lifetime.reschedule(0)
 
                 ended.add_done_callback(expire)
-                self._check_site(scope, headers)
+                # A probe uses any name of the service. Without a token, the answer reveals nothing.
+                if token or scope["path"].removeprefix(scope.get("root_path", "")) != "/healthz":
+                    self._check_site(scope, headers)
                 if token:
                     scope[CALLER] = await self._caller(token)
                 elif scope["method"] not in ("GET", "HEAD"):

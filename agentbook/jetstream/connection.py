@@ -64,6 +64,7 @@ NEEDED = (2, 12)
 
 _ELECTION_SECONDS = 30
 _CLOCK_SYNC_SECONDS = 30.0
+_QUORUM_CHECK_SECONDS = 5.0
 _HINT = "Start it with `nats-server -js`, or omit the URL to use the embedded server"
 _SWITCHED_OFF = (
     "The server also disables JetStream after a write error: check its disk and file permissions, then restart it."
@@ -118,14 +119,23 @@ class Connection:
         self.server_clock.set(datetime.fromisoformat(cast("str", answer["ts"])), sent_at)
 
     async def keep_time(self) -> None:
-        """Keep `server_clock` synchronized until cancelled. This polls, because a clock change raises no event."""
+        """Keep `server_clock` synchronized until cancelled. This polls, because a clock change raises no event.
+
+        A cluster is polled more often: its servers answer pings without a quorum, so an idle book would not notice.
+        """
+        answered = time.monotonic()
         while True:
             await asyncio.sleep(TICK)
+            clustered = self.outages.clustered
+            interval = _QUORUM_CHECK_SECONDS if clustered else _CLOCK_SYNC_SECONDS
             try:
-                if self.connected and self.server_clock.is_stale(_CLOCK_SYNC_SECONDS):
+                if self.connected and self.server_clock.is_stale(interval):
                     await self._read_clock()
+                answered = time.monotonic()
             except (ApiError, PermissionDenied, Undecided) as error:
                 log.debug("Clock synchronization failed and will be retried: %s", error)
+                if clustered:
+                    self.outages.failing(answered, error)
 
     @property
     def max_payload(self) -> int:
@@ -144,6 +154,11 @@ class Connection:
         except ServerError as error:
             return str(error)
         return self.outages.trouble
+
+    @property
+    def healthy(self) -> bool:
+        """True if the server can serve, or if a cluster is only replacing a lost server."""
+        return (self.connected and not self.trouble) or self.outages.failing_over
 
     @property
     def outages(self) -> Outages:

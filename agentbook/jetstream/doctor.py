@@ -25,13 +25,24 @@ from agentbook.jetstream.refusals import (
     SERVER_ADVICE,
     STREAM_NOT_FOUND,
     ApiError,
+    Json,
     PermissionDenied,
     PublishError,
     StreamFull,
     Undecided,
 )
 from agentbook.jetstream.server import MIN_FREE_BYTES, Folder, explain, find_server, server_version
-from agentbook.jetstream.streams import JOURNAL, TASKS, check_format, layout, mismatches, not_served, stream_name
+from agentbook.jetstream.streams import (
+    ACCESS,
+    JOURNAL,
+    REPLICAS,
+    TASKS,
+    check_format,
+    layout,
+    mismatches,
+    not_served,
+    stream_name,
+)
 from agentbook.settings import Settings
 
 Verdict = Literal["ok", "warn", "fail"]
@@ -180,7 +191,7 @@ async def _server(target: Target, settings: Settings, more: Examine | None, pid:
         streams, complete = await _streams(connection)
         checks += streams
         if complete and not target.embedded:  # The supervisor already monitors the embedded server.
-            checks += [await _permissions(connection), *await _write(connection)]
+            checks += [await _permissions(connection), *await _write(connection), await _replicas(connection)]
         if complete and more is not None and all(check.verdict != "fail" for check in checks):
             checks += await more(connection)
         return checks
@@ -261,6 +272,28 @@ async def _streams(connection: Connection) -> tuple[list[Check], bool]:
     else:
         check = Check("streams", "ok", f"all {len(required)} exist and are configured correctly")
     return [check, *([clock] if clock else [])], not (bad or missing)
+
+
+async def _replicas(connection: Connection) -> Check:
+    counts: dict[str, int] = {}
+    offline: set[str] = set()
+    for base in (*layout(connection.names), ACCESS):
+        stream = stream_name(connection.names, base)
+        with suppress(ApiError):  # ACCESS is created with the first token
+            info = cast("dict[str, Json]", await connection.api.once(f"STREAM.INFO.{stream}"))
+            if "name" not in info.get("cluster", {}):
+                return Check("replicas", "ok", "1, because this server is not part of a cluster")
+            counts[stream] = cast("int", info["config"]["num_replicas"])
+            peers = cast("list[Json]", info["cluster"].get("replicas", []))
+            offline |= {str(peer["name"]) for peer in peers if peer.get("offline")}
+    fewest = min(counts.values(), default=0)
+    if few := " ".join(stream for stream, count in counts.items() if count < REPLICAS):
+        advice = f"with {REPLICAS} servers up, run `nats stream edit NAME --replicas {REPLICAS}` for each of: {few}"
+        return Check("replicas", "warn", f"only {fewest}, so losing one server can stop every run", advice)
+    if offline:
+        found = f"{fewest}, but some are offline: {', '.join(sorted(offline))}"
+        return Check("replicas", "warn", found, "start these servers before you stop another")
+    return Check("replicas", "ok", f"{fewest} of every stream")
 
 
 def _clock(stamp: object) -> Check | None:

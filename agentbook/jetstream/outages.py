@@ -18,7 +18,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 from agentbook.clock import TICK, ServerClock
-from agentbook.jetstream.refusals import GRANT, SERVER_ADVICE, Undecided
+from agentbook.jetstream.refusals import ELECTION_ADVICE, GRANT, SERVER_ADVICE, Undecided
 from agentbook.jetstream.transport import Transport
 from agentbook.notices import notify
 
@@ -28,6 +28,7 @@ _OUTAGE_SECONDS = 2.0
 _SHORTEST_GRACE = 3.0  # the minimum time, in seconds, that other workers get to reconnect
 _QUIET = 10.0  # a failure after this many seconds without one starts a new outage
 _RETRY_SECONDS = 7.0  # the longest interval between two failures of a request that is being retried
+_FAILOVER_SECONDS = 20.0  # the time that a cluster gets to replace a server before it counts as down
 _MAX_DENIALS = 32
 
 _patient: ContextVar[bool] = ContextVar("patient", default=False)
@@ -66,6 +67,7 @@ class Outages:
         self._last_pong = math.inf  # until `watch` starts
         self._dropped = False
         self._grace_ends = self._warned_at = self._ended = self._failed = self._denied_at = -math.inf
+        self._stalled = -math.inf  # when a request last failed for a reason that a failover does not explain
         self._failure = ""
         self.denied: deque[str] = deque(maxlen=_MAX_DENIALS)
         self.seen = False
@@ -104,13 +106,31 @@ class Outages:
         now = time.monotonic()
         if away := self._why_unreachable():
             return away
-        if now < self._denied_at + self._ack_wait + _RETRY_SECONDS:  # A task is redelivered after the ack wait.
+        if self._is_denied:
             return f"this user may not {self.denied[-1]}: {GRANT}"
         return self._failure if now < self._failed + _RETRY_SECONDS else ""
+
+    @property
+    def clustered(self) -> bool:
+        return "cluster" in self._transport.info
+
+    @property
+    def failing_over(self) -> bool:
+        """True if a cluster's `trouble` may be no more than a reconnect or an election, which needs no operator."""
+        now = time.monotonic()
+        lasting = now < self._stalled + _RETRY_SECONDS or now > self._last_pong + _FAILOVER_SECONDS
+        return self.clustered and not (lasting or self._is_denied or self._transport.closed)
+
+    @property
+    def _is_denied(self) -> bool:
+        # A task is redelivered after the ack wait.
+        return time.monotonic() < self._denied_at + self._ack_wait + _RETRY_SECONDS
 
     def explain(self, error: Exception | None) -> str:
         if not isinstance(error, Undecided | None) or self._transport.closed:
             return str(error)  # A rejection already includes both.
+        if self.clustered:
+            return self._why_unreachable() or f"the cluster cannot process requests ({error}): {ELECTION_ADVICE}"
         advice = "run `agentbook doctor` to find the cause" if self._transport.target.embedded else SERVER_ADVICE
         return self._why_unreachable() or f"the server cannot process requests ({error}): {advice}"
 
@@ -137,7 +157,11 @@ class Outages:
         """Record that a request has failed since `since` (monotonic). Tasks that retry forever warn once per outage."""
         now = time.monotonic()
         if not self._disconnected and now - max(since, self._ended) >= _OUTAGE_SECONDS:
-            self._failure, self._failed = self.explain(error), now
+            if now >= self._failed + _RETRY_SECONDS:  # Errors name their run, so keep the first of each outage.
+                self._failure = self.explain(error)
+            self._failed = now
+        if now - since >= _FAILOVER_SECONDS or not isinstance(error, Undecided | None):
+            self._stalled = now
         if is_patient() and now - since >= _OUTAGE_SECONDS:
             self.clock.unanswered(now - since)
             previous, self._warned_at = self._warned_at, now

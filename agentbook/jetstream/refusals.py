@@ -22,6 +22,9 @@ SERVER_ADVICE = (
     "check the server's log. If its disk is full or read-only, fix that and restart the server; a cluster needs a "
     "majority of its servers running"
 )
+ELECTION_ADVICE = (
+    "an election takes a few seconds. If this lasts, check that a majority of the servers is running, and their logs"
+)
 MORE_SERVERS = "too few servers of the cluster are running with free storage. Start more, or request fewer replicas"
 
 # Error codes from nats-server's errors.json. Callers compare these with `ApiError.code`.

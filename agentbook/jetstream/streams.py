@@ -13,6 +13,7 @@ import asyncio
 import base64
 import hashlib
 import json
+import logging
 import secrets
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
@@ -22,7 +23,10 @@ from agentbook.errors import ConfigError, ServerError
 from agentbook.ids import FORMAT_VERSION, other_format, text_token
 from agentbook.jetstream.refusals import MORE_SERVERS, NO_PEERS, STREAM_EXISTS, STREAM_NOT_FOUND, ApiError, Json, Stored
 from agentbook.jetstream.requests import Api
+from agentbook.notices import notify
 from agentbook.settings import Settings
+
+log = logging.getLogger(__name__)
 
 JOURNAL = "AGENT_JOURNAL"
 HISTORY = "AGENT_HISTORY"
@@ -40,6 +44,9 @@ BOOK_ID = "agentbook.id"
 
 RESTORING = "agentbook.restoring"
 """The metadata key that marks an unfinished restore."""
+
+REPLICAS = 3
+"""The default number of replicas: the fewest that survive the loss of a server."""
 
 _FORMAT = "agentbook.format"
 FORMAT_NOTE = {_FORMAT: str(FORMAT_VERSION)}
@@ -124,6 +131,8 @@ class StreamClient(Protocol):
     names: Names
     settings: Settings
 
+    @property
+    def server_info(self) -> Mapping[str, object]: ...
     async def info(self, stream: str) -> Json: ...
     async def one(self, stream: str, which: Json) -> Stored | None: ...
     def pages(self, stream: str, subject: str) -> AsyncIterator[Stored]: ...
@@ -226,6 +235,8 @@ async def provision(connection: StreamClient) -> None:
     journal = await _info(connection, connection.names.stream(JOURNAL))
     if journal is not None:
         await check_format(connection, journal)
+    else:
+        await ensure(connection, JOURNAL)  # first, because the other streams take its replica count
     tasks = [ensure(connection, base) for base in layout(connection.names)]
     for outcome in await asyncio.gather(*tasks, return_exceptions=True):
         if outcome is not None:
@@ -252,7 +263,7 @@ def configuration(connection: StreamClient, base: str) -> Json:
         "retention": "limits",
         "storage": "file",
         "compression": "s2",
-        "num_replicas": connection.settings.replicas,
+        "num_replicas": connection.settings.replicas or 1,
         "metadata": FORMAT_NOTE if base == JOURNAL else {},
         **_properties(connection.names, base),
     }
@@ -300,12 +311,29 @@ async def ensure(connection: StreamClient, base: str) -> None:
 async def _create(connection: StreamClient, base: str) -> Json | None:
     """Create a stream. If another book created it first, return the existing configuration.
 
-    A starting cluster elects a leader before all servers have joined, so "no peers" errors are retried.
+    Without the `replicas` setting, a stream gets as many replicas as the journal. The journal gets `REPLICAS`, or one
+    if the server refuses that many.
     """
+    if replicas := connection.settings.replicas:
+        return await _create_with(connection, base, replicas)
+    if journal := await _config(connection, connection.names.stream(JOURNAL)):
+        return await _create_with(connection, base, cast("int", journal["num_replicas"]))
+    try:
+        return await _create_with(connection, base, REPLICAS)
+    except (ConfigError, ServerError) as refusal:
+        existing = await _create_with(connection, base, 1)
+        if existing is None and "cluster" in connection.server_info:
+            notify(log, f"The new book has one replica instead of {REPLICAS}; see `agentbook doctor`. {refusal}.")
+        return existing
+
+
+async def _create_with(connection: StreamClient, base: str, replicas: int) -> Json | None:
+    """Retry "no peers" errors, because a starting cluster elects a leader before all servers have joined."""
+    config = configuration(connection, base) | {"num_replicas": replicas}
     stream = stream_name(connection.names, base)
     async for _ in (tries := connection.api.tries(connection.settings.append_deadline)):
         try:
-            await connection.api.call(f"STREAM.CREATE.{stream}", configuration(connection, base), timeout=30.0)
+            await connection.api.call(f"STREAM.CREATE.{stream}", config, timeout=30.0)
         except ApiError as error:
             if error.code == STREAM_EXISTS:
                 return await _config(connection, stream)

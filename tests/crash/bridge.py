@@ -119,8 +119,8 @@ def gateway_process(place, fault: Fault | None = None):
     said.touch()
     with HolderProcess(fork(environment(place.settings), __name__)) as child:
         send_json(child.process, {"said": str(said), "fault": fault and asdict(fault)})
-        wait_until(lambda: "#token" in said.read_text() or child.state != "running", 60)
-        yield child, int(re.search(r":(\d+)/#token", said.read_text())[1])
+        wait_until(lambda: "token is in" in said.read_text() or child.state != "running", 60)
+        yield child, int(re.search(r":(\d+) ", said.read_text())[1])
 
 
 def main() -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 
 import pytest
 from crash.races import race
@@ -12,7 +13,8 @@ from nats_servers import Cluster
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook import open as open_book
 from agentbook.errors import ServerError
-from agentbook.jetstream.streams import JOURNAL, layout, stream_name
+from agentbook.jetstream.doctor import doctor
+from agentbook.jetstream.streams import ACCESS, JOURNAL, ensure, layout, stream_name
 from agentbook.settings import Settings
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
@@ -25,6 +27,10 @@ def cluster(tmp_path_factory):
         yield servers.start()
     finally:
         servers.kill()
+
+
+def replicas_check(settings, url):
+    return next(check for check in asyncio.run(doctor(settings, url)) if check.name == "replicas")
 
 
 @pytest.mark.timeout(180)
@@ -40,9 +46,12 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
         return "receipt"
 
     agent = Agent("payer", model=ScriptedModel([ToolCall("pay"), "done"]), tools=[pay])
-    with open_book(cluster.url(), settings=Settings(replicas=3, append_deadline=60.0)) as book:
+    with open_book(cluster.servers[0].target.url, settings=Settings(append_deadline=60.0)) as book:
+        book.service.call(ensure, book.connection, ACCESS)
+    with open_book(cluster.url(), settings=Settings(append_deadline=60.0)) as book:
         api, names = book.connection.api, book.connection.names
-        found = [book.service.call(api.call, f"STREAM.INFO.{stream_name(names, base)}") for base in layout(names)]
+        bases = [*layout(names), ACCESS]
+        found = [book.service.call(api.call, f"STREAM.INFO.{stream_name(names, base)}") for base in bases]
         assert {stream["config"]["num_replicas"] for stream in found} == {3}
         run = book.start(agent, "go", run_id="r")
         assert reached.wait(30)
@@ -50,7 +59,10 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
         server = cluster.servers[int(leader[1:])]
         server.kill()
         go_on.set()
-        assert run.wait(90) == "done"
+        while not run.info.ended:
+            assert book.connection.healthy
+            time.sleep(0.1)
+        assert run.wait() == "done"
         assert paid == ["paid"]
         assert run.check()
         server.start()
@@ -78,11 +90,16 @@ def test_a_new_book_waits_for_as_many_servers_as_it_has_replicas(tmp_path):
         url = cluster.start().servers[0].target.url
         with pytest.raises(ServerError, match="too few servers"):
             open_book(url, settings=Settings(replicas=3, append_deadline=2.0))
+        few = Settings(namespace="few", append_deadline=1.0)
+        open_book(url, settings=few).close()
+        assert replicas_check(few, url).verdict == "warn"
+        assert "few_AGENT_JOURNAL" in replicas_check(few, url).advice
         coming = threading.Timer(1.0, late.start)
         coming.start()
         with open_book(url, settings=Settings(replicas=3, append_deadline=60.0)) as book:
             assert book.runs() is not None
         coming.join()
+        assert replicas_check(Settings(), url).verdict == "ok"
     finally:
         cluster.kill()
         late.kill()

@@ -115,6 +115,7 @@ def test_a_token_for_one_run_reaches_no_other_by_lists_wildcards_or_numbers(gate
 @pytest.mark.parametrize("host", ["evil.example", "127.0.0.1.evil.example", "evil@localhost", "[", "", "10.1.2.3"])
 def test_another_host_is_refused(gateway, host):
     assert refusal(gateway.http.get("/runs", headers={"Host": host})) == (400, "unknown_host")
+    assert gateway.client().get("/healthz", headers={"Host": host}).status_code == 200
 
 
 @pytest.mark.parametrize("host", ["localhost:9", "[::1]:9", "127.0.0.1"])

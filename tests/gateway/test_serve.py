@@ -90,6 +90,7 @@ def test_link_survives_a_restart_on_an_external_server_with_tls(own_server, tmp_
                 first.process.terminate()
                 stream.read()  # would raise if it broke off
             assert first.process.wait(20) == 0
+            assert token not in first.process.stdout.read()
         (kept,) = (tmp_path / ".agentbook").glob("token*")
         assert (kept.read_text(), kept.stat().st_mode & 0o777) == (token, 0o600)
 

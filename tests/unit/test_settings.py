@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from agentbook.errors import ConfigError
-from agentbook.settings import Settings
+from agentbook.settings import Settings, url_from_environment
 
 
 def test_empty_environment_gives_the_defaults() -> None:
@@ -33,6 +33,7 @@ def test_default_durability_is_disk() -> None:
         ("ack_wait", "1", 1.0),
         ("heartbeat", "0.25", 0.25),
         ("restart_limit", "7", 7),
+        ("replicas", "3", 3),
         ("unknown_errors", "httpx.ReadTimeout, httpx.WriteError, ", ("httpx.ReadTimeout", "httpx.WriteError")),
         ("secrets", "", ()),
         ("legacy_step_events", "on", True),
@@ -125,3 +126,16 @@ def test_heartbeat_defaults_to_a_third_of_ack_wait() -> None:
 def test_settings_are_frozen() -> None:
     with pytest.raises(dataclasses.FrozenInstanceError):
         Settings().ack_wait = 1  # type: ignore[misc]
+
+
+def test_url_is_read_from_a_file_unless_the_variable_is_set(monkeypatch, tmp_path):
+    monkeypatch.delenv("AGENTBOOK_URL", raising=False)
+    monkeypatch.setenv("AGENTBOOK_URL_FILE", str(file := tmp_path / "url"))
+    for _missing_then_empty in range(2):
+        with pytest.raises(ConfigError):
+            url_from_environment()
+        file.touch()
+    file.write_text("nats://a:b@host\n")
+    assert url_from_environment() == "nats://a:b@host"
+    monkeypatch.setenv("AGENTBOOK_URL", "")
+    assert url_from_environment() is None

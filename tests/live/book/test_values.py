@@ -4,6 +4,7 @@ import asyncio
 import dataclasses
 import json
 import logging
+import os
 import subprocess
 import sys
 import uuid
@@ -81,6 +82,7 @@ def test_any_text_goes_through_a_workflow_and_its_replay(new_book, tmp_path, tex
         book.start(flow, text + ".", run_id="r")
     look_at(run)
     loaded = agentbook.load(run.export(tmp_path / "r.jsonl"))
+    assert os.name == "nt" or (tmp_path / "r.jsonl").stat().st_mode & 0o777 == 0o600
     assert agentbook.codec.decode(loaded.snapshot.input) == text
 
 
