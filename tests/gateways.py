@@ -65,7 +65,7 @@ def serve_command(book, *arguments, port=0, env=None, cwd=None, python=sys.execu
             addresses = (re.search(r"^serving .* on (http\S+:(\d+))", line) for line in process.stdout)
             address = next(filter(None, addresses), None)
             assert address, "`agentbook serve` ended without an address"
-            token = Path(cwd or "", re.match(r"The owner's token is in (.*)\. For", next(process.stdout))[1]).read_text()
+            token = Path(cwd or "", re.search(r"token is in (.*)\. For", next(process.stdout))[1]).read_text()
             with Gateway(book, int(address[2])) as served:
                 served.process, served.link = process, f"{address[1]}/#token={token}"
                 yield served

@@ -7,6 +7,7 @@ import hashlib
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -211,11 +212,18 @@ class LoadedRun(Readable):
         """Return the records with their large values loaded."""
         return [filled_from(self._blobs, record) for record in self._records]
 
-    def output(self, *, plain: bool = False) -> object:
-        """Return the run's result. `plain` is as for `Run.wait`. Raises `JournalError` if the run had not completed."""
+    def output(self, *, plain: bool = False, trusted: bool = False) -> object:
+        """Return the run's result. Raises `JournalError` if the run had not completed.
+
+        Args:
+            plain: As for `Run.wait`.
+            trusted: Let the classes that the file names run their validators and special methods. By default, an object
+                that needs them is returned as plain data. Use this only for your own files.
+        """
         if self.status != "completed":
             raise JournalError(f"Run {self.id} has no output: it was {self.status} when it was exported.")
-        return (codec.plain if plain else codec.decode)(self._output())
+        with nullcontext() if trusted else codec.untrusted():
+            return (codec.plain if plain else codec.decode)(self._output())
 
     def check(self) -> CheckReport:
         """Audit the journals of the run and its sub-agents. The report is truthy if every invariant holds."""

@@ -12,5 +12,18 @@ from __future__ import annotations
 from agentbook.codec.changed_classes import same
 from agentbook.codec.encoding import Encoded, decode, encode, is_tabular, plain, shown
 from agentbook.codec.schemas import canonical, digest, equal
+from agentbook.codec.trust import untrusted
 
-__all__ = ["Encoded", "canonical", "decode", "digest", "encode", "equal", "is_tabular", "plain", "same", "shown"]
+__all__ = [
+    "Encoded",
+    "canonical",
+    "decode",
+    "digest",
+    "encode",
+    "equal",
+    "is_tabular",
+    "plain",
+    "same",
+    "shown",
+    "untrusted",
+]

@@ -16,7 +16,7 @@ from typing import Any, cast, get_args, get_origin
 
 from pydantic import ConfigDict, JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
-from agentbook.codec import formats, objects, scalars, tables
+from agentbook.codec import formats, objects, scalars, tables, trust
 from agentbook.codec.scalars import MAX_DEPTH, TAG, Fields, Part, Reader, Unstorable
 from agentbook.codec.schemas import canonical
 from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
@@ -274,6 +274,7 @@ def decode(stored: JsonValue, type: Any = None) -> object:  # noqa: A002 - the s
     """Restore a value that `encode` serialized. The result shares no containers with `stored`.
 
     Classes are looked up only in modules that are already imported: stored data can never trigger an arbitrary import.
+    Decode the contents of a file inside `untrusted`.
 
     Args:
         stored: The output of `encode`.
@@ -313,6 +314,8 @@ def _tagged(stored: Fields) -> object:
     if read is None:
         raise FormatVersion(f"Unknown serialized type {tag!r}. Upgrade agentbook to read this value.")
     try:
+        if tag in objects.FROM_STORED and trust.must_stay_plain(stored):
+            return _decode(next(stored[part] for part in ("fields", "dumped", "value") if part in stored))
         return read(stored, _decode)
     except JournalError:
         raise

@@ -46,9 +46,16 @@ def incompatible_fields(
     ]
 
 
+def imports(schema: object) -> bool:
+    """Return True if a core schema contains `pydantic.ImportString`, which imports the module that its input names."""
+    return "<function import_string " in repr(schema)
+
+
 def _field_error(cls: type, name: str, value: object) -> str:
     try:
-        (validated,) = _adapter(cls, name).validate_python((value,), strict=True)
+        if imports((adapter := _adapter(cls, name)).core_schema):
+            return "checking it would import a module"
+        (validated,) = adapter.validate_python((value,), strict=True)
     except ValidationError as error:
         first = error.errors()[0]
         return ": ".join([*map(str, first["loc"][1:]), first["msg"]])

@@ -17,7 +17,7 @@ import pydantic  # `pydantic.X` attributes are loaded lazily
 from pydantic import BaseModel, JsonValue, TypeAdapter
 from pydantic_core import PydanticUndefined
 
-from agentbook.codec.field_types import checksums, incompatible_fields
+from agentbook.codec.field_types import checksums, imports, incompatible_fields
 from agentbook.codec.scalars import TAG, TYPES, Fields, Part, Reader, Unstorable, class_name, find_class
 from agentbook.errors import JournalError, ValueNotJournalable
 
@@ -41,7 +41,7 @@ def to_stored(value: Any, part: Part) -> Fields | None:
     elif is_validated(cls):
         try:
             dumped = _adapter(cls).dump_python(value, mode="json")
-            restored = _adapter(cls).validate_python(dumped)
+            restored = _validated(cls, dumped)
         except ValueError:
             return None  # pydantic can validate this type, but not serialize it
         if type(restored) is cls and restored == value:
@@ -55,7 +55,6 @@ def is_secret(cls: type) -> bool:
 
 def is_validated(cls: type) -> bool:
     """Return whether pydantic can round-trip instances of a class through JSON."""
-    # ImportString would let stored data trigger an import.
     if is_secret(cls) or issubclass(cls, cast(type, pydantic.ImportString)):
         return False
     of_python = cls.__module__ in ("fractions", "ipaddress", "zoneinfo") or cls is re.Pattern
@@ -67,9 +66,16 @@ def _adapter(cls: type) -> TypeAdapter[object]:
     return TypeAdapter(cls)
 
 
+def _validated(cls: type, value: object) -> Any:
+    if imports((adapter := _adapter(cls)).core_schema):
+        raise ValueError(f"{cls.__name__} contains an ImportString, and stored data must not import a module")
+    return adapter.validate_python(value)
+
+
 def _validated_from_stored(stored: Fields, read: Reader) -> object:
     import_module("pydantic.networks")  # pydantic imports this lazily, so the class may not be loaded yet
-    return _adapter(find_class(stored["class"], is_validated)).validate_python(read(stored["value"]))
+    cls = find_class(stored["class"], lambda cls: is_validated(cls) and not issubclass(cls, BaseModel))
+    return _validated(cls, read(stored["value"]))
 
 
 def fields_of(cls: Any) -> dict[str, Callable[[], object] | None]:
@@ -182,7 +188,7 @@ def _model_to_stored(value: BaseModel, part: Part) -> Fields:
 
 def _round_trips(dumped: JsonValue, value: BaseModel) -> bool:
     try:
-        restored = type(value).model_validate(dumped)
+        restored = _validated(type(value), dumped)
     except (ValueError, TypeError):
         return False
     return restored == value and _kinds(restored) == _kinds(value)
@@ -207,8 +213,7 @@ def _model_parts(value: BaseModel, part: Part) -> Fields:
     missing = [name for name in names if name not in value.__dict__]
     if missing:
         raise Unstorable(f"this {cls.__name__} was constructed without {', '.join(missing)}")
-    # The official clients of providers set `_request_id` on their responses without declaring it.
-    hidden = {name: item for name, item in value.__dict__.items() if name.startswith("_") and not hasattr(cls, name)}
+    hidden = _hidden(cls, value.__dict__)
     _check_state(value, [*names, *hidden, *BaseModel.__slots__])
     parts = _with_types(cls, {name: part(value.__dict__[name], f".{name}") for name in names})
     unset = sorted(set(names) - value.model_fields_set)
@@ -223,10 +228,15 @@ def _model_parts(value: BaseModel, part: Part) -> Fields:
     return parts
 
 
+def _hidden(cls: type, attributes: dict[str, object]) -> dict[str, object]:
+    """Select undeclared private attributes, such as the `_request_id` of a provider's response. None hides a method."""
+    return {name: item for name, item in attributes.items() if name.startswith("_") and not hasattr(cls, name)}
+
+
 def _model_from_stored(stored: Fields, read: Reader) -> BaseModel:
     cls = cast(type[BaseModel], find_class(stored["class"], lambda cls: issubclass(cls, BaseModel)))
     if "dumped" in stored:
-        return cls.model_validate(read(stored["dumped"]))
+        return _validated(find_class(stored["class"], has_serialiser), read(stored["dumped"]))
     declared, unset = fields_of(cls), cast(list[str], stored.get("unset", []))
     # Ignore an unset field that the class no longer has.
     stored_fields = cast(Fields, stored["fields"])
@@ -242,7 +252,7 @@ def _model_from_stored(stored: Fields, read: Reader) -> BaseModel:
     private: dict[str, object] = {**defaults, **read(stored.get("private", {}))}
     private = {name: item for name, item in private.items() if item is not PydanticUndefined}
     value = cls.__new__(cls)
-    object.__setattr__(value, "__dict__", {**fields, **read(stored.get("hidden", {}))})
+    object.__setattr__(value, "__dict__", {**fields, **_hidden(cls, read(stored.get("hidden", {})))})
     object.__setattr__(value, "__pydantic_fields_set__", ({*values} - {*unset}) | {*extra})
     if not cls.__pydantic_root_model__:
         object.__setattr__(value, "__pydantic_extra__", extra if takes_extra else None)

@@ -314,6 +314,7 @@ def _json(value: object) -> str:
     return json.dumps(_without_binary(value), ensure_ascii=False, sort_keys=True, default=repr)
 
 
+@codec.untrusted()
 def _without_binary(value: Any) -> object:
     """Replace the encoded tables and arrays in plain data with their rows, and each image with a digest."""
     match value:

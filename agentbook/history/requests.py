@@ -138,6 +138,7 @@ class RequestLog:
             self._messages[key] = restored([self._part(key)])[0]
         return self._messages[key]
 
+    @codec.untrusted()
     def _part(self, key: str) -> Any:
         part = cast("Any", self._records[self._first_use[key]]).sent[key]
         return codec.decode(resolved(part, self._records))

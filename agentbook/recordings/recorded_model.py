@@ -108,6 +108,7 @@ class Replies:
         return len(self._stored)
 
     @cached_property
+    @codec.untrusted()
     def _exchanges(self) -> list[Exchange]:
         """The exchanges in the form sent to a model. Lazy, because the classes of their values may be defined later."""
         return [

@@ -120,7 +120,8 @@ def _recorded_result(replies: Replies, tools: frozenset[str], call: NewCall) -> 
         return Use(error=ToolError(result.error.type, result.error.message), source=_SOURCE)
     if result.interrupted is not None:
         return Use(error=OutcomeUnknown(result.interrupted.cause), source=_SOURCE)
-    return Use(codec.decode(cast("JsonValue", result.output)), source=_SOURCE)
+    with codec.untrusted():
+        return Use(codec.decode(cast("JsonValue", result.output)), source=_SOURCE)
 
 
 class _FromRecording:

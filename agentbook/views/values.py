@@ -102,7 +102,8 @@ def _stored_table(table: StoredTable, limits: DisplayLimits) -> str:
     if table.rows > limits.rows * _DECODED_PER_SHOWN:
         return note(f"A table of {table.rows:,} rows is too large to show here.")
     try:
-        decoded: Any = codec.decode(table.stored)
+        with codec.untrusted():
+            decoded: Any = codec.decode(table.stored)
     except JournalError as error:
         return note(sentence(str(error), 400))
     rows: Any = readable(getattr(decoded, "iloc", decoded)[: limits.rows])
