@@ -242,10 +242,17 @@ bench-quick: setup
 bench-quick-ratios: setup
 	@cd tests && ../$(BIN)/python -m bench --quick --ratios $(ARGS)
 
-# Compares with other libraries, using the harness in the folder PEERS, which receives ARGS. Their steps are all at-least-once.
-REPLAY ?= safe
-bench-peers: setup
-	AGENTBOOK_BENCH_REPLAY=$(REPLAY) $(PEERS)/run --ours tests/bench/peer.py --ours-python $(BIN)/python $(ARGS) | $(BIN)/python tests/bench/table.py
+# Other durable-execution libraries and their servers, in a separate environment. Restate's server requires npm.
+PEERS := build/peers
+$(PEERS)/.installed: tests/bench/libraries/requirements.txt tests/bench/libraries/constraints.txt
+	$(PYTHON) -m venv $(PEERS)
+	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $< --constraint $(word 2,$^)
+	npm install --prefix $(PEERS) --ignore-scripts --no-audit --no-fund --silent @restatedev/restate-server@1.7.12
+	@touch $@
+
+# Prints the comparison table of tests/bench/README.md. ARGS selects workloads and rows: ARGS='w1 --only agentbook,dbos'.
+bench-peers: setup $(PEERS)/.installed
+	cd tests && ../$(BIN)/python -m bench.compare $(ARGS)
 
 demo: setup
 	$(BIN)/agentbook demo

@@ -62,7 +62,7 @@ class Cluster:
     """Three servers on loopback that hold each stream together. The first `founders` of them begin the cluster."""
 
     def __init__(self, folder: Path, founders: int = 3) -> None:
-        ports = _free_ports(3)
+        ports = free_ports(3)
         routes = ", ".join(f'"nats://127.0.0.1:{port}"' for port in ports[:founders])
         self.servers = [
             NatsServer(
@@ -90,7 +90,7 @@ class Cluster:
         return ",".join(self.servers[(first + number) % 3].target.url for number in range(3))
 
 
-def _free_ports(count: int) -> list[int]:
+def free_ports(count: int) -> list[int]:
     with ExitStack() as held:
         sockets = [held.enter_context(socket.socket()) for _ in range(count)]
         for each in sockets:

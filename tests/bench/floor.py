@@ -15,7 +15,7 @@ import nats  # noqa: E402 - after that
 class Peer:
     """As `peer.Peer`, without what makes it a library: no runs, claims, replay or schema."""
 
-    def __init__(self, home: str, address: str, port: int = 0) -> None:
+    def __init__(self, home: str, address: str) -> None:
         self._address = address
 
     async def connect(self) -> None:

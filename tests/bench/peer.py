@@ -1,8 +1,4 @@
-"""agentbook as a peer of others: the same work through its public API.
-
-The harness that compares durable-execution libraries loads this file (`make bench-peers`), and so does our own
-bench. `work` is whichever module of that name drives it.
-"""
+"""agentbook as one of the peers: the same work through its public API, with the default settings."""
 
 from __future__ import annotations
 
@@ -15,7 +11,8 @@ import agentbook
 from agentbook import ToolCall, handler, workflow
 from agentbook.durable.reconcilers import did_not_happen
 
-REPLAY = "safe" if os.environ.get("AGENTBOOK_BENCH_REPLAY") == "safe" else "unsafe"
+MODE = os.environ.get("AGENTBOOK_BENCH_REPLAY", "unsafe")
+REPLAY = "unsafe" if MODE == "unsafe" else "safe"
 """An unsafe step is two records, one before its function and one after; a safe step is one, after it."""
 
 
@@ -24,11 +21,11 @@ async def step(run: str, index: int) -> dict[str, object]:
 
 
 async def again(wanted: object, key: str) -> object:
-    """Of a body under way when its process died: it may run again, as it does with the peers."""
+    """Let a step that was in flight when its process died run again, as the other libraries do."""
     return did_not_happen
 
 
-@workflow("bench-steps")
+@workflow("bench-steps", write_behind=MODE == "write-behind")
 async def steps(run: agentbook.WorkflowContext, n: int) -> int:
     total = 0
     for index in range(n):
@@ -56,8 +53,8 @@ async def agent(ctx: agentbook.TaskContext) -> None:
 class Peer:
     """What the harness asks of a peer."""
 
-    def __init__(self, home: str, address: str, port: int = 0) -> None:
-        self._settings = agentbook.Settings(dir=Path(home), namespace=REPLAY, concurrency=256)
+    def __init__(self, home: str, address: str) -> None:
+        self._settings = agentbook.Settings(dir=Path(home), namespace=REPLAY)
         self._address = address
 
     async def connect(self) -> None:

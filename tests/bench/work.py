@@ -6,6 +6,7 @@ import hashlib
 import os
 import signal
 import time
+from functools import reduce
 
 starts: list[float] = []
 """`time.monotonic()` at the start of each body that this process ran."""
@@ -37,6 +38,11 @@ def tool(run: str, index: int) -> dict[str, object]:
 def fold(total: int, result: dict[str, object]) -> int:
     """Adds a result up: a run that lost or repeated one comes to another sum."""
     return (total * 31 + int(str(result["content"])[:8], 16)) % 2**32
+
+
+def total(run: str, n: int) -> int:
+    """Return the correct result of a run of `n` steps."""
+    return reduce(fold, (_message("step", run, index) for index in range(n)), 0)
 
 
 def _message(role: str, run: str, index: int) -> dict[str, object]:

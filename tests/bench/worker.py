@@ -18,10 +18,10 @@ import work
 async def steps(peer, run: str, n: int) -> dict[str, object]:
     """A run of no-op steps; `growth` is what the last ones took over what the first ones took."""
     work.starts.clear()
-    await peer.steps(run, n)
+    total = await peer.steps(run, n)
     assert len(work.starts) == n, len(work.starts)
     took = [after - before for before, after in zip(work.starts, work.starts[1:], strict=False)]
-    return {"growth": median(took[-50:]) / median(took[:50])}
+    return {"growth": median(took[-50:]) / median(took[:50]), "totals": {run: total}}
 
 
 async def agent(peer, run: str, turns: int) -> dict[str, object]:
@@ -34,8 +34,8 @@ async def agent(peer, run: str, turns: int) -> dict[str, object]:
 
 async def fan_out(peer, run: str, runs: int, n: int) -> dict[str, object]:
     """Many short runs at once."""
-    await asyncio.gather(*(peer.steps(f"{run}-{index}", n) for index in range(runs)))
-    return {}
+    ids = [f"{run}-{index}" for index in range(runs)]
+    return {"totals": dict(zip(ids, await asyncio.gather(*(peer.steps(run_id, n) for run_id in ids)), strict=True))}
 
 
 async def die(peer, run: str, n: int, at: int) -> dict[str, object]:
@@ -46,11 +46,11 @@ async def die(peer, run: str, n: int, at: int) -> dict[str, object]:
 
 
 async def resume(peer, run: str, n: int, at: int) -> dict[str, object]:
-    """Finish a run that died; `ms` from connected to the first body, `again` of the steps that had finished."""
-    work.starts.clear()
+    """Finish a killed run. Return the `ms` until its first new step, and how many finished steps ran `again`."""
     connected = time.monotonic()
-    await peer.resume(run, "steps", n)
-    return {"ms": (work.starts[0] - connected) * 1e3, "again": len(work.starts) - (n - at)}
+    total = await peer.resume(run, "steps", n)
+    again = len(work.starts) - (n - at)
+    return {"ms": (work.starts[again] - connected) * 1e3, "again": again, "totals": {run: total}}
 
 
 async def cold(peer, run: str) -> dict[str, object]:
@@ -79,6 +79,9 @@ def main(peer: str, home: str, address: str) -> None:
             job = partial(JOBS[name], it) if name in JOBS else getattr(it, name)
             told = runner.run(job(**arguments))
             told |= {"wall": time.monotonic() - wall, "cpu": time.process_time() - cpu}
+            # Checked after the clock has stopped.
+            for run, total in told.pop("totals", {}).items():
+                assert total == work.total(run, arguments["n"]), f"{run} has a wrong result"
             print(json.dumps(told), flush=True)
         runner.run(it.close())
 

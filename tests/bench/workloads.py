@@ -13,7 +13,7 @@ from pathlib import Path
 from statistics import mean, median
 
 from bench.front_end import lags
-from bench.peers import Bench, Peer
+from bench.processes import Bench, Peer
 
 ROOT = Path(__file__).parents[2]
 

@@ -1,4 +1,4 @@
-"""Servers and processes of a bench, each ended with it."""
+"""The servers and processes of a benchmark."""
 
 from __future__ import annotations
 
@@ -12,8 +12,16 @@ from pathlib import Path
 
 from nats_servers import NatsServer
 
-PEERS = {"floor": ("floor", ""), "unsafe": ("peer", "unsafe"), "safe": ("peer", "safe"), "ours": ("ours", "unsafe")}
-"""Module and replay of each peer that is measured."""
+from bench.libraries.servers import INSTALLED
+
+PEERS = {
+    "floor": ("floor", ""),
+    "unsafe": ("peer", "unsafe"),
+    "safe": ("peer", "safe"),
+    "write-behind": ("peer", "write-behind"),
+    "ours": ("ours", "unsafe"),
+}
+"""The module of each of our own peers, and how it stores its steps."""
 
 SYNC = {"process": "", "disk": "sync_interval: always"}
 
@@ -22,16 +30,18 @@ class Peer:
     """A process of a peer.
 
     Args:
-        url: the server's; empty for a peer that is to bring up one of its own.
+        name: A key of `PEERS`, or the module of another library, which runs in the libraries' environment.
+        url: The server's address. Empty if the peer starts its own server, or needs none.
     """
 
     def __init__(self, name: str, folder: Path, url: str = "") -> None:
-        module, replay = PEERS[name]
+        module, replay = PEERS.get(name, (name, ""))
+        python = sys.executable if name in PEERS else INSTALLED / "bin" / "python"
         self.spawned = time.monotonic()
         self._process = subprocess.Popen(
-            [sys.executable, str(Path(__file__).with_name("worker.py")), module, str(folder), url],
+            [python, str(Path(__file__).with_name("worker.py")), module, str(folder), url],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True,
-            env={**os.environ, "AGENTBOOK_BENCH_REPLAY": replay},
+            env={**os.environ, "AGENTBOOK_BENCH_REPLAY": replay, "LANGSMITH_TRACING": "false"},
         )  # fmt: skip
 
     @property

@@ -1,0 +1,181 @@
+"""`make bench-peers`: agentbook beside other durable-execution libraries, as a Markdown table.
+
+python -m bench.compare [--quick] [--runs N] [--only ROW,…] [WORKLOAD …]
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from itertools import product
+from pathlib import Path
+from statistics import median
+
+from bench.__main__ import machine, number
+from bench.libraries import servers
+from bench.processes import Bench, Peer
+
+Start = Callable[[], Peer]
+"""Starts a process of one library, on the store of the current measurement."""
+
+Figures = dict[str, float]
+
+
+@contextmanager
+def nats(durability: str, home: Path) -> Iterator[str]:
+    with Bench(home, durability) as bench:
+        yield bench.server.target.url
+
+
+@dataclass(frozen=True)
+class Row:
+    """One library in one configuration.
+
+    Attributes:
+        peer: A key of `processes.PEERS`, or a module in `libraries`.
+        server: Serves a folder and yields its address. The default is for libraries without a server.
+    """
+
+    peer: str
+    server: Callable[[Path], AbstractContextManager[str]] = lambda home: nullcontext("")
+
+
+ROWS = {
+    "agentbook": Row("safe", partial(nats, "disk")),
+    "restate": Row("libraries.restate", servers.restate),
+    "dbos": Row("libraries.dbos"),
+    "dbos-sync": Row("libraries.dbos_sync"),
+    "langgraph-graph": Row("libraries.langgraph_graph"),
+    "temporal": Row("libraries.temporal", servers.temporal),
+    "agentbook-unsafe": Row("unsafe", partial(nats, "disk")),
+    "floor": Row("floor", partial(nats, "disk")),
+    "agentbook-process": Row("safe", partial(nats, "process")),
+    "agentbook-write-behind": Row("write-behind", partial(nats, "disk")),
+    "langgraph": Row("libraries.langgraph"),
+}
+
+
+def _seconds(start: Start, job: str, trials: int, **arguments: int) -> float:
+    """Return the median wall time of a job, after one trial as a warm-up."""
+    with start() as peer:
+        return median([peer.do(job, run=f"{job}-{trial}", **arguments)["wall"] for trial in range(trials + 1)][1:])
+
+
+def w1(start: Start, home: Path, n: int) -> Figures:
+    return {"w1 step (µs)": _seconds(start, "steps", 5, n=n) / n * 1e6}
+
+
+def w2(start: Start, home: Path, n: int) -> Figures:
+    return {"w2 turns a second": n / _seconds(start, "agent", 9, turns=n)}
+
+
+def w3(start: Start, home: Path, n: int) -> Figures:
+    job = {"run": "killed", "n": n + n // 5, "at": n}
+    with start() as peer:
+        peer.do("die", **job)
+    with start() as peer:
+        answer = peer.do("resume", **job)
+    return {"w3 resume (ms)": answer["ms"], "w3 finished steps repeated": answer["again"]}
+
+
+def w4(start: Start, home: Path, n: int) -> Figures:
+    return {"w4 steps a second": n * 10 / _seconds(start, "fan_out", 1, runs=n, n=10)}
+
+
+def w5(start: Start, home: Path, n: int) -> Figures:
+    seconds = []
+    for trial in range(n + 1):
+        with start() as peer:
+            seconds.append(peer.do("cold", run=f"cold-{trial}")["second"] - peer.spawned)
+    # The first process also creates the tables or streams.
+    return {"w5 cold start (s)": median(seconds[1:])}
+
+
+def w6(start: Start, home: Path, n: int) -> Figures:
+    with start() as peer:
+        peer.do("steps", run="warm-up", n=120)
+    before = _bytes(home)
+    with start() as peer:
+        growth = peer.do("steps", run="long", n=n)["growth"]
+    return {"w6 late over early": growth, "w6 bytes a step": (_bytes(home) - before) / n}
+
+
+def _bytes(home: Path) -> int:
+    return sum(file.stat().st_size for file in home.rglob("*") if file.is_file() and file.name != "server.log")
+
+
+WORKLOADS = {workload.__name__: workload for workload in (w1, w2, w3, w4, w5, w6)}
+FULL = {"w1": 500, "w2": 20, "w3": 1000, "w4": 200, "w5": 3, "w6": 2000}
+QUICK = {"w1": 60, "w2": 3, "w3": 60, "w4": 5, "w5": 1, "w6": 120}
+
+
+def measure(row: Row, workload: str, n: int) -> Figures:
+    """Run one workload on a new store with a new server."""
+    with tempfile.TemporaryDirectory(prefix="bench.") as folder, row.server(home := Path(folder)) as address:
+        return WORKLOADS[workload](partial(Peer, row.peer, home, address), home, n)
+
+
+def table(figures: Mapping[str, Mapping[str, Sequence[float]]]) -> str:
+    """Format the runs of each row and column as minimum · median · maximum."""
+    columns = list(dict.fromkeys(column for row in figures.values() for column in row))
+    lines = [["", *columns], ["---"] * (len(columns) + 1)]
+    lines += [[name, *(_spread(row.get(column, ())) for column in columns)] for name, row in figures.items()]
+    return "\n".join(f"| {' | '.join(line)} |" for line in lines)
+
+
+def _spread(values: Sequence[float]) -> str:
+    if not values:
+        return "failed"
+    middle = f"**{number(median(values))}**"
+    return middle if min(values) == max(values) else f"{number(min(values))} · {middle} · {number(max(values))}"
+
+
+def fsync_microseconds() -> float:
+    """Return the median cost of a synchronized write, on which every figure depends."""
+    times = []
+    with tempfile.TemporaryFile(buffering=0) as file:
+        for _ in range(200):
+            file.write(bytes(4096))
+            before = time.perf_counter()
+            os.fsync(file.fileno())
+            times.append(time.perf_counter() - before)
+    return median(times) * 1e6
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("workloads", nargs="*", metavar="WORKLOAD", help=", ".join(WORKLOADS))
+    parser.add_argument("--only", metavar="ROW,…", default=",".join(ROWS), help=", ".join(ROWS))
+    parser.add_argument("--runs", type=int, default=3, help="how often each figure is measured (default: 3)")
+    parser.add_argument("--quick", action="store_true", help="small sizes, only to check that everything works")
+    options = parser.parse_args()
+    names, workloads = options.only.split(","), options.workloads or list(WORKLOADS)
+    if unknown := sorted({*names} - {*ROWS} | {*workloads} - {*WORKLOADS}):
+        parser.error(f"unknown row or workload: {', '.join(unknown)}")
+    print(f"{machine()} · fsync {number(fsync_microseconds())} µs\n", flush=True)
+    figures, failed = {name: defaultdict(list) for name in names}, False
+    # The libraries alternate, so that they are compared close in time.
+    for workload, run, name in product(workloads, range(1, options.runs + 1), names):
+        try:
+            found = measure(ROWS[name], workload, (QUICK if options.quick else FULL)[workload])
+        except Exception as error:  # noqa: BLE001 - one library's failure must not hide the other figures
+            print(f"run {run}, {name}: {workload} failed: {error!r}", file=sys.stderr)
+            failed = True
+            continue
+        for column, figure in found.items():
+            figures[name][column].append(figure)
+            print(f"run {run}, {name}: {column}: {number(figure)}", file=sys.stderr)
+    print(table(figures))
+    return int(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
