@@ -105,15 +105,10 @@ async def open_journal(
     """
     cache = FoldCache() if cache is None else cache
     place = request.place
-    # A first delivery assumes an empty journal, which saves a read. If that is wrong, the claim is rejected.
-    first = request.head is None and (request.dispatch, request.delivery) == (1, 1)
+    expected = _expected_fold(request, cache)
     while True:
-        fold = (
-            Fold()
-            if first
-            else await read_fold(connection, place.run, place.step, request.head, cache, request.accepted)
-        )
-        first = False
+        fold = expected or await read_fold(connection, place.run, place.step, request.head, cache, request.accepted)
+        expected = None
         check_delivery(request, fold)
         # A server that failed to store its delivery count can issue the same number twice.
         before = fold.holder if parent is None else None
@@ -154,6 +149,15 @@ async def open_journal(
         journal = TurnJournal(writer, max_calls=limits.max_calls, unknown_errors=connection.settings.unknown_errors)
         journal.shared = PauseCoordinator(journal)
         return journal
+
+
+def _expected_fold(request: JournalRequest, cache: FoldCache) -> Fold | None:
+    """Return the journal's state if a first delivery can assume it without a read. A wrong guess fails the claim."""
+    if request.delivery > 1:
+        return None
+    if request.head is None:
+        return Fold() if request.dispatch == 1 else None
+    return cache.take_continued(request.place.run, request.place.step, request.accepted)
 
 
 async def reopen_journal(

@@ -116,9 +116,8 @@ def references(record: Record) -> dict[str, str]:
 
 def _digests(record: Record) -> dict[str, str]:
     found: dict[str, str] = {}
-    for name in (*FIELDS, _INTERRUPTED):
-        value = reference(record, name)
-        if is_blob(value):
+    for name in filter(record.model_fields_set.__contains__, (*FIELDS, _INTERRUPTED)):
+        if is_blob(value := reference(record, name)):
             found[name] = str(cast("dict[str, Json]", value)["$blob"]["sha256"])
     return found
 

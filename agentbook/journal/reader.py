@@ -92,6 +92,12 @@ class FoldCache(RunCache[tuple[str, str], Fold]):
         fold = self.pop((run, step))
         return fold if fold is not None and fold.upto == tail else None
 
+    def take_continued(self, run: str, step: str, commit: int | None) -> Fold | None:
+        """Like `take`, but only for a fold that ends with the `commit` of a turn that another turn follows."""
+        last = fold.closed_by if (fold := self._working.get((run, step))) is not None else None
+        is_continued = isinstance(last, Commit) and (last.seq, last.action) == (commit, "continue")
+        return self.take(run, step, commit or 0) if is_continued else None
+
 
 async def read_fold(
     connection: Connection, run: str, step: str, head: int | None, cache: FoldCache, accepted: int | None = None

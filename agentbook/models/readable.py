@@ -44,17 +44,20 @@ _MAX_HEX_BYTES = 64  # binary data up to this many bytes, such as a digest or an
 
 
 def as_read(request: ModelRequest) -> ModelRequest:
-    messages = [as_sent(message)[0] for message in request.messages]
+    messages = [as_sent(message)[0] or message for message in request.messages]
     return request.model_copy(update={"system": well_formed(request.system), "messages": messages})
 
 
-def as_sent(message: Message) -> tuple[Message, RequestPart]:
-    """Return a message as a model reads it, and as the journal stores it. Each message is converted only once."""
+def as_sent(message: Message) -> tuple[Message | None, RequestPart]:
+    """Return a message as a model reads it, and as the journal stores it. Each message is converted only once.
+
+    The first item is None if the model reads the message unchanged, because caching it would be a reference cycle.
+    """
     if (found := getattr(message, "_as_sent", None)) is None:
         read = _message(message)
         values = {name: value for name in ("content", "output") if (value := getattr(read, name, None)) is not None}
         fields = read.model_dump(exclude_defaults=True, exclude=set(values))
-        found = read, RequestPart.of({"role": read.role, **fields, **values})
+        found = None if read is message else read, RequestPart.of({"role": read.role, **fields, **values})
         object.__setattr__(message, "_as_sent", found)
     return found
 

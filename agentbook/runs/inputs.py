@@ -425,8 +425,10 @@ class Placement:
         attempts = sorted(self._writer.fold.attempts.items())
         return [record.request_id for _, attempt in attempts for record in attempt.placed]
 
-    async def place(self, mode: str, position: int) -> list[InputPlaced]:
+    async def place(self, mode: str, position: int, *more: str) -> list[InputPlaced]:
         """Return the inputs of `mode` that join the conversation before the call at `position`, recorded ones first.
+
+        The inputs of `more` modes follow, without another read of the queue.
 
         Raises:
             ConfigError: the mode is invalid.
@@ -439,12 +441,16 @@ class Placement:
         async with self._lock:
             # A cancelled call may have placed an input without returning it.
             await self._writer.decide_pending()
-            known = recorded(fold, attempt, mode, position)
-            found = [record for record in known if record.request_id not in self.delivered]
+            queue: list[StoredInput] = []
             if at_live_edge(fold, attempt, position):
-                found += await self._new(mode, position)
+                queue = await self._finish_recorded()
             elif not self._finished:
                 await self._finish_recorded()
+            found: list[InputPlaced] = []
+            for each in (mode, *more):
+                known = recorded(fold, attempt, each, position)
+                found += [record for record in known if record.request_id not in self.delivered]
+                found += await self._new(queue, each, position)
             self.delivered += [record.request_id for record in found]
         return found
 
@@ -452,7 +458,7 @@ class Placement:
         """Record the queued inputs of `mode` for the step `name`, which then reads them from `Facts.placed`."""
         async with self._lock:
             await self._writer.decide_pending()
-            await self._new(mode, position, name)
+            await self._new(await self._finish_recorded(), mode, position, name)
 
     def undelivered(self) -> list[InputPlaced]:
         """Return inputs that earlier attempts recorded but this attempt has not received, and mark them delivered."""
@@ -461,9 +467,11 @@ class Placement:
         self.delivered += [record.request_id for record in before]
         return before
 
-    async def _new(self, mode: str, position: int, before: str | None = None) -> list[InputPlaced]:
+    async def _new(
+        self, queue: list[StoredInput], mode: str, position: int, before: str | None = None
+    ) -> list[InputPlaced]:
         new: list[InputPlaced] = []
-        for current in await self._finish_recorded():
+        for current in queue:
             if current.mode == mode and current.unread and (self._only is None or current.request_id in self._only):
                 placed = await self._place(current, position, before)
                 new += [placed] if placed is not None else []

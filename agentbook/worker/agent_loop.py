@@ -61,7 +61,7 @@ from agentbook.models.model import ToolOrigin, answering, report_reply, requesti
 from agentbook.models.model import ask as ask_model
 from agentbook.models.readable import Sent, of_stored
 from agentbook.models.retries_and_fallbacks import exhausted_error, following
-from agentbook.runs.inputs import Placed
+from agentbook.runs.inputs import MODES, Placed
 from agentbook.worker.budget import Tally
 from agentbook.worker.history_hook import edited_history
 from agentbook.worker.stopping import end_stopped, original_stop, record_stop
@@ -81,10 +81,8 @@ async def agent_turn(ctx: Turn, agent: Agent, sub_agents: SubAgents) -> None:
         return
     messages, removed = _conversation(journal.writer.fold, ctx.input)
     answered = is_answer(agent, messages[-1])
-    messages += _as_messages(await ctx.place_inputs("steer"))
-    if answered:
-        # After a final answer, only a follow-up can have started this turn.
-        messages += _as_messages(await ctx.place_inputs("follow_up"))
+    # After a final answer, only a follow-up can have started this turn.
+    messages += _as_messages(await ctx.place_modes(*(MODES if answered else ("steer",))))
     if answered and is_answer(agent, last := messages[-1]):  # the message was withdrawn
         await _end_with_answer(ctx, messages, removed, last.text if isinstance(last, AssistantMessage) else None)
         return
@@ -136,7 +134,7 @@ async def agent_turn(ctx: Turn, agent: Agent, sub_agents: SubAgents) -> None:
         messages += [
             _tool_message(agent, tool_call.id, outcome) for tool_call, outcome in zip(calls, outcomes, strict=True)
         ]
-    if not stopping and (refusals := _retries_exhausted(agent, messages)) is not None:
+    if agent.output is not None and not stopping and (refusals := _retries_exhausted(agent, messages)) is not None:
         raise await journal.block([HaltSignal(ctx.run, refusals)])
     await _continue(ctx, messages, removed, stopping=stopping)
 
@@ -218,7 +216,7 @@ async def _end_with_answer(
 
     `typed` is True if the answer is structured output, which the conversation's text does not contain.
     """
-    queued = _as_messages([*await ctx.place_inputs("steer"), *await ctx.place_inputs("follow_up")])
+    queued = _as_messages(await ctx.place_modes(*MODES))
     _checkpoint(ctx, [*messages, *queued], removed)
     ctx.answered = bool(queued) or ctx.conversation
     if queued:

@@ -557,7 +557,6 @@ class Turn:
     def checkpoint_serialized(self, state: JsonValue) -> None:
         self._state = state
 
-    @library
     async def place_inputs(self, mode: Literal["steer", "follow_up"]) -> list[Placed]:
         """Take the queued inputs of one mode, oldest first, and record that this turn has read them.
 
@@ -571,10 +570,14 @@ class Turn:
             ConfigError: The mode is invalid.
             Fenced: Another worker has claimed the run.
         """
+        return await self.place_modes(mode)
+
+    @library
+    async def place_modes(self, mode: str, *more: str) -> list[Placed]:
         journal = await self.journal()
         journal.check()
         await self._send_as_before(self.iteration, journal.position)
-        records = await self._placement_in(journal).place(mode, journal.position)
+        records = await self._placement_in(journal).place(mode, journal.position, *more)
         return [Placed.of(record) for record in records]
 
     async def _send_as_before(self, iteration: int, position: int = 0, before: str | None = None) -> None:
@@ -588,8 +591,7 @@ class Turn:
         """Return the inputs that a step-based turn starts with. None are added after a model reply or unsafe step."""
         fold = (await self.journal()).writer.fold
         if not fold.has_reacted(self.iteration):
-            for mode in ("steer", "follow_up"):
-                await self.place_inputs(mode)
+            await self.place_modes(*MODES)
         return [Placed.of(record) for mode in MODES for record in recorded(fold, self.attempt, mode, 0)]
 
     async def has_inputs(self) -> bool:

@@ -133,7 +133,7 @@ def table(figures: Mapping[str, Mapping[str, Sequence[float]]]) -> str:
 
 def _spread(values: Sequence[float]) -> str:
     if not values:
-        return "failed"
+        return "–"
     middle = f"**{number(median(values))}**"
     return middle if min(values) == max(values) else f"{number(min(values))} · {middle} · {number(max(values))}"
 
@@ -164,6 +164,8 @@ def main() -> int:
     figures, failed = {name: defaultdict(list) for name in names}, False
     # The libraries alternate, so that they are compared close in time.
     for workload, run, name in product(workloads, range(1, options.runs + 1), names):
+        if (name, workload) == ("floor", "w3"):
+            continue  # the floor has no replay
         try:
             found = measure(ROWS[name], workload, (QUICK if options.quick else FULL)[workload])
         except Exception as error:  # noqa: BLE001 - one library's failure must not hide the other figures

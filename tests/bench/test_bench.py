@@ -7,6 +7,7 @@ from statistics import median
 import pytest
 
 import bench.__main__ as command
+from bench import compare
 from bench.workloads import Figures, w1, w3, w5_new, w7, w8, w9, w10, w12
 
 pytestmark = pytest.mark.live
@@ -42,6 +43,14 @@ def test_a_workload_has_figures(tmp_path, workload, sizes) -> None:
     found = workload(tmp_path, **sizes)
     assert all(name.startswith(workload.__name__) for name in found)
     assert all(figures.values for figures in found.values())
+
+
+def test_the_comparison_prints_a_table(capsys, monkeypatch) -> None:
+    monkeypatch.setattr("sys.argv", ["compare", "--quick", "--runs", "1", "--only", "floor", "w2", "w3"])
+    assert compare.main() == 0
+    header, _, row = capsys.readouterr().out.splitlines()[-3:]
+    assert header.split("|")[2].strip() == "w2 turns a second"
+    assert float(row.split("|")[2].strip(" *").replace(",", "")) > 0
 
 
 def test_a_workload_that_fails_is_told_and_the_others_go_on(capsys, monkeypatch) -> None:

@@ -30,13 +30,13 @@ class Step:
         """The same step seen through another connection."""
         return Step(connection, self.run)
 
-    async def open(self, iteration=0, attempt=1, dispatch=1, limits=LIMITS, **more):
+    async def open(self, iteration=0, attempt=1, dispatch=1, limits=LIMITS, cache=None, **more):
         holding = JournalRequest(
             place=Place(self.run, "agent", iteration, attempt),
             dispatch=dispatch,
             **({"delivery": 1, "worker": "kernel 1", "code": "c", "head": None} | more),
         )
-        return await open_journal(self.connection, holding, limits)
+        return await open_journal(self.connection, holding, limits, cache=cache)
 
     def writer(self, claim, deadline=10.0):
         """A writer that has read nothing: it expects an empty subject."""

@@ -11,6 +11,7 @@ from agentbook import failpoints
 from agentbook.durable.tool_call_types import ToolCall
 from agentbook.errors import Committed, Fenced, JournalTruncated, RestartLimit, RunEnded, Stale
 from agentbook.jetstream.connection import connect
+from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import Claim, Commit, Purged, StepValue, ToolIntent, ToolResult
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -40,6 +41,18 @@ async def test_first_claim_is_the_head_and_records_its_dispatch(step):
     assert claim.claim == journal.writer.claim
     assert int(claim.claim, 16) < 2**128
     assert len(claim.claim) == 32
+
+
+async def test_a_late_first_delivery_does_not_trust_its_cache(step):
+    first, cache = await step.open(), FoldCache()
+    commit = await first.commit("continue", state=[1])
+    cache.keep(step.run, "agent", first.writer.fold)
+    next_turn = {"iteration": 1, "dispatch": 2, "head": commit.head, "accepted": commit.seq}
+    successor = await step.open(**next_turn, delivery=2)
+    last = await successor.commit("complete")
+    with pytest.raises(Committed) as refused:
+        await step.open(**next_turn, cache=cache)
+    assert refused.value.seq == (await step.records())[-1].seq == last.seq
 
 
 async def test_a_later_claim_names_the_head_and_the_last_advancing_commit(step):
