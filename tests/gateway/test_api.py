@@ -238,7 +238,7 @@ def test_first_valid_answer_is_final(http):
 def test_an_early_answer_is_kept_or_refused(http):
     started(http, "early", "sizes")
     event = {"value": "big", "early": True, "request_id": "e1"}
-    assert refusal(http.post("/runs/early/answers/size/eu", json=event)) == (422, "wrong_answer")
+    assert refusal(http.post("/runs/early/answers/size%2Feu", json=event)) == (422, "wrong_answer")
     assert http.get("/runs/early/steps/main/inputs/early:e1").json()["refusal"]
     kept = http.post("/runs/early/answers/colour", json={**event, "request_id": "e2"}).json()
     assert (kept["mode"], kept["state"], kept["by"]) == ("early", "queued", "ada")
