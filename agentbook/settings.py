@@ -6,7 +6,7 @@ import math
 import os
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Literal, get_args
 
@@ -42,6 +42,8 @@ class Settings:
         server_grace: Seconds that the embedded server keeps running after its last client exits.
         concurrency: The maximum number of tasks that a book executes at once.
         replicas: The number of replicas of new streams (1 to 5). By default, 3 if the servers can hold them, else 1.
+        model_concurrency: The maximum number of concurrent requests in this process, by model name. The name ``*``
+            applies to each other model. In the environment: ``openai:gpt-5=8,*=16``.
         unknown_errors: Qualified names of exception classes that mean a call's outcome is unknown.
         secrets: Names of environment variables whose values are redacted from records.
         legacy_step_events: Accept lifecycle events that carry no identity.
@@ -73,6 +75,7 @@ class Settings:
     server_grace: float = 60.0
     concurrency: int = 64
     replicas: int | None = None
+    model_concurrency: Mapping[str, int] = field(default_factory=dict[str, int], hash=False)
     unknown_errors: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
     legacy_step_events: bool = False
@@ -104,6 +107,8 @@ class Settings:
         ):
             if getattr(self, name) < 1:
                 raise ConfigError(f"{name} must be at least 1, not {getattr(self, name)}")
+        if not all(type(limit) is int and limit >= 1 for limit in self.model_concurrency.values()):
+            raise ConfigError(f"model_concurrency must be at least 1 for each model, not {self.model_concurrency}")
         if self.namespace is not None and not _NAMESPACE.fullmatch(self.namespace):
             raise ConfigError(f"namespace must be 1 to 32 letters, digits, '-' or '_', not {self.namespace!r}")
 
@@ -130,10 +135,10 @@ class Settings:
         """
         environ = os.environ if environ is None else environ
         overrides: dict[str, object] = {}
-        for field in fields(cls):
-            variable = _PREFIX + field.name.upper()
+        for setting in fields(cls):
+            variable = _PREFIX + setting.name.upper()
             if text := environ.get(variable, "").strip():
-                overrides[field.name] = _parse(variable, text, field.default)
+                overrides[setting.name] = _parse(variable, text, setting.default)
         return replace(cls(), **overrides)  # pyright: ignore[reportArgumentType] - parsed by each field's own type
 
 
@@ -167,6 +172,9 @@ def _parse(variable: str, text: str, default: object) -> object:
             case None if variable == f"{_PREFIX}REPLICAS":
                 kind = "int"
                 return int(text)
+            case _ if variable == f"{_PREFIX}MODEL_CONCURRENCY":
+                kind = "list of MODEL=NUMBER"
+                return {name.strip(): int(limit) for name, limit in (part.rsplit("=", 1) for part in text.split(","))}
             case tuple():
                 return tuple(part.strip() for part in text.split(",") if part.strip())
             case Path():

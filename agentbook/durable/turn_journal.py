@@ -11,7 +11,7 @@ import inspect
 import time
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
 from contextlib import contextmanager
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Literal, NamedTuple, Protocol, TypeVar, cast
 
 from pydantic import JsonValue
@@ -24,6 +24,7 @@ from agentbook.durable.code_execution import CodeExecution
 from agentbook.durable.code_tasks import library
 from agentbook.durable.execution_context import AgentsPort
 from agentbook.durable.journal_port import MakeToolContext
+from agentbook.durable.model_slots import ModelSlots
 from agentbook.durable.pausing import PauseCoordinator
 from agentbook.durable.step_roles import TallyPort
 from agentbook.durable.tool_call_types import (
@@ -80,6 +81,8 @@ Response = TypeVar("Response")
 _EMPTY_FOLD = Fold()
 """Replaces the fold of a suspended run, to save memory."""
 
+_UNLIMITED = ModelSlots({})
+
 _WAITING = Paused("the run is suspended")
 """Replaces the signal of a suspended run, to save memory."""
 
@@ -122,6 +125,7 @@ class TurnJournal:
         position: the position of the next call.
         replayed: the number of calls whose recorded result was returned. `ran` counts those that were executed.
         tally: checks model steps against the budget; None if there can be no budget.
+        slots: limits the concurrent requests to each model.
         observe: called at the start and end of each call. It must not block.
         inside: creates the context of a running tool from the call's key, the tool's name and its replay policy.
         shared: the coordinator that pauses for both steps and tool calls.
@@ -142,6 +146,7 @@ class TurnJournal:
         self.replayed = 0
         self.ran = 0
         self.tally: TallyPort | None = None
+        self.slots = _UNLIMITED
         self.observe: Callable[[CallProgress], None] | None = None
         self.answers: Answers = no_answers
         self.inside: MakeToolContext | None = None
@@ -292,6 +297,8 @@ class TurnJournal:
             except BaseException:
                 self.position = position
                 raise
+            if self.slots.limit(name):
+                request = partial(self._in_slot, name, request)
             self.report(CallProgress(position, "model", name, "started"))
             started = time.perf_counter()
             with tracing.model_span(name, {"agentbook.position": position}, self.writer.redactor.text) as opened:
@@ -322,6 +329,11 @@ class TurnJournal:
             failpoint("after_model", record.iteration, name)
             self.report(CallProgress(position, "model", name, "ran"))
             return cast("Response", codec.decode(copied(record.response)))
+
+    async def _in_slot(self, model: str, request: Callable[[], Awaitable[Response]]) -> Response:
+        async with self.slots.held(model):
+            await self.writer.confirm_held()  # another worker may have taken over during the wait
+            return await request()
 
     def failed_requests(self) -> list[FailedRequest]:
         """Return the failed requests of the current call since the run last halted; none once it has a response."""

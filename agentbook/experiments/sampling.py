@@ -200,6 +200,7 @@ class Sampling:
         return WorkflowFunction("agentbook-sample", sample)
 
     async def _draw(self, run: WorkflowContext, variants: range, digest: str) -> list[list[Any]]:
+        self._slots = run._journal.slots  # pyright: ignore[reportPrivateUsage] - hidden from users
         step = model_step(self._ask, self.model.name, request=self._sent)
         # The variants alternate, so that a model which drifts over time affects all of them alike.
         tasks = [Task(f"sample-{v}.{i + 1}", step, v, digest, replay="safe") for i in range(self.n) for v in variants]
@@ -214,7 +215,8 @@ class Sampling:
         retry, attempt = getattr(self.model, "retry", None), 0
         while True:
             try:
-                reply = await ask(self.model, self.variants[variant].request, lambda _: None)
+                async with self._slots.held(self.model.name):
+                    reply = await ask(self.model, self.variants[variant].request, lambda _: None)
             except TruncatedReply as error:
                 reply = error.reply
             except ModelError as error:

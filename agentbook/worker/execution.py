@@ -380,7 +380,7 @@ class Execution:
                 observe=self._observe,
                 make_sub_agents=sub_agents_of,
             )
-        self._context, self._stopwatch = context, Stopwatch(self._loops.user)
+        self._context, self._stopwatch = context, Stopwatch(self._loops.user, context)
         self._work = asyncio.current_task()
         if self._work is not None:
             self._work.add_done_callback(_take_exception)

@@ -18,6 +18,7 @@ from typing import cast
 from agentbook import codec, tracing
 from agentbook.authoring import BaseAgent, SubAgent
 from agentbook.authoring.runnables import prepare
+from agentbook.durable.model_slots import ModelSlots
 from agentbook.durable.step_functions import AgentLike
 from agentbook.durable.tool_call_types import ToolCall, ToolFunction
 from agentbook.durable.turn_journal import TurnJournal
@@ -84,6 +85,7 @@ class SubAgentTurn(Turn):
             parent.connection, task, cache=parent.cache, redactor=parent.redactor, held_elsewhere=held_elsewhere
         )
         self.moved: RunSnapshot | None = None
+        self.slots = ModelSlots(parent.connection.settings.model_concurrency, parent.slots)
         self._parent_writer = journal.writer
         self._parent = parent
 

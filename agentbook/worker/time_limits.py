@@ -1,8 +1,8 @@
 """Enforce the `timeout` and `max_duration` of an agent or workflow.
 
 The holder enforces them, not the engine: only the holder knows when work started, and only it can let an unsafe call
-finish before recording the timeout. Time spent waiting, queued, in a stopped process or in a server outage does not
-count toward `timeout`.
+finish before recording the timeout. Time spent waiting, queued for a worker or a model, in a stopped process or in a
+server outage does not count toward `timeout`.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ _POLL_INTERVAL = 0.02
 class Stopwatch:
     """Measures the time during which a holder was able to work."""
 
-    def __init__(self, connection: Connection) -> None:
-        self._lost = connection.server_clock.lost
+    def __init__(self, connection: Connection, turn: Turn | None = None) -> None:
+        self._lost = lambda: connection.server_clock.lost() + (turn.slots.seconds_queued if turn else 0)
         self._lost_before = self._lost()
         self._started = now_of(connection)
 
@@ -42,7 +42,7 @@ class Stopwatch:
 
 
 async def in_time(context: Turn, work: Callable[[], Coroutine[object, object, None]]) -> None:
-    watch = Stopwatch(context.connection)
+    watch = Stopwatch(context.connection, context)
     limit = time_limit(context.task.snapshot, watch.started)
     if limit is None:
         await work()

@@ -22,6 +22,7 @@ from agentbook.durable.claiming import JournalRequest, Limits, open_journal, reo
 from agentbook.durable.code_tasks import library
 from agentbook.durable.execution_context import AgentsPort, ExecutionContext
 from agentbook.durable.gate import refuse_new_call
+from agentbook.durable.model_slots import ModelSlots
 from agentbook.durable.tool_call_types import CallProgress
 from agentbook.durable.turn_journal import SubAgentsPort, TurnJournal
 from agentbook.durable.workflow_context import WorkflowContext
@@ -134,6 +135,7 @@ class Turn:
         "parked",
         "redactor",
         "run",
+        "slots",
         "step",
         "sub_agents",
         "task",
@@ -168,6 +170,7 @@ class Turn:
         self.code: UserCode | None = None
         self._parent_writer: Writer | None = None
         self.connection = connection
+        self.slots = ModelSlots(connection.settings.model_concurrency)
         self.task = task
         self.cache = cache
         self.redactor = redactor
@@ -315,7 +318,7 @@ class Turn:
 
     def _equip(self, journal: TurnJournal) -> None:
         self._durable = self._execution_context()
-        journal.answers = self._durable.answers
+        journal.answers, journal.slots = self._durable.answers, self.slots
         journal.inside = self._within_tool
         journal.record_late = partial(record_late_result, self.connection, asyncio.get_running_loop())
         # Looked up for each call, because a recording may be named while the run is executing.

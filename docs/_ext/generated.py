@@ -174,7 +174,8 @@ def settings() -> Iterator[str]:
     yield ".. py:class:: Settings\n   :module: agentbook"
     descriptions = attributes(agentbook.Settings)[1]
     for field in dataclasses.fields(agentbook.Settings):
-        default = str(field.default) if isinstance(field.default, Path) else field.default
+        default = getattr(agentbook.Settings(), field.name)
+        default = str(default) if isinstance(default, Path) else default
         yield f"   .. py:attribute:: {field.name}\n      :type: {field.type}\n      :value: {default!r}"
         yield f"      ``AGENTBOOK_{field.name.upper()}``: {descriptions[field.name]}"
 

@@ -51,7 +51,7 @@ def test_every_field_can_be_set_in_the_environment() -> None:
     for field in dataclasses.fields(Settings):
         default = field.default
         text = ",".join(default) if isinstance(default, tuple) else str("" if default is None else default)
-        if field.name != "heartbeat":
+        if field.name not in ("heartbeat", "model_concurrency"):  # their defaults have no text
             assert Settings.from_environment({f"AGENTBOOK_{field.name.upper()}": text}) == Settings()
 
 
