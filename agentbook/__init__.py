@@ -63,8 +63,7 @@ __all__ = [
     "load", "mcp_tools", "model_step", "record", "sub_agent", "tool", "tool_step", "unknown", "verify", "workflow",
 ]  # fmt: skip
 __all__ += errors.__all__
-# Public, but left out of a star import: `open` would hide the builtin, and the others need Pydantic AI.
-_NOT_STARRED = ["Durable", "PydanticAgent", "open"]
+# Public, but left out of a star import: `open` would hide the builtin. `Durable` and `PydanticAgent` need Pydantic AI.
 
 _NAMES = {
     "agentbook.adapters.any_library.block": ["FunctionAgent", "journaled"],
@@ -116,4 +115,7 @@ def __getattr__(name: str) -> object:
 
 
 def __dir__() -> list[str]:
-    return sorted([*__all__, *_NOT_STARRED])
+    from importlib.util import find_spec
+
+    # `help` and `inspect` get every listed name, and these two raise `MissingExtra` without Pydantic AI.
+    return sorted([*__all__, "open", *(["Durable", "PydanticAgent"] if find_spec("pydantic_ai") else [])])

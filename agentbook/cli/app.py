@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from typing import Any
 
 import typer
 
@@ -19,26 +20,35 @@ app = typer.Typer(
     add_completion=True,
     pretty_exceptions_enable=False,
 )
-app.command()(demo.demo)
-# Arguments after ``--`` are passed to JupyterLab.
-app.command(context_settings={"allow_extra_args": True, "ignore_unknown_options": True})(server.lab)
-for command in (server.up, server.down, server.status, server.doctor):
-    app.command()(command)
-for command in (runs.runs, runs.show, runs.attach, runs.resume, runs.retry, runs.override, runs.fail, runs.cancel):
-    app.command()(with_book(command))
-for command in (runs.stop, runs.purge, runs.resolve, runs.calls, runs.graph, runs.compare):
-    app.command()(with_book(command))
-for command in (runs.fork, runs.steer, runs.followup, runs.inputs, runs.withdraw):
-    app.command(cls=TakesValues)(with_book(command))
-for command in (runs.pending, runs.answer, runs.approve, runs.deny):
-    app.command(cls=TakesValues)(with_book(command))
-for command in (worker.worker, serve.serve, serve.token, backups.backup, backups.restore, backups.move):
-    app.command()(command)
-app.command()(with_book(runs.prune))
-for command in (proofs.prove, proofs.verify, proofs.key):
-    app.command()(with_book(command))
-app.add_typer(runs.journal, name="journal")
-app.add_typer(runs.dead, name="dead")
+_PANELS = {
+    "Get started": [demo.demo, server.lab],
+    "Inspect runs": [runs.runs, runs.pending, runs.show, runs.calls, runs.graph, runs.inputs],
+    "Answer and send messages": [
+        runs.answer, runs.approve, runs.deny, runs.resolve, runs.steer, runs.followup, runs.withdraw,
+    ],
+    "Control runs": [
+        runs.attach, runs.resume, runs.retry, runs.override, runs.stop, runs.fail, runs.cancel, runs.purge, runs.prune,
+    ],
+    "Experiment": [runs.fork, runs.compare],
+    "Audit": [proofs.prove, proofs.verify, proofs.key],
+    "Deploy": [worker.worker, serve.serve, serve.token],
+    "Manage the server": [
+        server.up, server.down, server.status, server.doctor, backups.backup, backups.restore, backups.move,
+    ],
+}  # fmt: skip
+"""The commands, under their headings in ``agentbook --help``."""
+
+_TAKE_VALUES = (runs.fork, runs.steer, runs.followup, runs.withdraw, runs.answer, runs.approve, runs.deny)
+_OPTIONS: dict[object, dict[str, Any]] = {
+    **{command: {"cls": TakesValues} for command in _TAKE_VALUES},
+    # Arguments after ``--`` are passed to JupyterLab.
+    server.lab: {"context_settings": {"allow_extra_args": True, "ignore_unknown_options": True}},
+}
+for panel, commands in _PANELS.items():
+    for command in commands:
+        app.command(rich_help_panel=panel, **_OPTIONS.get(command, {}))(with_book(command))
+app.add_typer(runs.journal, name="journal", rich_help_panel="Audit")
+app.add_typer(runs.dead, name="dead", rich_help_panel="Manage the server")
 
 
 def _version(requested: bool) -> None:

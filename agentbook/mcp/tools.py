@@ -156,9 +156,7 @@ def mcp_tools(
     try:
         from agentbook.mcp.connecting import McpServer, ServerGone
     except ModuleNotFoundError as missing:
-        if (missing.name or "").partition(".")[0] not in ("mcp", "mcp_types"):
-            raise
-        raise MissingExtra("mcp_tools", "mcp") from None
+        raise MissingExtra("mcp_tools", "mcp") from missing
     over_http = isinstance(server, str)
     if over_http and not server.startswith(("http://", "https://")):
         raise ConfigError(f"{server!r} is not an HTTP URL. Pass a command as a list: mcp_tools({server.split()!r})")
