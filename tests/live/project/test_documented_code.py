@@ -226,3 +226,12 @@ def test_every_class_that_a_page_mentions_is_public():
 
 def test_the_readme_has_fewer_than_800_words():
     assert len(text("README.md").split()) < 800
+
+
+def test_no_two_pages_start_a_run_with_the_same_id():
+    """A reader follows several pages in one folder, where a second use of an id is refused."""
+    starts = re.compile(r'(?:run_id=|Durable\(|journaled\(|book\.run\()"([^"]+)"')
+    scripts = {page: "".join(block.code for block in blocks(page, "python")) for page in USER_PAGES}
+    del scripts["docs/how-to/test.md"]  # its book is temporary
+    ids = [run_id for code in scripts.values() for run_id in set(starts.findall(code))]
+    assert [run_id for run_id in ids if ids.count(run_id) > 1] == []
