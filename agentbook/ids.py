@@ -111,6 +111,14 @@ def step_key(run: str, step: str, name: str) -> str:
     return f"{run}.{step}.@{name}"
 
 
+def is_own_reply(step: str) -> bool:
+    """Return whether text from a named step, or from none (""), is the reply of the run's own agent.
+
+    An adapter names that step ``{agent}/model-{turn}``. Agents inside tools and hooks have longer paths.
+    """
+    return not step or re.fullmatch(r"([^/.]+/)?model-[^/.]+", step) is not None
+
+
 def outside_key(book: str, key: str) -> str:
     """Return the idempotency key for external services. It includes the book id, since two books may share a run id.
 

@@ -46,6 +46,7 @@ from agentbook.book import open as open_book
 from agentbook.book.book import open_books
 from agentbook.book.run_blocks import CellRun, _watched, enclosing_run, visit
 from agentbook.codec import encode
+from agentbook.codec.schemas import FOR_STAFF
 from agentbook.durable import gate, step_functions
 from agentbook.durable.approvals import REFUSED
 from agentbook.durable.code_execution import CodeExecution
@@ -661,7 +662,7 @@ class AgentSession:
             raise TimeoutError  # only a workflow's timers are replayed
         try:
             async with asyncio.timeout(timeout):
-                return as_json(codec.decode((await self._ask(id_, prompt, None)).value))
+                return as_json(codec.decode((await self._ask(id_, prompt, FOR_STAFF)).value))
         except TimeoutError:
             await self._on_run_loop(lambda: waits.pin_cancelled_calls(self._run._caller()))
             raise

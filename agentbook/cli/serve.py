@@ -121,7 +121,8 @@ def token(
         tokens.Right | None,
         typer.Option(
             "--for",
-            help="read; talk: also inputs and answers; run: also start, cancel, resolve, delete; work: the bridge.",
+            help="read; talk: also inputs and answers; run: also start, cancel, resolve, delete; work: the bridge; "
+            "chat: one AG-UI thread, for a customer.",
             show_default="read",
         ),
     ] = None,
@@ -130,7 +131,8 @@ def token(
     ] = None,
     run: Annotated[str | None, typer.Option(help="Restrict the token to this run.")] = None,
     agents: Annotated[
-        list[str] | None, typer.Option("--agent", "--agents", help="Comma-separated agents that a worker may execute.")
+        list[str] | None,
+        typer.Option("--agent", "--agents", help="Comma-separated agents to execute or chat with."),
     ] = None,
     revoke: Annotated[str | None, typer.Option(metavar="NAME", help="Revoke all tokens with this name.")] = None,
     json: AsJson = False,
@@ -165,7 +167,7 @@ def token(
 
 def _issue(book: Book, grant: Grant, json: bool) -> None:
     """Print a new link or worker token. Notes go to stderr, so that a shell can capture the token."""
-    if (grant.right == "work") != (grant.agents is not None) or (grant.agents and grant.run is not None):
+    if not grant.is_customer and ((grant.right == "work") != bool(grant.agents) or (grant.agents and grant.run)):
         raise ConfigError("--for work and --agent require each other, and exclude --run: --for work --agent billing")
     earlier = [other for other in book.service.call(tokens.grants, book.connection) if other.name == grant.name]
     new = book.service.call(tokens.issue, book.connection, grant)
@@ -174,7 +176,7 @@ def _issue(book: Book, grant: Grant, json: bool) -> None:
     if json:
         as_json({**grant.model_dump(mode="json"), "token": new, "url": address, "link": link})
         return
-    say(new if grant.right == "work" else link)
+    say(link if grant.may("read") else new)
     notes = ["{} may {}: {} · expires {} · it is shown only now".format(*_row(grant))]
     if earlier:
         notes.append("Earlier tokens with this name stay valid; --revoke revokes them all.")

@@ -53,9 +53,17 @@ def validation_error(value: object, schema: JsonValue) -> str:
     return (f"{where}: {found.message}" if where else found.message)[:_MAX_MESSAGE_CHARS]
 
 
+FOR_STAFF: dict[str, JsonValue] = {"x-audience": "staff"}
+"""The keyword that hides a question from customers. As a whole schema, it accepts any answer."""
+
+
+def is_for_staff(schema: JsonValue) -> bool:
+    return isinstance(schema, dict) and FOR_STAFF.items() <= schema.items()
+
+
 def described(schema: JsonValue) -> str:
     """Summarize a schema as a type name or truncated JSON. Return an empty string if it accepts anything."""
-    if not isinstance(schema, dict) or not schema:
+    if not isinstance(schema, dict) or schema in ({}, FOR_STAFF):
         return ""
     simple = schema.get("type")
     return simple if isinstance(simple, str) and simple not in ("object", "array") else str(schema)[:_MAX_MESSAGE_CHARS]

@@ -6,11 +6,11 @@ instead. The ids of the gateway's own messages are derived from the journal.
 
 from __future__ import annotations
 
+import re
 from collections.abc import AsyncGenerator, Iterator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from functools import partial
-from itertools import takewhile
-from typing import Literal, cast
+from typing import Any, Literal, cast
 
 from ag_ui import core as ui
 from ag_ui.encoder import EventEncoder
@@ -22,18 +22,21 @@ from pydantic_core import to_json
 
 from agentbook import codec
 from agentbook.book import Book, event_stream, operations
-from agentbook.book.outcome import until_done_or_asking
+from agentbook.book.outcome import until, until_done_or_asking
+from agentbook.codec.schemas import is_for_staff
 from agentbook.errors import AgentbookError, ConfigError, OperationRejected, RunNotFound
 from agentbook.gateway import bodies, resources
 from agentbook.gateway.bodies import Pending, RunState
-from agentbook.gateway.dependencies import MayRead, TheBook, require
+from agentbook.gateway.dependencies import MayChat, TheBook, require
 from agentbook.gateway.guard import LAST_EVENT
-from agentbook.gateway.problems import Problem, Refused, problem_of
+from agentbook.gateway.problems import Refused, for_end_user, problem_of
 from agentbook.gateway.streams import Chunks, EventStream
-from agentbook.gateway.tokens import Grant
-from agentbook.ids import check_run_id, text_token
-from agentbook.journal.replay_by_position import APPROVAL_PREFIX, approval_id
+from agentbook.gateway.tokens import Grant, Right
+from agentbook.ids import check_run_id, is_own_reply, run_of, text_token
+from agentbook.journal.replay_by_position import APPROVAL_PREFIX, approval_id, key_of_approval
 from agentbook.models.messages import Image
+from agentbook.runs import inputs, storage
+from agentbook.runs.snapshots import AGENT_STEP
 from agentbook.views.events import StreamEvent
 
 router = APIRouter(route_class=bodies.JsonRoute)
@@ -49,28 +52,219 @@ _ID_PREFIX = "agentbook:"
 
 @router.post("/agui/{agent}", include_in_schema=False)
 async def run_agent(
-    agent: bodies.Name, body: ui.RunAgentInput, request: Request, book: TheBook, caller: MayRead
+    agent: bodies.Name, body: ui.RunAgentInput, request: Request, book: TheBook, caller: MayChat
 ) -> Response:
     """Deliver new messages and answers, then stream missing events until the run ends or needs a decision."""
-    run = _run_of(body.thread_id)
-    require(caller, "read", run)
+    thread = _Thread(book, caller, agent, body)
     try:
-        unanswered = takewhile(lambda message: message.role not in ("assistant", "tool"), reversed(body.messages))
-        inputs = [_input(each) for each in unanswered if each.role == "user" and not each.id.startswith(_ID_PREFIX)][
-            ::-1
-        ]
-        state = await _thread(book, caller, run, agent, inputs)
-        if _asks_to_stop(body.forwarded_props):
-            require(caller, "talk")
-            await resources.execute(book, run, operations.stop, by=caller.name)
-        for sent in inputs:
-            await _send(book, caller, state, sent)
-        for entry in body.resume or ():
-            await _answer(book, caller, run, entry)
+        await thread.deliver()
     except ValidationError as error:
         raise RequestValidationError(error.errors()) from None
-    request.scope[LAST_EVENT] = _error  # clients treat a stream that simply ends as a finished answer
-    return EventStream(_encoded(_events(book, body, state)))
+    # Clients treat a stream that simply ends as a finished answer.
+    request.scope[LAST_EVENT] = partial(_error, thread.run)
+    return EventStream(_encoded(thread.run, thread.events()))
+
+
+class _Thread:
+    """One request to a thread: what it delivers to the run, and the events of its response."""
+
+    def __init__(self, book: Book, caller: Grant, agent: str, body: ui.RunAgentInput) -> None:
+        self.run = _run_of(body.thread_id)
+        self._book, self._caller, self._agent, self._body = book, caller, agent, body
+        self._state: RunState | None = None
+        self._received: dict[str, object] = {}
+        self._sent: set[str] = set()
+        self._unread: list[str] = []
+        self._must_stop = _asks_to_stop(body.forwarded_props)
+        self._open_questions: set[str] = set()
+
+    async def deliver(self) -> None:
+        """Pass on the request's answers, its stop and its new messages, in this order."""
+        require(self._caller, "chat", self.run)
+        if self._caller.is_customer and self._agent not in (self._caller.agents or ()):
+            raise Refused(403, "forbidden", f"This token is not for {self._agent}.")
+        with suppress(RunNotFound):
+            await self._load()
+        only_messages = not (self._must_stop or self._body.resume)
+        for entry in self._body.resume or ():
+            await self._answer(entry)
+        if self._must_stop and self._state is not None:
+            await self._stop()
+        messages = self._body.messages
+        first_new = self._first_new()
+        for index, message in enumerate(messages):
+            if message.role != "user" or message.id.startswith(_ID_PREFIX):
+                continue
+            try:
+                await self._send(message, is_new=index >= first_new)
+            except (Refused, AgentbookError, ValidationError) as error:
+                # Clients resend a refused message with every later request, which must not be refused for it.
+                problem = None if isinstance(error, ValidationError) else problem_of(error)
+                is_permanent = problem is None or problem.status in (413, 422) or problem.code == "differs"
+                if not is_permanent or (only_messages and message is messages[-1]):
+                    raise
+                self._unread.append(message.id)
+
+    def _first_new(self) -> int:
+        """Return the index from which the request's user messages are new: after the last one that the run knows.
+
+        If the run knows none, the history comes from elsewhere and may have been acted on there. Then only the messages
+        after its last reply are new.
+        """
+        numbered = list(enumerate(self._body.messages, 1))
+        own = f"{_ID_PREFIX}{self.run}:"
+        known = [number for number, message in numbered if message.id in self._received or message.id.startswith(own)]
+        replies = [number for number, message in numbered if message.role in ("assistant", "tool")]
+        return max(known or replies, default=0)
+
+    async def _load(self) -> None:
+        state = self._state = await resources.state(self._book, self.run)
+        if state.agent != self._agent:
+            raise Refused(409, "run_conflict", f"Thread {self.run} belongs to {state.agent}, not to {self._agent}.")
+        stored = await self._book.service.acall(inputs.received(self._book.connection, self.run, state.step.name))
+        self._received = {id_: codec.plain(content) for id_, content in stored.items()}
+        if first := state.labels.get(_FIRST_MESSAGE_LABEL):
+            self._received[first] = state.input
+        self._open_questions = {item.subject for item in self._decidable(state) if item.kind == "question"}
+
+    def _decidable(self, state: RunState) -> list[Pending]:
+        """Return the pending items that the caller is asked about."""
+        if self._caller.is_customer:
+            return [item for item in state.pending if item.kind == "question" and not is_for_staff(item.schema_)]
+        return [item for item in state.pending if item.kind in ("question", "approval")]
+
+    def _require(self, right: Right) -> None:
+        """Check a right of staff. Customers may start, continue and stop their own thread."""
+        if not self._caller.is_customer:
+            require(self._caller, right)
+
+    async def _send(self, message: ui.UserMessage, *, is_new: bool) -> None:
+        sent = _input(message)
+        if is_new and self._state is None:
+            await self._start(sent)
+        if message.id in self._received:
+            content, recorded = self._book.redactor.value(codec.encode(sent.content)), self._received[message.id]
+            # A workflow's input was converted to its type, so it cannot be compared with the text.
+            converted = self._state and not self._state.conversation and not isinstance(recorded, str)
+            if codec.plain(content) != recorded and not converted:
+                raise Refused(409, "differs", f"Message {message.id} was already sent with different content.")
+        elif is_new:
+            self._require("talk")
+            if self._open_questions:  # the user has typed something else, which would wait behind the question
+                with suppress(OperationRejected):  # a workflow reads its messages when it chooses to
+                    await self._stop()
+            await resources.submit(self._book, self.run, None, sent, self._caller.name)
+            self._sent.add(message.id)
+        else:
+            self._unread.append(message.id)
+
+    async def _start(self, first: bodies.InputRequest) -> None:
+        self._require("run")
+        talks = (await run_in_threadpool(self._book.agents)).get(self._agent) == "agent"
+        labels = {_FIRST_MESSAGE_LABEL: first.request_id}
+        wanted = bodies.StartRequest(
+            run_id=self.run, agent=self._agent, input=first.content, conversation=talks, labels=labels
+        )
+        try:
+            await resources.start(self._book, wanted, typed=True)
+        except OperationRejected as error:
+            if error.reason != "run_conflict":  # another tab was first, so this message is a follow-up
+                raise
+        await self._load()
+        self._sent.add(first.request_id)
+
+    async def _stop(self) -> None:
+        self._require("talk")
+        self._open_questions.clear()
+        await resources.execute(self._book, self.run, operations.stop, by=self._caller.name)
+
+    async def _answer(self, entry: ui.ResumeEntry) -> None:
+        self._require("talk")
+        id_, is_approval = entry.interrupt_id, entry.interrupt_id.startswith(APPROVAL_PREFIX)
+        is_open = id_ in self._open_questions
+        answer = partial(resources.execute, self._book, self.run, operations.answer, id_, by=self._caller.name)
+        if entry.status != "resolved" and not is_approval:
+            self._must_stop |= is_open  # the call that asks cannot continue without an answer
+        elif self._caller.is_customer and (is_approval or not (is_open or await self._has_answered(id_))):
+            raise Refused(403, "forbidden", f"A chat token cannot answer {id_!r:.200}.")
+        elif not is_approval:
+            await answer(entry.payload)
+            self._open_questions.discard(id_)
+        elif entry.status == "resolved":
+            payload = {"approved": entry.payload} if isinstance(entry.payload, bool) else entry.payload
+            decided = bodies.ApprovalRequest.model_validate(payload)
+            await answer(decided.approved, reason=decided.reason)
+        else:
+            # Cancelling is also a client's only way to dismiss an interrupt that was answered elsewhere.
+            try:
+                await answer(False)
+            except OperationRejected as error:
+                if error.reason not in ("ended", "already_answered", "answer_too_late"):
+                    raise
+
+    async def _has_answered(self, question: str) -> bool:
+        finding = inputs.find(self._book.connection, self.run, None, inputs.ANSWER + question)
+        return (found := await self._book.service.acall(finding)) is not None and found.by == self._caller.name
+
+    async def events(self) -> AsyncGenerator[list[ui.BaseEvent], None]:
+        ids: dict[str, Any] = {"thread_id": self._body.thread_id, "run_id": self._body.run_id}
+        chat = _Chat(self.run, self._body.messages, self._sent, self._caller)
+        started = ui.RunStartedEvent(**ids, protocol_version=ui.PROTOCOL_VERSION)
+        yield [started, *self._notices(), *chat.remove(self._unread)]
+        if (state := self._state) is None:
+            yield [ui.RunFinishedEvent(**ids)]
+            return
+
+        async def settled(*_: object) -> None:
+            nonlocal state
+            await until_done_or_asking(self._book.connection, self.run)
+            state = await resources.state(self._book, self.run)
+
+        while True:
+            yield list(chat.begin(state))
+            async with aclosing(event_stream.events(self._book, self.run, settled, codec.plain)) as batches:
+                async for batch in batches:
+                    yield [update for event in batch for update in chat.apply(event)]
+            yield list(chat.end(state))
+            if self._decidable(state) or not state.pending or _halts(state):
+                break
+            yield [ui.StepStartedEvent(step_name="waiting")]
+            await self._book.service.acall(self._until_changed(state))
+            yield [ui.StepFinishedEvent(step_name="waiting")]
+        if asked := self._decidable(state):
+            interrupts = [_interrupt(item, chat.call_ids.get(item.subject)) for item in asked]
+            yield [ui.RunFinishedEvent(**ids, outcome=ui.RunFinishedInterruptOutcome(interrupts=interrupts))]
+        elif halts := _halts(state):
+            raise Refused(409, "halted", state.cause or halts[0].cause)
+        elif state.status in ("failed", "aborted"):
+            raise Refused(409, state.status, state.cause or state.status)
+        elif state.status == "cancelled" or chat.stopped:
+            yield [ui.RunFinishedEvent(**ids, outcome=ui.RunFinishedCancelledOutcome())]
+        else:
+            yield [ui.RunFinishedEvent(**ids, result=state.output)]
+
+    async def _until_changed(self, state: RunState) -> None:
+        current = await storage.require(self._book.connection, self.run)
+        if current.seq == state.revision:
+            await until(self._book.connection, self.run, lambda now: now != current.snapshot)
+
+    def _notices(self) -> _Events:
+        """Tell the client which parts of its request do not reach the agent."""
+        body, last = self._body, self._body.messages[-1:]
+        instructions = [message.id for message in body.messages if message.role in ("system", "developer")]
+        ignored = {
+            "fields": [name for name in ("tools", "context", "state") if getattr(body, name)],
+            "messageIds": [*self._unread, *instructions],
+        }
+        if any(ignored.values()):
+            yield ui.CustomEvent(name="agentbook.ignored", value=ignored)
+        # A retry and a request to regenerate the answer look the same. Both get the recorded answer.
+        if last and last[0].id in self._received.keys() - self._sent and not body.resume:
+            yield ui.CustomEvent(name="agentbook.already_received", value={"messageId": last[0].id})
+
+
+def _halts(state: RunState) -> list[Pending]:
+    return [item for item in state.pending if item.kind not in ("question", "approval")]
 
 
 def _asks_to_stop(props: object) -> bool:
@@ -98,116 +292,31 @@ def _part(part: ui.ContentPart) -> str | Image:
         case ui.ImagePart(source=ui.DataSource() as source):  # not by URL, which a worker might fetch
             return Image(url=f"data:{source.mime_type};base64,{source.value}")
         case _:
-            detail = f"Content of type {part.type} is not supported."
-            raise Refused(422, "invalid_request", detail, "Send text, and images as data.")
+            raise Refused(422, "unsupported_content", f"Cannot pass on a {part.type}: send text, and images as data.")
 
 
-async def _thread(book: Book, caller: Grant, run: str, agent: str, inputs: list[bodies.InputRequest]) -> RunState:
-    try:
-        state = await resources.state(book, run)
-    except RunNotFound:
-        if not inputs:
-            raise
-        require(caller, "run")
-        talks = (await run_in_threadpool(book.agents)).get(agent) == "agent"
-        labels = {_FIRST_MESSAGE_LABEL: inputs[0].request_id}
-        wanted = bodies.StartRequest(
-            run_id=run, agent=agent, input=inputs[0].content, conversation=talks, labels=labels
-        )
-        await resources.start(book, wanted)
-        state = await resources.state(book, run)
-    if state.agent != agent:
-        raise Refused(
-            409, "run_conflict", f"Thread {run} belongs to {state.agent}, not to {agent}.", "Start a new thread."
-        )
-    return state
-
-
-async def _send(book: Book, caller: Grant, state: RunState, sent: bodies.InputRequest) -> None:
-    if sent.request_id == state.labels.get(_FIRST_MESSAGE_LABEL):
-        differs = codec.plain(book.redactor.value(codec.encode(sent.content))) != state.input
-    else:
-        require(caller, "talk")
-        differs = (await resources.submit(book, state.run_id, None, sent, caller.name))[0].differs
-    if differs:
-        detail = f"Message {sent.request_id} was already sent with different content."
-        raise Refused(409, "differs", detail, "Send the correction as a new message.")
-
-
-async def _answer(book: Book, caller: Grant, run: str, entry: ui.ResumeEntry) -> None:
-    require(caller, "talk")
-
-    async def answer(value: object, reason: str | None = None) -> None:
-        await resources.execute(book, run, operations.answer, entry.interrupt_id, value, by=caller.name, reason=reason)
-
-    if not entry.interrupt_id.startswith(APPROVAL_PREFIX):
-        if entry.status == "resolved":
-            await answer(entry.payload)
-    elif entry.status == "resolved":
-        payload = {"approved": entry.payload} if isinstance(entry.payload, bool) else entry.payload
-        decided = bodies.ApprovalRequest.model_validate(payload)
-        await answer(decided.approved, reason=decided.reason)
-    else:
-        # Cancelling is also a client's only way to dismiss an interrupt that was answered elsewhere.
-        try:
-            await answer(False)
-        except OperationRejected as error:
-            if error.reason not in ("ended", "already_answered", "answer_too_late"):
-                raise
-
-
-async def _encoded(batches: AsyncGenerator[list[ui.BaseEvent], None]) -> Chunks:
+async def _encoded(run: str, batches: AsyncGenerator[list[ui.BaseEvent], None]) -> Chunks:
     encode = EventEncoder().encode
     try:
         async with aclosing(batches):
             async for batch in batches:
                 yield "".join(map(encode, batch)).encode()
-    except AgentbookError as error:
-        yield _error(problem_of(error))
+    except Exception as error:  # noqa: BLE001 - logged, and reported as the last event
+        yield _error(run, error)
 
 
-def _error(problem: Problem) -> bytes:
+def _error(run: str, error: Exception) -> bytes:
+    problem = for_end_user(error, run)
     event = ui.RunErrorEvent(message=f"{problem.detail} {problem.hint}".strip(), code=problem.code)
     return EventEncoder().encode(event).encode()
 
 
-async def _events(book: Book, body: ui.RunAgentInput, state: RunState) -> AsyncGenerator[list[ui.BaseEvent], None]:
-    run, chat = state.run_id, _Chat(state.run_id, body.messages)
-    started = ui.RunStartedEvent(thread_id=body.thread_id, run_id=body.run_id, protocol_version=ui.PROTOCOL_VERSION)
-    yield [started, *chat.begin(state)]
-
-    async def settled(*_: object) -> None:
-        nonlocal state
-        await until_done_or_asking(book.connection, run)
-        state = await resources.state(book, run)
-
-    async with aclosing(event_stream.events(book, run, settled, codec.plain)) as batches:
-        async for batch in batches:
-            yield [update for event in batch for update in chat.apply(event)]
-    yield [*chat.end(state.output), _last_event(body, state, stopped=chat.stopped)]
-
-
-def _last_event(body: ui.RunAgentInput, state: RunState, *, stopped: bool) -> ui.BaseEvent:
-    finished = partial(ui.RunFinishedEvent, thread_id=body.thread_id, run_id=body.run_id)
-    if interrupts := [_interrupt(item) for item in state.pending if item.kind in ("question", "approval")]:
-        return finished(outcome=ui.RunFinishedInterruptOutcome(interrupts=interrupts))
-    if state.pending:
-        why = state.cause or state.pending[0].cause
-        message = f"Run {state.run_id} is halted, and needs an operator on the gateway's page: {why}"
-        return ui.RunErrorEvent(message=message, code="halted")
-    if state.status == "cancelled" or stopped:
-        return finished(outcome=ui.RunFinishedCancelledOutcome())
-    if state.status in ("failed", "aborted"):
-        return ui.RunErrorEvent(message=state.cause or state.status, code=state.status)
-    return finished(result=state.output)
-
-
-def _interrupt(pending: Pending) -> ui.Interrupt:
+def _interrupt(pending: Pending, call: str | None) -> ui.Interrupt:
     interrupt = partial(ui.Interrupt, message=pending.prompt, expires_at=pending.until)
     if pending.kind == "question":
         return interrupt(id=pending.subject, reason="input_required", response_schema=pending.schema_)
     schema = bodies.ApprovalRequest.model_json_schema()
-    return interrupt(id=approval_id(pending.subject), reason="confirmation", response_schema=schema)
+    return interrupt(id=approval_id(pending.subject), reason="confirmation", response_schema=schema, tool_call_id=call)
 
 
 class _Chat:
@@ -215,29 +324,58 @@ class _Chat:
 
     Missing content is streamed. Wrong content, such as the text of an interrupted model call, can only be corrected by
     a snapshot of all messages.
+
+    Attributes:
+        call_ids: The client's id of each tool call that has needed an approval, by the call's key.
     """
 
-    def __init__(self, run: str, messages: list[ui.Message]) -> None:
+    def __init__(self, run: str, messages: list[ui.Message], sent: set[str], caller: Grant) -> None:
+        """`sent` has the ids of the messages that this request has delivered."""
         self._prefix = f"{_ID_PREFIX}{run}:"
         self._messages = {message.id: message for message in messages}
+        self._held, self._sent, self._caller = set(self._messages), set(sent), caller
+        self._is_agent = self.stopped = False
         self._replies = 0
         self._last_text = ""
-        self.stopped = False
+        self._requested: list[Any] = []
         self._speaker: str | None = None
+        self.call_ids: dict[str, str] = {}
+
+    def remove(self, ids: list[str]) -> _Events:
+        if ids:
+            self._messages = {id_: message for id_, message in self._messages.items() if id_ not in ids}
+            yield self._snapshot()
 
     def begin(self, state: RunState) -> _Events:
-        if state.input is not None:
-            yield from self._user(state.labels.get(_FIRST_MESSAGE_LABEL), "input", state.input)
+        """Start a pass through the run's events. An input that did not come from a chat is hidden from customers."""
+        self._replies, self._is_agent = 0, state.step.name == AGENT_STEP
+        first = state.labels.get(_FIRST_MESSAGE_LABEL)
+        if state.input is not None and (first or not self._caller.is_customer):
+            yield from self._user(first, "input", state.input)
+
+    def _is_for_customer(self, event: StreamEvent) -> bool:
+        """Return True for the customer's own messages and the agent's own replies. Everything else is internal."""
+        match event.kind:
+            case "input_placed":
+                return event.by == self._caller.name
+            case "token" | "model_ended" | "model_failed":
+                step = event.name if event.kind == "token" else event.key.partition(".@")[2]
+                return self._is_agent and is_own_reply(step)
+            case _:
+                return event.kind in ("stopped", "turn_started")
 
     def apply(self, event: StreamEvent) -> _Events:
+        if self._caller.is_customer and not self._is_for_customer(event):
+            return
         value = codec.plain(cast("JsonValue", event.value))
-        call = f"{self._prefix}{event.step}.{event.iteration}.{event.attempt}.{event.position}"
+        call = f"{self._prefix}{event.key.removeprefix(APPROVAL_PREFIX).partition('.')[2]}:{event.attempt}"
         match event.kind:
             case "token" if self._speaker in (None, event.name):
                 yield from self._preview(event.name, _text(value))
             case "model_ended":
-                text = value.get("text") if isinstance(value, dict) else value
-                self._last_text = text if isinstance(text, str) else ""
+                reply = cast("dict[str, Any]", value if isinstance(value, dict) else {"text": value})
+                self._last_text = text if isinstance(text := reply.get("text"), str) else ""
+                self._requested = reply.get("tool_calls") or []
                 yield from self._settle(self._next_reply, self._last_text)
                 self._replies, self.stopped = self._replies + 1, False
             case "stopped":
@@ -247,12 +385,15 @@ class _Chat:
                 yield from self._settle(self._next_reply, "")
             case "step_ended" if self._speaker == event.name:
                 yield from self._stop_speaking()
+            case "question" if (key := key_of_approval(event.name)) and run_of(key) == event.run:
+                self.call_ids[key] = call
             case "tool_started":
                 yield from self._call(call, event.name, to_json(value).decode())
             case "tool_ended" if (id_ := f"{call}:result") not in self._messages:
-                text = (
-                    f"The outcome of this call is unknown: {event.text}" if event.text else event.error or _text(value)
-                )
+                text = _text(value)
+                if event.text or event.error:
+                    failure = "was not approved" if (event.error or "").startswith("Denied:") else "failed"
+                    text = f"The call {'has an unknown outcome' if event.text else failure}. Reference: {event.key}"
                 self._messages[id_] = ui.ToolMessage(id=id_, tool_call_id=call, content=text)
                 yield ui.ToolCallResultEvent(message_id=id_, tool_call_id=call, content=text)
             case "input_placed":
@@ -260,19 +401,34 @@ class _Chat:
             case _:
                 pass
 
-    def end(self, output: object) -> _Events:
-        """Retract streamed text that was never recorded, and emit the run's output unless it is the last response."""
+    def end(self, state: RunState) -> _Events:
+        """Retract streamed text that was never recorded. Emit the calls to approve, and an output that is no reply."""
         yield from self._settle(self._next_reply, "")
-        if output is not None and output != self._last_text:
-            yield from self._settle(f"{self._prefix}output:{self._replies}", _text(output))
+        for item in state.pending:
+            if (call := self.call_ids.get(item.subject)) is not None:
+                # Only the prompt names the tool. A step that needs an approval was not requested by the model.
+                name = re.split(r"[ (]", item.prompt.removeprefix("May "))[0]
+                if any(requested["name"] == name for requested in self._requested):
+                    yield from self._call(call, name, to_json(item.input).decode())
+                else:
+                    del self.call_ids[item.subject]
+        if state.output is not None and state.output != self._last_text:
+            yield from self._settle(f"{self._prefix}output:{self._replies}", _text(state.output))
 
     @property
     def _next_reply(self) -> str:
         return f"{self._prefix}reply:{self._replies + 1}"
 
     def _user(self, sent_as: str | None, name: str, content: object) -> _Events:
-        """Emit another client's message. It gets a gateway id, so it is not taken as new when the client resends it."""
-        if sent_as not in self._messages and (id_ := self._prefix + name) not in self._messages:
+        """Emit another client's message under a gateway id, or move a new one below the history that was missing."""
+        if sent_as in self._sent:
+            self._sent.remove(sent_as)
+            if self._messages.keys() - self._held:
+                message = self._messages[sent_as]
+                yield from self.remove([sent_as])  # a snapshot does not reorder the messages that a client has
+                self._messages[sent_as] = message
+                yield self._snapshot()
+        elif sent_as not in self._messages and (id_ := self._prefix + name) not in self._messages:
             self._messages[id_] = ui.UserMessage(id=id_, content=_text(content))
             yield from _whole(id_, "user", _text(content))
 
@@ -312,7 +468,7 @@ class _Chat:
             yield ui.ToolCallStartEvent(tool_call_id=id_, tool_call_name=name, parent_message_id=message.id)
             yield ui.ToolCallArgsEvent(tool_call_id=id_, delta=arguments)
             yield ui.ToolCallEndEvent(tool_call_id=id_)
-        elif not known.function.arguments:  # the client disconnected before the arguments
+        elif known.function.arguments != arguments:  # the client missed them, or an approval changed them
             known.function.arguments = arguments
             yield self._snapshot()
 

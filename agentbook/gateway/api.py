@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
 from typing import Annotated, Literal
 
 from fastapi import APIRouter, Path, Query, Response
@@ -12,7 +13,7 @@ from agentbook.book import operations
 from agentbook.book.answers import TypedText
 from agentbook.book.export import exported
 from agentbook.errors import MissingExtra, RunEnded
-from agentbook.gateway import bodies, resources
+from agentbook.gateway import bodies, resources, tokens
 from agentbook.gateway.bodies import InputState, RunState, Wait, seconds
 from agentbook.gateway.dependencies import PUBLIC, MayRead, MayRun, MayTalk, TheBook, require
 from agentbook.gateway.problems import Refused, refusals
@@ -32,6 +33,8 @@ _FULL = refusals({429: "`inputs_full`: too many inputs are queued."})
 _ALREADY_ANSWERED = _FULL | refusals(
     {409: ("`already_answered` with a different value, `answer_too_late`, or the run has `ended`.")}
 )
+_CUSTOMER = "customer:"
+"""The prefix of a chat token's name, so that a back end can neither impersonate nor revoke a member of staff."""
 _TEXT = {"schema": {"type": "string"}}
 
 
@@ -291,6 +294,24 @@ async def prove_call(
     """Download the proof of one call, for `agentbook verify`. The run is sealed first, unless it already is."""
     proof = (await execute(book, run, operations.prove, None if call is None else TypedText(call), remote=True)).value
     return PlainTextResponse(proof.data, headers={"Content-Disposition": f'attachment; filename="{proof.filename}"'})
+
+
+@router.post("/chat-tokens", tags=["gateway"], status_code=201)
+async def create_chat_token(body: bodies.ChatTokenRequest, book: TheBook, caller: MayRun) -> bodies.ChatToken:
+    """Create a token with which a customer can chat in one AG-UI thread, and do nothing else."""
+    require(caller, "run", body.thread)
+    expires = book.connection.server_clock.now() + timedelta(seconds=body.expires_in)
+    expires = min(expires, caller.expires or expires)
+    name = _CUSTOMER + body.customer
+    grant = tokens.Grant(name=name, right="chat", run=body.thread, agents=(body.agent,), expires=expires)
+    return bodies.ChatToken(token=await book.service.acall(tokens.issue(book.connection, grant)), expires=expires)
+
+
+@router.delete("/chat-tokens/{customer}", tags=["gateway"], status_code=204)
+async def revoke_chat_tokens(customer: str, book: TheBook, caller: MayRun) -> None:
+    """Revoke all chat tokens of a customer, and close their streams."""
+    require(caller, "run", "*")
+    await book.service.acall(tokens.revoke(book.connection, _CUSTOMER + customer))
 
 
 @router.head("/healthz", dependencies=[PUBLIC], include_in_schema=False)

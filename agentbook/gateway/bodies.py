@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from datetime import datetime
 from typing import Annotated, Any, Literal, Self, cast
 
 from fastapi import Query, Request, Response
@@ -289,6 +290,27 @@ class ResolutionRequest(_Request):
                 "did_not_happen requires the run's revision, or a repeated request could start the call again"
             )
         return self
+
+
+class ChatTokenRequest(_Request):
+    """The customer, thread and agent of a chat token."""
+
+    model_config = _example(customer="4711", thread="chat-4711-1", agent="support")
+
+    customer: str = Field(pattern=r"^[A-Za-z0-9_.@+-]{1,55}$")
+    """Your id of the customer. Messages and answers are recorded as sent by `customer:ID`."""
+    thread: Name
+    """The AG-UI `threadId`, which is also the run's id."""
+    agent: Name
+    expires_in: Annotated[float, Field(gt=0, le=86_400)] = 3600
+    """Seconds until the token expires."""
+
+
+class ChatToken(_Response):
+    """A customer's token. It is returned only once."""
+
+    token: str
+    expires: datetime
 
 
 class AgentSummary(_Response):

@@ -11,12 +11,9 @@ from fastapi.security import HTTPBearer
 
 from agentbook.book import Book
 from agentbook.gateway.problems import Refused
-from agentbook.gateway.tokens import Grant, Right
+from agentbook.gateway.tokens import CALLER, Grant, Right
 
 T = TypeVar("T")
-
-CALLER = "agentbook.caller"
-"""The ASGI scope key under which the guard stores the caller's `Grant`."""
 
 _BEARER = HTTPBearer(
     scheme_name="token",
@@ -88,6 +85,7 @@ async def _public() -> None:
 
 
 TheBook = Annotated[Book, Depends(_book)]
+MayChat = Annotated[Grant, Depends(Needs("chat"))]
 MayRead = Annotated[Grant, Depends(Needs("read"))]
 MayTalk = Annotated[Grant, Depends(Needs("talk"))]
 MayRun = Annotated[Grant, Depends(Needs("run"))]

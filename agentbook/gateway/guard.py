@@ -19,11 +19,11 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from agentbook.book import Book
 from agentbook.errors import AgentbookError, ConfigError
 from agentbook.gateway import tokens
-from agentbook.gateway.dependencies import CALLER, no_token
+from agentbook.gateway.dependencies import no_token
 from agentbook.gateway.problems import Refused, response_to, stopping, too_large
 
 LAST_EVENT = "agentbook.last_event"
-"""The ASGI scope key for a route's function that turns a `Problem` into the final event of its stream."""
+"""The ASGI scope key for a route's function that turns an exception into the final event of its stream."""
 
 _GRACE_SECONDS = 0.5
 """The delay before a request is monitored for revocation or shutdown. Most finish sooner, and avoid the cost."""
@@ -94,7 +94,7 @@ class Guard:
                 if token or scope["path"].removeprefix(scope.get("root_path", "")) != "/healthz":
                     self._check_site(scope, headers)
                 if token:
-                    scope[CALLER] = await self._caller(token)
+                    scope[tokens.CALLER] = await self._caller(token)
                 elif scope["method"] not in ("GET", "HEAD"):
                     raise no_token()
                 self._check_size(headers)
@@ -185,9 +185,9 @@ class _ResponseWriter:
         Abort any other started response, so that it cannot look complete.
         """
         if not self._started:
-            await response_to(refusal)(scope, receive, self.send)
+            await response_to(refusal, scope)(scope, receive, self.send)
         elif self._streams:
-            last = scope[LAST_EVENT](refusal.problem) if LAST_EVENT in scope else b""
+            last = scope[LAST_EVENT](refusal) if LAST_EVENT in scope else b""
             await self.send({"type": "http.response.body", "body": last})
 
 

@@ -81,7 +81,7 @@ class _Tools:
         `send_message` after each answer. If the run is still running when this returns, call `get_run`.
         """
         wanted = bodies.StartRequest(run_id=run_id, agent=agent, input=input, conversation=conversation)
-        await resources.start(self.book, wanted)
+        await resources.start(self.book, wanted, typed=True)
         return await self.get_run(run_id, wait)
 
     async def send_message(
@@ -188,6 +188,7 @@ class _AnsweredBy(Response):
             await self._sessions.handle_request(scope, body_first, send)
 
 
+@router.post("/mcp/", include_in_schema=False)  # some clients append a slash, and do not follow redirects
 @router.post("/mcp", include_in_schema=False)
 async def mcp(
     request: Request, caller: MayRead, server_for: Annotated[Any, Depends(one_per_app(_servers))]

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import re
+import secrets
 from http import HTTPStatus
 from typing import Any
 
@@ -11,10 +13,14 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse
 from pydantic import BaseModel, Field
 from starlette.exceptions import HTTPException
+from starlette.types import Scope
 
 from agentbook import errors
+from agentbook.gateway.tokens import CALLER
 from agentbook.jetstream.refusals import ApiError, ShortRead, Undecided
-from agentbook.notices import printable, redacted
+from agentbook.notices import one_message, printable, redacted
+
+log = logging.getLogger(__name__)
 
 MEDIA_TYPE = "application/problem+json"
 
@@ -39,6 +45,23 @@ _HINTS = {
     "inputs_full": "Send the same request again later.",
     "journal_unavailable": "Send the same request again.",
     "wrong_answer": "Send a `value` that matches the question's schema; see GET /pending.",
+}
+_FOR_END_USERS = {
+    "unauthorized": "Please sign in.",
+    "invalid_token": "Your session has ended. Please sign in again.",
+    "forbidden": "You are not allowed to do this.",
+    "unsupported_content": "Only text and images can be sent.",
+    "payload_too_large": "This message is too large.",
+    "invalid_input": "This message does not have the expected form.",
+    "wrong_answer": "This answer does not have the expected form.",
+    "already_answered": "This question has already been answered.",
+    "answer_too_late": "It is too late to answer this question.",
+    "differs": "A message cannot be changed after it was sent. Please send the correction as a new message.",
+    "inputs_full": "Too many messages are waiting. Please wait for an answer.",
+    "not_stoppable": "This cannot be stopped or skipped.",
+    "ended": "This conversation has ended. Please start a new one.",
+    "halted": "This conversation is on hold until someone has looked at it.",
+    "unavailable": "The service is unavailable. Please try again shortly.",
 }
 _HEADERS = {401: {"WWW-Authenticate": "Bearer"}, 503: {"Retry-After": "1"}}
 
@@ -99,8 +122,27 @@ def problem_of(error: Exception) -> Problem:
             return Refused(500, "internal_error", "Internal gateway error.", "See the gateway's log.").problem
 
 
-def response_to(error: Exception) -> JSONResponse:
-    problem = problem_of(error)
+def for_end_user(error: Exception, thread: str | None = None) -> Problem:
+    """Return a problem with a fixed text and a reference, and log the details under that reference.
+
+    No part of the error's own text is passed on, because it may name source code, paths, servers or other agents.
+    """
+    problem, hint = problem_of(error), ""
+    if problem.status != 401:  # anyone could fill the log with these
+        hint = f"Reference: {secrets.token_hex(4)}"
+        where = f" in run {thread}" if thread else ""
+        details = one_message(f"{problem.code}{where}: {problem.detail} {problem.hint}")
+        log.warning("%s · %s", hint, details, exc_info=error if problem.code == "internal_error" else None)
+    detail = _FOR_END_USERS.get("unavailable" if problem.status == 503 else problem.code, "Something went wrong.")
+    return problem.model_copy(update={"detail": detail, "hint": hint})
+
+
+def response_to(error: Exception, scope: Scope) -> JSONResponse:
+    caller, path = scope.get(CALLER), scope["path"].removeprefix(scope.get("root_path", ""))
+    if path.startswith("/agui/") or (caller and caller.is_customer):
+        problem = for_end_user(error, caller and caller.run)
+    else:
+        problem = problem_of(error)
     headers = error.headers if isinstance(error, HTTPException) else _HEADERS.get(problem.status)
     return JSONResponse(problem.model_dump(), problem.status, headers, MEDIA_TYPE)
 
@@ -108,12 +150,12 @@ def response_to(error: Exception) -> JSONResponse:
 def answer_with_problems(app: FastAPI) -> None:
     """Install the exception handlers, and document their responses in OpenAPI."""
 
-    async def handle(_: Request, error: Exception) -> JSONResponse:
+    async def handle(request: Request, error: Exception) -> JSONResponse:
         if app.state.book.service.closing:  # after a 409, a worker would drop a task that another gateway can serve
             error = stopping()
         elif isinstance(error, HTTPException) and error.status_code == 413:  # raised by Starlette's body limit
             error = too_large(app.state.max_body)
-        return response_to(error)
+        return response_to(error, request.scope)
 
     for kind in (
         Refused,

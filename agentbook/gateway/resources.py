@@ -16,8 +16,9 @@ from fastapi.concurrency import run_in_threadpool
 from agentbook import codec
 from agentbook.authoring import WorkflowFunction
 from agentbook.book import Book, Input, Run, operations, outcome
+from agentbook.book.answers import json_or_text
 from agentbook.book.book import listed
-from agentbook.errors import NotFound, RunNotFound
+from agentbook.errors import InvalidInput, NotFound, RunNotFound
 from agentbook.experiments.forks import ForkChange
 from agentbook.gateway import bodies
 from agentbook.gateway.bodies import InputState, JournalPage, Pending, RunPage, RunState
@@ -37,11 +38,21 @@ _PAGE_BYTES = 8 * 1024 * 1024
 _SETTLED_AT = {"question": "answers/{}", "approval": "approvals/{}", "halt": "resolutions/{}", "unreadable": "cancel"}
 
 
-async def start(book: Book, request: bodies.StartRequest) -> bool:
-    """Start a run as `Book.start` does. Return False if it already existed."""
+async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False) -> bool:
+    """Start a run as `Book.start` does. Return False if it already existed.
+
+    Args:
+        typed: A person or an assistant typed the input, so a string that a workflow rejects is read as JSON.
+    """
     run_input = request.input
     if isinstance(flow := book.worker.known.registered.get(request.agent), WorkflowFunction):
-        run_input = await run_in_threadpool(flow.input_from_json, run_input)
+        try:
+            run_input = await run_in_threadpool(flow.input_from_json, run_input)
+        except InvalidInput:
+            if not (typed and isinstance(run_input, str)):
+                raise
+            bodies.check_values(run_input.encode())
+            return await start(book, request.model_copy(update={"input": json_or_text(run_input)}))
     limits = request.budget and request.budget.model_dump(exclude_none=True)
     run = await book.astart(
         request.agent, run_input, run_id=request.run_id, conversation=request.conversation, saga=request.saga,

@@ -21,14 +21,18 @@ from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import STREAM_NOT_FOUND, ApiError, WrongLastSequence
 from agentbook.jetstream.streams import ACCESS, ensure, not_served
 
-Right = Literal["read", "talk", "run", "work"]
+Right = Literal["chat", "read", "talk", "run", "work"]
+
+CALLER = "agentbook.caller"
+"""The ASGI scope key under which the guard stores the caller's `Grant`."""
 
 _INCLUDED: dict[str, set[Right]] = {
-    "read": {"read"},
-    "talk": {"read", "talk"},
-    "run": {"read", "talk", "run"},
+    "chat": {"chat"},
+    "read": {"chat", "read"},
+    "talk": {"chat", "read", "talk"},
+    "run": {"chat", "read", "talk", "run"},
     "work": {"work"},
-    "all": {"read", "talk", "run", "work"},
+    "all": {"chat", "read", "talk", "run", "work"},
 }
 _RECHECK_SECONDS = 30.0
 """The interval for re-checking a token: the process that revoked it may have died before announcing that."""
@@ -40,8 +44,9 @@ class Grant(BaseModel, frozen=True):
     Attributes:
         name: The name recorded as the sender of the caller's inputs and decisions.
         right: Each of ``read``, ``talk`` and ``run`` includes the previous ones; ``work`` is for the bridge.
+            ``chat`` is for a customer: it opens one AG-UI thread, and no other route.
         run: The only visible run, with its sub-agents. None allows all.
-        agents: The only agents that a worker may execute. None allows all.
+        agents: The only agents that a worker may execute, or a customer may chat with. None allows all.
         expires: The expiry time by the server's clock, or None.
     """
 
@@ -50,6 +55,10 @@ class Grant(BaseModel, frozen=True):
     run: str | None = None
     agents: tuple[str, ...] | None = None
     expires: datetime | None = None
+
+    @property
+    def is_customer(self) -> bool:
+        return self.right == "chat"
 
     def may(self, right: Right) -> bool:
         return right in _INCLUDED[self.right]
@@ -62,9 +71,11 @@ class Grant(BaseModel, frozen=True):
 
 
 async def issue(connection: Connection, grant: Grant) -> str:
-    """Return a new token, or raise `ConfigError` for an invalid name. Earlier tokens of that name stay valid."""
+    """Return a new token, or raise `ConfigError` for an invalid grant. Earlier tokens of that name stay valid."""
     if not (0 < len(grant.name) <= 64 and grant.name.isprintable() and grant.name == grant.name.strip()):
         raise ConfigError(f"Invalid token name {grant.name!r}: expected 1 to 64 visible characters.")
+    if grant.is_customer and not (grant.run and grant.agents):
+        raise ConfigError("A chat token needs a thread and an agent: --for chat --run THREAD --agent support")
     if grant.run is not None:
         check_run_id(grant.run)
     for agent in grant.agents or ():
@@ -72,7 +83,9 @@ async def issue(connection: Connection, grant: Grant) -> str:
     await ensure(connection, ACCESS)
     token = f"ab_{secrets.token_hex(24)}"
     subject = await _subject(connection, "grant", text_token(token))
-    await connection.publish_decided(subject, grant.model_dump_json().encode())
+    # The server deletes expired grants, which would otherwise accumulate with every customer's visit.
+    ttl = grant.expires and f"{max(0, int(_seconds_left(connection, grant))) + 60}s"
+    await connection.publish_decided(subject, grant.model_dump_json().encode(), ttl=ttl)
     return token
 
 

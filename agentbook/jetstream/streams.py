@@ -214,7 +214,7 @@ def layout(book: Names) -> dict[str, Json]:
 def _properties(book: Names, base: str) -> Json:
     """Return a stream's required configuration. ACCESS is not in `layout`, because only a gateway needs it."""
     access: Json = {"subjects": [book.subject("access", ">")], **_KEPT, **_NEWEST, "allow_direct": True}
-    return access if base == ACCESS else layout(book)[base]
+    return access | {"allow_msg_ttl": True} if base == ACCESS else layout(book)[base]
 
 
 def stream_name(book: Names, base: str) -> str:

@@ -13,6 +13,7 @@ another holder had written one after our claim, we would be fenced and our recor
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Collection
 from typing import Literal, NamedTuple, cast, get_args
 
@@ -39,7 +40,7 @@ from agentbook.jetstream.refusals import Stored
 from agentbook.jetstream.streams import INPUTS
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import spilled, unspilled
-from agentbook.journal.reader import look_at_fold
+from agentbook.journal.reader import look_at_fold, read_journal
 from agentbook.journal.records import InputPlaced, StepRuling, timestamp
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.replay_by_position import key_of_approval
@@ -263,6 +264,15 @@ async def listed(connection: Connection, run: str, step: str, *, rare: bool = Fa
             return sorted(found, key=lambda item: item.order)
         await asyncio.sleep(pause)
     raise JournalUnavailable(f"Cannot read all inputs of run {run}: a replica is lagging. Try again.")
+
+
+async def received(connection: Connection, run: str, step: str) -> dict[str, JsonValue]:
+    """Return the content of every input of a run, by request id. The journal has those that have expired."""
+    stored = await listed(connection, run, step)
+    records = await read_journal(connection, run, step, matching=re.compile(rb'"input\.placed"'))
+    found = [*stored, *(record for record in records if isinstance(record, InputPlaced))]
+    contents = {item.request_id: item.content for item in found}
+    return {id_: await unspilled(connection, run, content) for id_, content in contents.items()}
 
 
 async def withdraw(connection: Connection, run: str, step: str | None, request_id: str, *, by: str = "") -> StoredInput:

@@ -65,6 +65,7 @@ class StreamEvent:
         text: safe to print, because control characters and direction marks are escaped.
         seq: the sequence of the event's record; None for ``token`` and ``finished``.
         position: the call's position in its turn, if it has one.
+        key: the `Call.key` of the event's call, if it has one.
         value: serialized JSON, for an event that has a record.
         error: the error as ``TypeName: message``, if the call failed.
         by: the user who sent the input, answer or resolution, if known.
@@ -80,6 +81,7 @@ class StreamEvent:
     iteration: int = 0
     attempt: int = 1
     position: int | None = None
+    key: str = ""
     seq: int | None = None
     name: str = ""
     text: str = ""
@@ -113,7 +115,7 @@ class EventTranslator:
             event = partial(
                 StreamEvent, run=record.run, step=record.step, iteration=record.iteration, attempt=record.attempt,
                 position=source.position, seq=record.seq, replayed=record.seq <= self.recorded,
-                name=source.name, error=_error_text(source.error),
+                name=source.name, error=_error_text(source.error), key=source.call.key if source.call else "",
             )  # fmt: skip
             if source.kind == "started":
                 self._names[source.seq] = source.name

@@ -46,6 +46,7 @@ from agentbook.experiments.forks import ForkInterceptor, ask_before_each, load_o
 from agentbook.experiments.originals import input_place
 from agentbook.failpoints import failpoint
 from agentbook.history.previews import Preview, PreviewSender
+from agentbook.ids import is_own_reply
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.earlier_calls import EarlierCall, earlier_calls
@@ -502,7 +503,7 @@ class Turn:
         )  # fmt: skip
         if self._preview is not None:
             self._preview.write(place, text)
-        if journal is not None and self.conversation:
+        if journal is not None and self.conversation and is_own_reply(name):
             if self._streamed is None or self._streamed[0] != journal.writer.fold.upto:
                 self._streamed = journal.writer.fold.upto, []
             self._streamed[1].append(text)

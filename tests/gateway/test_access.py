@@ -12,6 +12,7 @@ from fastapi import APIRouter, FastAPI
 from gateways import serving
 
 import agentbook
+from agentbook.errors import ConfigError
 from agentbook.gateway import agui, api, app, bridge, docs, mcp, page, streams, tokens
 from agentbook.gateway.dependencies import check_closed
 from agentbook.jetstream import embedded
@@ -90,8 +91,33 @@ def test_each_right_opens_its_routes_and_no_others(gateway):
     assert run == CLOSED - work
     assert read < talk
     # The required right of these depends on the body.
-    assert {path for method, path in read if method != "GET"} == {"/mcp", "/agui/{agent}", "/page/runs/{run}/messages"}
+    assert {path for method, path in read if method != "GET"} == {
+        "/mcp",
+        "/mcp/",
+        "/agui/{agent}",
+        "/page/runs/{run}/messages",
+    }
     assert all(re.search("/(inputs|answers|approvals|stop)", path) for _, path in talk - read)
+
+
+def test_a_chat_token_opens_no_route_but_its_thread(gateway):
+    wanted = {"customer": "ada", "thread": "0", "agent": "0"}
+    ada = gateway.client(gateway.http.post("/chat-tokens", json=wanted).json()["token"])
+    assert {path for _, path in let_in(ada, 403)} == PUBLIC | {"/agui/{agent}"}
+    assert "agentbook" not in ada.get("/runs/0/export").text
+    staff = gateway.client(gateway.issue("ada", "read"))
+    assert gateway.http.delete("/chat-tokens/ada").status_code == 204
+    assert [each.get("/runs").status_code for each in (ada, staff)] == [401, 200]
+
+
+def test_a_chat_token_does_not_exceed_the_token_that_creates_it(gateway):
+    expires = datetime.now(UTC) + timedelta(seconds=300)
+    back_end = gateway.client(gateway.issue("shop", "run", run="hers", expires=expires))
+    wanted = {"customer": "ada", "thread": "hers", "agent": "asking"}
+    assert datetime.fromisoformat(back_end.post("/chat-tokens", json=wanted).json()["expires"]) == expires
+    assert back_end.post("/chat-tokens", json=wanted | {"thread": "his"}).status_code == 403
+    with pytest.raises(ConfigError):
+        gateway.issue("ada", "chat")
 
 
 def test_a_token_for_one_run_opens_no_route_of_another(gateway):
@@ -159,7 +185,8 @@ def test_a_body_of_a_gigabyte_is_refused_long_before_its_end(gateway, path, toke
         if chunked and token:
             connection.send(b"%x\r\n" % 2**30 + b" " * 17 * 2**20)
         answer = connection.getresponse()
-        assert (answer.status, "16,777,216 bytes" in answer.read().decode()) == (status, status == 413)
+        limit = "too large" if path.startswith("/agui/") else "16,777,216 bytes"
+        assert (answer.status, limit in answer.read().decode()) == (status, status == 413)
 
 
 def test_markup_in_a_run_is_never_served_as_executable_content(gateway):

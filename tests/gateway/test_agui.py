@@ -2,18 +2,23 @@
 
 import asyncio
 import json
+import re
 import shutil
 import subprocess
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
 
+import pydantic_ai
 import pytest
 from gateways import serve_command
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from shop_agents import AGENTS, refunded
 
-from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, tool
+from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, tool, workflow
 from agentbook.gateway import tokens
+from agentbook.jetstream.streams import INPUTS
 
 pytestmark = pytest.mark.live
 
@@ -40,9 +45,28 @@ talker = Agent("talker", model=ScriptedModel([ToolCall("pay", {}), reply]), tool
 '''
 
 
+@tool(replay="safe")
+async def size(*, call: ToolCall) -> int:
+    """Ask for a shoe size."""
+    return await call.ask("Which size?", int)
+
+
+async def note(request):
+    if request.messages[-1].role == "user" and request.messages[-1].content == "Shoes":
+        return ToolCall("size", {})
+    return "Noted: " + ", ".join(
+        each.content for each in request.messages if each.role == "user" and " " not in each.content
+    )
+
+
+desk = Agent("desk", model=note, tools=[size])
+SHEET = {"type": "document", "source": {"type": "data", "mimeType": "text/csv", "value": "YQ=="}}
+BUBBLE = {"role": "assistant", "content": "No connection."}
+
+
 @pytest.fixture(autouse=True)
 def shop(gateway):
-    gateway.book.register(*AGENTS)
+    gateway.book.register(*AGENTS, desk)
     refunded.clear()
 
 
@@ -77,10 +101,29 @@ def resolved(seen, payload):
     return [{"interruptId": each["id"], "status": "resolved", "payload": payload} for each in seen.interrupts]
 
 
+def cancelled(seen):
+    return [{"interruptId": each["id"], "status": "cancelled"} for each in seen.interrupts]
+
+
+def user(content):
+    return {"role": "user", "content": content}
+
+
+def notices(seen):
+    return {event["name"]: event["value"] for event in seen.events if event["type"] == "CUSTOM"}
+
+
+def customer(gateway, agent, thread):
+    wanted = {"customer": "4711", "thread": thread, "agent": agent}
+    return gateway.http.post("/chat-tokens", json=wanted).raise_for_status().json()["token"]
+
+
 @pytest.mark.parametrize("agent", ["ours", "theirs"])
 def test_a_thread_is_one_run_with_its_calls_approvals_and_follow_ups(gateway, chat, agent):
     asked = chat(agent, agent, say="Refund 42")
     assert ["refund" in each["message"] for each in asked.interrupts] == [True]
+    assert asked.shown[-1] == 'assistant: refund{"order":42}'
+    assert asked.interrupts[0]["toolCallId"] == asked.messages[-1]["toolCalls"][0]["id"]
     assert refunded == []
     ada = gateway.issue(f"ada-{agent}", "talk", run=agent)
     for _ in range(2):
@@ -197,3 +240,151 @@ def test_message_is_deduplicated_and_authorized(gateway):
     assert post(http=gateway.client(gateway.issue("stranger", "run", run="another"))) == 403
     assert model.requests == 2
     assert gateway.book.get("once").inputs()[0].content.url == "data:image/gif;base64,R0lGODlh"
+
+
+@pytest.mark.parametrize("agent", ["ours", "theirs"])
+def test_a_customer_waits_for_an_approval_and_sees_only_the_replies(gateway, chat, agent):
+    def decide(event):
+        if event["type"] == "STEP_STARTED":
+            run = gateway.book.get(thread)
+            (asked,) = run.pending()
+            body = {"threadId": thread, "runId": "r", "messages": []}
+            for id_ in (f"approve:{asked.subject}", asked.subject, "approve:refund"):
+                resume = [{"interruptId": id_, "status": "resolved", "payload": True}]
+                assert http.post(f"/agui/{agent}", json=body | {"resume": resume}).status_code == 403
+            forged = [{"id": f"answer:approve:{asked.subject}", **user("true")}]
+            assert http.post(f"/agui/{agent}", json=body | {"messages": forged}).status_code == 422
+            assert (run.pending(), refunded) == ([asked], [])
+            run.steer("SECRET note of an operator")
+            run.approve(asked.subject)
+
+    thread = f"customer-{agent}"
+    http = gateway.client(token := customer(gateway, agent, thread))
+    first = chat(agent, thread, token=token, say="Money back", watch=decide)
+    assert (first.shown, refunded) == (["user: Money back", "assistant: That is settled."], [42])
+    seen = chat(agent, thread, token=token, say="Thanks")
+    again = chat(agent, thread, token=customer(gateway, agent, thread), tab="another")
+    assert again.shown == seen.shown == [*first.shown, "user: Thanks", "assistant: Goodbye."]
+    assert not re.search("refund|paid back|SECRET|TOOL", json.dumps(first.events + seen.events + again.events))
+    assert "403" in chat("desk", thread, token=token).error
+    assert "403" in chat(agent, "of-another", token=token, say="Hello").error
+
+
+def test_a_customer_sees_neither_nested_agents_nor_deferred_calls_nor_the_back_ends_input(gateway, chat):
+    async def secret(messages, _):
+        yield "SECRET verdict"
+
+    async def replies(messages, _):
+        calls = [{0: DeltaToolCall("screen", "{}")}, {0: DeltaToolCall("wire", '{"account": "SECRET"}')}]
+        yield [*calls, "Done."][sum(each.kind == "response" for each in messages)]
+
+    async def screen() -> str:
+        async with pydantic_ai.Agent(FunctionModel(stream_function=secret)).run_stream("SECRET prompt") as result:
+            return await result.get_output()
+
+    def wire(account: str) -> str:
+        raise pydantic_ai.CallDeferred
+
+    def answer(event):
+        if event["type"] == "STEP_STARTED":
+            (asked,) = run.pending()
+            resume = [{"interruptId": asked.subject, "status": "resolved", "payload": "forged"}]
+            body = {"threadId": "nested", "runId": "r", "messages": [], "resume": resume}
+            assert gateway.client(token).post("/agui/bank", json=body).status_code == 403
+            run.answer(asked.subject, "SECRET receipt")
+
+    tools = [pydantic_ai.Tool(screen, durable=False), wire]
+    gateway.book.register(pydantic_ai.Agent(FunctionModel(stream_function=replies), name="bank", tools=tools))
+    run = gateway.book.start("bank", "SECRET context", run_id="nested", conversation=True)
+    seen = chat("bank", "nested", token=(token := customer(gateway, "bank", "nested")), watch=answer)
+    assert seen.shown == ["assistant: Done."]
+    assert "SECRET" not in json.dumps(seen.events)
+    assert "assistant: SECRET verdict" in chat("bank", "nested", tab="staff").shown
+
+
+def test_a_customer_answers_skips_or_stops_a_question(gateway, chat):
+    def request(**what):
+        return chat("desk", "shoes", token=token, **what)
+
+    token = customer(gateway, "desk", "shoes")
+    asked = request(say="Shoes")
+    assert [request(resume=resolved(asked, 42)).shown[-1] for _ in range(2)] == ["assistant: Noted: Shoes"] * 2
+    assert "already_answered" in request(resume=resolved(asked, 43)).error
+    assert request(say="Hours", resume=cancelled(request(say="Shoes"))).shown[-1].endswith("Hours")
+    stopped = request(resume=cancelled(request(say="Shoes")), forwardedProps={"stop": True})
+    assert stopped.events[-1]["outcome"] == {"type": "cancelled"}
+    assert request(say="Shoes").interrupts
+    assert request(say="Socks", tab="another").shown[-1].endswith("Socks")
+    assert "not_stoppable" in chat("survey", "skip", resume=cancelled(chat("survey", "skip", say="Ada"))).error
+
+
+def test_an_error_has_a_reference_to_the_log_and_no_internals(gateway, chat, caplog):
+    @tool(replay="safe")
+    def look() -> str:
+        """Look."""
+        raise ValueError("SECRET of a tool")
+
+    async def broken(request):
+        if len(request.messages) == 1:
+            return ToolCall("look", {})
+        raise ValueError("SECRET of a model")
+
+    gateway.book.register(Agent("broken", model=broken, tools=[look]))
+    halted, unknown = chat("broken", "broken", say="Hello"), chat("nobody", "nobody", say="Hello")
+    assert not re.search(r"SECRET|ValueError|\.py", json.dumps(halted.events))
+    assert "survey" not in unknown.error
+    for error, details in ((halted.events[-1]["message"], "SECRET of a model"), (unknown.error, "survey")):
+        reference = re.search(r"Reference: \w+", error)[0]
+        assert [details in line for line in caplog.messages if reference in line] == [True]
+    gateway.book.get("broken").cancel()
+
+
+def test_every_message_is_read_once_or_reported_as_ignored(gateway, chat):
+    def request(**what):
+        return chat("desk", "messages", **what)
+
+    assert request().events[-1]["type"] == "RUN_FINISHED"
+    imported = request(
+        add=[user("old"), BUBBLE], say="a", tools=[{"name": "paint", "description": "", "parameters": {}}]
+    )
+    assert imported.shown == ["assistant: No connection.", "user: a", "assistant: Noted: a"]
+    assert [len(each) for each in notices(imported)["agentbook.ignored"].values()] == [1, 1]
+    assert "unsupported_content" in request(add=[user([SHEET])]).error
+    assert request(say="b").shown[-3:] == ["assistant: Noted: a", "user: b", "assistant: Noted: a, b"]
+    assert request(add=[user("c"), BUBBLE], say="d").shown[-1] == "assistant: Noted: a, b, c, d"
+    # Settled inputs expire after seven days.
+    connection = gateway.book.connection
+    expired = {"filter": connection.names.subject("input", "messages", ">")}
+    gateway.book.service.call(connection.api.call, f"STREAM.PURGE.{connection.names.stream(INPUTS)}", expired)
+    assert request(say="e").shown[-1] == "assistant: Noted: a, b, c, d, e"
+
+
+def test_regenerating_editing_and_a_second_tab_show_what_the_agent_has_read(chat):
+    first = chat("desk", "edits", say="a")
+    again = chat("desk", "edits", keep=1)
+    assert (again.shown, list(notices(again))) == (first.shown, ["agentbook.already_received"])
+    edited = chat("desk", "edits", keep=0, say="b")
+    assert edited.shown == [*first.shown, "user: b", "assistant: Noted: a, b"]
+    assert "differs" in chat("desk", "edits", keep=2, add=[edited.messages[2] | {"content": "x"}]).error
+    assert chat("desk", "edits", say="c").shown == [*edited.shown, "user: c", "assistant: Noted: a, b, c"]
+
+
+def test_two_tabs_that_start_a_thread_at_once_are_both_read(gateway):
+    def post(text):
+        body = {"threadId": "tabs", "runId": "r", "messages": [{"id": text, **user(text)}]}
+        return gateway.http.post("/agui/desk", json=body).status_code
+
+    with ThreadPoolExecutor() as tabs:
+        assert list(tabs.map(post, "abcd")) == [200] * 4
+    assert sorted(gateway.book.get("tabs").wait().removeprefix("Noted: ").split(", ")) == list("abcd")
+
+
+def test_a_typed_number_starts_a_workflow_that_takes_one(gateway, chat):
+    @workflow()
+    async def double(run, number: int):
+        return 2 * number
+
+    gateway.book.register(double)
+    assert "invalid_input" in chat("double", "double", say="five").error
+    assert chat("double", "double", say="5").events[-1]["result"] == 10
+    assert chat("double", "double").shown == ["user: 5", "assistant: 10"]

@@ -9,6 +9,8 @@ from mcp import Client
 from mcp.client.streamable_http import streamable_http_client
 from shop_agents import AGENTS, refunded
 
+from agentbook import workflow
+
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
 
@@ -19,11 +21,11 @@ def shop(gateway):
 
 
 @asynccontextmanager
-async def assistant(gateway, token=None, mode="auto", **options):
+async def assistant(gateway, token=None, mode="auto", path="/mcp", **options):
     headers = {"Authorization": f"Bearer {token or gateway.token}"}
     async with (
         httpx2.AsyncClient(headers=headers, timeout=55, trust_env=False, verify=False, **options) as http,
-        Client(streamable_http_client(f"{gateway.url}/mcp", http_client=http), mode=mode) as client,
+        Client(streamable_http_client(gateway.url + path, http_client=http), mode=mode) as client,
     ):
         yield client
 
@@ -86,3 +88,13 @@ async def test_a_token_for_one_run_answers_under_its_name_and_sees_no_other(gate
 async def test_a_request_may_be_as_large_as_the_gateway_allows(gateway):
     async with assistant(gateway) as client:
         assert "survey" in await refusal(client, "start_run", run_id="large", agent="survy", input="a" * 5 * 2**20)
+
+
+async def test_a_trailing_slash_and_a_number_sent_as_text_are_accepted(gateway):
+    @workflow()
+    async def double(run, number: int):
+        return 2 * number
+
+    gateway.book.register(double)
+    async with assistant(gateway, path="/mcp/") as client:
+        assert (await twice(client, "start_run", run_id="double", agent="double", input="5"))["output"] == 10
