@@ -267,11 +267,11 @@ async def listed(connection: Connection, run: str, step: str, *, rare: bool = Fa
 
 
 async def received(connection: Connection, run: str, step: str) -> dict[str, JsonValue]:
-    """Return the content of every input of a run, by request id. The journal has those that have expired."""
+    """Return the content of every message to a run, by request id. The journal has those that have expired."""
     stored = await listed(connection, run, step)
     records = await read_journal(connection, run, step, matching=re.compile(rb'"input\.placed"'))
     found = [*stored, *(record for record in records if isinstance(record, InputPlaced))]
-    contents = {item.request_id: item.content for item in found}
+    contents = {item.request_id: item.content for item in found if item.mode in MODES}
     return {id_: await unspilled(connection, run, content) for id_, content in contents.items()}
 
 
