@@ -47,15 +47,12 @@ def stored_reply(reply: AdapterReply) -> dict[str, object]:
     return {"text": reply.text, "tool_calls": [*map(dict, reply.tool_calls)], "payload": reply.payload}
 
 
-def reply_from(stored: Any) -> AdapterReply:
-    return AdapterReply(stored["text"], stored["tool_calls"], stored.get("payload"))
-
-
 def adopted_reply(adopt: Callable[[AdapterReply], object] | None, use: Use) -> Use:
     """Give a reply from a fork's original, or from its user, the payload that the adapter needs."""
     if use.error is not None:
         return use
-    reply = reply_from(codec.decode(codec.encode(use.value)))
+    stored: Any = codec.decode(codec.encode(use.value))
+    reply = AdapterReply(stored["text"], stored["tool_calls"], stored.get("payload"))
     if adopt is not None:
         return replace(use, value=stored_reply(replace(reply, payload=adopt(reply))))
     if reply.payload is None:

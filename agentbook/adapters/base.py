@@ -15,7 +15,7 @@ import threading
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Mapping
 from concurrent import futures
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -593,11 +593,9 @@ class AgentSession:
         """Return the suffix of a step name: ``2`` for turn 2, or ``2.1`` for the first tool call of that turn."""
         return self._label(turn) if position is None else f"{self._label(turn)}.{position}"
 
-    @contextmanager
-    def within_call(self, call: AdapterCall) -> Generator[None]:
+    def within_call(self, call: AdapterCall) -> AbstractContextManager[None]:
         """Treat agents that are started in this block, outside of steps, as nested agents of the tool call."""
-        with self._within(self.name_of(call)):
-            yield
+        return self._within(self.name_of(call))
 
     async def step(self, name: str, work: Work[T], *, labelled: bool = False, operation: str | None = None) -> T:
         """Run idempotent work as a safe step, such as listing a server's tools. A replay returns the recorded value.

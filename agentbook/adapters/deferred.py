@@ -2,31 +2,14 @@
 
 from __future__ import annotations
 
-import warnings
 from collections import Counter
 from collections.abc import Collection, Mapping
-from typing import Any, Protocol
 
 from agentbook.adapters.calls import AdapterCall, digest
+from agentbook.adapters.state import Session, warn
 from agentbook.errors import OperationRejected
-from agentbook.notices import AgentbookWarning
 
 _RETURNED, _RESUMED = "deferred/turn-", "deferred/resumed-"
-
-
-class _Session(Protocol):
-    """The part of `AgentSession` that this module uses."""
-
-    run_id: str
-    turn: int
-
-    def name_of(self, call: AdapterCall) -> str: ...
-    def place(self, turn: int) -> str: ...
-    def is_recorded(self, name: str) -> bool: ...
-    def values(self, prefix: str, *, whole_run: bool = False) -> list[tuple[str, Any]]: ...
-    async def record(self, name: str, value: Any) -> Any: ...
-    async def skip(self, name: str) -> None: ...
-    async def check_replayed(self) -> None: ...
 
 
 class DeferredCalls:
@@ -40,7 +23,7 @@ class DeferredCalls:
         brought: True if the caller has supplied a decision or a result.
     """
 
-    def __init__(self, session: _Session, calls: Collection[AdapterCall], settled: Collection[str]) -> None:
+    def __init__(self, session: Session, calls: Collection[AdapterCall], settled: Collection[str]) -> None:
         self.brought = False
         self._session, self._calls, self._settled = session, calls, settled
         self._unrecorded: dict[str, tuple[str, list[str]]] = {}
@@ -81,11 +64,9 @@ class DeferredCalls:
                     "run_conflict",
                 )
             if recorded.get(name, value) != value:  # not an error: an equal set may look different in another process
-                warnings.warn(
+                warn(
                     f"Run {run} has continued with another result for call {id_}. The model's reply to that result is "
-                    "replayed. To ask the model again, use a new id.",
-                    AgentbookWarning,
-                    stacklevel=1,
+                    "replayed. To ask the model again, use a new id."
                 )
         for call in self._calls:
             if call.id in results:

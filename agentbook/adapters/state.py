@@ -14,7 +14,7 @@ from typing import Any, Protocol, cast
 
 from pydantic import BaseModel
 
-from agentbook.adapters.calls import AdapterReply, digest
+from agentbook.adapters.calls import AdapterCall, AdapterReply, digest
 from agentbook.durable.step_identity import is_serializable, stable_parts
 from agentbook.errors import OperationRejected
 from agentbook.notices import AgentbookWarning
@@ -27,15 +27,21 @@ _OPAQUE_DEPTH = 3
 """How deep arbitrary objects (not containers or declared classes) are searched. Most of them are clients."""
 
 
-class _SharingSession(Protocol):
-    """The part of `AgentSession` that `InvocationCheck` uses."""
+class Session(Protocol):
+    """The part of `AgentSession` that `InvocationCheck` and `DeferredCalls` use."""
 
     run_id: str
     agent: str
     shares_run: bool
+    turn: int
 
+    def name_of(self, call: AdapterCall) -> str: ...
+    def place(self, turn: int) -> str: ...
+    def is_recorded(self, name: str) -> bool: ...
     def values(self, prefix: str, *, whole_run: bool = False) -> list[tuple[str, Any]]: ...
     async def record(self, name: str, value: Any) -> Any: ...
+    async def skip(self, name: str) -> None: ...
+    async def check_replayed(self) -> None: ...
 
 
 class InvocationCheck:
@@ -47,7 +53,7 @@ class InvocationCheck:
         advice: ends each message. It says how the adapter's user separates the calls, or disables the check.
     """
 
-    def __init__(self, session: _SharingSession, advice: str, *, enabled: bool = True) -> None:
+    def __init__(self, session: Session, advice: str, *, enabled: bool = True) -> None:
         self._session, self._advice, self._enabled, self._prompt = session, advice, enabled, ""
 
     async def check_deps(self, identity: object, deps: object) -> None:
@@ -74,7 +80,7 @@ class InvocationCheck:
             equal = sum(_prompt_in(reply) == self._prompt for reply in first)
             if name != _COMPUTED or equal > 1:
                 raise OperationRejected(self._message(name), "run_conflict")
-            warnings.warn(self._message(f"{name}. Its recorded replies are returned"), AgentbookWarning, stacklevel=1)
+            warn(self._message(f"{name}. Its recorded replies are returned"))
         return {**given, "prompt": self._prompt}
 
     def _message(self, what: str) -> str:

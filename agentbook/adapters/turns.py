@@ -60,6 +60,9 @@ class SessionAgent(WrappedAgent):
         check_timeout(f"agent {name}", timeout)
         self.budget, self.retry, self.timeout = budget, retry, timeout
 
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.name})"
+
     async def answer(self, turn: ConversationTurn) -> tuple[object, JsonValue]:
         """Run the agent in an `AgentSession`. Return its serializable answer, and the history for the next turn.
 

@@ -13,15 +13,7 @@ from typing import TYPE_CHECKING, Any
 from agentbook import codec
 from agentbook.authoring import Runnable
 from agentbook.authoring.runnables import prepare
-from agentbook.book.loop_thread import (
-    awaited,
-    closed,
-    interrupted,
-    process_kind,
-    refuse_on_our_loops,
-    stop_button,
-    waited,
-)
+from agentbook.book.loop_thread import awaited, interrupted, process_kind, refuse_on_our_loops, stop_button, waited
 from agentbook.book.outcome import info_of, settled, summary, until
 from agentbook.book.run_blocks import InCells
 from agentbook.book.starting import Starting, check_startable
@@ -107,8 +99,6 @@ class Batches(InCells, Starting):
         with self._executing(batch, budget, progress) as execution:
             try:
                 waited(execution)
-            except concurrent.futures.CancelledError:
-                raise closed() from None
             except KeyboardInterrupt:
                 raise interrupted(_stopped(batch)) from None
         return batch.frame(index)

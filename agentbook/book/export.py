@@ -330,13 +330,13 @@ def frame(timelines: Sequence[Timeline]) -> pd.DataFrame:
 
 
 def _rows(timeline: Timeline) -> Iterator[dict[str, object]]:
-    chips = (chip for block in timeline.blocks for row in block.rows for chip in row.chips)
-    replayed = Counter((chip.seq, chip.column) for chip in chips if chip.state == "replayed")
+    replayed = Counter((chip.seq, chip.column) for chip in timeline.chips() if chip.state == "replayed")
     times = {seq: count for (seq, _), count in replayed.items()}  # a group has a column for each of its steps
     workers = {claim: record.worker for claim, record in timeline.history.claims.items()}
     numbers = {worker: number for number, worker in enumerate(dict.fromkeys(workers.values()), 1)}
     for event in timeline.history.events:
         record, worker = event.record, workers.get(event.claim)
+        values = (getattr(record, field) for field in _VALUES if field in record.model_fields_set)
         yield {
             "seq": record.seq,
             "at": record.at,
@@ -355,9 +355,5 @@ def _rows(timeline: Timeline) -> Iterator[dict[str, object]]:
             "claim": event.claim,
             "worker": worker,
             "key": event.call.key if event.call and (event.of, event.kind) == ("tool", "started") else None,
-            "value": (event.error or event.value) if event.call else _value(record),
+            "value": (event.error or event.value) if event.call else next(values, None),
         }
-
-
-def _value(record: Record) -> object:
-    return next((getattr(record, field) for field in _VALUES if field in record.model_fields_set), None)

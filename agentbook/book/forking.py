@@ -61,11 +61,7 @@ class Forking(Starting):
             first = first.model_copy(update={"labels": first.labels | labels})
             return run_id, self.service.call(self._create, first, fork, frozen, None)
         run_input = codec.Encoded(was.input) if change.input is NO_VALUE else change.input
-        modes: dict[str, Any] = {
-            "conversation": was.conversation,
-            "saga": was.saga,
-            "budget": budget,
-        }
+        modes: dict[str, Any] = {"conversation": was.conversation, "saga": was.saga, "budget": budget}
         check_startable(what, **modes)
         with self._first(what, run_input, run_id, labels, None, {**modes, "fork": fork}) as first:
             return run_id, self.service.call(self._create, first, fork, frozen, self._as_started(what))

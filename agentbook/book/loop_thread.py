@@ -106,8 +106,6 @@ class LoopThread:
         future = self.submit(function(*args, **kwargs))
         try:
             return waited(future)
-        except concurrent.futures.CancelledError:
-            raise closed() from None
         except BaseException:
             # After an interrupt, the work must not continue without its caller.
             future.cancel()
@@ -161,12 +159,15 @@ class LoopThread:
 
 def waited(future: concurrent.futures.Future[T], timeout: float | None = None) -> T:
     """Like `future.result(timeout)`, but interruptible by Ctrl-C and the stop button on every platform."""
-    if system.INTERRUPT_SECONDS is None:
-        return future.result(timeout)
-    end = math.inf if timeout is None else time.monotonic() + timeout
-    while not future.done() and (left := end - time.monotonic()) > 0:
-        concurrent.futures.wait([future], min(system.INTERRUPT_SECONDS, left))
-    return future.result(0)
+    try:
+        if system.INTERRUPT_SECONDS is None:
+            return future.result(timeout)
+        end = math.inf if timeout is None else time.monotonic() + timeout
+        while not future.done() and (left := end - time.monotonic()) > 0:
+            concurrent.futures.wait([future], min(system.INTERRUPT_SECONDS, left))
+        return future.result(0)
+    except concurrent.futures.CancelledError:
+        raise closed() from None
 
 
 def on_our_loops() -> bool:

@@ -291,7 +291,7 @@ def _waits(run: RunSnapshot) -> bool:
 
 def result_of(output: object, timeline: Timeline, turns: int) -> RunResult:
     """Build a `RunResult`. `turns` is passed in because a turn without a journal leaves no records."""
-    counts = Counter(chip.state for block in timeline.blocks for row in block.rows for chip in row.chips)
+    counts = Counter(chip.state for chip in timeline.chips())
     usage = Counter[str]()
     for call in timeline.history.calls:
         usage.update(call.usage)

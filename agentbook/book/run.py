@@ -21,7 +21,7 @@ from agentbook.book.event_stream import events, one_by_one
 from agentbook.book.event_stream import records as following
 from agentbook.book.export import LoadedRun, Readable, Whole, exported, live_views, loaded
 from agentbook.book.live_facts import asks_of, facts_now, inputs_of
-from agentbook.book.loop_thread import awaited, closed, detached, interrupted, process_kind, refuse_on_our_loops, waited
+from agentbook.book.loop_thread import awaited, detached, interrupted, process_kind, refuse_on_our_loops, waited
 from agentbook.book.operations import Command, P, T
 from agentbook.book.outcome import RunInfo, RunResult, check_tree, has_work, info_of, next_pending, result_of, summary
 from agentbook.book.waiting_reasons import outcome_with_reasons
@@ -125,8 +125,6 @@ class Run(Readable):
         except RunWaiting as waiting:
             self._shown = waiting.questions
             raise
-        except concurrent.futures.CancelledError:
-            raise closed() from None
         except concurrent.futures.TimeoutError:
             if future.done():
                 raise  # the run's own error, not ours

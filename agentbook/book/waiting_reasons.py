@@ -149,8 +149,8 @@ async def _without_holder(book: BookBase, run: RunSnapshot) -> dict[str, str]:
     if kind in book.worker.types:
         return {}  # this process is busy with other runs
     if run.by_name:
-        return {"nobody": f"needs a remote worker that polls for {kind}. Start one, and `agentbook serve`."}
-    return {"nobody": f"needs an available worker for {kind}. Start its script, or `agentbook worker FILE`."}
+        return {"no_worker": f"needs a remote worker that polls for {kind}. Start one, and `agentbook serve`."}
+    return {"no_worker": f"needs an available worker for {kind}. Start its script, or `agentbook worker FILE`."}
 
 
 async def _newest(book: BookBase, run: str, step: str) -> Record | None:

@@ -126,8 +126,7 @@ def crash(failpoint: str, *, iteration: int | None = None, tool: str | None = No
         >>> with crashlab.crash("after_intent:refund"):  # doctest: +SKIP
         ...     book.start(agent, "refund order 42", run_id="order-42").wait()
     """
-    with _armed(failpoint, "crash", iteration, tool, nth) as fault:
-        yield fault
+    yield from _armed(failpoint, "crash", iteration, tool, nth)
 
 
 @contextmanager
@@ -137,11 +136,9 @@ def stall(failpoint: str, *, iteration: int | None = None, tool: str | None = No
     The process keeps its connections and its claim, like a suspended machine. It cannot wake itself: run ``kill -CONT
     PID`` in a terminal, or use `holder`, whose result has a `wake` method.
     """
-    with _armed(failpoint, "stall", iteration, tool, nth) as fault:
-        yield fault
+    yield from _armed(failpoint, "stall", iteration, tool, nth)
 
 
-@contextmanager
 def _armed(text: str, kind: FaultKind, iteration: int | None, tool: str | None, nth: int) -> Generator[Fault]:
     parsed = parse_fault(text, kind)
     fault = Fault(

@@ -151,7 +151,7 @@ def _serve(channel: socket.socket) -> str:
     awake, woken = socket.socketpair()
     for end in (awake, woken):
         end.setblocking(False)
-    signal.signal(signal.SIGCHLD, _wake)
+    signal.signal(signal.SIGCHLD, lambda *_: None)  # only a signal with a handler writes to the wakeup descriptor
     signal.set_wakeup_fd(woken.fileno())
     statuses: dict[int, int] = {}
     while True:
@@ -176,10 +176,6 @@ def _serve(channel: socket.socket) -> str:
                 os.close(descriptor)
             statuses[pid] = descriptors[3]
             os.write(descriptors[3], _NUMBER.pack(pid))
-
-
-def _wake(*_: object) -> None:
-    """Do nothing. A signal writes to the wakeup descriptor only if it has a handler."""
 
 
 def _reap(statuses: dict[int, int]) -> None:

@@ -232,11 +232,17 @@ def holder(
         "origin": None if (origin := here()) is None else origin.model_dump(),
     }
     process = fork({**environment_variables(), **(environment or {})})
-    with tempfile.NamedTemporaryFile(prefix="agentbook-", delete=False) as file:
-        error_file = Path(file.name)
-    weakref.finalize(process, error_file.unlink, missing_ok=True)
+    error_file = temporary_file(process)
     send_json(process, {**config, "error_file": str(error_file)})
     return HolderProcess(process, fault, error_file)
+
+
+def temporary_file(owner: object) -> Path:
+    """Create an empty file that is deleted when `owner` is collected."""
+    with tempfile.NamedTemporaryFile(prefix="agentbook-", delete=False) as file:
+        path = Path(file.name)
+    weakref.finalize(owner, path.unlink, missing_ok=True)
+    return path
 
 
 def environment_variables() -> dict[str, str]:
@@ -303,6 +309,7 @@ def pickled(value: object, name: str) -> str:
         ) from error
 
 
+@dataclass(eq=False)
 class TwoHolders:
     """A run and two processes that hold it in turn, as returned by `two_holders`. Use it as a context manager.
 
@@ -312,13 +319,10 @@ class TwoHolders:
         second: The process that took over, or None before `take_over`.
     """
 
-    def __init__(self, run: Run, first: HolderProcess, runnable: Runnable, settings: Settings, url: str | None) -> None:
-        self.run = run
-        self.first = first
-        self.second: HolderProcess | None = None
-        self._runnable = runnable
-        self._settings = settings
-        self._url = url
+    run: Run
+    first: HolderProcess
+    _runnable: Runnable
+    second: HolderProcess | None = None
 
     def __repr__(self) -> str:
         return f"<two holders of {self.run.id}: first {self.first}, second {self.second}>"
@@ -340,7 +344,8 @@ class TwoHolders:
             >>> pair.run.wait()  # doctest: +SKIP
         """
         if self.second is None:
-            self.second = holder(self._runnable, settings=self._settings, url=self._url, engine=False)
+            settings, url = joining(self.run.book)
+            self.second = holder(self._runnable, settings=settings, url=url, engine=False)
             # Not `Run.resume`, which would register the notebook's agent here and compete with the second process.
             execute(self.run, operations.resume, force=True, remote=True)
         return self.second
@@ -420,4 +425,4 @@ def begin(runnable: Runnable | ForeignAgent, run_input: object, fault: Fault, ru
     book.unregister(runnable)
     settings, url = joining(book)
     first = holder(runnable, settings=settings, url=url, engine=False, fault=fault, start=run_id, input=run_input)
-    return TwoHolders(Run(book, run_id), first, runnable, settings, url)
+    return TwoHolders(Run(book, run_id), first, runnable)

@@ -17,9 +17,9 @@ from agentbook.durable.step_roles import model_step
 from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.errors import ConfigError, ModelError, UsageError
 from agentbook.history.calls import Call
-from agentbook.history.requests import Request
+from agentbook.history.requests import Request, serialized
 from agentbook.journal.requests import without_credentials
-from agentbook.models import Message, Model, ModelReply, ModelRequest, ProviderModel, ToolMessage, as_model
+from agentbook.models import Model, ModelReply, ModelRequest, ProviderModel, ToolMessage, as_model
 from agentbook.models.messages import TruncatedReply
 from agentbook.models.model import answering, ask
 from agentbook.models.provider import is_provided
@@ -45,10 +45,6 @@ class Variant(NamedTuple):
 
 def unchanged(recorded: Request) -> Variant:
     """Return a recorded request in the form that an agent passes to `ask`, with serialized values."""
-
-    def serialized(message: Message) -> Message:
-        return message.model_copy(update={k: codec.encode(v) for k, v in message if k in ("content", "output")})
-
     request = ModelRequest(
         system=recorded.system, messages=list(map(serialized, recorded.messages)), output=recorded.output,
         tools=recorded.declared_tools or recorded.tools, removed_replies=recorded.removed_replies,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import textwrap
 from collections.abc import Iterator
+from contextlib import suppress
 from html import escape
 from itertools import chain
 from typing import Any, cast
@@ -80,6 +81,11 @@ class Request(ModelRequest):
             heading = f'<th scope="row" style="{style};min-width:7em">{escape(printable(label))}</th>'
             rows.append(f'<tr>{heading}<td style="{style}">{shown}</td></tr>')
         return f'<table aria-label="Model request" style="table-layout:auto">{"".join(rows)}</table>'
+
+
+def serialized(message: Message) -> Message:
+    """Return a message of a `Request` with its values serialized, as an agent holds it."""
+    return message.model_copy(update={k: codec.encode(v) for k, v in message if k in ("content", "output")})
 
 
 def _section(message: Message) -> tuple[str, str]:
@@ -165,10 +171,8 @@ def _from_body(model: str, rest: dict[str, Any], field: str | None, tools: Any, 
 
 def _message(given: Any, names: dict[str, str]) -> Message:
     """Convert a message. One in an unknown format becomes the content of a note. `names` collects the called tools."""
-    try:
+    with suppress(ValidationError):
         return restored([given])[0]
-    except ValidationError:
-        pass
     try:
         if given["role"] == "tool":
             id_ = given["tool_call_id"]

@@ -12,6 +12,7 @@ import time
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
+from concurrent.futures import Future
 from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -69,7 +70,6 @@ FLUSH_SECONDS = 0.05
 """The interval between two messages with streamed text. The first one is sent immediately."""
 
 _RUNS_BATCH_SECONDS = 0.1
-_RUNS_POLL_SECONDS = 0.25
 _ASKS_SECONDS = 2.0
 _ASKS_SHARE = 20  # rereading pending requests takes at most a twentieth of the time
 
@@ -286,7 +286,7 @@ class LiveRun:
         self.trouble = "" if run.ended else _trouble(self.book)
         complete, started = self._caught_up(run.shown), time.thread_time()
         for view in views:
-            view.publish(view.rebuild(known, timeline))
+            view.publish(view.rebuild(timeline))
         # Keep two measurements: one may include a garbage collection.
         self._took = (self._took[1], took + time.thread_time() - started)
         if complete or not run.shown.ended:
@@ -294,7 +294,7 @@ class LiveRun:
                 self._views[view].set()
             # A run without a holder counts as idle once nothing has happened for a while.
             calm = time.monotonic() > self._happened + _POLL_SECONDS
-            self._notify_idle(run, lost=calm and (known.nobody or known.silent))
+            self._notify_idle(run, lost=calm and (known.no_holder or known.silent))
         return not (run.ended and complete and len(views) == len(self._views))
 
     def _build(self, known: RunFacts, views: Sequence[LiveView]) -> tuple[Timeline, float]:
@@ -308,8 +308,7 @@ class LiveRun:
         """Return the run's snapshot. Reload it only if it may have changed: most records do not change it."""
         now = time.monotonic()
         if self._snapshot is None or self._is_saved() or now > self._loaded + _POLL_SECONDS:
-            versioned = await storage.load(self.book.connection, self.run)
-            if versioned is None:
+            if (versioned := await storage.load(self.book.connection, self.run)) is None:
                 raise RunNotFound(f"Run {self.run!r} does not exist in this book.")
             self._snapshot, self._loaded = versioned.snapshot, now
         return self._snapshot
@@ -317,7 +316,7 @@ class LiveRun:
     async def _holder(self, run: RunSnapshot) -> RunFacts:
         """Ask which process is executing the run. If the reply is slow, return the last one, and refresh on arrival."""
         if not self.records:
-            return RunFacts()  # before the first record, nobody can hold it
+            return RunFacts()  # before the first record, no process can hold it
         if self._asking is None:
             self._asking = asyncio.create_task(at_work(self.book.connection, run), name=f"who works on {self.run}")
         await asyncio.wait([self._asking], timeout=_ANSWER_SECONDS)
@@ -325,7 +324,7 @@ class LiveRun:
             self._at_work, self._asking = self._asking.result(), None
         else:
             self._asking.add_done_callback(lambda _: self._changed.set())
-            self._at_work = replace(self._at_work, nobody=False)  # without a holder, the reply is immediate
+            self._at_work = replace(self._at_work, no_holder=False)  # without a holder, the reply is immediate
         return self._at_work
 
     def _is_saved(self) -> bool:
@@ -351,7 +350,7 @@ def _trouble(book: BookBase) -> str:
     return trouble and visible(trouble, 600)
 
 
-def report(task: asyncio.Task[None]) -> None:
+def report(task: asyncio.Task[None] | Future[None]) -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         log.error("a live view failed: %s", error)
 
@@ -393,9 +392,9 @@ class LiveView(ABC):
     def recorded(self, record: Record) -> None:  # noqa: B027 - most views need no single records
         """Receive a new record."""
 
+    @abstractmethod
     def troubled(self) -> list[ViewMessage]:
         """Return the widget messages that report an unavailable server, which a normal refresh would need to reach."""
-        return []
 
     async def reload(self, run: RunSnapshot) -> None:  # noqa: B027 - most views show what is recorded
         """Reload the data that does not come from the journal, if it may have changed."""
@@ -404,7 +403,7 @@ class LiveView(ABC):
         """Do the slow part of the next `rebuild`, possibly in another thread."""
 
     @abstractmethod
-    def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[ViewMessage]:
+    def rebuild(self, timeline: Timeline) -> list[ViewMessage]:
         """Rebuild the view, and return its changes."""
 
 
@@ -431,12 +430,9 @@ class LiveTimeline(LiveView):
         return found
 
     def troubled(self) -> list[ViewMessage]:
-        return self._update(self.timeline)
+        return self.rebuild(self.timeline)
 
-    def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[ViewMessage]:
-        return self._update(timeline)
-
-    def _update(self, timeline: Timeline) -> list[ViewMessage]:
+    def rebuild(self, timeline: Timeline) -> list[ViewMessage]:
         if trouble := self.live.trouble:
             head = replace(timeline.head, headline=trouble, tone="bad", since=None)
             timeline = replace(timeline, head=head)
@@ -480,18 +476,14 @@ class LiveChat(LiveView):
         return chat_display.snapshot(self.chat, self._shown, request)
 
     def previewed(self, preview: Preview) -> None:
-        if self._drafts.receive(preview):
-            self._flush_soon()
+        if self._drafts.receive(preview) and self._flushing is None:
+            wait = max(0.0, self._flushed + max(FLUSH_SECONDS, _SHARE * self._rendering) - time.monotonic())
+            self._flushing = asyncio.get_running_loop().call_later(wait, self._flush)
 
     def recorded(self, record: Record) -> None:
         self._drafts.recorded(record)
         if references(record):
             self._large.append(record)
-
-    def _flush_soon(self) -> None:
-        if self._flushing is None:
-            wait = max(0.0, self._flushed + max(FLUSH_SECONDS, _SHARE * self._rendering) - time.monotonic())
-            self._flushing = asyncio.get_running_loop().call_later(wait, self._flush)
 
     def _flush(self) -> None:
         if self._flushing is not None:
@@ -516,7 +508,7 @@ class LiveChat(LiveView):
         facts = replace(facts, input=self._input or facts.input)
         self._prepared = chat_of(self._transcript, timeline, facts, *self._pending)
 
-    def rebuild(self, facts: RunFacts, timeline: Timeline) -> list[ViewMessage]:
+    def rebuild(self, timeline: Timeline) -> list[ViewMessage]:
         changed = self._update(self._prepared)
         if self.chat.frame.tone == "busy" and time.monotonic() > self._alive + _ALIVE_SECONDS:
             self._alive = time.monotonic()
@@ -735,7 +727,7 @@ class LiveRuns:
             if (trouble := _trouble(self._book)) != self._trouble:
                 self._trouble = trouble
                 self._changed.set()
-            await asyncio.sleep(_RUNS_POLL_SECONDS)
+            await asyncio.sleep(_CONNECTION_SECONDS)
 
     async def _count(self) -> None:
         for run in list(self._shown):

@@ -295,12 +295,8 @@ class DashboardPresenter(Presenter):
             self._more += 1
             self._refresh()
         elif message.get("type") == "find":
-            text, by, descending = (
-                str(message.get("text", "")),
-                str(message.get("by", "")),
-                bool(message.get("descending")),
-            )
-            self._query = replace(self._query, text=text, by=by, descending=descending)
+            text, by = str(message.get("text", "")), str(message.get("by", ""))
+            self._query = replace(self._query, text=text, by=by, descending=bool(message.get("descending")))
             self._refresh()
 
     def close(self) -> None:

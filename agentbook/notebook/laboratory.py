@@ -8,20 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import math
-import tempfile
 import time
-import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from pathlib import Path
 
 import agentbook
 from agentbook.authoring import BaseAgent
 from agentbook.book import Book, Run
 from agentbook.crashlab import Fault, HolderProcess, TwoHolders, failpoints, holder
 from agentbook.crashlab.faults import place
-from agentbook.crashlab.processes import begin
+from agentbook.crashlab.processes import begin, temporary_file
 from agentbook.errors import AgentbookError, RunNotFound, UsageError
 from agentbook.ids import new_run_id
 from agentbook.notebook.example_agent import DECLARATIONS, ClerkExperiment, Goals, clerk, example_clerk
@@ -211,8 +208,7 @@ class LaboratoryWidget(LiveWidget):
             case "begin":
                 await self._begin(message)
             case "take_over":
-                pair = self._current()
-                await asyncio.to_thread(pair.take_over)
+                await asyncio.to_thread(self._current().take_over)
                 self._ensure_polling()
             case "wake":
                 self._current().first.wake()
@@ -236,16 +232,10 @@ class LaboratoryWidget(LiveWidget):
         if agent is clerk:
             declaration, prediction = str(message.get("declaration") or "unsafe"), message.get("prediction")
             predicted = prediction if isinstance(prediction, int) else None
-            self._to_judge = ClerkExperiment(run, self._fault, declaration, self._new_bank(), predicted)
+            self._to_judge = ClerkExperiment(run, self._fault, declaration, temporary_file(self), predicted)
             agent = example_clerk(declaration, self._to_judge.bank)
         self._pair = await asyncio.to_thread(begin, agent, text, self._fault, run, self._book)
         self._ensure_polling()
-
-    def _new_bank(self) -> Path:
-        with tempfile.NamedTemporaryFile(prefix="agentbook-", delete=False) as file:
-            bank = Path(file.name)
-        weakref.finalize(self, bank.unlink, missing_ok=True)
-        return bank
 
     def _judge(self, pair: TwoHolders) -> None:
         """Judge the clerk's ended run, once its first process can no longer pay."""
@@ -349,7 +339,3 @@ def _headline(first: Process, second: Process | None, can: list[str]) -> str:
     if second is None:
         return "the run is in progress" if first.state == "running" else first.description
     return "the timeline shows which calls were not repeated" if second.state == "done" else "the run has resumed"
-
-
-def show_laboratory(book: Book, agents: Callable[[], Mapping[str, BaseAgent]]) -> None:
-    LaboratoryWidget(book, agents).show()

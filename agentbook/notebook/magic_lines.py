@@ -53,10 +53,7 @@ class Arguments(argparse.ArgumentParser):
         words.whitespace_split, words.commenters, words.escape = True, "", system.SHELL_ESCAPE
         try:
             return self.parse_intermixed_args(list(words))
-        except ValueError as error:
-            # An open quote; shlex says so in one line.
-            self.error(str(error))
-        except argparse.ArgumentError as error:
+        except (ValueError, argparse.ArgumentError) as error:  # shlex raises ValueError for an open quote
             self.error(str(error))
 
     def error(self, message: str) -> NoReturn:

@@ -32,7 +32,7 @@ from agentbook.errors import AgentbookError, ConfigError, RunNotFound
 from agentbook.jetstream import embedded
 from agentbook.notebook.example_agent import clerk
 from agentbook.notebook.journal_table import shown_in_short
-from agentbook.notebook.laboratory import laboratory, show_laboratory
+from agentbook.notebook.laboratory import LaboratoryWidget, laboratory
 from agentbook.notebook.magic_lines import Arguments
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turn_magic import TurnCell, last_run, trail
@@ -454,9 +454,7 @@ def _word(line: str) -> tuple[str, str]:
 
 
 def _unquoted(text: str) -> str:
-    if text[0] != "'" or text[-1] != "'":
-        return text
-    return text[1:-1] if "'" not in text[1:-1] else text
+    return text[1:-1] if text[0] == text[-1] == "'" and "'" not in text[1:-1] else text
 
 
 @magics_class
@@ -629,7 +627,7 @@ class CrashMagics(AgentbookMagics):
             if args.stall or args.kernel:
                 arguments.error("the following arguments are required: FAILPOINT")
             first = self.agents() | {clerk.name: clerk}  # an agent of a later cell is offered, and not chosen
-            return show_laboratory(agentbook.current(), lambda: first | self.agents())
+            return LaboratoryWidget(agentbook.current(), lambda: first | self.agents()).show()
         if args.failpoint == "off":
             laboratory.armed = None
             disarm()

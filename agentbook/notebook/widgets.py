@@ -8,7 +8,6 @@ because JupyterLab prefers the widget even without a kernel, and then shows "Loa
 from __future__ import annotations
 
 import asyncio
-import logging
 import uuid
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import Future
@@ -28,7 +27,7 @@ from agentbook.errors import RunNotFound, UsageError
 from agentbook.experiments.compare import compare_named
 from agentbook.journal.records import timestamp
 from agentbook.live.chat_actions import act, act_on_all, edit_or_fork
-from agentbook.live.followers import LiveRuns
+from agentbook.live.followers import LiveRuns, report
 from agentbook.live.presenters import (
     LINES,
     CardPresenter,
@@ -38,7 +37,7 @@ from agentbook.live.presenters import (
     TimelinePresenter,
     read_now,
 )
-from agentbook.views import chat_display, dashboard
+from agentbook.views import chat_display
 from agentbook.views import timeline as views_timeline
 from agentbook.views.card import Found, Frame, for_execution
 from agentbook.views.dashboard import RunQuery
@@ -46,8 +45,6 @@ from agentbook.views.graph import RunGraph
 from agentbook.views.html import stylesheet
 from agentbook.views.tries import CellFacts
 from agentbook.views.widget_sources import module
-
-log = logging.getLogger(__name__)
 
 _SAVED = "agentbook-saved"
 _OUTPUT = ".jp-OutputArea-child"
@@ -170,39 +167,34 @@ class CardWidget(LiveWidget):
         request = str(message.get("id"))
         if "part" not in message:
             # Without this acknowledgement, the front end reports that the kernel is busy.
-            self.send(chat_display.heard(request))
+            self.send({"type": "heard", "id": request})
+        reply = chat_display.done(request)
         if message.get("type") == "new_run":
             await self._start_new_run()
-            self.send(chat_display.done(request))
         elif message.get("type") == "show_try":
             await self._switch_to(replace(self._card, run=self._try(message), found="finished"))
-            self.send(chat_display.done(request))
         elif message.get("type") == "compare_try":
             order = (self._facts or CellFacts()).tries.index
             both = sorted([self._try(message), self._card.run], key=lambda run: order(run.id))
             named = {f"Try {order(run.id) + 1}": run for run in both}
-            comparison = await asyncio.to_thread(lambda: compare_named(named)._repr_html_())
-            self.send({**chat_display.done(request), "comparison": comparison})
+            reply["comparison"] = await asyncio.to_thread(lambda: compare_named(named)._repr_html_())
         elif message.get("type") == "cancel_try":
             await act(self._try(message), {"type": "cancel"})
             await self._switch_to(self._card)
-            self.send(chat_display.done(request))
         elif message.get("type") in ("edit", "fork"):
             card = self._card
             if "run" in (reply := await edit_or_fork(card.run, message)):
                 self._forked[card.run.id] = card
                 await self._switch_to(RunCard(Run(card.run.book, str(reply["run"]))))
-            self.send(reply)
         elif message.get("type") == "show_original":
             if (original := self._frame().original) is not None:
                 run = Run(self._card.run.book, original)
                 await asyncio.to_thread(lambda: run.status)  # raises if the original was purged
                 await self._switch_to(self._forked.get(original) or RunCard(run))
-            self.send(chat_display.done(request))
-        elif await act(self._card.run, message):
-            self.send(chat_display.done(request))
-        else:
+        elif not await act(self._card.run, message):
             await self._presenter.answer(message)
+            return
+        self.send(reply)
 
     def _try(self, message: Mapping[str, object]) -> Run:
         if (run := str(message.get("run"))) not in (self._facts or CellFacts()).tries:
@@ -289,7 +281,7 @@ def _submit(run: Run, *parts: Coroutine[Any, Any, None]) -> Future[None]:
         await asyncio.gather(*parts)
 
     shown = run.book.service.submit(both())
-    shown.add_done_callback(_report)
+    shown.add_done_callback(report)
     return shown
 
 
@@ -298,11 +290,6 @@ def _views_of(run: Run) -> RunViews:
     if run.id not in known:
         known[run.id] = RunViews(run.book, run.id)
     return known[run.id]
-
-
-def _report(done: Future[None]) -> None:
-    if not done.cancelled() and (error := done.exception()) is not None:
-        log.error("Could not update a run's display: %s", error)
 
 
 class GraphWidget(LiveWidget):
@@ -332,7 +319,7 @@ class DashboardWidget(LiveWidget):
     async def _answer(self, message: dict[str, object]) -> None:
         request = str(message.get("id"))
         if message.get("type") == "open":
-            self.send(dashboard.opened(request, await self._open(str(message.get("run")))))
+            self.send({"type": "opened", "id": request, "model": await self._open(str(message.get("run")))})
         elif message.get("type") in ("resume_all", "cancel_all"):
             self.send(await act_on_all(self._book, message))
         elif await act(run := Run(self._book, str(message.get("run"))), message):

@@ -16,10 +16,11 @@ from typing import cast
 from pydantic import JsonValue, ValidationError
 from pydantic_core import from_json, to_json
 
-from agentbook import codec, system
+from agentbook import system
 from agentbook.book import LoadedRun, Run
 from agentbook.errors import FormatVersion, JournalError
 from agentbook.history.calls import PROMPT, Call
+from agentbook.history.requests import serialized
 from agentbook.history.run_history import History
 from agentbook.journal.records import Interruption
 from agentbook.models import Message, ModelReply, ModelRequest, ToolMessage, UserMessage
@@ -150,15 +151,10 @@ def _exchanges_of(call: Call) -> Iterator[Exchange]:
         reply = ModelReply.model_validate(end.value)
     except ValidationError:
         return  # a handler's own format
-    messages = list(map(_serialized, sent.messages))
+    messages = list(map(serialized, sent.messages))
     fields = {name: getattr(sent, name) for name in ModelRequest.model_fields}
     request = ModelRequest.model_validate({**fields, "messages": messages, "tools": sent.declared_tools})
     yield Exchange(call.run, call.name, request, reply)
-
-
-def _serialized(message: Message) -> Message:
-    values = {name: codec.encode(value) for name, value in message if name in ("content", "output")}
-    return message.model_copy(update=values)
 
 
 def _exchanges_of_steps(calls: Sequence[Call], run_input: JsonValue) -> Iterator[Exchange]:

@@ -9,6 +9,8 @@ import re
 from collections.abc import AsyncGenerator, Sequence
 from dataclasses import replace
 from functools import cached_property
+from itertools import takewhile
+from operator import eq
 from os import PathLike
 from pathlib import Path
 from typing import TypeVar, cast
@@ -240,11 +242,7 @@ def _keys_of(run: str) -> re.Pattern[str]:
 
 def _similarity(exchange: Exchange, request: ModelRequest) -> tuple[int, bool, bool]:
     old, new = exchange.request, request
-    same = 0
-    for mine, theirs in zip(old.messages, new.messages, strict=False):
-        if mine != theirs:
-            break
-        same += 1
+    same = sum(takewhile(bool, map(eq, old.messages, new.messages)))
     return same, old.system == new.system, old.tools == new.tools
 
 
@@ -256,10 +254,8 @@ def _prefix_length(exchange: Exchange, request: ModelRequest) -> int:
 
 def changes(recorded: ModelRequest, attempted: ModelRequest) -> str:
     old, new = _parts(recorded), _parts(attempted)
-    diffs: list[str] = []
-    for name in [*old, *(name for name in new if name not in old)]:
-        if old.get(name) != new.get(name):
-            diffs.append(f"{name}:\n{_difference(old.get(name, ''), new.get(name, ''))}")
+    changed = (name for name in old | new if old.get(name) != new.get(name))
+    diffs = [f"{name}:\n{_difference(old.get(name, ''), new.get(name, ''))}" for name in changed]
     if len(diffs) > _MAX_PARTS:
         diffs[_MAX_PARTS:] = [f"… and {len(diffs) - _MAX_PARTS} more that differ"]
     return "\n".join(diffs)

@@ -30,6 +30,7 @@ from agentbook.models.model import (
 )
 from agentbook.recordings.exchanges import Exchange, Recording
 from agentbook.recordings.recorded_model import RecordedModel, Replies
+from agentbook.views.words import plural
 
 _SOURCE = "recording"
 
@@ -99,7 +100,7 @@ def _recorded(file: Path, tools: frozenset[str]) -> Answering:
     def instead(model: Model) -> Model:
         return model if isinstance(model, ScriptedModel | RecordedModel) else _FromRecording(model.name, replies)
 
-    description = f"recorded · {_answers(len(found))} from {file.name}, no key and no network"
+    description = f"recorded · {plural(len(found), 'answer')} from {file.name}, no key and no network"
     if tools:
         description += (
             f" · tools from the recording: {_names(tools)} · tools that run: {_names(offered - tools) or 'none'}"
@@ -141,13 +142,9 @@ def _live(recording: Recording, tools: frozenset[str]) -> Answering:
         if not isinstance(model, ScriptedModel | RecordedModel) or any(spec.name in tools for spec in request.tools):
             recording.add(Exchange(run, model.name, request, reply))
 
-    kept = f", which holds {_answers(len(recording.exchanges))}" if recording.exchanges else ""
+    kept = f", which holds {plural(len(recording.exchanges), 'answer')}" if recording.exchanges else ""
     return Answering(on_reply=on_reply, description=f"live · each answer is written to {recording.path.name}{kept}")
 
 
 def _names(tools: Iterable[str]) -> str:
     return ", ".join(sorted(tools))
-
-
-def _answers(number: int) -> str:
-    return f"{number} answer{'s' * (number != 1)}"

@@ -142,8 +142,8 @@ async def _waiting_in(connection: Connection, run: RunSnapshot) -> AsyncIterator
         for child in await _agents_of_cell(connection, run):
             for halt in await halts_of(connection, child) or ():
                 yield _halt(run.run, halt)
-    if run.status == "halted" and (parked := await _parked(connection, run)) is not None:
-        yield await _with_unknown(connection, run, parked) if parked.kind == "error" else parked
+    if run.status == "halted" and (halt := await _halt_of(connection, run)) is not None:
+        yield await _with_unknown(connection, run, halt) if halt.kind == "error" else halt
     for id_ in await _awaited_questions(connection, run):
         if (question := await _open_question(connection, run, id_)) is not None:
             asked = _question(run.run, question, (run.step.wait and run.step.wait.until) or "")
@@ -199,7 +199,7 @@ def _halt(run: str, halt: ResumeHalt) -> Waiting:
     )  # fmt: skip
 
 
-async def _parked(connection: Connection, run: RunSnapshot) -> Waiting | None:
+async def _halt_of(connection: Connection, run: RunSnapshot) -> Waiting | None:
     step, since = run.step, run.created
     closed = (await storage.fold_of(connection, run)).closed_by
     over, error, mismatch = step.over, None, None

@@ -348,7 +348,7 @@ class Transcript:
             case Pause(reason="halt"):
                 return self._note(event, "unknown", "halted: resolve the unknown outcome of a call")
             case Pause(reason="parked"):
-                return self._note(event, "waiting", words.parked(record.cause, 200))
+                return self._note(event, "waiting", words.halted(record.cause, 200))
             case Commit(action="fail"):
                 over = record.retriable is False or self._status in ("failed", "cancelled", "aborted")
                 return self._note(event, "error", words.failure(record, 200) + ("" if over else " · may be retried"))

@@ -271,10 +271,6 @@ def panel(chat: ChatData, entry: str, request: str) -> Message:
     return {"type": "panel", "id": request, "tabs": [[*tab] for tab in found.live()]}
 
 
-def heard(request: str) -> Message:
-    return {"type": "heard", "id": request}
-
-
 def done(request: str) -> Message:
     return {"type": "done", "id": request}
 
@@ -294,19 +290,16 @@ def changes(old: ChatData, new: ChatData) -> list[Message]:
 
 def drafted(old: Sequence[Draft], new: Sequence[Draft]) -> list[Message]:
     """Return the widget messages that update the streaming responses from `old` to `new`."""
-    found = list(_grown({draft.id: draft for draft in old}, new))
-    if {draft.id for draft in old} - {draft.id for draft in new}:
-        found.append({"type": "drafts", "ids": [draft.id for draft in new]})
-    return found
-
-
-def _grown(known: dict[str, Draft], new: Sequence[Draft]) -> Iterator[Message]:
+    known, found = {draft.id: draft for draft in old}, list[Message]()
     for draft in new:
         before = known.get(draft.id)
         if before == draft:
             continue
-        old = before.text if before is not None and before.where == draft.where else ""
-        kept = commonprefix([old, draft.text])  # noqa: RUF071 - these are not paths
+        shown = before.text if before is not None and before.where == draft.where else ""
+        kept = commonprefix([shown, draft.text])  # noqa: RUF071 - these are not paths
         # JavaScript counts UTF-16 code units.
         at = len(kept.encode("utf-16-le", "surrogatepass")) // 2
-        yield {"type": "draft", "draft": to_json(replace(draft, text=draft.text[len(kept) :])), "at": at}
+        found.append({"type": "draft", "draft": to_json(replace(draft, text=draft.text[len(kept) :])), "at": at})
+    if known.keys() - {draft.id for draft in new}:
+        found.append({"type": "drafts", "ids": [draft.id for draft in new]})
+    return found

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import chain
+from itertools import chain, compress
 
 from agentbook.history.calls import Event
 from agentbook.journal.records import Record, usage_in
@@ -45,9 +45,6 @@ class RequestCosts:
     interrupted: int = 0
 
     def __add__(self, more: RequestCosts) -> RequestCosts:
-        other = dict(self.other)
-        for name, amount in more.other.items():
-            other[name] = other.get(name, 0) + amount
         return replace(
             self,
             requests=self.requests + more.requests,
@@ -55,7 +52,7 @@ class RequestCosts:
             input=_plus(self.input, more.input),
             output=_plus(self.output, more.output),
             cost=_plus(self.cost, more.cost),
-            other=other,
+            other={name: self.other.get(name, 0) + more.other.get(name, 0) for name in self.other | more.other},
             interrupted=self.interrupted + more.interrupted,
         )
 
@@ -82,8 +79,7 @@ class Costs:
     def __str__(self) -> str:
         lines = [f"{self.run} · {_in_words(self.total)}"]
         for title, rows in _tables(self):
-            table = [_cells(row, self.total) for row in _shortened(rows)]
-            lines += ["", tables.text([title, *_columns(self.total)], table, numbers=True)]
+            lines += ["", tables.text(*_table(title, _shortened(rows), self.total), numbers=True)]
         return "\n".join(lines)
 
     def __repr__(self) -> str:
@@ -188,21 +184,18 @@ def _in_words(total: RequestCosts) -> str:
     return " · ".join(pieces)
 
 
-def _columns(total: RequestCosts) -> list[str]:
-    names = ["requests", "replayed", *["interrupted"] * bool(total.interrupted)]
-    names += ["tokens in", "tokens out"] if total.input is not None or total.output is not None else []
-    names += ["cost"] if total.cost is not None else []
-    return [*names, *total.other]
+def _table(title: str, rows: Sequence[RequestCosts], total: RequestCosts) -> tuple[list[str], list[list[str]]]:
+    """Return the headings and cells of a table. It has a column only for the amounts that `total` has."""
+    has_tokens = total.input is not None or total.output is not None
+    shown = [True, True, True, total.interrupted, has_tokens, has_tokens, total.cost is not None]
 
+    def cells(row: RequestCosts) -> list[str]:
+        amounts = map(_amount, (row.requests, row.replayed, row.interrupted, row.input, row.output))
+        other = (_amount(row.other.get(name)) for name in total.other)
+        return [*compress((row.name, *amounts, _money(row.cost)), shown), *other]
 
-def _cells(spent: RequestCosts, total: RequestCosts) -> list[str]:
-    cells = [spent.name, f"{spent.requests:,}", f"{spent.replayed:,}"]
-    cells += [f"{spent.interrupted:,}"] * bool(total.interrupted)
-    if total.input is not None or total.output is not None:
-        cells += [_amount(spent.input), _amount(spent.output)]
-    if total.cost is not None:
-        cells.append(_money(spent.cost))
-    return [*cells, *(_amount(spent.other.get(name)) for name in total.other)]
+    headings = (title, "requests", "replayed", "interrupted", "tokens in", "tokens out", "cost")
+    return [*compress(headings, shown), *total.other], list(map(cells, rows))
 
 
 def _amount(amount: float | None) -> str:
@@ -225,8 +218,7 @@ def _shortened(spent: Sequence[RequestCosts]) -> list[RequestCosts]:
 
 def _html(found: Costs) -> str:
     def table(title: str, spent: Sequence[RequestCosts]) -> str:
-        rows = [_cells(row, found.total) for row in spent]
-        return tables.table([title, *_columns(found.total)], rows, numbers=True)
+        return tables.table(*_table(title, spent, found.total), numbers=True)
 
     (_, models), (title, parts) = _tables(found)
     both = table("model", _shortened(models)) + table(title, [*_shortened(parts), found.total]) if parts else ""

@@ -300,7 +300,3 @@ def change(old: Dashboard, new: Dashboard) -> Message | None:
         "type": "runs", "lines": [*lines], "order": [*order(new)], "more": new.more, "headline": new.headline,
         "alarm": new.alarm, "halts": to_jsonable_python(new.halts),
     }  # fmt: skip
-
-
-def opened(request: str, model: str) -> Message:
-    return {"type": "opened", "id": request, "model": model}

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from agentbook.history.run_history import History
 from agentbook.views import tables
+from agentbook.views.card import CALLS
 from agentbook.views.html import SCOPE, legend, stylesheet
 from agentbook.views.timeline import Child, Timeline
 from agentbook.views.timeline_types import Block, Chip, ChipKind, Row, own
@@ -34,7 +35,6 @@ _MOST_CUTS = 40
 
 _OPEN = 1 << 62
 _INCIDENTS: frozenset[State] = frozenset({"error", "unknown", "interrupted", "reran"})
-_CALLS: frozenset[ChipKind] = frozenset({"model", "tool", "agent", "step"})
 
 _LEFT, _WIDTH, _ROW, _TOP = 210, 760, 22, 26
 _RIGHT = 110
@@ -154,7 +154,19 @@ class Gantt:
 
     def text(self, *, times: bool = True) -> str:
         """Return the chart as text. With ``times=False`` it omits durations, and so is reproducible for short runs."""
-        return render_text(self, times=times)
+        lines = [" · ".join([part for part in (self.run, self.agent) if part] + summary(self, times=times))]
+        lines += [f"  holder {number}{_held(self, number, times)}" for number in range(1, min(self.holders, _MOST) + 1)]
+        if self.holders > _MOST:
+            lines.append(f"  … {plural(self.holders - _MOST, 'more holder')}")
+        turn = ""
+        for line in self.lines:
+            if line.turn != turn and not line.depth:
+                turn = line.turn
+                lines.append(turn)
+            lines.append(
+                f"  {'  ' * line.depth}{named(line):<30} {_executions(line, times=times)}{beside(line)}".rstrip()
+            )
+        return "\n".join(lines)
 
     def to_svg(self) -> str:
         """Return the chart as an SVG element."""
@@ -297,7 +309,7 @@ def _calls(
     columns: list[list[tuple[Chip, Row]]] = [[] for _ in block.columns]
     for row in block.rows:
         for chip in row.chips:
-            if chip.kind in _CALLS:
+            if chip.kind in CALLS:
                 columns[chip.column].append((chip, row))
     for visits in columns:
         spans = tuple(_span(chip, row, clock, holdings) for chip, row in visits if row.claim in holdings)
@@ -313,18 +325,18 @@ def _span(chip: Chip, row: Row, clock: _Clock, holdings: dict[str, ClaimSpan]) -
     if not own(chip, row):
         return Span(holding.begin, holding.begin, chip.state, chip.note, holding.number, chip.seq)
     end = clock.of(chip.seq, holding.end)
+    began = chip.began if chip.began is not None and chip.began > row.seq else None
     if chip.state in ("unknown", "running"):
-        begin, end = clock.of(chip.seq, holding.end), holding.end
+        begin, end = end, holding.end
     elif chip.state == "interrupted":
         begin = end
-    elif chip.began is not None and chip.began > row.seq:
-        begin = clock.of(chip.began, end)
+    elif began is not None:
+        begin = clock.of(began, end)
     elif chip.kind == "step" and chip.declared == "safe":
         begin, end = clock.steps.get((chip.seq, chip.name), (end, end))
         return Span(min(begin, end), end, chip.state, chip.note, holding.number, chip.seq, estimated=True)
     else:
         begin = max(holding.begin, end - (chip.ms or 0.0))
-    began = chip.began if chip.began is not None and chip.began > row.seq else None
     return Span(min(begin, end), end, chip.state, chip.note, holding.number, chip.seq, began)
 
 
@@ -527,20 +539,6 @@ def _paint(fill: str | None = None, opacity: float = 1.0, stroke: str | None = N
     parts = [f"fill:var(--ab-{fill},{_FALLBACK[fill]});fill-opacity:{opacity:g}"] if fill is not None else []
     parts += [f"stroke:var(--ab-{stroke},{_FALLBACK[stroke]})"] if stroke is not None else []
     return f'style="{";".join(parts)}"'
-
-
-def render_text(gantt: Gantt, *, times: bool) -> str:
-    lines = [" · ".join([part for part in (gantt.run, gantt.agent) if part] + summary(gantt, times=times))]
-    lines += [f"  holder {number}{_held(gantt, number, times)}" for number in range(1, min(gantt.holders, _MOST) + 1)]
-    if gantt.holders > _MOST:
-        lines.append(f"  … {plural(gantt.holders - _MOST, 'more holder')}")
-    turn = ""
-    for line in gantt.lines:
-        if line.turn != turn and not line.depth:
-            turn = line.turn
-            lines.append(turn)
-        lines.append(f"  {'  ' * line.depth}{named(line):<30} {_executions(line, times=times)}{beside(line)}".rstrip())
-    return "\n".join(lines)
 
 
 def summary(gantt: Gantt, *, times: bool = True) -> list[str]:

@@ -21,6 +21,7 @@ import subprocess
 import sysconfig
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import groupby
 from operator import attrgetter
@@ -131,11 +132,10 @@ class RunGraph(GraphData):
             return bundle | {"text/html": graph_boxes.render(self)}
         if self.picture == "mermaid":
             return bundle | {"text/vnd.mermaid": self.to_mermaid()}
-        try:
-            svg = self.to_svg()
-        except MissingExtra:
-            svg = None
-        return bundle if svg is None else bundle | {"image/svg+xml": svg}
+        with suppress(MissingExtra):
+            if (svg := self.to_svg()) is not None:
+                bundle["image/svg+xml"] = svg
+        return bundle
 
 
 @dataclass(frozen=True, slots=True)
@@ -187,7 +187,6 @@ class _Drawing:
         self.edges: list[Edge] = []
         self.clusters: list[Cluster] = []
         self.tails: list[str] = []
-        self.turn: str | None = None
         self.numbers = timeline.holder_numbers()
         self.add("start", " · ".join(part for part in (head.title or head.run, head.agent) if part) or "run")
 
@@ -199,33 +198,25 @@ class _Drawing:
                 self._turn(segment)
             else:
                 self._folded(segment.blocks)
-        self.turn = None
         if self.status in _ENDS or (segments and segments[-1].blocks[-1].outcome in _ENDS):
-            self._end()
+            cause = self.headline.partition(" · ")[2] if self.status in _UNSUCCESSFUL else ""
+            error: State | None = "error" if self.status in ("failed", "aborted") else None
+            self.add("end", status(self.status), visible(cause, 60) if cause else "", state=error)
         return RunGraph(tuple(self.nodes), tuple(self.edges), tuple(self.clusters))
-
-    def _end(self) -> None:
-        cause = self.headline.partition(" · ")[2] if self.status in _UNSUCCESSFUL else ""
-        error: State | None = "error" if self.status in ("failed", "aborted") else None
-        self.add("end", status(self.status), visible(cause, 60) if cause else "", state=error)
 
     def add(
         self, kind: NodeKind, *lines: str, state: State | None = None, seq: int | None = None,
         edge: EdgeKind = "next", label: str = "",
     ) -> None:  # fmt: skip
-        self.fan([Node("", kind, tuple(line for line in lines if line), state, self.turn, seq)], edge, label)
+        self.fan([Node("", kind, tuple(line for line in lines if line), state, seq)], edge, label)
 
     def fan(self, nodes: Sequence[Node], edge: EdgeKind = "next", label: str = "") -> None:
-        ids: list[str] = []
-        for node in nodes:
-            made = replace(node, id=f"n{len(self.nodes)}")
-            self.nodes.append(made)
-            self.edges += [Edge(tail, made.id, edge, label) for tail in self.tails]
-            ids.append(made.id)
-        self.tails = ids
+        made = [replace(node, id=f"n{number}") for number, node in enumerate(nodes, len(self.nodes))]
+        self.nodes += made
+        self.edges += [Edge(tail, node.id, edge, label) for node in made for tail in self.tails]
+        self.tails = [node.id for node in made]
 
     def _heading(self, block: Block) -> None:
-        self.turn = None
         failed: State | None = "error" if block.outcome == "failed" else None
         word = block.outcome if failed else "not journaled"
         self.add("fold", block.title, word, state=failed)
@@ -233,7 +224,6 @@ class _Drawing:
     def _turn(self, segment: Segment) -> None:
         block, last, count = segment.blocks[0], segment.blocks[-1], len(segment.blocks)
         before = len(self.nodes)
-        self.turn = block.id
         middle = block.rows[_EDGE_ROWS:-_EDGE_ROWS] if len(block.rows) > 4 * _EDGE_ROWS else ()
         for number, row in enumerate(block.rows):
             if not _EDGE_ROWS <= number < _EDGE_ROWS + len(middle):
@@ -284,7 +274,7 @@ class _Drawing:
         if chip.state == "replayed":
             became = f"{word.sign} {chip.note}"
         lines = tuple(line for line in (name + declared + times, became) if line)
-        return Node("", chip.kind, lines, chip.state, self.turn, chip.seq)
+        return Node("", chip.kind, lines, chip.state, chip.seq)
 
     def _holder(self, row: Row) -> str:
         return f"holder {self.numbers[row.claim]}"
@@ -313,7 +303,6 @@ class _Drawing:
                 pass
 
     def _folded(self, blocks: Sequence[Block]) -> None:
-        self.turn = blocks[0].id
         title = f"turns {blocks[0].iteration + 1}–{blocks[-1].iteration + 1} · ×{len(blocks)}"
         self._fold(title, [row for block in blocks for row in block.rows])
 
@@ -425,7 +414,9 @@ def to_mermaid(graph: RunGraph) -> str:
         lines.append(f'  subgraph {cluster.id}["{escaped(cluster.label)}"]')
         lines += [f"    {_node(by_id[node])}" for node in cluster.nodes]
         lines += ["  end", f"  class {cluster.id} turn"]
-    lines += [f"  {_edge(edge)}" for edge in graph.edges]
+    for edge in graph.edges:
+        label = f'|"{escaped(edge.label)}"|' if edge.label else ""
+        lines.append(f"  {edge.source} {_ARROWS[edge.kind]}{label} {edge.target}")
     lines.append(f"  classDef turn fill:none,stroke:{_GREY}")
     painted: dict[Paint, list[str]] = {}
     for node in graph.nodes:
@@ -440,11 +431,6 @@ def to_mermaid(graph: RunGraph) -> str:
 def _node(node: Node) -> str:
     left, right = _MERMAID_SHAPES.get(node.kind, ("[", "]"))
     return f'{node.id}{left}"{"<br/>".join(map(escaped, node.lines))}"{right}'
-
-
-def _edge(edge: Edge) -> str:
-    label = f'|"{escaped(edge.label)}"|' if edge.label else ""
-    return f"{edge.source} {_ARROWS[edge.kind]}{label} {edge.target}"
 
 
 def escaped(text: str) -> str:
@@ -488,11 +474,7 @@ _STATES = {
 
 def children_of(timeline: Timeline) -> Iterator[tuple[int, str]]:
     """Yield the sequence of each call to a sub-agent, with the sub-agent's run id."""
-    for block in timeline.blocks:
-        for row in block.rows:
-            for chip in row.chips:
-                if chip.child is not None and chip.seq is not None:
-                    yield chip.seq, chip.child
+    return ((chip.seq, chip.child) for chip in timeline.chips() if chip.child is not None and chip.seq is not None)
 
 
 def with_children(graph: RunGraph, timeline: Timeline, graph_of: Callable[[str], RunGraph | None]) -> RunGraph:
@@ -511,8 +493,7 @@ def with_children(graph: RunGraph, timeline: Timeline, graph_of: Callable[[str],
         drawn.add(child)
         # The call's node replaces the sub-agent's start and end nodes.
         inside = {part.id: f"{node.id}_{part.id}" for part in below.nodes if part.kind not in ("start", "end")}
-        # These nodes belong to no block of this run's timeline.
-        nodes += [replace(part, id=inside[part.id], turn=None) for part in below.nodes if part.id in inside]
+        nodes += [replace(part, id=inside[part.id]) for part in below.nodes if part.id in inside]
         edges += [
             replace(part, source=inside.get(part.source, node.id), target=inside[part.target])
             for part in below.edges
@@ -527,7 +508,7 @@ def with_children(graph: RunGraph, timeline: Timeline, graph_of: Callable[[str],
 
 
 def graph(drawn: RunGraph, timeline: Timeline) -> Message:
-    began = {chip.seq: chip.began for block in timeline.blocks for row in block.rows for chip in row.chips}
+    began = {chip.seq: chip.began for chip in timeline.chips()}
     nodes: list[JsonValue] = []
     for node in drawn.nodes:
         found = () if node.seq is None else (node.seq, began.get(node.seq))

@@ -21,7 +21,6 @@ class Node:
     Attributes:
         id: a generated id. Names that a model chose never become ids.
         lines: the label, free of control characters but not escaped.
-        turn: the id of the node's timeline block, if any.
         seq: the node's record; None if it represents several records or none.
     """
 
@@ -29,7 +28,6 @@ class Node:
     kind: NodeKind
     lines: tuple[str, ...]
     state: State | None = None
-    turn: str | None = None
     seq: int | None = None
 
 

@@ -82,7 +82,8 @@ def _turns(blocks: Sequence[Block], fold: bool) -> Iterator[str]:
         yield from _folded(folded)
         folded.clear()
         title = f"{escape(block.title)} · <em>{explained(block.headline)}</em>"
-        kind, grid = ("ab-turn", _story(block) + _grid(block)) if block.rows else ("ab-turn ab-heading", "")
+        story = "" if block.story is None else f'<p class="ab-story">{escape(block.story)}</p>'
+        kind, grid = ("ab-turn", story + _grid(block)) if block.rows else ("ab-turn ab-heading", "")
         yield f'<section class="{kind}"><div class="ab-title">{title}</div>{grid}</section>'
     yield from _folded(folded)
 
@@ -114,10 +115,6 @@ def _lines(blocks: Sequence[Block]) -> str:
         more if block is None else f"<li>{escape(block.title)} · {escape(block.headline)} · {escape(block.line)}</li>"
         for block in shown
     )
-
-
-def _story(block: Block) -> str:
-    return "" if block.story is None else f'<p class="ab-story">{escape(block.story)}</p>'
 
 
 def _grid(block: Block) -> str:

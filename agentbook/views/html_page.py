@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from html import escape
 
 from agentbook.errors import MissingExtra
@@ -47,10 +48,7 @@ def _list(claims: Sequence[tuple[bool, str]]) -> str:
 
 
 def _picture(graph: RunGraph) -> str:
-    try:
-        svg = graph.to_svg()
-    except MissingExtra:
-        svg = None
-    if svg is None:
-        return f"<pre>{escape(str(graph))}</pre>"
-    return f'<div class="graph">{svg}</div>'
+    with suppress(MissingExtra):
+        if (svg := graph.to_svg()) is not None:
+            return f'<div class="graph">{svg}</div>'
+    return f"<pre>{escape(str(graph))}</pre>"

@@ -38,7 +38,7 @@ class RunFacts:
 
     Attributes:
         run: the run id; taken from the records if empty.
-        nobody: whether the liveness request found no holder.
+        no_holder: whether the liveness request found no holder.
         silent: whether it found a holder that did not reply, because its process or event loop is blocked.
         violations: the number of violations that the journal check found; None if it did not run.
         cause: why the run halted, failed, was cancelled or is rolling back.
@@ -53,7 +53,7 @@ class RunFacts:
     agent: str | None = None
     status: Status | None = None
     live: LiveExecution | None = None
-    nobody: bool = False
+    no_holder: bool = False
     silent: bool = False
     violations: int | None = None
     refused: tuple[RefusedWrite, ...] = ()

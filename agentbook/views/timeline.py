@@ -16,7 +16,7 @@ To limit the size of a message, a long turn is sent without its middle columns, 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime
 from operator import attrgetter
@@ -54,6 +54,9 @@ class Timeline(TimelineData):
     """A run's journal laid out for display: one grid of holders and calls per turn, and the `history` behind it."""
 
     history: History = field(default_factory=History, compare=False)
+
+    def chips(self) -> Iterator[Chip]:
+        return (chip for block in self.blocks for row in block.rows for chip in row.chips)
 
     def holder_numbers(self) -> dict[str, int]:
         """Map each claim to the number of the process that made it, counted from 1 in order of appearance."""

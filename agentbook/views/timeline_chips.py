@@ -138,11 +138,11 @@ class Slot:
 class Slots:
     """The columns of a turn's timeline grid, one per call, input or wait, updated as events arrive.
 
-    `reached` maps each claim to the rightmost column in which that claim has a record.
+    `written` maps each claim to the columns in which that claim has a record, and `reached` to the rightmost of them.
     """
 
     reached: dict[str, Order] = field(default_factory=dict[str, Order])
-    _written: dict[str, set[Order]] = field(default_factory=dict[str, set[Order]])
+    written: dict[str, set[Order]] = field(default_factory=dict[str, set[Order]])
     _places: list[Slot] = field(default_factory=list[Slot])
     _same: int = 0  # the number of leading columns that have not changed since the last build
     _cursor: int = 0  # the index of the cursor in the last build
@@ -169,7 +169,7 @@ class Slots:
         slot.events.append(event)
         self._same = min(self._same, self._place(slot.order))
         self._of_record[event.seq] = slot
-        self._written.setdefault(event.claim, set()).add(slot.order)
+        self.written.setdefault(event.claim, set()).add(slot.order)
         self.reached[event.claim] = max(slot.order, self.reached.get(event.claim, slot.order))
         if slot.position is not None:
             self._edge = max(self._edge, slot.position + 1)
@@ -199,9 +199,6 @@ class Slots:
         if cursor is not None and ("call", cursor) not in self._table:
             places.insert(at, Slot("call", (cursor, 1, 0), f"position {cursor}", cursor))
         return places, same
-
-    def written_by(self, claim: str) -> set[Order]:
-        return self._written.get(claim, set())
 
     def _place(self, order: Order) -> int:
         return bisect_left(self._places, order, key=ORDER)
@@ -426,11 +423,7 @@ def _own_step(visit: Visit) -> Chip:
             not earlier.resolution and (earlier.error or (earlier.replay and not _child(earlier)))
             for earlier in visit.before
         )
-        return (
-            _step(visit, "reran", "ran again · result recorded")
-            if tried
-            else _step(visit, "ran", "ran · result recorded")
-        )
+        return _step(visit, "reran" if tried else "ran", f"{'ran again' if tried else 'ran'} · result recorded")
     if visit.live:
         return _step(visit, "running", words.RUNNING_AGAIN if visit.before else "running")
     if _child(event):
@@ -456,15 +449,8 @@ def _step(visit: Visit, state: State, note: str) -> Chip:
     event, start = (visit.own or visit.before)[-1], _start(visit.events)
     if event.call and event.call.saga == event.name and event.kind == "returned":
         state = "recorded" if visit.own else state
-        return Chip(
-            visit.column,
-            "saga",
-            f"saga {visible(event.name, 60)}",
-            None,
-            state,
-            "completed, can no longer be rolled back",
-            event.seq,
-        )
+        note = "completed, can no longer be rolled back"
+        return Chip(visit.column, "saga", f"saga {visible(event.name, 60)}", None, state, note, event.seq)
     child, end = _child(start), None if event.resolution else event
     return Chip(
         visit.column, "agent" if child else "step", visible(event.name),

@@ -81,7 +81,7 @@ class TurnBlock:
         in_full = set(replaying[-max(2, _REPLAYED // (len(places) + 1)) :])
         for entry in lanes:
             wrote = self._slots.reached.get(entry.claim, _NOTHING_REACHED)
-            only = None if entry.claim in in_full else self._slots.written_by(entry.claim)
+            only = None if entry.claim in in_full else self._slots.written.get(entry.claim, set[Order]())
             shown = self._shown.get(entry.claim)
             self._shown[entry.claim] = _row_chips(entry, shown, places, same, wrote, only, history, facts)
         rows = tuple(
@@ -326,7 +326,7 @@ def _state(decision: Record | None, ending: Commit | Pause | None, lost_to: Reco
         return "dead"
     if facts.status not in (None, "running", "rolling_back"):
         return "ended"
-    return "dead" if facts.nobody else "live"
+    return "dead" if facts.no_holder else "live"
 
 
 def row_note(lane: Lane, history: History, facts: RunFacts) -> str:

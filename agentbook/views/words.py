@@ -223,7 +223,7 @@ def paused(pause: Pause, unknown: Sequence[str]) -> str:
         case "halt":
             return f"halted: {', '.join(unknown) or 'a call'} may or may not have happened"
         case "parked":
-            return parked(pause.cause, 120)
+            return halted(pause.cause, 120)
         case "requested":
             return "paused on request"
         case "left":
@@ -234,7 +234,7 @@ def sleeps_until(instant_or_never: str | None) -> str:
     return f"sleeping until {instant(visible(instant_or_never, 40)) if instant_or_never else 'woken'}"
 
 
-def parked(cause: str | None, limit: int) -> str:
+def halted(cause: str | None, limit: int) -> str:
     return f"halted: {gist(cause or 'the code must be fixed', limit)}"
 
 

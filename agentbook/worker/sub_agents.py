@@ -143,8 +143,8 @@ class SubAgents:
             except Paused as signal:
                 self._paused[intent.child] = signal
             except (Committed, RestartLimit):
-                if (parked := _at_limit(context)) is not None:
-                    self._paused[intent.child] = parked
+                if (halt := _at_limit(context)) is not None:
+                    self._paused[intent.child] = halt
                 continue  # the snapshot has advanced, which the next call will see
             self._open[intent.child] = context
 
@@ -293,8 +293,8 @@ class SubAgents:
             pass  # the ending was already recorded, and its event has advanced the child
         if context.parked is not None:
             raise context.parked
-        if (parked := _at_limit(context)) is not None:
-            raise parked
+        if (halt := _at_limit(context)) is not None:
+            raise halt
         return context.moved or await self._runs.begin(child)
 
     async def _context(self, journal: TurnJournal, child: RunSnapshot, agent: BaseAgent | None) -> SubAgentTurn:

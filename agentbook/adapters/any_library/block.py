@@ -212,9 +212,6 @@ class FunctionAgent(SessionAgent):
         super().__init__(function, name, loop, budget=budget, retry=retry, timeout=timeout)
         self._options = _BlockOptions(ignore_tools, on_change, None)
 
-    def __repr__(self) -> str:
-        return f"FunctionAgent({self.name})"
-
     @property
     def returns(self) -> object:
         return None
@@ -233,13 +230,9 @@ class FunctionAgent(SessionAgent):
         if earlier:
             message = "\n\n".join(map(str, (*earlier, message)))
         async with AgentSession.open(self.name) as session:
-            offered, wanted = (
-                {"history": list(history), "run_id": session.run_id},
-                inspect.signature(self.agent).parameters,
-            )
-            function = functools.partial(
-                self.agent, message, **{name: offered[name] for name in offered.keys() & wanted}
-            )
+            offered = {"history": list(history), "run_id": session.run_id}
+            wanted = {name: offered[name] for name in offered.keys() & inspect.signature(self.agent).parameters}
+            function = functools.partial(self.agent, message, **wanted)
             with ExitStack() as stack:
                 stack.enter_context(hooks(None))
                 block, error = self._options.enter(stack, session, turn.max_requests), None

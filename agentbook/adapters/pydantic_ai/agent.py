@@ -103,9 +103,6 @@ class PydanticAgent(SessionAgent):
             raise ConfigError(f"Agent {self.name} has a Durable capability: pass replay= and on_unknown= to that.")
         self.parts = _parts_of(agent)
 
-    def __repr__(self) -> str:
-        return f"PydanticAgent({self.name})"
-
     @property
     def _model(self) -> Model | str | None:
         return self._options.get("model") or self.agent.model
@@ -184,8 +181,7 @@ class PydanticAgent(SessionAgent):
         options["usage_limits"] = replace(self._limits, request_limit=turn.max_requests)
         options["capabilities"] = [*options.get("capabilities", ()), *self._result_limit]
         if Durable.from_agent(self.agent) is None:
-            durable = Durable(name=self.name, ask=True, stream=self._stream, **self._policy)
-            options["capabilities"].append(durable)
+            options["capabilities"].append(Durable(name=self.name, ask=True, stream=self._stream, **self._policy))
         try:
             with capture_run_messages() as so_far:
                 result = await self.agent.run(_prompt_of(messages), usage=usage, infer_name=False, **options)

@@ -43,7 +43,7 @@ def facts_of(story, knows):
         agent="billing",
         status=("running", "waiting", "completed", "failed")[knows % 4],
         live=LiveExecution(newest.claim, getattr(newest, "position", 0) + knows % 2, "model") if knows & 8 else None,
-        nobody=bool(knows & 16),
+        no_holder=bool(knows & 16),
         refused=tuple(RefusedWrite(claim, "a result") for claim in sorted(refused)),
         step=StepSnapshot(
             iteration=accepted.iteration,

@@ -84,7 +84,7 @@ def test_holder_at_work_shows_its_open_call_as_running() -> None:
 
 
 def test_without_a_live_holder_the_open_call_is_unknown_and_the_holder_dead() -> None:
-    timeline = build(stories.before_the_kill().records, RunFacts(nobody=True, status="running"))
+    timeline = build(stories.before_the_kill().records, RunFacts(no_holder=True, status="running"))
     row = timeline.blocks[1].rows[0]
     assert shown(row)[2] == "refund unknown"
     assert row.mark is not None
