@@ -100,12 +100,9 @@ async def waiting_reasons(book: BookBase, run: str) -> dict[str, str]:
 
 
 def _waits(book: BookBase, run: str, step: StepSnapshot) -> str:
-    error = step.failure
-    what = what = (
-        f"is waiting {waiting(step)}"
-        + (f" after {sentence(f'{error.type}: {error.message}', 200)}" if error else "")
-        + (f", since {sentence(f'{error.type}: {error.message}', 200)}" if error else "")
-    )
+    what = f"is waiting {waiting(step)}"
+    if (error := step.failure) is not None:
+        what += f" after {sentence(f'{error.type}: {error.message}', 200)}"
     if step.wait is None:
         return f"{what}. Run: {_for_this_book(book, shlex.join(('agentbook', 'resume', run)))}"
     if step.wait.modes:
