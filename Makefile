@@ -25,7 +25,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows widget-tests unit quick test exhaustive portable notebooks notebooks-twice notebooks-update docs e2e conformance-newest openapi proofs-interop real-model pictures crash bridge-matrix programs differential bad-days chaos races leaks worker-kills two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab libraries library-kills library-examples
+.PHONY: setup lint types arrows widget-tests unit quick test exhaustive portable notebooks notebooks-twice notebooks-update docs e2e conformance-newest openapi proofs-interop promtool real-model pictures crash bridge-matrix programs differential bad-days chaos races leaks worker-kills two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab libraries library-kills library-examples
 
 setup: $(INSTALLED)
 
@@ -120,6 +120,13 @@ proofs-interop: setup
 	GO111MODULE=off GOPATH=$(GO_SOURCES) go build -o build/interop tests/interop/main.go
 	INTEROP=build/interop RUNS=$(filter-out 0,$(RUNS)) SEED=$(SEED) \
 	  $(BIN)/python -m pytest -s --timeout 900 $(ARGS) tests/interop/proofs_with_go.py
+
+# Prometheus checks the output of /metrics and the example alert rules.
+promtool: setup
+	@command -v promtool >/dev/null || { \
+	  echo "This needs promtool, from Debian's or conda-forge's prometheus: sudo apt-get install prometheus"; exit 2; }
+	promtool check rules --lint-fatal docs/operations/alerts.yml
+	PROMTOOL=promtool $(BIN)/python -m pytest $(ARGS) tests/gateway/test_metrics.py -k prometheus_format
 
 # Tests with a real language model on the CPU, without a key. The first run stores about 2 GB in build/real-model.
 REAL_MODEL := build/real-model

@@ -12,7 +12,8 @@ Example:
     Run it with ``agentbook.open().start(agent, "Where is order 42?", run_id="order-42").wait()``.
 
 The public API is what ``dir(agentbook)`` lists, and the modules `agentbook.adapters`, `agentbook.crashlab`,
-`agentbook.gateway` and `agentbook.testing`. All other modules are internal, and may change in any release.
+`agentbook.gateway`, `agentbook.hooks` and `agentbook.testing`. All other modules are internal, and may change in any
+release.
 
 Names are loaded on first use, so ``import agentbook`` takes a few milliseconds.
 """
@@ -104,8 +105,8 @@ def __getattr__(name: str) -> object:
         from importlib.metadata import version
 
         value: object = version("agentbook")
-    elif name == "gateway":  # needs an extra, so it is not listed
-        value = import_module("agentbook.gateway")
+    elif name in ("gateway", "hooks"):  # public modules, which are not listed
+        value = import_module(f"agentbook.{name}")
     elif name in _HOME:
         value = getattr(import_module(_HOME[name]), name)
     else:

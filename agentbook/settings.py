@@ -46,6 +46,7 @@ class Settings:
             applies to each other model. In the environment: ``openai:gpt-5=8,*=16``.
         unknown_errors: Qualified names of exception classes that mean a call's outcome is unknown.
         secrets: Names of environment variables whose values are redacted from records.
+        metrics: Report the book's metrics to OpenTelemetry's meter provider.
         legacy_step_events: Accept lifecycle events that carry no identity.
         replay_waits: Replay code from the start after every wait, as after a crash. Use this to test that your code is
             deterministic.
@@ -78,6 +79,7 @@ class Settings:
     model_concurrency: Mapping[str, int] = field(default_factory=dict[str, int], hash=False)
     unknown_errors: tuple[str, ...] = ()
     secrets: tuple[str, ...] = ()
+    metrics: bool = False
     legacy_step_events: bool = False
     replay_waits: bool = False
 

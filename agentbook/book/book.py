@@ -43,7 +43,7 @@ from agentbook.durable.code_tasks import UserLoop
 from agentbook.durable.provenance import ChangeWarnings
 from agentbook.errors import AgentbookError, ConfigError, MissingExtra, RunNotFound, UsageError
 from agentbook.experiments.forks import refuse_in_fork
-from agentbook.ids import check_any_run_id, new_claim_id
+from agentbook.ids import check_any_run_id, check_name, new_claim_id
 from agentbook.jetstream.connection import Connection, connect, parse
 from agentbook.jetstream.identity import copy_in
 from agentbook.jetstream.messages import Message, Target
@@ -73,6 +73,7 @@ from agentbook.worker.worker import Worker, wait_for_stop
 if TYPE_CHECKING:
     import pandas as pd
 
+    from agentbook.hooks import HookRunner, Notification
     from agentbook.jetstream.embedded import Lease
     from agentbook.views.costs import Costs
     from agentbook.views.dashboard import RunLine
@@ -182,6 +183,7 @@ class Book(Batches, Forking):
         self._closing = threading.Lock()
         self._started = WeakKeyDictionary()
         self._named = {}
+        self._hooks: dict[str, HookRunner] = {}
         self._changes = ChangeWarnings()
         self._replacements = WeakKeyDictionary()
         self.redactor = Redactor(settings.secrets)
@@ -200,6 +202,10 @@ class Book(Batches, Forking):
             self.close()
             raise
         open_books.append(self)
+        if settings.metrics:
+            from agentbook.book.metrics import report_to_opentelemetry
+
+            report_to_opentelemetry(self)
 
     async def _open(self) -> None:
         self.connection = await connect(self.target, self.settings, provision=True)
@@ -215,7 +221,7 @@ class Book(Batches, Forking):
         # Other workers probe this subject before they execute a run that this book started.
         await self.connection.subscribe(self.connection.names.book(self.id), self._answer, wait=False)
         await self.refusals.begin(self.connection)
-        loops = Loops(self.connection, self._user_connection, self.user.loop, self.id, self.redactor)
+        self._loops = loops = Loops(self.connection, self._user_connection, self.user.loop, self.id, self.redactor)
         self._blockers = asyncio.create_task(name_blockers(self.user), name="blockers")
         self.worker = Worker(loops, self.settings, self.name)
         self.cells = Cells(loops, self.settings, self.name)
@@ -317,6 +323,35 @@ class Book(Batches, Forking):
         """
         self.check_open()
         return WaitingList(self.service.call(list_pending, self.connection))
+
+    def on_pending(self, name: str, hook: Callable[[Notification], object]) -> None:
+        """Call `hook` when a run needs a person: for each question, approval and halt, including those open now.
+
+        Delivery is at least once. If the hook raises or takes over 30 seconds, it is retried for as long as the item is
+        pending, also after a restart. The run is never affected.
+
+        Args:
+            name: Identifies the hook in the book. Processes that use the same name share its notifications. A second
+                call with a name replaces its hook in this process.
+            hook: An `agentbook.hooks.Webhook`, or a plain or async function that takes a `Notification`.
+
+        Raises:
+            ConfigError: The name is invalid, or the hook is not callable.
+
+        Example:
+            >>> book.on_pending("console", print)  # doctest: +SKIP
+        """
+        from agentbook.hooks import HookRunner
+
+        async def register() -> None:
+            self._hooks[name] = self._hooks.get(name) or HookRunner(self._loops, name, hook)
+            self._hooks[name].hook = hook
+
+        self.check_open()
+        check_name("hook", name)
+        if not callable(hook):
+            raise ConfigError(f"Invalid hook of type {type(hook).__name__}: expected a function, or Webhook(url).")
+        self.service.call(register)
 
     def resume_all(
         self, *, status: operations.ResumableStatus | None = None, reason: operations.ResumeReason | None = None,
@@ -491,6 +526,7 @@ class Book(Batches, Forking):
                 # Wait with a timeout: user code may block that loop, and the rest must still be closed.
                 for refusing in await wait_for_stop(leaving, self._last_writers, self.worker.grace):
                     refusing.cancel()
+        await asyncio.gather(*(hook.stop() for hook in self._hooks.values()))
         if hasattr(self, "_engine_task"):
             await self._nats_api.close()
             await self.engine.stop()

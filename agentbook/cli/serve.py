@@ -23,6 +23,7 @@ from agentbook.gateway import require_extra, tokens
 from agentbook.gateway.tokens import Grant
 from agentbook.jetstream.server import Folder as BookFolder
 from agentbook.notices import printable
+from agentbook.runs import storage
 from agentbook.worker.registry import startables_in
 
 _HOST, _PORT = "127.0.0.1", 8080
@@ -46,6 +47,7 @@ def serve(
         int | None, typer.Option(min=1, help="The request size limit in bytes.", show_default="16 MiB")
     ] = None,
     drain: Annotated[float, typer.Option(min=0, help="Seconds to wait for turns in flight on shutdown.")] = 20.0,
+    access_log: Annotated[bool, typer.Option("--access-log", help="Print a line of JSON for each request.")] = False,
     folder: Folder = None,
     url: Url = None,
 ) -> None:
@@ -67,7 +69,8 @@ def serve(
             book.service.call(book.worker.drain, 0)
         book.register(*agents.values())
         own, path = _own_token(book)
-        book.service.call(tokens.note_address, book.connection, urls[0])
+        book.service.call(storage.note_gateway_address, book.connection, urls[0])
+        worker.add_hooks(book)
         offered = f"{', '.join(sorted(agents)) or 'the book'}{'' if works else ' without a worker'}"
         # Any other output may be kept as a log.
         link = f"\n    {_link(urls[0], own)}\n\nThis link has full access. " if sys.stdout.isatty() else ""
@@ -75,7 +78,7 @@ def serve(
             f"serving {offered} on {urls[-1]} · stop it with Ctrl-C\n{link}"
             f"The owner's token is in {path}. For a colleague: agentbook token NAME --for talk"
         )
-        web = server.Server(app, certfile, keyfile)
+        web = server.Server(app, certfile, keyfile, say if access_log else None)
         # Uvicorn runs in a thread so that this one handles signals, and stops worker and web server together.
         with ThreadPoolExecutor(1, "agentbook-http") as thread:
             serving = thread.submit(web.run, [listener])
@@ -171,7 +174,7 @@ def _issue(book: Book, grant: Grant, json: bool) -> None:
         raise ConfigError("--for work and --agent require each other, and exclude --run: --for work --agent billing")
     earlier = [other for other in book.service.call(tokens.grants, book.connection) if other.name == grant.name]
     new = book.service.call(tokens.issue, book.connection, grant)
-    address = book.service.call(tokens.address, book.connection) or f"http://{_HOST}:{_PORT}"
+    address = book.service.call(storage.gateway_address, book.connection) or f"http://{_HOST}:{_PORT}"
     link = _link(address, new, grant.run)
     if json:
         as_json({**grant.model_dump(mode="json"), "token": new, "url": address, "link": link})

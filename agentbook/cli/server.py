@@ -18,8 +18,8 @@ from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, opened,
 from agentbook.errors import ConfigError, MissingExtra, ServerError, UsageError
 from agentbook.jetstream import doctor as jetstream_doctor
 from agentbook.jetstream import embedded
-from agentbook.jetstream.connection import parse
-from agentbook.runs.diagnosis import examine_runs
+from agentbook.jetstream.connection import Connection, parse
+from agentbook.runs.diagnosis import count_runs, examine_runs
 
 _SIGNS = {"ok": ("✓", "green"), "warn": ("!", "yellow"), "fail": ("✗", "bold red")}
 
@@ -56,12 +56,18 @@ def down(
 
 
 def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:
-    """Show the server's state, its clients, and why runs are not progressing.
+    """Show the server's state, its clients, the runs by status, and why runs are not progressing.
 
-    Exit 1 if a check fails, or 2 if the external server is unreachable.
+    Exit 1 if a run is halted or a check fails, or 2 if the external server is unreachable.
     """
+    counts: dict[str, int] = {}
+
+    async def examine(connection: Connection) -> list[jetstream_doctor.Check]:
+        counts.update(await count_runs(connection))
+        return await examine_runs(connection)
+
     settings, url = settings_for(folder), url_for(folder, url)
-    checks = asyncio.run(jetstream_doctor.doctor(settings, url, more=examine_runs))
+    checks = asyncio.run(jetstream_doctor.doctor(settings, url, more=examine))
     failed = {check.name: check for check in checks if check.verdict == "fail"}
     trouble = "; ".join(f"{check.found}: {check.advice}" for check in failed.values())
     facts: dict[str, object] = {}
@@ -80,6 +86,9 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
         ]
     elif not failed:
         lines = [f"no server runs in {settings.dir}; `agentbook up` starts it, and so does opening a book"]
+    if counts:
+        facts["runs"] = counts
+        lines.append("runs: " + (", ".join(f"{count:,} {name}" for name, count in counts.items() if count) or "none"))
     if json:
         as_json({**facts, "trouble": trouble} if trouble else facts or None)
     else:
@@ -88,7 +97,7 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
         _say_checks(
             [each for each in checks if each.verdict == "fail" or (each.name, each.verdict) == ("runs", "warn")]
         )
-    if failed:
+    if failed or counts.get("halted"):
         raise typer.Exit(BAD_NEWS)
 
 

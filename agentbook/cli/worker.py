@@ -28,6 +28,8 @@ from agentbook.cli.processes import TICK_SECONDS, Stage, Stops, supervise, work_
 from agentbook.errors import ConfigError, JournalUnavailable
 from agentbook.worker.registry import startables_in
 
+_HOOK_VARIABLES = ("WEBHOOK_URL", "WEBHOOK_SECRET", "HOOK")
+
 
 @dataclass(frozen=True)
 class _Options:
@@ -94,6 +96,7 @@ def _work(options: _Options, stops: Stops, reached: Callable[[Stage], None]) -> 
     reached("connecting")
     with stops, open_book(url_for(options.folder, options.url), settings=settings, engine=engine) as book:
         book.register(*(found[name] for name in wanted))
+        add_hooks(book)
         reached("working")
         report(
             f"worker {os.getpid()} serves {', '.join(book.worker.types)} on {book.target.url} · "
@@ -124,6 +127,22 @@ def defined_in(source: str) -> tuple[dict[str, Runnable], list[str]]:
         why = "\n".join(lacking) or "no Agent, no @handler and no @workflow at its top level."
         raise ConfigError(f"{source} defines nothing to run: {why}")
     return found, lacking
+
+
+def add_hooks(book: Book) -> None:
+    """Register the hooks that the environment names. They are not options, because a webhook's URL is a secret."""
+    url, secret, place = (os.environ.get(f"AGENTBOOK_{name}", "").strip() for name in _HOOK_VARIABLES)
+    if url:
+        from agentbook.hooks import Webhook
+
+        book.on_pending("webhook", Webhook(url, secret))
+        book.redact(url, "webhook")  # a tool may print its environment
+    if place:
+        source, _, name = place.rpartition(":")
+        hook = load_source(source).get(name) if source else None
+        if not callable(hook):
+            raise ConfigError(f"Invalid AGENTBOOK_HOOK={place!r}: expected MODULE:FUNCTION, such as alerts:notify.")
+        book.on_pending(name, hook)
 
 
 def watch(book: Book, stops: Stops, broken: float, report: Callable[[str], None]) -> str | None:

@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Annotated, Literal
+from types import SimpleNamespace
+from typing import Annotated, Any, Literal, cast
 
-from fastapi import APIRouter, Path, Query, Response
+from fastapi import APIRouter, Depends, Path, Query, Response
 from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import PlainTextResponse
 
-from agentbook.book import operations
+from agentbook.book import metrics, operations
 from agentbook.book.answers import TypedText
 from agentbook.book.export import exported
 from agentbook.errors import MissingExtra, RunEnded
 from agentbook.gateway import bodies, resources, tokens
 from agentbook.gateway.bodies import InputState, RunState, Wait, seconds
-from agentbook.gateway.dependencies import PUBLIC, MayRead, MayRun, MayTalk, TheBook, require
+from agentbook.gateway.dependencies import PUBLIC, MayRead, MayRun, MayTalk, TheBook, one_per_app, require
 from agentbook.gateway.problems import Refused, refusals
 from agentbook.gateway.resources import execute
 from agentbook.runs.snapshots import Status
@@ -35,6 +36,7 @@ _ALREADY_ANSWERED = _FULL | refusals(
 )
 _CUSTOMER = "customer:"
 """The prefix of a chat token's name, so that a back end can neither impersonate nor revoke a member of staff."""
+_METRICS_READER = one_per_app(lambda book: metrics.MetricsReader(book.connection))
 _TEXT = {"schema": {"type": "string"}}
 
 
@@ -312,6 +314,27 @@ async def revoke_chat_tokens(customer: str, book: TheBook, caller: MayRun) -> No
     """Revoke all chat tokens of a customer, and close their streams."""
     require(caller, "run", "*")
     await book.service.acall(tokens.revoke(book.connection, _CUSTOMER + customer))
+
+
+@router.get("/metrics", tags=["gateway"], response_class=PlainTextResponse)
+async def get_metrics(
+    book: TheBook, caller: MayRead, reader: Annotated[metrics.MetricsReader, Depends(_METRICS_READER)]
+) -> Response:
+    """Read the metrics of the whole book, in Prometheus's text format. Every gateway reports the same values."""
+    from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
+    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+
+    require(caller, "read", "*")
+    families: list[CounterMetricFamily | GaugeMetricFamily] = []
+    for metric, values in (await book.service.acall(reader.read())).items():
+        family = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
+        name, unit = metric.name.replace(".", "_"), "seconds" if metric.unit == "s" else metric.unit
+        families.append(family(name, metric.description, labels=metric.labels, unit=unit))
+        for labels, value in values.items():
+            families[-1].add_metric(labels, value)
+    return Response(
+        generate_latest(cast("Any", SimpleNamespace(collect=lambda: families))), media_type=CONTENT_TYPE_LATEST
+    )
 
 
 @router.head("/healthz", dependencies=[PUBLIC], include_in_schema=False)

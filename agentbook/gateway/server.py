@@ -1,22 +1,31 @@
-"""The web server of ``agentbook serve``: TLS checks, the listening socket, and shutdown."""
+"""The web server of ``agentbook serve``: TLS checks, the listening socket, the access log, and shutdown."""
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import json
+import re
 import socket
 import ssl
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import uvicorn
 from fastapi import FastAPI
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from agentbook.clock import SystemClock
 from agentbook.errors import ConfigError
+from agentbook.gateway.dependencies import CALLER
 from agentbook.gateway.guard import host_of, is_loopback, origin_of
+from agentbook.journal.records import timestamp
+from agentbook.notices import redacted
 
 _LINGER_SECONDS = 1.0
 _STOP_SECONDS = 2
+_TOKEN = re.compile(r"ab_[0-9a-f]{48}")
 
 
 def check_tls(host: str, public_urls: Sequence[str], certfile: Path | None, keyfile: Path | None) -> None:
@@ -60,13 +69,43 @@ def url_of(host: str, listener: socket.socket, *, tls: bool) -> str:
     return f"{'https' if tls else 'http'}://{f'[{name}]' if ':' in name else name}:{port}"
 
 
+def _logged(app: ASGIApp, write: Callable[[str], None]) -> ASGIApp:
+    """Wrap an app to log each request as it ends. Unlike uvicorn's log, this names the caller and omits the query."""
+
+    async def logged(scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] != "http":
+            return await app(scope, receive, send)
+        started, status = time.monotonic(), None
+
+        async def sending(message: Message) -> None:
+            nonlocal status
+            status = message.get("status", status)
+            await send(message)
+
+        try:
+            await app(scope, receive, sending)
+        finally:
+            entry = {
+                "time": timestamp(SystemClock().now()), "client": (scope.get("client") or [None])[0],
+                "caller": scope[CALLER].name if CALLER in scope else None, "method": scope["method"],
+                "path": _TOKEN.sub("ab_…", redacted(scope["path"])), "status": status,
+                "ms": round((time.monotonic() - started) * 1e3),
+            }  # fmt: skip
+            write(json.dumps(entry))
+
+    return logged
+
+
 class Server(uvicorn.Server):
     """A uvicorn server that ends streams and long polls on shutdown, instead of waiting for them."""
 
-    def __init__(self, app: FastAPI, certfile: Path | None = None, keyfile: Path | None = None) -> None:
+    def __init__(
+        self, app: FastAPI, certfile: Path | None = None, keyfile: Path | None = None,
+        access_log: Callable[[str], None] | None = None,
+    ) -> None:  # fmt: skip
         config = uvicorn.Config(
-            app, ssl_certfile=certfile, ssl_keyfile=keyfile, ws="none", server_header=False, log_level="warning",
-            timeout_graceful_shutdown=_STOP_SECONDS,
+            app if access_log is None else _logged(app, access_log), ssl_certfile=certfile, ssl_keyfile=keyfile,
+            ws="none", server_header=False, log_level="warning", timeout_graceful_shutdown=_STOP_SECONDS,
         )  # fmt: skip
         super().__init__(config)
         self._stopping: asyncio.Event = app.state.stopping

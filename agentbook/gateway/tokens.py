@@ -126,15 +126,6 @@ async def signing_key(connection: Connection) -> bytes:
     return key
 
 
-async def note_address(connection: Connection, url: str) -> None:
-    """Store the gateway's URL, for links that are created later."""
-    await connection.publish_decided(await _subject(connection, "address"), url.encode())
-
-
-async def address(connection: Connection) -> str:
-    return (await _read(connection, "address")).decode()
-
-
 async def _subject(connection: Connection, *path: str) -> str:
     # Includes the book's id, so that tokens are invalid in a copy of the folder.
     return connection.names.subject("access", await connection.book_id(), *path)

@@ -71,6 +71,9 @@ KEEPER = "Agentbook-Keeper"
 SERVER = "Agentbook-Server"
 """Header of a claim, used to detect a server restart since the claim (`Connection.server_instance`)."""
 
+TAKEOVER = "Agentbook-Takeover"
+"""Header of a claim that continues an interrupted attempt of a root run. The metrics count such claims."""
+
 _OUTCOMES = frozenset({"model", "tool.partial", "tool.result", "step.value", "step.error", "saga.compensated"})
 """Record kinds that report work that has already happened."""
 
@@ -492,7 +495,9 @@ class Writer:
         last: PublishError | None = None
         headers = {KEEPER: self.keeper} if self.keeper and isinstance(pending.record, Pause) else None
         if pending.n == 0:
-            headers = {SERVER: life} if (life := self._connection.server_instance) else None
+            headers = {SERVER: life} if (life := self._connection.server_instance) else {}
+            if self._takes_over(pending.record):
+                headers[TAKEOVER] = "1"
         async for remaining in (tries := self._connection.api.tries(self._deadline)):
             try:
                 ack = await self._connection.publish(
@@ -526,6 +531,11 @@ class Writer:
             f"The server did not confirm {pending.what} of run {self.place.run} within {self._deadline:g} s{code}: "
             f"{last}. The run is retried when the server is available."
         )
+
+    def _takes_over(self, record: Record | StepDraft) -> bool:
+        holder = self.fold.holder
+        interrupted = holder is not None and self.fold.closed_by is None and holder.attempt == self.place.attempt
+        return interrupted and self.parent is None and isinstance(record, Claim) and not record.in_place
 
     def _refusal(self, pending: _Pending, error: PublishError) -> Exception:
         if isinstance(error, StreamFull):

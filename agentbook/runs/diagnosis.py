@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
+from typing import get_args
 
 import agentbook
 from agentbook.errors import JournalError
@@ -16,7 +17,7 @@ from agentbook.runs import storage
 from agentbook.runs.engine import DURABLE
 from agentbook.runs.liveness import Stalled, ask_holder
 from agentbook.runs.pending import waiting_in
-from agentbook.runs.snapshots import RunSnapshot
+from agentbook.runs.snapshots import RunSnapshot, Status
 
 Reason = tuple[Verdict, str, str]
 """A diagnosis of a stuck run: its severity, the problem, and advice on what to do."""
@@ -29,6 +30,19 @@ _ANSWER_SECONDS = 0.3
 
 _PENDING = "run `agentbook pending` for the next step"
 _START = "start the script or notebook, or `agentbook worker FILE`"
+
+
+COUNTED: tuple[str, ...] = tuple(status for status in get_args(Status) if status != "purged")
+
+
+def counted_as(run: RunSnapshot) -> str | None:
+    """Return the status under which a run is counted, or None for a sub-agent or a purged run."""
+    return run.shown.status if run.parent is None and run.status in COUNTED else None
+
+
+async def count_runs(connection: Connection) -> dict[str, int]:
+    counts = Counter([counted_as(run) async for run in storage.every(connection, unreadable={})])
+    return {status: counts[status] for status in COUNTED}
 
 
 async def examine_runs(connection: Connection, seconds: float = 4.0) -> list[Check]:

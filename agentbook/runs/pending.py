@@ -33,6 +33,9 @@ from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 
 WaitingKind = Literal["halt", "question", "approval", "budget", "limit", "error", "unreadable", "suspended"]
 
+ASKING = ("question", "approval")
+"""The kinds for which a run waits as planned. All others are halts."""
+
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
@@ -100,6 +103,11 @@ async def list_pending(connection: Connection) -> list[Waiting]:
 def asked_by(run: RunSnapshot) -> list[str]:
     step = run.step
     return (step.wait.questions if step.status == "waiting" and step.wait is not None else None) or []
+
+
+def waits_unannounced(run: RunSnapshot) -> bool:
+    """Return whether the run's pending items can change without a new snapshot, as they do while a cell holds it."""
+    return run.driver == "cell" and run.step.status == "running" and not run.suspended
 
 
 async def questions_of(connection: Connection, run: RunSnapshot) -> list[str]:

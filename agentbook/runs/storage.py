@@ -236,6 +236,18 @@ async def remote_agents(connection: Connection) -> list[str]:
     return [stored.data.decode() async for stored in entries]
 
 
+async def note_gateway_address(connection: Connection, url: str) -> None:
+    """Store the gateway's URL, for links that are created later."""
+    subject = connection.names.subject("access", await connection.book_id(), "address")
+    await store(connection, subject, url.encode(), what="the gateway's address")
+
+
+async def gateway_address(connection: Connection) -> str:
+    subject = connection.names.subject("access", await connection.book_id(), "address")
+    stored = await connection.last(ACCESS, subject) if await exists(connection, ACCESS) else None
+    return stored.data.decode() if stored else ""
+
+
 async def store(
     connection: Connection,
     subject: str,

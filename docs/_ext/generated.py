@@ -20,7 +20,7 @@ from sphinx.application import Sphinx
 from sphinx.util.docutils import SphinxDirective
 
 import agentbook
-from agentbook import crashlab, gateway
+from agentbook import crashlab, gateway, hooks
 from agentbook import testing as testing_module
 from agentbook.adapters import base as adapter_api
 from agentbook.book import Input, LoadedRun, RunInfo, RunResult
@@ -128,6 +128,7 @@ def api() -> Iterator[str]:
             sections[title].append(autodoc("agentbook", name, value))
     sections["Returned objects"] = [autodoc(value.__module__, value.__name__, value) for value in RETURNED]
     sections["agentbook.gateway"] = [".. autofunction:: agentbook.gateway.app"]
+    sections["agentbook.hooks"] = [autodoc("agentbook.hooks", name, getattr(hooks, name)) for name in hooks.__all__]
     for title, entries in sections.items():
         if entries:
             yield from (heading(title), *entries)

@@ -171,6 +171,7 @@ class Calls:
             "prune": lambda: book.prune(60),
             "dead_letters": book.dead_letters,
             "pending": book.pending,
+            "on_pending": lambda: book.on_pending("console", print),
             "replay_dead_letter": lambda: book.replay_dead_letter(1),
             "close": book.close,
         }

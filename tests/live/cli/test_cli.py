@@ -438,7 +438,7 @@ def test_a_value_may_begin_with_a_dash_and_a_mistyped_option_is_no_value(book, c
 def test_server_commands_use_agentbook_url_unless_dir_is_given(book, tmp_path):
     login = book.target.token or f"{book.target.user}:{book.target.password}"
     there = Cli(Settings(dir=tmp_path / "none"), AGENTBOOK_URL=book.target.url.replace("//", f"//{login}@") + "\n")
-    assert there.json("status") == {"url": book.target.url}
+    assert there.json("status")["url"] == book.target.url
     assert "agentbook down --dir" in there("down", code=2)
     assert "No book found" in there("runs", "--dir", str(tmp_path), code=2)
 

@@ -1,0 +1,238 @@
+"""A book's metrics, for Prometheus and OpenTelemetry (docs/operations/monitoring.md).
+
+All values come from the store, so they describe the whole book, and every process reports the same. A record is stored
+once, so a replay adds nothing to the counters. Each reading processes only what was stored since the previous one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections import Counter
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+from typing import NamedTuple, cast, get_args
+
+from pydantic import BaseModel, ValidationError
+
+from agentbook.book.base import BookBase
+from agentbook.errors import AgentbookError, JournalError, JournalUnavailable
+from agentbook.jetstream.connection import Connection
+from agentbook.jetstream.refusals import PublishError, Stored
+from agentbook.jetstream.streams import DEAD, JOURNAL, MEMO, RUNS
+from agentbook.journal.records import FailedRequest, ModelResponse, StepValue, decode, usage_in
+from agentbook.journal.writer import TAKEOVER
+from agentbook.runs.consumer import SERVER_ERRORS
+from agentbook.runs.diagnosis import COUNTED, counted_as
+from agentbook.runs.liveness import Holder, ask_holder
+from agentbook.runs.pending import ASKING, WaitingKind, waiting_in, waits_unannounced
+from agentbook.runs.snapshots import RunSnapshot
+from agentbook.runs.storage import decode_snapshot
+from agentbook.usage import read_usage
+
+log = logging.getLogger(__name__)
+
+_READ_SECONDS = 8.0  # below Prometheus's default scrape timeout
+_COUNT_SECONDS = 2.0
+_FIRST_RECORDS = 10_000
+_MAX_MODELS = 50
+_BATCH = 32
+_STALE_SECONDS = 86_400  # well below the time for which a purged run keeps its snapshot
+
+
+class Metric(NamedTuple):
+    name: str
+    description: str
+    labels: tuple[str, ...] = ()
+    unit: str = ""
+    is_counter: bool = False
+
+
+RUNS_BY_STATUS = Metric("agentbook.runs", "Stored runs, without sub-agents.", ("status",))
+HALTS = Metric("agentbook.halts", "Runs that cannot continue without an operator.", ("reason",))
+WAITS = Metric("agentbook.waits", "Runs with an open question or approval.", ("kind",))
+WAIT_AGE = Metric("agentbook.oldest_wait", "Age of the oldest question, approval or halt.", ("kind",), "s")
+TASK_AGE = Metric("agentbook.oldest_task", "Age of the oldest task that no worker is executing.", unit="s")
+DEAD_LETTERS = Metric("agentbook.dead_letters", "Messages that no engine could process.")
+TOKENS = Metric("agentbook.tokens", "Tokens that models reported.", ("model", "type"), is_counter=True)
+COST = Metric("agentbook.cost", "Cost that models reported, in their currency.", ("model",), is_counter=True)
+TAKEOVERS = Metric("agentbook.takeovers", "Turns that another holder continued after an interruption.", is_counter=True)
+
+METRICS = (RUNS_BY_STATUS, HALTS, WAITS, WAIT_AGE, TASK_AGE, DEAD_LETTERS, TOKENS, COST, TAKEOVERS)
+
+Reading = dict[Metric, dict[tuple[str, ...], float]]
+"""The values of each metric, by the values of its labels."""
+
+
+class _Totals(BaseModel):
+    """The counters up to journal sequence `upto`. They are stored with the memos, so a restart does not reset them."""
+
+    upto: int
+    takeovers: int = 0
+    models: dict[str, dict[str, float]] = {}
+
+    def add(self, stored: Stored) -> None:
+        self.upto = stored.seq
+        self.takeovers += TAKEOVER.encode() in stored.block
+        if b'"usage"' not in stored.data:  # most records need no decoding
+            return
+        match record := decode(stored.data, stored.seq):
+            case ModelResponse(source=None, model=model) | FailedRequest(model=model):
+                pass
+            case StepValue(source=None) if record.role is not None and record.role.kind == "model":
+                model = record.role.name
+            case _:
+                return  # a response from a recording or from the original of a fork costs nothing
+        usage = read_usage(usage_in(record))
+        totals = self.models.setdefault(
+            model if model in self.models or len(self.models) < _MAX_MODELS else "other", {}
+        )
+        unsplit = usage.tokens if usage.input is None and usage.output is None else None
+        for name, amount in {
+            "input": usage.input,
+            "output": usage.output,
+            "other": unsplit,
+            "cost": usage.cost,
+        }.items():
+            if amount is not None:
+                totals[name] = totals.get(name, 0) + max(amount, 0)
+
+
+@dataclass(slots=True)
+class _OpenRun:
+    """An unfinished run. `since` has the time of its oldest pending item of each kind, once that is read."""
+
+    snapshot: RunSnapshot
+    saved: str
+    since: dict[str, str] | None = None
+
+
+class MetricsReader:
+    """Reads the metrics of a book. Use it on the service loop."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._lock = asyncio.Lock()
+        self._read_at = -math.inf
+        self._upto = 0
+        self._statuses: dict[str, str | None] = {}
+        self._open: dict[str, _OpenRun] = {}
+
+    async def read(self) -> Reading:
+        """Return all metrics, or raise `JournalUnavailable`. After a timeout, the next reading continues the work."""
+        try:
+            async with asyncio.timeout(_READ_SECONDS), self._lock:
+                now = await self._connection.read_clock()
+                await self._read_snapshots()
+                return await self._counters() | await self._gauges(now)
+        except (TimeoutError, *SERVER_ERRORS) as error:
+            cause = str(error) or f"the server did not deliver them within {_READ_SECONDS:g} s"
+            raise JournalUnavailable(f"Cannot read the book's metrics: {cause}") from error
+
+    async def _read_snapshots(self) -> None:
+        if time.monotonic() - self._read_at > _STALE_SECONDS:
+            self._upto, self._statuses, self._open = 0, {}, {}
+        self._read_at = time.monotonic()
+        async for stored in self._connection.read(RUNS, self._connection.names.run("*"), start=self._upto + 1):
+            self._upto, run = stored.seq, stored.subject.rpartition(".")[2]
+            self._statuses.pop(run, None)
+            self._open.pop(run, None)
+            try:
+                snapshot = decode_snapshot(stored.data, run)
+            except JournalError:
+                self._statuses[run] = "unreadable"
+                continue
+            if (status := counted_as(snapshot)) is not None:
+                self._statuses[run] = status
+                if not snapshot.shown.ended:
+                    self._open[run] = _OpenRun(snapshot.model_copy(update={"input": None}), stored.time)
+
+    async def _gauges(self, now: datetime) -> Reading:
+        def age(since: str | None) -> float:
+            return 0 if since is None else max(0, (now - datetime.fromisoformat(since)).total_seconds())
+
+        unread = [run for run in self._open.values() if run.since is None or waits_unannounced(run.snapshot)]
+        for start in range(0, len(unread), _BATCH):
+            await asyncio.gather(*map(self._read_pending, unread[start : start + _BATCH]))
+        kinds: tuple[str, ...] = get_args(WaitingKind)
+        times = {k: [run.since[k] for run in self._open.values() if run.since and k in run.since] for k in kinds}
+        statuses = Counter(self._statuses.values())
+        return {
+            RUNS_BY_STATUS: {(status,): statuses[status] for status in COUNTED},
+            HALTS: {(kind,): len(times[kind]) + statuses[kind] for kind in kinds if kind not in ASKING},
+            WAITS: {(kind,): len(times[kind]) for kind in ASKING},
+            WAIT_AGE: {(kind,): age(min(times[kind], default=None)) for kind in kinds},
+            TASK_AGE: {(): age(await self._oldest_task())},
+            DEAD_LETTERS: {(): await self._state(DEAD, "messages")},
+        }
+
+    async def _read_pending(self, run: _OpenRun) -> None:
+        items = [item async for item in waiting_in(self._connection, run.snapshot)]
+        run.since = {item.kind: item.since for item in sorted(items, key=lambda item: item.since, reverse=True)}
+
+    async def _oldest_task(self) -> str | None:
+        """Return when the oldest run without a holder was dispatched. The queue cannot tell that a holder has died."""
+        due = [run for run in self._open.values() if run.snapshot.driver == "worker" and not run.snapshot.suspended]
+        due = [run for run in due if run.snapshot.step.status == "running"]  # in the order in which they were saved
+        for start in range(0, len(due), _BATCH):
+            batch = due[start : start + _BATCH]
+            asking = (ask_holder(self._connection, run.snapshot.run, run.snapshot.step_name) for run in batch)
+            for run, holder in zip(batch, await asyncio.gather(*asking), strict=True):
+                if not isinstance(holder, Holder):
+                    return run.saved
+        return None
+
+    async def _counters(self) -> Reading:
+        connection, subject = self._connection, self._connection.names.memo("$book", "metrics")
+        totals = _Totals(upto=max(0, await self._state(JOURNAL, "last_seq") - _FIRST_RECORDS))
+        if (memo := await connection.last(MEMO, subject)) is not None:
+            with suppress(ValidationError):
+                totals = _Totals.model_validate_json(memo.data)
+        deadline = time.monotonic() + _COUNT_SECONDS
+        async for stored in connection.read(JOURNAL, connection.names.journal("*", "*"), start=totals.upto + 1):
+            with suppress(JournalError):  # a damaged record must not block the count
+                totals.add(stored)
+            if time.monotonic() > deadline:
+                break
+        if memo is None or memo.data != totals.model_dump_json().encode():
+            # If this write fails or is overwritten by an older one, the next reading counts those records again.
+            with suppress(PublishError):
+                await connection.publish(subject, totals.model_dump_json().encode(), timeout=1.0)
+        amounts = {(model, name): n for model, counts in totals.models.items() for name, n in counts.items()}
+        return {
+            TOKENS: {labels: amount for labels, amount in amounts.items() if labels[1] != "cost"},
+            COST: {(model,): amount for (model, name), amount in amounts.items() if name == "cost"},
+            TAKEOVERS: {(): totals.takeovers},
+        }
+
+    async def _state(self, stream: str, field: str) -> int:
+        return cast("dict[str, int]", (await self._connection.info(stream))["state"])[field]
+
+
+def report_to_opentelemetry(book: BookBase) -> None:
+    """Register the metrics with the global meter provider. If they cannot be read, nothing is reported."""
+    from opentelemetry.metrics import Observation, get_meter
+
+    reader = MetricsReader(book.connection)
+    reading: Reading = {}
+
+    def observe(metric: Metric, _: object) -> list[Observation]:
+        if metric not in reading:  # a collection asks for each metric once, and all share one reading
+            reading.clear()
+            try:
+                reading.update({} if book.service.closing else book.service.call(reader.read))
+            except AgentbookError as error:
+                log.warning("%s", error)
+            reading.update({other: {} for other in METRICS if other not in reading})
+        values = reading.pop(metric).items()
+        return [Observation(value, dict(zip(metric.labels, labels, strict=True))) for labels, value in values]
+
+    # The SDK ignores a second instrument of the same name in one meter, and a process may open several books.
+    meter = get_meter("agentbook", attributes={"agentbook.book": book.id})
+    for metric in METRICS:
+        create = meter.create_observable_counter if metric.is_counter else meter.create_observable_gauge
+        create(metric.name, [partial(observe, metric)], metric.unit, metric.description)

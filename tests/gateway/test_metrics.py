@@ -1,0 +1,159 @@
+"""Metrics, for Prometheus and OpenTelemetry (docs/operations/monitoring.md)."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+from gateways import environment_of, serve_command, serving
+from processes import wait_until
+from prometheus_client.parser import text_string_to_metric_families
+from typer.testing import CliRunner
+
+from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, tool, workflow
+from agentbook.book.metrics import METRICS, MetricsReader
+from agentbook.cli.app import app
+from agentbook.errors import JournalUnavailable, OutcomeUnknown
+
+pytestmark = pytest.mark.live
+
+USAGE = {"input_tokens": 10, "output_tokens": 3, "cost": 0.25}
+
+
+@workflow("asks")
+async def asks(run, _):
+    return await run.ask("colour", "Which colour?", str)
+
+
+@tool(replay="unsafe", on_unknown="halt")
+def charge() -> str:
+    """Charge a card."""
+    raise OutcomeUnknown("the bank does not answer")
+
+
+def paying(wanted):
+    replies = [ModelReply(tool_calls=[ToolCall(wanted.name)], usage=USAGE), ModelReply(text="done", usage=USAGE)]
+    return Agent("pays", model=ScriptedModel(replies), tools=[wanted])
+
+
+def scraped(gateway):
+    """The samples by their name and label values, such as `runs halted`."""
+    response = gateway.http.get("/metrics")
+    assert response.status_code == 200, response.text
+    samples = (sample for family in text_string_to_metric_families(response.text) for sample in family.samples)
+    return {" ".join([each.name.removeprefix("agentbook_"), *each.labels.values()]): each.value for each in samples}
+
+
+def nonzero(gateway):
+    return {name: 1 if "seconds" in name else value for name, value in scraped(gateway).items() if value}
+
+
+def status(book):
+    done = CliRunner().invoke(app, ["status", "--json"], env=environment_of(book))
+    return done.exit_code, {name: count for name, count in json.loads(done.stdout)["runs"].items() if count}
+
+
+def test_metrics_and_status_follow_the_runs_and_a_replay_costs_nothing(book):
+    with serving(book) as gateway, serving(book) as other:
+        assert (nonzero(gateway), scraped(gateway)["runs halted"]) == ({}, 0)
+        asking, halted = book.start(asks), book.start(paying(charge), "hi")
+        wait_until(lambda: (asking.status, halted.status) == ("waiting", "halted"), 20)
+        assert nonzero(gateway) == {
+            "runs waiting": 1, "waits question": 1, "oldest_wait_seconds question": 1,
+            "runs halted": 1, "halts halt": 1, "oldest_wait_seconds halt": 1,
+            "tokens_total scripted input": 10, "tokens_total scripted output": 3, "cost_total scripted": 0.25,
+        }  # fmt: skip
+        assert status(book) == (1, {"waiting": 1, "halted": 1})
+
+        halted.resolve(halted.pending()[0].subject, value="paid")
+        halted.wait(20)
+        assert status(book) == (0, {"waiting": 1, "completed": 1})
+        asking.answer("colour", "red")
+        asking.wait(20)
+        spent = {"tokens_total scripted input": 20, "tokens_total scripted output": 6, "cost_total scripted": 0.5}
+        assert nonzero(gateway) == {"runs completed": 2, **spent}
+        book.purge(halted.id)
+        assert nonzero(gateway) == nonzero(other) == {"runs completed": 1, **spent}
+
+
+def test_a_task_ages_only_without_a_holder_and_its_takeover_is_counted(new_book):
+    started, finish = threading.Event(), threading.Event()
+
+    @tool(replay="safe")
+    def slow() -> None:
+        """Take a while."""
+        started.set()
+        finish.wait(30)
+
+    first, agent = new_book(), paying(slow)
+    first.start(agent, "hi", run_id="r")
+    assert started.wait(20)
+    with serving(second := new_book()) as gateway:
+        assert scraped(gateway)["oldest_task_seconds"] == 0
+        first.close()
+        finish.set()
+        wait_until(lambda: scraped(gateway)["oldest_task_seconds"] > 0, 20)
+        second.start(agent, "hi", run_id="r").wait(20)
+        found = scraped(gateway)
+    assert (found["oldest_task_seconds"], found["takeovers_total"], found["tokens_total scripted input"]) == (0, 1, 20)
+
+
+def test_the_prometheus_format_has_every_metric_of_the_documents(book):
+    """`make promtool` also has the output checked."""
+    book.start(Agent("a", model=ScriptedModel([ModelReply(text="done", usage=USAGE)])), "hi").wait(20)
+    with serving(book) as gateway:
+        text = gateway.http.get("/metrics").text
+        limited = [gateway.issue("ada", "read", run="r"), gateway.issue("bob", "work", agents=("a",)), None]
+        assert [gateway.client(token).get("/metrics").status_code for token in limited] == [403, 403, 401]
+    served = set(re.findall(r"^agentbook_\w+", text, re.MULTILINE))
+    docs = Path(__file__).parents[2] / "docs" / "operations"
+    assert served == set(re.findall(r"agentbook_\w+", (docs / "monitoring.md").read_text("utf-8")))
+    assert served >= set(re.findall(r"agentbook_\w+", (docs / "alerts.yml").read_text("utf-8")))
+    if promtool := os.environ.get("PROMTOOL"):
+        subprocess.run([promtool, "check", "metrics"], input=text, text=True, check=True)
+
+
+def test_a_reading_without_the_store_fails(book):
+    reader = MetricsReader(book.connection)
+    book.service.call(reader.read)
+    book.service.call(book.connection.close)
+    with pytest.raises(JournalUnavailable):
+        book.service.call(reader.read)
+
+
+EXPORTING = """
+import agentbook
+from opentelemetry import metrics
+from opentelemetry.sdk.metrics import MeterProvider
+from opentelemetry.sdk.metrics.export import InMemoryMetricReader
+
+metrics.set_meter_provider(MeterProvider([reader := InMemoryMetricReader()]))
+for _ in range(2):
+    with agentbook.open():
+        data = reader.get_metrics_data()
+print(data.to_json())
+"""
+
+
+def test_opentelemetry_receives_the_same_metrics_also_from_a_reopened_book(book):
+    book.start(Agent("a", model=ScriptedModel([ModelReply(text="done", usage=USAGE)])), "hi").wait(20)
+    environment = environment_of(book) | {"AGENTBOOK_METRICS": "1"}
+    printed = subprocess.run([sys.executable, "-c", EXPORTING], env=environment, capture_output=True, check=True).stdout
+    [scope] = json.loads(printed)["resource_metrics"][0]["scope_metrics"]
+    points = {metric["name"]: metric["data"]["data_points"] for metric in scope["metrics"]}
+    assert points.keys() == {metric.name for metric in METRICS}
+    assert [(point["attributes"], point["value"]) for point in points["agentbook.cost"]] == [({"model": "scripted"}, 0.25)]
+
+
+def test_the_access_log_names_the_caller_and_never_a_token(book):
+    with serve_command(book, "--access-log") as gateway:
+        token = gateway.issue("ada", "read")
+        gateway.client(token).get(f"/runs/{token}%0A?token={token}")
+        line = next(line for line in gateway.process.stdout if line.startswith("{"))
+    entry = json.loads(line)
+    assert (entry["caller"], entry["method"], entry["path"], entry["status"]) == ("ada", "GET", "/runs/ab_…\n", 422)
+    assert token not in line

@@ -1,0 +1,196 @@
+"""Hooks and the webhook (docs/operations/monitoring.md)."""
+
+import asyncio
+import base64
+import hmac
+import json
+import queue
+import subprocess
+import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from gateways import environment_of
+from processes import wait_until
+
+from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
+from agentbook.errors import ConfigError, OutcomeUnknown
+from agentbook.hooks import Webhook
+from agentbook.jetstream.streams import RUNS
+
+pytestmark = pytest.mark.live
+
+KEY = b"0123456789abcdef0123456789abcdef"
+
+
+@workflow("asks")
+async def asks(run, names):
+    return await asyncio.gather(*(run.ask(name, f"Which {name}?", str) for name in names))
+
+
+@tool(replay="unsafe", on_unknown="halt")
+def charge() -> str:
+    """Charge a card."""
+    raise OutcomeUnknown("the bank does not answer")
+
+
+@tool(replay="unsafe", approve=True)
+def send(to: str) -> str:
+    """Send it."""
+    return to
+
+
+def agent(wanted, name, **arguments):
+    return Agent(name, model=ScriptedModel([ToolCall(wanted.name, arguments), "done"]), tools=[wanted])
+
+
+def drained(book, name):
+    """Wait until the hook's consumer has processed every snapshot."""
+    consumer = f"CONSUMER.INFO.{book.connection.names.stream(RUNS)}.{book.connection.names.stream(f'hook-{name}')}"
+
+    def idle():
+        info = book.service.call(book.connection.api.call, consumer)
+        return info["num_pending"] == info["num_ack_pending"] == 0
+
+    wait_until(idle, 20)
+
+
+@pytest.fixture
+def receiver():
+    """A web server that puts each request into `requests`, and responds with the next of `statuses`."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self):
+            body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+            server.requests.put((self.command, self.headers, body))
+            self.send_response(server.statuses.get(timeout=30))
+            self.send_header("Location", "/elsewhere")
+            self.end_headers()
+
+        def do_GET(self):
+            self.do_POST()
+
+        def log_message(self, *_):
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.requests, server.statuses, server.handle_error = queue.Queue(), queue.Queue(), lambda *_: None
+        server.url = f"http://ada:p%40ss@127.0.0.1:{server.server_port}/services/confidential"
+        threading.Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def test_each_item_is_delivered_once_among_all_books_with_the_hook(book, new_book):
+    seen = []
+
+    async def hook(notification):
+        seen.append(notification)
+
+    book.start(agent(charge, "pays"), "hi", run_id="before-the-hook")
+    wait_until(book.pending, 20)
+    for each in (book, new_book()):
+        each.on_pending("ops", hook)
+    questions = book.start(asks, ["colour", "size"], run_id="questions")
+    book.start(agent(sub_agent(agent(send, "sender", to="ada")), "boss", input="go"), "hi", run_id="below")
+    wait_until(lambda: len(seen) >= 4, 20)
+    drained(book, "ops")
+    revision = questions.revision
+    questions.answer("colour", "red")  # the other question stays open in the next snapshot
+    wait_until(lambda: questions.revision > revision and questions.status == "waiting", 20)
+    drained(book, "ops")
+    assert sorted((each.item.run, each.agent, each.item.kind) for each in seen) == [
+        ("before-the-hook", "pays", "halt"),
+        ("below", "boss", "approval"),
+        ("questions", "asks", "question"),
+        ("questions", "asks", "question"),
+    ]
+    assert len({each.id for each in seen}) == 4
+
+
+def test_a_run_that_halts_again_is_a_new_item(book):
+    @workflow("broken")
+    async def broken(run, _):
+        raise KeyError("bug")
+
+    seen = queue.Queue()
+    book.on_pending("ops", seen.put)
+    run = book.start(broken)
+    first = seen.get(timeout=20)
+    run.resume()
+    second = seen.get(timeout=20)
+    assert (first.item.kind, second.item.kind) == ("error", "error")
+    assert first.id != second.id
+
+
+@pytest.mark.anyio
+async def test_the_question_of_a_block_is_delivered(book):
+    book.on_pending("answers", lambda notice: book.get(notice.item.run).answer(notice.item.subject, "red"))
+    async with book.run("block") as run, asyncio.timeout(20):
+        await asyncio.to_thread(drained_or_polled, book)
+        assert await run.ask("colour", "Which colour?", str) == "red"
+
+
+def drained_or_polled(book):
+    names = book.connection.names
+    consumer = f"CONSUMER.INFO.{names.stream(RUNS)}.{names.stream('hook-answers')}"
+    wait_until(lambda: book.service.call(book.connection.fetching, RUNS, "hook-answers"), 20)
+    wait_until(lambda: book.service.call(book.connection.api.call, consumer)["num_pending"] == 0, 20)
+
+
+def test_a_hook_that_exits_is_retried_and_harms_no_run(book):
+    seen = queue.Queue()
+
+    async def hook(notification):
+        seen.put(notification.id)
+        raise SystemExit
+
+    book.on_pending("ops", hook)
+    run = book.start(asks, ["colour"])
+    assert seen.get(timeout=20) == seen.get(timeout=20)
+    run.answer("colour", "red")
+    assert run.wait(20) == ["red"]
+
+
+def test_a_webhook_is_signed_and_redacted_and_a_redirect_is_no_delivery(book, receiver, caplog):
+    book.redact("sk-12345678")
+    for status in (302, 200):
+        receiver.statuses.put(status)
+    book.on_pending("chat", Webhook(receiver.url, "whsec_" + base64.b64encode(KEY).decode()))
+    book.start(agent(send, "sender", to="<!channel> sk-12345678"), "hi", run_id="r")
+    (_, _, refused), (method, headers, body) = receiver.requests.get(timeout=20), receiver.requests.get(timeout=20)
+    assert (method, body) == ("POST", refused)
+    signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
+    assert headers["webhook-signature"] == "v1," + base64.b64encode(hmac.digest(KEY, signed, "sha256")).decode()
+    assert headers["Authorization"] == "Basic " + base64.b64encode(b"ada:p@ss").decode()
+    fields = json.loads(body)
+    assert (fields["id"], fields["run_id"], fields["kind"]) == (headers["webhook-id"], "r", "approval")
+    assert "<!channel>" in fields["prompt"]
+    assert "<!channel>" not in fields["text"]
+    assert b"sk-12345678" not in body
+    assert "302" in caplog.text
+    assert "confidential" not in caplog.text
+
+
+def test_a_notification_survives_a_kill_of_the_gateway_that_is_sending_it(book, receiver):
+    book.start(asks, ["colour"], run_id="r")
+    command = [sys.executable, "-m", "agentbook", "serve", "--port", "0", "--public-url", "https://example.com/agents"]
+    environment = environment_of(book) | {"AGENTBOOK_WEBHOOK_URL": receiver.url, "AGENTBOOK_ACK_WAIT": "1"}
+    with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:
+        try:
+            _, _, unanswered = receiver.requests.get(timeout=40)
+        finally:
+            process.kill()
+    for _ in range(2):
+        receiver.statuses.put(200)
+    book.on_pending("webhook", Webhook(receiver.url))
+    assert receiver.requests.get(timeout=20)[2] == unanswered
+    assert json.loads(unanswered)["url"] == "https://example.com/agents/#/runs/r"
+
+
+@pytest.mark.parametrize("url", ["file:///confidential", "https://a:confidential/x", "https://a/confidential\n", "x"])
+def test_an_invalid_url_is_refused_without_showing_it(url):
+    with pytest.raises(ConfigError) as raised:
+        Webhook(url)
+    assert "confidential" not in f"{raised.value} {raised.value.__context__}"
