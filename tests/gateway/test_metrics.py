@@ -2,6 +2,7 @@
 
 import json
 import os
+import queue
 import re
 import subprocess
 import sys
@@ -9,15 +10,17 @@ import threading
 from pathlib import Path
 
 import pytest
-from gateways import environment_of, serve_command, serving
+from gateways import environment_of, serving
 from processes import wait_until
 from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
-from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, tool, workflow
+import agentbook
+from agentbook import Agent, ModelReply, ScriptedModel, tool, workflow
 from agentbook.book.metrics import METRICS, MetricsReader
 from agentbook.cli.app import app
 from agentbook.errors import JournalUnavailable, OutcomeUnknown
+from agentbook.gateway.server import Server
 
 pytestmark = pytest.mark.live
 
@@ -36,7 +39,8 @@ def charge() -> str:
 
 
 def paying(wanted):
-    replies = [ModelReply(tool_calls=[ToolCall(wanted.name)], usage=USAGE), ModelReply(text="done", usage=USAGE)]
+    request = {"id": "c", "name": wanted.name, "input": {}}
+    replies = [ModelReply(tool_calls=[request], usage=USAGE), ModelReply(text="done", usage=USAGE)]
     return Agent("pays", model=ScriptedModel(replies), tools=[wanted])
 
 
@@ -146,14 +150,16 @@ def test_opentelemetry_receives_the_same_metrics_also_from_a_reopened_book(book)
     [scope] = json.loads(printed)["resource_metrics"][0]["scope_metrics"]
     points = {metric["name"]: metric["data"]["data_points"] for metric in scope["metrics"]}
     assert points.keys() == {metric.name for metric in METRICS}
-    assert [(point["attributes"], point["value"]) for point in points["agentbook.cost"]] == [({"model": "scripted"}, 0.25)]
+    [cost] = points["agentbook.cost"]
+    assert (cost["attributes"], cost["value"]) == ({"model": "scripted"}, 0.25)
 
 
 def test_the_access_log_names_the_caller_and_never_a_token(book):
-    with serve_command(book, "--access-log") as gateway:
+    lines = queue.Queue()
+    with serving(book, Server(agentbook.gateway.app(book), access_log=lines.put).config.app) as gateway:
         token = gateway.issue("ada", "read")
         gateway.client(token).get(f"/runs/{token}%0A?token={token}")
-        line = next(line for line in gateway.process.stdout if line.startswith("{"))
+        line = lines.get(timeout=20)
     entry = json.loads(line)
     assert (entry["caller"], entry["method"], entry["path"], entry["status"]) == ("ada", "GET", "/runs/ab_…\n", 422)
     assert token not in line

@@ -45,15 +45,13 @@ def agent(wanted, name, **arguments):
     return Agent(name, model=ScriptedModel([ToolCall(wanted.name, arguments), "done"]), tools=[wanted])
 
 
+def consumer(book, name):
+    """The server's information about a hook's consumer, or nothing before it exists."""
+    return book.service.call(book.connection._consumer, RUNS, f"hook-{name}") or {}
+
+
 def drained(book, name):
-    """Wait until the hook's consumer has processed every snapshot."""
-    consumer = f"CONSUMER.INFO.{book.connection.names.stream(RUNS)}.{book.connection.names.stream(f'hook-{name}')}"
-
-    def idle():
-        info = book.service.call(book.connection.api.call, consumer)
-        return info["num_pending"] == info["num_ack_pending"] == 0
-
-    wait_until(idle, 20)
+    wait_until(lambda: (info := consumer(book, name))["num_pending"] == info["num_ack_pending"] == 0, 20)
 
 
 @pytest.fixture
@@ -93,7 +91,8 @@ def test_each_item_is_delivered_once_among_all_books_with_the_hook(book, new_boo
     for each in (book, new_book()):
         each.on_pending("ops", hook)
     questions = book.start(asks, ["colour", "size"], run_id="questions")
-    book.start(agent(sub_agent(agent(send, "sender", to="ada")), "boss", input="go"), "hi", run_id="below")
+    delegate = sub_agent("delegate", "Delegate it.", agent(send, "sender", to="ada"))
+    book.start(agent(delegate, "boss", input="go"), "hi", run_id="below")
     wait_until(lambda: len(seen) >= 4, 20)
     drained(book, "ops")
     revision = questions.revision
@@ -128,15 +127,8 @@ def test_a_run_that_halts_again_is_a_new_item(book):
 async def test_the_question_of_a_block_is_delivered(book):
     book.on_pending("answers", lambda notice: book.get(notice.item.run).answer(notice.item.subject, "red"))
     async with book.run("block") as run, asyncio.timeout(20):
-        await asyncio.to_thread(drained_or_polled, book)
+        await asyncio.to_thread(wait_until, lambda: consumer(book, "answers").get("num_ack_pending"), 20)
         assert await run.ask("colour", "Which colour?", str) == "red"
-
-
-def drained_or_polled(book):
-    names = book.connection.names
-    consumer = f"CONSUMER.INFO.{names.stream(RUNS)}.{names.stream('hook-answers')}"
-    wait_until(lambda: book.service.call(book.connection.fetching, RUNS, "hook-answers"), 20)
-    wait_until(lambda: book.service.call(book.connection.api.call, consumer)["num_pending"] == 0, 20)
 
 
 def test_a_hook_that_exits_is_retried_and_harms_no_run(book):
