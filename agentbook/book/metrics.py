@@ -24,7 +24,7 @@ from agentbook.errors import AgentbookError, JournalError, JournalUnavailable
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import PublishError, Stored
 from agentbook.jetstream.streams import DEAD, JOURNAL, MEMO, RUNS
-from agentbook.journal.records import FailedRequest, ModelResponse, StepValue, decode, usage_in
+from agentbook.journal.records import decode, model_paid_by, usage_in
 from agentbook.journal.writer import TAKEOVER
 from agentbook.runs.consumer import SERVER_ERRORS
 from agentbook.runs.diagnosis import COUNTED, counted_as
@@ -80,13 +80,8 @@ class _Totals(BaseModel):
         self.takeovers += TAKEOVER.encode() in stored.block
         if b'"usage"' not in stored.data:  # most records need no decoding
             return
-        match record := decode(stored.data, stored.seq):
-            case ModelResponse(source=None, model=model) | FailedRequest(model=model):
-                pass
-            case StepValue(source=None) if record.role is not None and record.role.kind == "model":
-                model = record.role.name
-            case _:
-                return  # a response from a recording or from the original of a fork costs nothing
+        if (model := model_paid_by(record := decode(stored.data, stored.seq))) is None:
+            return
         usage = read_usage(usage_in(record))
         totals = self.models.setdefault(
             model if model in self.models or len(self.models) < _MAX_MODELS else "other", {}

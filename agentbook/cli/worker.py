@@ -136,7 +136,8 @@ def add_hooks(book: Book) -> None:
         from agentbook.hooks import Webhook
 
         book.on_pending("webhook", Webhook(url, secret))
-        book.redact(url, "webhook")  # a tool may print its environment
+        for value in filter(None, (url, secret)):
+            book.redact(value, "webhook")  # a tool may print its environment
     if place:
         source, _, name = place.rpartition(":")
         hook = load_source(source).get(name) if source else None

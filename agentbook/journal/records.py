@@ -722,6 +722,17 @@ def usage_in(record: Record) -> dict[str, JsonValue] | None:
     return record.usage if isinstance(record, ModelResponse | FailedRequest) else None
 
 
+def model_paid_by(record: Record) -> str | None:
+    """Return the model whose request a record holds, or None. Recorded and forked responses are free."""
+    match record:
+        case ModelResponse(source=None, model=model) | FailedRequest(model=model):
+            return model
+        case StepValue(source=None, role=Role(kind="model", name=model)):
+            return model
+        case _:
+            return None
+
+
 def decode(data: bytes, seq: int) -> Record:
     """Decode a stored record.
 
