@@ -141,8 +141,8 @@ class Laboratory {
     if (this.start) this.start.disabled = false;
     this.pair.hidden = !first;
     const box = ({ name, state, description }) => make("div", { class: `ab-process ab-is-${state}` }, make("b", {}, bdi(name)), description);
-    const nobody = { name: "another process", state: "none", description: "has not taken over yet" };
-    if (first) this.pair.replaceChildren(box(first), box(second ?? nobody));
+    const absent = { name: "another process", state: "none", description: "has not taken over yet" };
+    if (first) this.pair.replaceChildren(box(first), box(second ?? absent));
     this.next.replaceChildren(
       ...can.map((what) => make("button", { class: "ab-main", type: "button", onclick: () => this.press(what) }, NEXT[what])),
     );
