@@ -151,7 +151,7 @@ def _serve(channel: socket.socket) -> str:
     awake, woken = socket.socketpair()
     for end in (awake, woken):
         end.setblocking(False)
-    signal.signal(signal.SIGCHLD, lambda *_: None)  # only a signal with a handler writes to the wakeup descriptor
+    signal.signal(signal.SIGCHLD, lambda _, __: None)  # only a handled signal writes to the wakeup descriptor
     signal.set_wakeup_fd(woken.fileno())
     statuses: dict[int, int] = {}
     while True:

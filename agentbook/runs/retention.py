@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, timedelta
 from typing import cast
@@ -224,10 +223,8 @@ async def _older_than(connection: Connection, age: timedelta) -> list[str]:
     return [name for _, name in sorted(found)]
 
 
-async def prune(
-    connection: Connection, older_than: timedelta, *, dry_run: bool = False, purged: Callable[[str], None] | None = None
-) -> list[str]:
-    """Purge every run that ended more than `older_than` ago, calling `purged` after each. Return their ids."""
+async def prune(connection: Connection, older_than: timedelta, *, dry_run: bool = False) -> list[str]:
+    """Purge every run that ended more than `older_than` ago, and return their ids."""
     old = await _older_than(connection, older_than)
     if dry_run:
         return old
@@ -236,8 +233,6 @@ async def prune(
         with storage.unless_unreadable(run):
             await purge(connection, run)
             purged_ids.append(run)
-            if purged is not None:
-                purged(run)
     return purged_ids
 
 

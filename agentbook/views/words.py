@@ -10,7 +10,7 @@ import json
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
-from typing import Literal, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from pydantic import JsonValue
 
@@ -19,9 +19,11 @@ from agentbook.codec.formats import outline
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import Answer, Claim, Commit, ErrorInfo, Pause, Resolution, StepRuling, Wait
 from agentbook.journal.replay_by_position import call_text, changed_arguments, verdict
-from agentbook.runs.inputs import StoredInput
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.views.untrusted_text import gist, sentence, visible
+
+if TYPE_CHECKING:
+    from agentbook.runs.inputs import StoredInput
 
 State = Literal[
     "ran", "replayed", "reran", "interrupted", "unknown", "fenced",
