@@ -48,7 +48,7 @@ from agentbook.jetstream.refusals import (
     Undecided,
 )
 from agentbook.jetstream.requests import Api, Requests
-from agentbook.jetstream.streams import MEMO, TIMERS, Blobs, Names, read_book_id
+from agentbook.jetstream.streams import MEMO, TIMERS, Blobs, Names, layout, read_book_id, stream_name
 from agentbook.jetstream.streams import provision as provision_streams
 from agentbook.jetstream.transport import ConnectFailed, Inbox, Subscription, Transport
 from agentbook.settings import Settings
@@ -121,7 +121,8 @@ class Connection:
     async def keep_time(self) -> None:
         """Keep `server_clock` synchronized until cancelled. This polls, because a clock change raises no event.
 
-        A cluster is polled more often: its servers answer pings without a quorum, so an idle book would not notice.
+        On a cluster, this also polls each stream's leader. Servers answer pings without a quorum, so a book would
+        otherwise not notice that a stream which it is not using has lost its own.
         """
         answered = time.monotonic()
         while True:
@@ -130,12 +131,20 @@ class Connection:
             interval = _QUORUM_CHECK_SECONDS if clustered else _CLOCK_SYNC_SECONDS
             try:
                 if self.connected and self.server_clock.is_stale(interval):
+                    if clustered:
+                        await self._ask_leaders()
                     await self._read_clock()
                 answered = time.monotonic()
             except (ApiError, PermissionDenied, Undecided) as error:
                 log.debug("Clock synchronization failed and will be retried: %s", error)
                 if clustered:
                     self.outages.failing(answered, error)
+
+    async def _ask_leaders(self) -> None:
+        requests = (self.api.once(f"STREAM.INFO.{stream_name(self.names, base)}") for base in layout(self.names))
+        for outcome in await asyncio.gather(*requests, return_exceptions=True):
+            if isinstance(outcome, BaseException):
+                raise outcome
 
     @property
     def max_payload(self) -> int:

@@ -21,6 +21,7 @@ from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, check_version, connect, parse
 from agentbook.jetstream.messages import Target
 from agentbook.jetstream.refusals import (
+    ELECTION_ADVICE,
     GRANT,
     SERVER_ADVICE,
     STREAM_NOT_FOUND,
@@ -198,7 +199,8 @@ async def _server(target: Target, settings: Settings, more: Examine | None, pid:
     except PermissionDenied as error:
         return [Check("permissions", "fail", str(error), GRANT)]
     except (AgentbookError, ApiError, Undecided) as error:
-        return [Check("connection", "fail", f"JetStream at {target.url} stopped responding ({error})", SERVER_ADVICE)]
+        advice = ELECTION_ADVICE if connection.outages.clustered else SERVER_ADVICE
+        return [Check("connection", "fail", f"JetStream at {target.url} stopped responding ({error})", advice)]
     finally:
         await connection.close()
 
@@ -277,6 +279,7 @@ async def _streams(connection: Connection) -> tuple[list[Check], bool]:
 async def _replicas(connection: Connection) -> Check:
     counts: dict[str, int] = {}
     offline: set[str] = set()
+    compressed: list[str] = []
     for base in (*layout(connection.names), ACCESS):
         stream = stream_name(connection.names, base)
         with suppress(ApiError):  # ACCESS is created with the first token
@@ -284,12 +287,17 @@ async def _replicas(connection: Connection) -> Check:
             if "name" not in info.get("cluster", {}):
                 return Check("replicas", "ok", "1, because this server is not part of a cluster")
             counts[stream] = cast("int", info["config"]["num_replicas"])
+            if info["config"].get("compression", "none") != "none":
+                compressed.append(stream)
             peers = cast("list[Json]", info["cluster"].get("replicas", []))
             offline |= {str(peer["name"]) for peer in peers if peer.get("offline")}
     fewest = min(counts.values(), default=0)
     if few := " ".join(stream for stream, count in counts.items() if count < REPLICAS):
         advice = f"with {REPLICAS} servers up, run `nats stream edit NAME --replicas {REPLICAS}` for each of: {few}"
         return Check("replicas", "warn", f"only {fewest}, so losing one server can stop every run", advice)
+    if compressed:
+        advice = f"run `nats stream edit NAME --compression none` for each of: {' '.join(compressed)}"
+        return Check("replicas", "warn", "compressed, so a crash of a server can corrupt its replica", advice)
     if offline:
         found = f"{fewest}, but some are offline: {', '.join(sorted(offline))}"
         return Check("replicas", "warn", found, "start these servers before you stop another")

@@ -262,7 +262,9 @@ def configuration(connection: StreamClient, base: str) -> Json:
         "name": stream_name(connection.names, base),
         "retention": "limits",
         "storage": "file",
-        "compression": "s2",
+        # With `sync_interval: always`, a replica truncates its stream after a crash. nats-server 2.15.1 may then append
+        # plain records to a block that it has compressed, which makes the replica unreadable.
+        "compression": "none" if "cluster" in connection.server_info else "s2",
         "num_replicas": connection.settings.replicas or 1,
         "metadata": FORMAT_NOTE if base == JOURNAL else {},
         **_properties(connection.names, base),

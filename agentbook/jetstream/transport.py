@@ -142,7 +142,7 @@ class Transport:
                 connect_timeout=timeout,  # pyright: ignore[reportArgumentType] - floats work
                 max_reconnect_attempts=-1,
                 reconnect_time_wait=self.reconnect_pause,  # pyright: ignore[reportArgumentType]
-                ping_interval=10,
+                ping_interval=10 if len(target.servers) == 1 else 3,  # after three pings, leave a frozen server
                 # A publish buffered while disconnected would be sent after its caller gave up.
                 pending_size=0,
                 error_cb=self._failed,

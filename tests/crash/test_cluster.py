@@ -53,6 +53,7 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
         bases = [*layout(names), ACCESS]
         found = [book.service.call(api.call, f"STREAM.INFO.{stream_name(names, base)}") for base in bases]
         assert {stream["config"]["num_replicas"] for stream in found} == {3}
+        assert {stream["config"]["compression"] for stream in found} == {"none"}
         run = book.start(agent, "go", run_id="r")
         assert reached.wait(30)
         leader = book.service.call(book.connection.info, JOURNAL)["cluster"]["leader"]
