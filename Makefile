@@ -25,7 +25,7 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows widget-tests unit quick test exhaustive portable notebooks notebooks-twice notebooks-update docs e2e conformance-newest openapi proofs-interop promtool real-model pictures crash bridge-matrix programs differential bad-days chaos races leaks worker-kills two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab libraries library-kills library-examples
+.PHONY: setup lint types arrows widget-tests unit quick test exhaustive portable notebooks notebooks-twice notebooks-update docs e2e conformance-newest openapi proofs-interop promtool real-model pictures crash bridge-matrix programs differential bad-days chaos races topology leaks worker-kills two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab libraries library-kills library-examples
 
 setup: $(INSTALLED)
 
@@ -187,6 +187,10 @@ chaos: setup
 ROUNDS ?= 10000
 races: setup
 	cd tests && ../$(BIN)/python -m crash.races --rounds $(ROUNDS) $(if $(CLUSTER),--cluster) $(ARGS)
+
+# The services of docs/operations/service/compose.yaml as plain processes. Each is killed in turn, under load.
+topology: setup
+	cd tests && ../$(BIN)/python -m crash.topology $(ARGS)
 
 # Checks for leaks after 2,000 runs in one book: memory, threads, files, consumers, subscriptions.
 leaks: setup

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 import socket
 import subprocess
 import time
@@ -21,6 +22,7 @@ class NatsServer:
         self.extra = extra
         self.store = f'jetstream {{ store_dir: "{folder.as_posix()}", {jetstream} }}' if enabled else ""
         self.port = -1
+        self.arguments: list[str] = []
         self._process: subprocess.Popen | None = None
         folder.mkdir(parents=True, exist_ok=True)
 
@@ -37,7 +39,7 @@ class NatsServer:
         config = self.folder / "server.conf"
         config.write_text(f'{listen}\nports_file_dir: "{self.folder.as_posix()}"\n{self.store}\n{self.extra}\n')
         log = self.folder / "server.log"
-        self._process = subprocess.Popen([find_server(), "-c", config, "-l", log])
+        self._process = subprocess.Popen([find_server(), "-c", config, "-l", log, *self.arguments])
         ports = self.folder / f"{find_server().name}_{self.pid}.ports"
         end = time.monotonic() + 10
         while time.monotonic() < end and self._process.poll() is None:
@@ -53,8 +55,8 @@ class NatsServer:
             self._process.kill()
             self._process.wait()
 
-    def stop(self) -> None:
-        self._process.terminate()
+    def stop(self, how: signal.Signals = signal.SIGTERM) -> None:
+        self._process.send_signal(how)
         self._process.wait()
 
 

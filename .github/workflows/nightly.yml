@@ -32,6 +32,7 @@ jobs:
           - make chaos MINUTES=20 CLUSTER=1
           - make races
           - make races CLUSTER=1
+          - make topology
           - make bridge-matrix
           - make exhaustive
           - make programs
