@@ -21,6 +21,7 @@ from agentbook.errors import ConfigError
 from agentbook.ids import text_token
 from agentbook.jetstream.reading import Delivery
 from agentbook.jetstream.streams import MEMO, RUNS
+from agentbook.notices import notify
 from agentbook.runs import storage
 from agentbook.runs.consumer import Consumer, Source, nap
 from agentbook.runs.liveness import needs_caller
@@ -139,8 +140,8 @@ class HookRunner:
             try:
                 consumer = Consumer(connection, source, connection.settings.ack_wait, self._process, self._stopping)
                 await consumer.serve(lambda: None)
-            except Exception as error:
-                log.warning("Hook %s cannot read the runs, and will retry", self._name, exc_info=error)
+            except Exception as error:  # noqa: BLE001 - without this loop, nobody would be notified again
+                notify(log, f"Hook {self._name} cannot read the runs, and will retry: {error!r}")
                 await nap(self._stopping, _POLL_SECONDS)
 
     async def _process(self, run_id: str, delivery: Delivery) -> None:
@@ -149,14 +150,14 @@ class HookRunner:
             run = storage.decode_snapshot(delivery.data, run_id)
             if run.parent is None and not run.ended:  # a sub-agent's items are listed under its root
                 async with self._one_at_a_time:
-                    delivered = await self._notify(run, delivery.seq)
+                    delivered = await self._deliver(run, delivery.seq)
                 if not delivered:
                     delay = min(2 ** min(delivery.delivered - 1, 16), _MAX_BACKOFF)
                 elif waits_unannounced(run):
                     delay = _MAX_BACKOFF if await needs_caller(self._connection, run) else _POLL_SECONDS
         await (delivery.ack() if delay is None else delivery.nak(delay))
 
-    async def _notify(self, run: RunSnapshot, seq: int) -> bool:
+    async def _deliver(self, run: RunSnapshot, seq: int) -> bool:
         """Call the hook with each pending item that it has not accepted yet. Return whether it has accepted all."""
         connection, redact = self._connection, self._loops.redactor.text
         pending = {await self._id_of(run, item): item async for item in waiting_in(connection, run)}
@@ -191,6 +192,5 @@ class HookRunner:
 
         error = await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(guarded(), self._loops.user_loop))
         if error is not None:
-            failed = f"Hook {self._name} failed for run {notification.item.run}, and will be retried"
-            log.warning("%s: %r", failed, error, exc_info=None if isinstance(error, OSError) else error)
+            notify(log, f"Hook {self._name} failed for run {notification.item.run}, and will be retried: {error!r}")
         return error is None

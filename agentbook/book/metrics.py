@@ -26,6 +26,7 @@ from agentbook.jetstream.refusals import PublishError, Stored
 from agentbook.jetstream.streams import DEAD, JOURNAL, MEMO, RUNS
 from agentbook.journal.records import decode, model_paid_by, usage_in
 from agentbook.journal.writer import TAKEOVER
+from agentbook.notices import notify
 from agentbook.runs.consumer import SERVER_ERRORS
 from agentbook.runs.diagnosis import COUNTED, counted_as
 from agentbook.runs.liveness import Holder, ask_holder
@@ -221,7 +222,7 @@ def report_to_opentelemetry(book: BookBase) -> None:
             try:
                 reading.update({} if book.service.closing else book.service.call(reader.read))
             except AgentbookError as error:
-                log.warning("%s", error)
+                notify(log, str(error))
             reading.update({other: {} for other in METRICS if other not in reading})
         values = reading.pop(metric).items()
         return [Observation(value, dict(zip(metric.labels, labels, strict=True))) for labels, value in values]
