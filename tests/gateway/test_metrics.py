@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
 import agentbook
-from agentbook import Agent, ModelReply, ScriptedModel, tool, workflow
+from agentbook import Agent, ModelReply, ScriptedModel, model_step, tool, workflow
 from agentbook.book.metrics import METRICS, MetricsReader
 from agentbook.cli.app import app
 from agentbook.errors import JournalUnavailable, OutcomeUnknown
@@ -56,6 +57,13 @@ def nonzero(gateway):
     return {name: 1 if "seconds" in name else value for name, value in scraped(gateway).items() if value}
 
 
+def assert_reaches(gateway, expected):
+    """A run's handle can report a change before the engine has saved the snapshot."""
+    with suppress(AssertionError):
+        wait_until(lambda: nonzero(gateway) == expected, 20)
+    assert nonzero(gateway) == expected
+
+
 def status(book):
     done = CliRunner().invoke(app, ["status", "--json"], env=environment_of(book))
     return done.exit_code, {name: count for name, count in json.loads(done.stdout)["runs"].items() if count}
@@ -65,21 +73,20 @@ def test_metrics_and_status_follow_the_runs_and_a_replay_costs_nothing(book):
     with serving(book) as gateway, serving(book) as other:
         assert (nonzero(gateway), scraped(gateway)["runs halted"]) == ({}, 0)
         asking, halted = book.start(asks), book.start(paying(charge), "hi")
-        wait_until(lambda: (asking.status, halted.status) == ("waiting", "halted"), 20)
-        assert nonzero(gateway) == {
+        assert_reaches(gateway, {
             "runs waiting": 1, "waits question": 1, "oldest_wait_seconds question": 1,
             "runs halted": 1, "halts halt": 1, "oldest_wait_seconds halt": 1,
             "tokens_total scripted input": 10, "tokens_total scripted output": 3, "cost_total scripted": 0.25,
-        }  # fmt: skip
+        })  # fmt: skip
         assert status(book) == (1, {"waiting": 1, "halted": 1})
 
         halted.resolve(halted.pending()[0].subject, value="paid")
-        halted.wait(20)
+        spent = {"tokens_total scripted input": 20, "tokens_total scripted output": 6, "cost_total scripted": 0.5}
+        still_asking = {"runs waiting": 1, "waits question": 1, "oldest_wait_seconds question": 1}
+        assert_reaches(gateway, {"runs completed": 1, **still_asking, **spent})
         assert status(book) == (0, {"waiting": 1, "completed": 1})
         asking.answer("colour", "red")
-        asking.wait(20)
-        spent = {"tokens_total scripted input": 20, "tokens_total scripted output": 6, "cost_total scripted": 0.5}
-        assert nonzero(gateway) == {"runs completed": 2, **spent}
+        assert_reaches(gateway, {"runs completed": 2, **spent})
         book.purge(halted.id)
         assert nonzero(gateway) == nonzero(other) == {"runs completed": 1, **spent}
 
@@ -97,13 +104,33 @@ def test_a_task_ages_only_without_a_holder_and_its_takeover_is_counted(new_book)
     first.start(agent, "hi", run_id="r")
     assert started.wait(20)
     with serving(second := new_book()) as gateway:
-        assert scraped(gateway)["oldest_task_seconds"] == 0
+        wait_until(lambda: scraped(gateway)["oldest_task_seconds"] == 0, 20)
         first.close()
         finish.set()
         wait_until(lambda: scraped(gateway)["oldest_task_seconds"] > 0, 20)
         second.start(agent, "hi", run_id="r").wait(20)
+        wait_until(lambda: scraped(gateway)["oldest_task_seconds"] == 0, 20)
         found = scraped(gateway)
-    assert (found["oldest_task_seconds"], found["takeovers_total"], found["tokens_total scripted input"]) == (0, 1, 20)
+    assert (found["takeovers_total"], found["tokens_total scripted input"]) == (1, 20)
+
+
+def test_model_labels_are_bounded_and_neither_a_fork_nor_a_sleep_counts(book):
+    async def ask(_):
+        return "reply"
+
+    @workflow("compares")
+    async def compares(run, _):
+        for number in range(53):
+            request = model_step(ask, f"model-{number}", usage=lambda _: {"cost": 1})
+            await run.step(f"ask-{number}", request, number, replay="safe")
+        await run.sleep("long", 600)
+
+    run = book.start(compares)
+    wait_until(lambda: run.status == "waiting", 20)
+    run.fork()
+    costs = {f"cost_total model-{number}": 1 for number in range(50)}
+    with serving(book) as gateway:
+        assert_reaches(gateway, {"runs waiting": 2, "cost_total other": 3, **costs})
 
 
 def test_the_prometheus_format_has_every_metric_of_the_documents(book):
