@@ -11,39 +11,39 @@ groups:
           summary: No gateway can read the book, so the other alerts cannot fire. Run `agentbook status`.
 
       - alert: AgentbookRunsHalted
-        expr: max without (instance) (agentbook_halts) > 0
+        expr: max by (job, reason) (agentbook_halts) > 0
         for: 2m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} runs are halted ({{ $labels.reason }}). Run `agentbook pending`."
 
       - alert: AgentbookNobodyAnswers
-        expr: max without (instance) (agentbook_oldest_wait_seconds{kind=~"approval|question"}) > 4 * 3600
+        expr: max by (job, kind) (agentbook_oldest_wait_seconds{kind=~"approval|question"}) > 4 * 3600
         labels: {severity: warning}
         annotations:
           summary: "The oldest {{ $labels.kind }} has waited for {{ $value | humanizeDuration }}."
 
       - alert: AgentbookTasksNotTaken
-        expr: max without (instance) (agentbook_oldest_task_seconds) > 60
+        expr: max by (job) (agentbook_oldest_task_seconds) > 60
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: Workers are missing or overloaded. Run `agentbook status`.
 
       - alert: AgentbookWorkersCrashing
-        expr: max without (instance) (increase(agentbook_takeovers_total[15m])) > 100
+        expr: max by (job) (increase(agentbook_takeovers_total[15m])) > 100
         labels: {severity: warning}
         annotations:
           summary: Many turns were interrupted. Check the workers' logs.
 
       - alert: AgentbookDeadLetters
-        expr: max without (instance) (agentbook_dead_letters) > 0
+        expr: max by (job) (agentbook_dead_letters) > 0
         labels: {severity: warning}
         annotations:
           summary: Some messages could not be processed. Run `agentbook dead list`.
 
       - alert: AgentbookCostHigh
-        expr: sum without (model) (max without (instance) (increase(agentbook_cost_total[1h]))) > 20
+        expr: sum by (job) (max by (job, model) (increase(agentbook_cost_total[1h]))) > 20
         labels: {severity: warning}
         annotations:
           summary: 'Models cost {{ $value | printf "%.2f" }} in the last hour.'
