@@ -1,7 +1,7 @@
 # One command per job; a change must pass `make test` (CONTRIBUTING.md).
 
 VENV ?= .venv
-PYTHON ?= python3
+PYTHON ?= $(shell sh .ci/optimized-python python3 $(abspath $(VENV))/interpreter)
 # Extra pytest arguments, for example: make test ARGS='-x -k fence'
 ARGS ?=
 
@@ -31,7 +31,7 @@ setup: $(INSTALLED)
 
 # Python compiles a module at its first import, and most of the installed modules are never imported.
 $(INSTALLED): pyproject.toml
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
+	$(if $(wildcard $(BIN)/python*),,$(PYTHON) -m venv $(VENV))
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[test]' $(NODE)
 	@touch $@
 
@@ -214,8 +214,8 @@ pydantic-ai-examples: setup
 # The newest LangChain, LangGraph, Agents SDK and clients, in a separate environment: none of them is a dependency.
 LIBRARIES := build/libraries
 WITH_LIBRARIES := AGENTBOOK_LIBRARIES=1 $(abspath $(LIBRARIES))/$(notdir $(BIN))/python
-$(LIBRARIES)/.installed: pyproject.toml
-	$(PYTHON) -m venv $(LIBRARIES)
+$(LIBRARIES)/.installed: pyproject.toml | $(INSTALLED)
+	$(BIN)/python -m venv $(LIBRARIES)
 	$(WITH_LIBRARIES) -m pip install --quiet --disable-pip-version-check --upgrade --editable '.[models,notebook,serve]' \
 	  anthropic langchain langchain-anthropic langchain-openai langgraph langgraph-checkpoint-sqlite openai openai-agents \
 	  hypothesis nbval pytest pytest-timeout
