@@ -10,6 +10,7 @@ import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from commands import run_agentbook
 from processes import environment, wait_until
 
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, tool, workflow
@@ -33,13 +34,7 @@ class Cli:
 
     def __call__(self, *arguments, code=0):
         """Run a command. Return its stdout, and also its stderr if it is expected to fail."""
-        done = subprocess.run(
-            [*COMMAND, *arguments],
-            env=environment(self.settings) | self.variables,
-            capture_output=True,
-            text=True,
-            timeout=50,
-        )
+        done = run_agentbook(*arguments, env=environment(self.settings) | self.variables)
         assert done.returncode == code, done.stdout + done.stderr
         assert "Traceback" not in done.stderr
         return done.stdout if code == 0 else done.stdout + done.stderr

@@ -9,6 +9,7 @@ from functools import partial
 from itertools import product
 
 import pytest
+from commands import run_agentbook
 from processes import environment, wait_until
 
 import agentbook
@@ -363,10 +364,11 @@ def test_a_restored_book_keeps_the_seals_of_ended_runs(tmp_path, settings, book)
 
 
 def command(settings, *arguments, code=0, prelude=""):
-    program = f"{prelude}\nfrom agentbook.cli import main; main()"
-    done = subprocess.run(
-        [sys.executable, "-c", program, *map(str, arguments)], env=environment(settings), capture_output=True, text=True
-    )
+    if prelude:
+        program = [sys.executable, "-c", f"{prelude}\nfrom agentbook.cli import main; main()", *map(str, arguments)]
+        done = subprocess.run(program, env=environment(settings), capture_output=True, text=True)
+    else:
+        done = run_agentbook(*arguments, env=environment(settings))
     assert (done.returncode, "Traceback" in done.stderr) == (code, False), done.stdout + done.stderr
     return done.stdout
 

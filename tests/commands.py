@@ -1,0 +1,40 @@
+"""Runs the command `agentbook` in a child of the fork server, which saves the time of importing the package."""
+
+import json
+import os
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from agentbook.crashlab import fork_server
+
+_STREAMS = {1: "stdout", 2: "stderr"}
+
+
+def run_agentbook(*arguments, env, timeout=50) -> subprocess.CompletedProcess[str]:
+    """Run ``python -m agentbook ARGUMENTS`` to its end, without input, and capture its output.
+
+    The child is a real process with its own environment and exit code. Variables that the interpreter reads when it
+    starts, such as PYTHONPATH, have no effect.
+    """
+    with TemporaryDirectory() as folder:
+        child = fork_server.fork(env, __name__)
+        try:
+            fork_server.send_json(child, [list(map(str, arguments)), folder])
+            child.stdin.close()
+            code = child.wait(timeout)
+        finally:
+            child.kill()
+            child.wait(30)
+        outputs = [Path(folder, name).read_text("utf-8") for name in _STREAMS.values()]
+    return subprocess.CompletedProcess(arguments, code, *outputs)
+
+
+def main():
+    sys.argv[1:], folder = json.loads(sys.stdin.readline())
+    for descriptor, name in _STREAMS.items():
+        with Path(folder, name).open("wb") as file:
+            os.dup2(file.fileno(), descriptor)
+    runpy.run_module("agentbook", run_name="__main__", alter_sys=True)
