@@ -1,16 +1,18 @@
-"""A real server for the session, a fresh namespace for each test, and skips that CI does not accept."""
+"""A real server that tests share, a fresh namespace for each test, and skips that CI does not accept."""
 
 from __future__ import annotations
 
 import gc
 import os
 import re
+import runpy
 import signal
 import subprocess
 import sys
 from collections import defaultdict
 from contextlib import ExitStack
 from dataclasses import replace
+from pathlib import Path
 
 import hypothesis
 import pytest
@@ -19,11 +21,18 @@ from providers.server import ModelServer
 from repetitions import EXHAUSTIVE
 
 from agentbook.book import open as open_book
+from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import layout, stream_name
 from agentbook.settings import Settings
 
 pytest_plugins = ["agentbook.testing"]
+
+STARTUP = Path(__file__).with_name("startup")
+runpy.run_path(str(STARTUP / "sitecustomize.py"))
+os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(STARTUP)]))
+
+_STREAMS_PER_SERVER = 400
 
 # A deadline would make every property a timed test, which fails on a busy machine.
 hypothesis.settings.register_profile("untimed", hypothesis.settings.default, deadline=None)
@@ -74,14 +83,37 @@ def anyio_backend():
 
 
 @pytest.fixture(scope="session")
+def _shared_server():
+    """A list that holds the lease on the current server, once there is one."""
+    leases = []
+    yield leases
+    for lease in leases:
+        lease.release()
+
+
+@pytest.fixture(scope="module")
+def agentbook_server(_shared_server, tmp_path_factory):
+    """Overrides the server of `agentbook.testing` with one that is replaced between modules when it is crowded.
+
+    The time that a server takes to create a stream grows with the number of its streams.
+    """
+    if _shared_server and len(list(_shared_server[0].dir.glob("jetstream/*/streams/*"))) > _STREAMS_PER_SERVER:
+        _shared_server.pop().release()
+    if not _shared_server:
+        store = tmp_path_factory.mktemp("agentbook") / "store"
+        _shared_server.append(embedded.acquire(Settings(dir=store, durability="process", server_grace=2.0)))
+    return _shared_server[0]
+
+
+@pytest.fixture(scope="module")
 def server(agentbook_server):
-    """A lease on an embedded server of this session's own."""
+    """A lease on the shared embedded server."""
     return agentbook_server
 
 
 @pytest.fixture
 def settings(agentbook_settings):
-    """Settings of a book on the session's server, with a namespace of its own and short waits."""
+    """Settings of a book on the shared server, with a namespace of its own and short waits."""
     return agentbook_settings
 
 
