@@ -12,9 +12,9 @@ SUITE := $(wildcard tests notebooks)
 LEFT_OUT := --ExecutePreprocessor.store_widget_state=False --ExecutePreprocessor.record_timing=False \
 	--ClearMetadataPreprocessor.enabled=True --ClearMetadataPreprocessor.clear_cell_metadata=False \
 	--ClearMetadataPreprocessor.preserve_nb_metadata_mask=kernelspec
-# Three workers for two cores, because tests often wait for processes. A file's tests share servers, so they stay together.
+# Four workers for two cores, because tests often wait for processes. A file's tests share servers, so they stay together.
 # tests/conftest.py orders the files. xdist's own order, by number of tests, would start the slowest ones last.
-WORKERS ?= 3
+WORKERS ?= 4
 PYTEST = $(BIN)/python -m pytest -p tests.plugins.shares -n $(WORKERS) --dist loadfile --no-loadscope-reorder
 
 # pyright needs node. If it is missing, install it from a wheel (200 MB), so that only the package index is required.
@@ -25,13 +25,15 @@ export PYRIGHT_PYTHON_IGNORE_WARNINGS := 1
 unexport PYTHONDONTWRITEBYTECODE
 export AGENTBOOK_MAKE_STARTED := $(shell date +%s)
 
-.PHONY: setup lint types arrows widget-tests unit quick test exhaustive portable notebooks notebooks-twice notebooks-update docs e2e conformance-newest openapi proofs-interop promtool real-model pictures crash bridge-matrix programs differential bad-days chaos races topology leaks worker-kills two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab libraries library-kills library-examples
+.PHONY: setup lint types arrows widget-tests unit quick test suite exhaustive portable notebooks notebooks-twice notebooks-update docs e2e conformance-newest openapi proofs-interop promtool real-model pictures crash bridge-matrix programs differential bad-days chaos races topology leaks worker-kills two-notebooks pydantic-ai-kills pydantic-ai-examples guards bench bench-quick bench-quick-ratios bench-peers demo lab libraries library-kills library-examples
 
 setup: $(INSTALLED)
 
 # Python compiles a module at its first import, and most of the installed modules are never imported.
+# The pip that comes with Python 3.11 takes twice as long as a current one.
 $(INSTALLED): pyproject.toml
 	$(if $(wildcard $(BIN)/python*),,$(PYTHON) -m venv $(VENV))
+	$(BIN)/python -m pip install --quiet --disable-pip-version-check 'pip>=26'
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile --editable '.[test]' $(NODE)
 	@touch $@
 
@@ -53,14 +55,15 @@ unit: WORKERS = 2
 unit: setup
 	$(PYTEST) $(ARGS) tests/unit
 
-# Each static check uses one core, so they run side by side.
 IN_PARALLEL := --no-print-directory --jobs 2
 quick: lint
 	@$(MAKE) $(IN_PARALLEL) types arrows unit
 
-# pytest comes last, so that its summary is the last line of output.
+# pyright uses one core for minutes, so it runs beside the tests. It ends first: pytest's summary is the last line.
 test: lint
-	@$(MAKE) $(IN_PARALLEL) types arrows widget-tests
+	@$(MAKE) $(IN_PARALLEL) arrows widget-tests types suite
+
+suite: setup
 	$(PYTEST) $(ARGS) $(SUITE)
 
 # The same tests with every repetition (tests/repetitions.py), and those marked `exhaustive`.
