@@ -15,10 +15,11 @@ from agentbook.durable.reconcilers import did_not_happen
 from agentbook.durable.step_functions import StepCall
 from agentbook.durable.step_roles import WithRole
 from agentbook.durable.workflow_context import WorkflowContext
-from agentbook.errors import ToolError, UsageError
-from agentbook.journal.records import ADAPTER, Answer, Role
-from agentbook.journal.replay_by_position import changed_arguments
+from agentbook.errors import JournalError, ToolError, UsageError
+from agentbook.journal.records import ADAPTER, Answer, Question, Role
+from agentbook.journal.replay_by_position import approval_prompt, call_in, changed_arguments
 from agentbook.journal.workflow_records import Editable
+from agentbook.journal.writer import Writer
 
 YES = Answer(id="", value=True)
 """The decision for a step that only records a denial, so that the gate does not hold it."""
@@ -83,6 +84,29 @@ def editable(call: AdapterCall) -> Editable | None:
     names = schema.get("properties") if isinstance(schema, dict) else None
     fits = isinstance(given, dict) and isinstance(names, dict) and given.keys() <= names.keys()
     return Editable(codec.encode(given), schema if fits else None) if call.is_journaled else None
+
+
+def check_approved(writer: Writer, name: str, call: AdapterCall, asked: Question, *, is_latest: bool) -> str | None:
+    """Halt if the call of step `name` would start with other arguments than its approval showed.
+
+    After a retry, return a denial for the model instead, so that it can make the call again and ask for a new approval.
+    """
+    steps, arguments = writer.fold.facts.steps, as_json(call.input)
+    if asked.input is None:
+        is_same = call_in(asked.prompt) == call_in(writer.redactor.text(approval_prompt(call.name, arguments)))
+    else:
+        is_same = codec.equal(asked.input, writer.redactor.value(codec.encode(arguments)))
+    if f"{name}/denied" not in steps:
+        if is_same or not is_latest or (name in steps and steps[name].final_record):
+            return None
+        if asked.attempt == writer.place.attempt:
+            raise JournalError(
+                f"Call {name} was not started: {call_in(asked.prompt):.200} was approved, but the code now passes "
+                "other arguments. Restore the tool's validators, defaults and hooks, and resume the run. Or call "
+                "run.retry(), which lets the model make the call again.",
+                "replay_mismatch",
+            )
+    return "agentbook denied it: its arguments have changed since they were approved. Call it again."
 
 
 def as_approved(call: AdapterCall, answer: Answer | None) -> AdapterCall:

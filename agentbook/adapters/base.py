@@ -543,6 +543,9 @@ class AgentSession:
             prompt = question.prompt if question else approval_prompt(call.name, as_json(call.input), reason)
             answer = await self._ask(id_, prompt, bool, repeats=repeats, editable=as_steps.editable(call))
             denial = denial_text(answer) if verdict(answer.value) == "denied" else None
+            if question is not None and verdict(answer.value) == "approved":
+                is_latest = call.is_open or call.turn >= max(self._replies, default=0)
+                denial = as_steps.check_approved(self._journal.writer, name, call, question, is_latest=is_latest)
         if denial is not None and not self._run._checks.ended:
             result = stored_result(AdapterResult(error=ToolError("Denied", denial)))
             await self._run_step(

@@ -11,7 +11,7 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.authoring.agents import WrappedAgent
-from agentbook.authoring.workflows import check_timeout
+from agentbook.authoring.workflows import check_timeout, check_version
 from agentbook.codec.annotations import output_type_error
 from agentbook.durable.workflow_control import WorkflowControl
 from agentbook.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued
@@ -54,11 +54,11 @@ class SessionAgent(WrappedAgent):
 
     def __init__(
         self, agent: object, name: str, loop: LoopBounds, *, budget: Budget | None = None,
-        retry: RetryPolicy | None = None, timeout: float | None = None,
+        retry: RetryPolicy | None = None, timeout: float | None = None, version: str | None = None,
     ) -> None:  # fmt: skip
         self.agent, self.name, self.loop = agent, check_name("agent", name), loop
         check_timeout(f"agent {name}", timeout)
-        self.budget, self.retry, self.timeout = budget, retry, timeout
+        self.budget, self.retry, self.timeout, self.version = budget, retry, timeout, check_version(version)
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name})"

@@ -14,7 +14,7 @@ from pydantic.errors import PydanticUserError
 
 from agentbook import codec
 from agentbook.authoring.tools import Tool, decoded, faults
-from agentbook.authoring.workflows import check_timeout
+from agentbook.authoring.workflows import check_timeout, check_version
 from agentbook.codec.annotations import output_type_error
 from agentbook.durable.fingerprints import Declared
 from agentbook.durable.tool_call_types import Reconcile
@@ -149,6 +149,7 @@ class Agent(BaseAgent):
         budget: The limit on a run's model usage, including its sub-agents.
         retry: The policy for retrying a failed turn. None means no retries.
         timeout: The maximum seconds that a turn may work without a break, excluding waits.
+        version: Pins each run to workers that declare the same version. None lets runs continue with any new code.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -190,6 +191,7 @@ class Agent(BaseAgent):
         budget: Budget | None = None,
         retry: RetryPolicy | None = None,
         timeout: float | None = None,
+        version: str | None = None,
     ) -> None:
         check_name("agent", name)
         check_timeout(f"Agent {name}", timeout)
@@ -217,7 +219,7 @@ class Agent(BaseAgent):
                 "@tool(name=…)."
             )
         fields = {
-            "output": answer, "output_retries": output_retries, "budget": budget,
+            "output": answer, "output_retries": output_retries, "budget": budget, "version": check_version(version),
             "history": history, "max_result_characters": max_result_characters,
             "name": name, "model": as_model(model), "tools": tuple(tools),
             "instructions": instructions, "retry": retry, "timeout": timeout, "max_concurrency": max_concurrency,

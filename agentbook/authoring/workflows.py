@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -34,6 +35,7 @@ class Handler(Declared, Generic[Context]):
     retry: RetryPolicy | None = None
     timeout: float | None = None
     loop: LoopBounds | None = None
+    version: str | None = None
 
     def __call__(self, context: Context) -> Awaitable[None]:
         return self.function(context)
@@ -52,6 +54,7 @@ def handler(
     retry: RetryPolicy | None = None,
     timeout: float | None = None,
     loop: LoopBounds | None = None,
+    version: str | None = None,
 ) -> Callable[[Callable[[Context], Awaitable[None]]], Handler[Context]]:
     """Declare an async function as a handler: the low-level form of a run, called once per turn with a `TaskContext`.
 
@@ -64,6 +67,7 @@ def handler(
         retry: The policy for retrying a failed turn. None means no retries.
         timeout: The maximum seconds for one attempt of a turn, including waits.
         loop: Limits on the number of turns and on the run's duration.
+        version: Pins each run to workers that declare the same version. None lets runs continue with any new code.
 
     Raises:
         ConfigError: The name or timeout is invalid, or the function is not an async function of one argument.
@@ -88,7 +92,7 @@ def handler(
                 f"@handler({type!r}) must decorate an async function of one argument (the context), not "
                 f"{function_name(function)}."
             )
-        return Handler(type, function, retry, timeout, loop)
+        return Handler(type, function, retry, timeout, loop, check_version(version))
 
     return declare
 
@@ -103,6 +107,7 @@ class WorkflowFunction(Declared):
     timeout: float | None = None
     loop: LoopBounds | None = None
     write_behind: bool = False
+    version: str | None = None
 
     def __call__(self, run: WorkflowContext, run_input: object) -> Awaitable[object]:
         return self.function(run, run_input)
@@ -145,6 +150,7 @@ def workflow(
     retry: RetryPolicy | None = None,
     timeout: float | None = None,
     write_behind: bool = False,
+    version: str | None = None,
 ) -> Callable[[Callable[[WorkflowContext, Any], Awaitable[object]]], WorkflowFunction]:
     """Declare an async function as a workflow: plain Python whose named steps are recorded.
 
@@ -158,6 +164,7 @@ def workflow(
         timeout: The maximum seconds of work without a break, excluding waits. The run then retries or halts.
         write_behind: Let safe steps return before their results are stored. This speeds up many short steps, but after
             a crash up to 16 steps that had returned run again, and may return different values.
+        version: Pins each run to workers that declare the same version. None lets runs continue with any new code.
 
     Raises:
         ConfigError: The name or timeout is invalid, or the function is not an async function of two arguments.
@@ -182,7 +189,7 @@ def workflow(
                 f"{function_name(function)}."
             )
         checked = check_name("workflow", name or function_name(function))
-        return WorkflowFunction(checked, function, retry, timeout, write_behind=write_behind)
+        return WorkflowFunction(checked, function, retry, timeout, None, write_behind, check_version(version))
 
     return declare
 
@@ -193,6 +200,12 @@ def _is_async_of(function: Callable[..., object], arguments: int) -> bool:
     except (TypeError, ValueError):
         return False
     return is_async(function)
+
+
+def check_version(version: object) -> str | None:
+    if version is None or (isinstance(version, str) and re.fullmatch(r"[\w.+-]{1,64}", version)):
+        return version
+    raise ConfigError(f"Invalid version={version!r}: expected a string of 1 to 64 characters without spaces, as '2.1'.")
 
 
 def check_timeout(what: str, timeout: float | None) -> None:

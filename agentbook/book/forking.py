@@ -113,7 +113,7 @@ class Forking(Starting):
         step = StepSnapshot(**{name: getattr(was.step, name) for name in ("retry", "timeout", "loop", "self_timed")})
         return RunSnapshot(
             run=run_id, what=was.what, type=was.type, code=was.pin or was.code, made_by=was.made_by, input=run_input,
-            created=now, step=step, conversation=was.conversation, saga=was.saga,
+            created=now, step=step, conversation=was.conversation, saga=was.saga, version=was.version,
         )  # fmt: skip
 
     async def _create(self, first: RunSnapshot, fork: Fork, frozen: bytes, started: Any) -> bool:

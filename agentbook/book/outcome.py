@@ -34,7 +34,7 @@ from agentbook.runs.children import children_in, rollback_summaries
 from agentbook.runs.control import refuse_suspended
 from agentbook.runs.dispatching import halts_of, raise_at_bound
 from agentbook.runs.inputs import queued
-from agentbook.runs.liveness import needs_caller
+from agentbook.runs.liveness import missing_version, needs_caller
 from agentbook.runs.pending import Waiting, asked_by, questions_of, waiting_in
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.storage import Read, output_of
@@ -145,6 +145,8 @@ async def info_now(connection: Connection, snapshot: RunSnapshot) -> RunInfo:
         return replace(
             info, waiting_for=FOR_CALLER, status_text="interrupted" if info.status == "running" else info.status_text
         )
+    if missing := await missing_version(connection, snapshot):
+        return replace(info, waiting_for=missing)
     if snapshot.driver == "cell" and info.status == "running":
         with storage.unless_unreadable(snapshot.run), suppress(RunEnded):
             if asked := await questions_of(connection, snapshot):

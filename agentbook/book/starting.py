@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 import warnings
 from collections.abc import Generator
@@ -30,7 +31,7 @@ from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.records import timestamp
 from agentbook.models.readable import check_prompt
-from agentbook.notices import AgentbookWarning
+from agentbook.notices import AgentbookWarning, notify
 from agentbook.runs import control, storage
 from agentbook.runs.children import note_start, open_descendants
 from agentbook.runs.control import start
@@ -38,9 +39,11 @@ from agentbook.runs.inputs import effective_snapshot
 from agentbook.runs.limits_and_retries import Budget
 from agentbook.runs.snapshots import Origin, RunSnapshot, StepSnapshot, WhatKind
 from agentbook.runs.timers import now_of
-from agentbook.worker.code_binding import Started, ask_owner, may_continue
+from agentbook.worker.code_binding import Started, ask_owner, has_version, kind_of, may_continue
 from agentbook.worker.loops import within_run
 from agentbook.wrappers import ForeignAgent, wrap_foreign
+
+log = logging.getLogger(__name__)
 
 
 class Starting(BookBase):
@@ -61,7 +64,8 @@ class Starting(BookBase):
         """Make this book a worker for agents, handlers and workflows, whichever process starts their runs.
 
         Otherwise a book executes only the runs that it starts, resumes or answers, and their children. Register
-        definitions that serve all runs, not an agent that is built for one customer.
+        definitions that serve all runs, not an agent that is built for one customer: outside of notebooks, the runs of
+        a registered object continue with the object that is registered under its name after a deploy.
 
         Raises:
             ConfigError: An argument is not runnable, or a model's API key or dependency is missing.
@@ -79,7 +83,7 @@ class Starting(BookBase):
         """Return the names that `start` accepts, each with its kind: ``agent``, ``handler`` or ``workflow``."""
         self.check_open()
         found = self.service.call(self._by_names)
-        return {name: first_snapshot(found[name], "", None, book="").what for name in sorted(found)}
+        return {name: kind_of(found[name]) for name in sorted(found)}
 
     async def _by_names(self) -> dict[str, Runnable]:
         remote = await storage.remote_agents(self.connection)
@@ -232,6 +236,11 @@ class Starting(BookBase):
         if current is None or (now := current.snapshot).ended:
             self.worker.known.release(run)
             return
+        if not has_version(what, now):
+            if self.worker.known.own(now) is None:
+                self.worker.known.release(run)
+            notify(log, f"Run {run} is pinned to version {now.version} of `{now.type}`, so it keeps that code.")
+            return
         foreign = whose(now.origin, started.origin) == "other" and now.book != self.id
         if foreign and not force and (now.finished or await ask_owner(self.connection, now) != "gone"):
             self.worker.known.release(run)
@@ -241,7 +250,10 @@ class Starting(BookBase):
         changed = what.code != now.digest
         stopped = now.status == "halted" or (now.status == "waiting" and changed)
         if force or stopped or now.book == self.id or await ask_owner(self.connection, now) == "gone":
-            noted = {"book": self.id, **_ownership_update(now, started)}
+            if changed or now.book != self.id:
+                self.worker.known.report_change(what, now)
+            noted = {"book": self.id, "exported": started.exported, "version": what.version}
+            noted |= _ownership_update(now, started)
             await storage.change(self.connection, run, lambda there: there.with_code(what.pin).model_copy(update=noted))
 
     async def adopt_children(self, parent: RunSnapshot) -> None:
@@ -263,8 +275,8 @@ class Starting(BookBase):
     def _as_started(self, what: Runnable) -> Started:
         if what not in self._started:
             self._started[what] = next((name for name, value in _variables(what.name).items() if value is what), None)
-        beside = self.worker.known.registered.get(what.name)
-        return Started(what, self._started[what], beside, self._origin())
+        known, variable, origin = self.worker.known, self._started[what], self._origin()
+        return Started(what, variable, known.registered.get(what.name), origin, known.export_of(what, variable))
 
     def _origin(self) -> Origin | None:
         if (origin := here()) is not None:
@@ -422,7 +434,8 @@ class Starting(BookBase):
         if started is not None and started.origin is not None:
             first = first.model_copy(update={"origin": started.origin})
         if started is not None:
-            first = first.model_copy(update={"made_by": provenance_of(started.what).stored})
+            noted = {"made_by": provenance_of(started.what).stored, "exported": started.exported}
+            first = first.model_copy(update=noted)
             await known.sweep(self.connection)
             await self._work_on(started.what)
             known.runs.setdefault(first.run, started)  # before creating the run: its task may arrive immediately
@@ -515,10 +528,10 @@ def check_startable(
 def first_snapshot(
     what: Runnable, run: str, run_input: JsonValue, *, book: str, created: str | None = None, **fields: Any
 ) -> RunSnapshot:
-    kind = "agent" if isinstance(what, BaseAgent) else "handler" if isinstance(what, Handler) else "workflow"
+    kind = kind_of(what)
     step = StepSnapshot(retry=what.retry, timeout=what.timeout, loop=what.loop, self_timed=kind != "handler")
     return RunSnapshot(
-        run=run, what=kind, type=what.name, code=what.pin, input=run_input,
+        run=run, what=kind, type=what.name, code=what.pin, version=what.version, input=run_input,
         created=created or timestamp(SystemClock().now()), step=step, book=book, **fields,
     )  # fmt: skip
 

@@ -20,7 +20,7 @@ from agentbook.journal.records import FailedRequest, Record, Timer
 from agentbook.notices import notify
 from agentbook.runs import storage
 from agentbook.runs.children import children_in
-from agentbook.runs.liveness import Stalled, ask_holder, holding_of
+from agentbook.runs.liveness import Stalled, ask_holder, holding_of, missing_version
 from agentbook.runs.pending import waiting_in
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot, StepSnapshot
 from agentbook.runs.timers import now_of
@@ -137,6 +137,8 @@ async def _without_holder(book: BookBase, run: RunSnapshot) -> dict[str, str]:
     kind = run.type
     if run.driver == "cell":
         return {"left": "has no holder. Rerun the script or cell that started it."}
+    if missing := await missing_version(book.connection, run):
+        return {"version": f"is waiting {missing}. Start `agentbook worker` with the code of that version."}
     if await book.connection.fetching(TASKS, f"w-{kind}"):
         # An idle worker would already have received the task unless it was delivered to a process that died.
         lease = f"lost its worker, and will be recovered within {book.settings.ack_wait:g} s."

@@ -25,6 +25,8 @@ from agentbook.wrappers import try_wrap_foreign
 class Declared:
     """A user's definition that runs depend on: an agent, a tool, a handler or a workflow."""
 
+    version: str | None = None
+
     @property
     def made_of(self) -> dict[str, object]:
         """The parts of the definition by name: plain values, functions, models, other definitions, and lists."""
@@ -38,7 +40,8 @@ class Declared:
     @functools.cached_property
     def fingerprint(self) -> Fingerprint:
         builder = _FingerprintBuilder()
-        builder.found.code = codec.digest(builder.part(self))
+        parts = builder.part(self)
+        builder.found.code = codec.digest(parts if self.version is None else [parts, self.version])
         builder.found.origin = codec.digest(builder.origins)[:16]
         return builder.found
 

@@ -112,6 +112,10 @@ class Names:
         """Return the subject for asking the process that started a run whether it is still executing that run."""
         return f"{self.book(book)}.owns"
 
+    def serving(self, name: str, code: str | None) -> str:
+        """Return the subject on which the workers answer that serve `name` with this code digest or version."""
+        return self.owner(text_token(f"{name} {code}"))
+
     def any_book(self) -> str:
         """Return the subject for asking all open books whether one of them has the code to execute a run."""
         return self.book("any")

@@ -15,7 +15,7 @@ from agentbook.jetstream.doctor import Check, Verdict
 from agentbook.jetstream.streams import DEAD, HISTORY, TASKS
 from agentbook.runs import storage
 from agentbook.runs.engine import DURABLE
-from agentbook.runs.liveness import Stalled, ask_holder
+from agentbook.runs.liveness import Stalled, ask_holder, missing_version
 from agentbook.runs.pending import waiting_in
 from agentbook.runs.snapshots import RunSnapshot, Status
 
@@ -100,5 +100,7 @@ async def _reasons(connection: Connection, run: RunSnapshot) -> AsyncIterator[Re
         yield "warn", "held by an unresponsive process", "resume or stop that process"
     elif holder is None and run.driver == "cell":
         yield "warn", "abandoned by the cell or script that ran it", "run the cell or script again"
+    elif missing := await missing_version(connection, run):
+        yield "warn", f"waiting {missing}", "start `agentbook worker` with the code of that version"
     elif holder is None and not await connection.fetching(TASKS, f"w-{kind}"):
         yield "warn", f"waiting for a free worker that has the code of {kind}", _START

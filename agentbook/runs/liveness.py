@@ -91,6 +91,25 @@ async def ask_holder(connection: Connection, run: str, step: str) -> Holder | St
         return Stalled()
 
 
+async def find_worker(connection: Connection, name: str, code: str | None) -> str | None:
+    """Return the book of a worker with this code digest or version: None if there is none, "" if it does not reply."""
+    try:
+        answer = await connection.request(connection.names.serving(name, code), b"", SILENCE / 2)
+    except TimeoutError:
+        return ""
+    return None if answer is None else answer.decode()
+
+
+async def missing_version(connection: Connection, run: RunSnapshot) -> str | None:
+    """Describe the worker that a pinned run is waiting for. Return None if the run needs none, or one is running."""
+    if run.version is None or run.step.status != "running" or run.suspended:
+        return None
+    if await find_worker(connection, run.type, run.version) is not None:
+        return None
+    is_held = await ask_holder(connection, run.run, run.step_name) is not None
+    return None if is_held else f"for a worker with version {run.version} of {run.type}"
+
+
 async def living_holder(connection: Connection, run: RunSnapshot, *, wait: bool = True) -> str | None:
     """Return the name of the process that holds a cell's run, or None if there is no live holder.
 

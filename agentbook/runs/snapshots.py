@@ -255,6 +255,8 @@ class RunSnapshot(_SnapshotPart):
         suspended: why the run is suspended until the user resumes it. Another copy of the book may be executing it.
         began_in: in a copied book, the id of the original book, which prefixes the run's idempotency keys.
         made_by: digests of the code that last executed the run (`Provenance`).
+        exported: set if a worker may resume the run with changed code: ``*``, or the ``module:variable`` of a script.
+        version: the declared version that the run is pinned to, or None.
         reserved: True for a purged run that made an unsafe call. Its id can never be reused.
         fork: set if the run is a fork, or a sub-agent of one.
         stepping: True if each tool call and step waits for an approval (``step=True``).
@@ -284,6 +286,8 @@ class RunSnapshot(_SnapshotPart):
     suspended: str | None = None
     began_in: str | None = None
     made_by: str | None = None
+    exported: str | None = None
+    version: str | None = None
     reserved: bool = False
     fork: Fork | None = None
     stepping: bool = False

@@ -1,7 +1,8 @@
 """Decide which agent, handler or workflow object executes a run, and in which process (runs/README.md, Whose code).
 
 A name only selects the task queue. **A run belongs to the object that was started**, in the book that started it. If
-that book is gone, identical code may resume the run. Different code needs an explicit request.
+that book is gone, identical code may resume the run. Different code needs an explicit request, with one exception:
+**the run of an exported object continues with a worker's object of that name** once no worker has its code (`heir`).
 
 **A book executes another book's run only on request, unless it has registered the code.** Identical code can behave
 differently in another process, for example under a ``--dry-run`` flag.
@@ -10,21 +11,31 @@ differently in another process, for example under a ``--dry-run`` flag.
 from __future__ import annotations
 
 import asyncio
+import logging
 import sys
 from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
 from typing import Literal, cast
 from weakref import WeakValueDictionary
 
-from agentbook.authoring import Runnable
+from agentbook.authoring import BaseAgent, Handler, Runnable
 from agentbook.authoring.agents import WrappedAgent
 from agentbook.durable.provenance import provenance_of
+from agentbook.experiments.batch import CODE_LABEL
 from agentbook.jetstream.connection import Connection
+from agentbook.notices import notify
 from agentbook.runs import storage
 from agentbook.runs.liveness import SILENCE
-from agentbook.runs.snapshots import Origin, RunSnapshot
+from agentbook.runs.snapshots import Origin, RunSnapshot, WhatKind
 from agentbook.wrappers import wrap_foreign
 
+log = logging.getLogger(__name__)
+
 _SWEEP_FROM = 32
+
+ANY_MODULE = "*"
+"""`RunSnapshot.exported` of an object that a worker has registered, or that an imported module defines."""
 
 Owner = Literal["free", "busy", "gone"]
 """The owning book's state. ``busy``: no free slot, or no reply. ``gone``: closed, or has released the run."""
@@ -38,12 +49,14 @@ class Started:
         variable: The notebook or script variable that held the object. A newer version is looked up there.
         beside: The object registered under the same name at the start, which therefore is not a newer version.
         origin: The notebook that started the run.
+        exported: The value of `RunSnapshot.exported`.
     """
 
     what: Runnable
     variable: str | None
     beside: Runnable | None
     origin: Origin | None
+    exported: str | None
 
 
 class KnownCode:
@@ -89,8 +102,39 @@ class KnownCode:
     def own(self, run: RunSnapshot) -> Runnable | None:
         """Return the definition this book started the run with, or None if another book changed the run's code."""
         started = self.runs.get(run.run)
-        task = started.what if started is not None and started.what.name == run.type else None
-        return task if task is not None and (run.book == self._book or self._is_same(task, run)) else None
+        if started is None or (task := started.what).name != run.type or not has_version(task, run):
+            return None
+        return task if run.book == self._book or self._is_same(task, run) else None
+
+    def serves_all(self, task: Runnable) -> bool:
+        """Return True if this book is a worker for `task`. In a notebook, a registered object is still being edited."""
+        return self.registered.get(task.name) is task and self.notebook is None
+
+    def export_of(self, task: Runnable, variable: str | None) -> str | None:
+        """Return `RunSnapshot.exported` for a run of `task`. `variable` holds that object in the main script."""
+        held = _held(task)
+        if self.serves_all(task) or id(held) in _imported(type(held), len(sys.modules)):
+            return ANY_MODULE
+        # A script's variable may hold one customer's agent. It counts only if the worker's import defines it too.
+        script = vars(sys.modules["__main__"])
+        module = script["__spec__"].name if script.get("__spec__") else Path(script.get("__file__", "")).stem
+        return f"{module}:{variable}" if module and variable else None
+
+    def heir(self, run: RunSnapshot) -> Runnable | None:
+        """Return the registered object that may resume a run by name, whatever its code."""
+        task = self.registered.get(run.type)
+        if task is None or run.exported is None or run.fork is not None or CODE_LABEL in run.labels:
+            return None
+        module, _, variable = run.exported.partition(":")
+        held = getattr(sys.modules.get(module), variable, None)
+        is_exported = run.exported == ANY_MODULE or held is task or held is getattr(task, "agent", task)
+        fits = self.serves_all(task) and kind_of(task) == run.what and has_version(task, run)
+        return task if is_exported and fits else None
+
+    def report_change(self, task: Runnable, run: RunSnapshot) -> None:
+        """Name what has changed in the code that resumes a run. In a notebook, editing is the normal case."""
+        if self.notebook is None and (changes := provenance_of(task).changes(run.made_by)):
+            notify(log, f"Run {run.run} continues with new code (changed: {changes}). Its recorded results are kept.")
 
     def serving(self, run: RunSnapshot) -> Runnable | None:
         task = self.registered.get(run.type)
@@ -104,7 +148,11 @@ class KnownCode:
         return run.origin is not None and self.notebook not in (None, run.origin.notebook)
 
     def successor(self, run: RunSnapshot) -> Runnable | None:
-        """Return the agent, handler or workflow that may resume a run after the book that started it is gone."""
+        """Return the object that may resume a run after its book is gone: identical code, or what the user chose."""
+        task = self._successor(run)
+        return task if task is not None and has_version(task, run) else None
+
+    def _successor(self, run: RunSnapshot) -> Runnable | None:
         if (task := self.own(run) or self.serving(run)) is not None:
             return task
         name, pin = run.type, run.pin
@@ -123,7 +171,7 @@ class KnownCode:
         task = self._newest.get(name)
         if task is None or name in self._several:
             return None
-        held = task.agent if isinstance(task, WrappedAgent) and wrap_foreign(task.agent) is task else task
+        held = _held(task)
         namespaces = (getattr(module, "__dict__", {}) for module in reversed(list(sys.modules.values())))
         return task if any(value is held for namespace in namespaces for value in list(namespace.values())) else None
 
@@ -147,6 +195,34 @@ class KnownCode:
             current = await storage.load(connection, run)
             if current is not None and current.snapshot.ended:
                 self.release(run)
+
+
+def _held(task: Runnable) -> object:
+    """Return the object that the user's variable holds: for an implicit wrapper, the other library's agent."""
+    return task.agent if isinstance(task, WrappedAgent) and wrap_foreign(task.agent) is task else task
+
+
+@lru_cache(maxsize=8)
+def _imported(kind: type, _modules: int) -> dict[int, object]:
+    """Return the top-level objects of a class in imported modules, by id, except those that share a name in a module.
+
+    The result is cached until another module is imported, because a service may create an agent for each request.
+    """
+    found: dict[int, object] = {}
+    for module in (module for module in list(sys.modules.values()) if module is not sys.modules["__main__"]):
+        variables = list(getattr(module, "__dict__", {}).items())
+        values = {id(value): value for name, value in variables if type(value) is kind and not name.startswith("_")}
+        names = [getattr(value, "name", None) or key for key, value in values.items()]
+        found |= {key: values[key] for key, name in zip(values, names, strict=True) if names.count(name) == 1}
+    return found
+
+
+def kind_of(task: Runnable) -> WhatKind:
+    return "agent" if isinstance(task, BaseAgent) else "handler" if isinstance(task, Handler) else "workflow"
+
+
+def has_version(task: Runnable, run: RunSnapshot) -> bool:
+    return run.version in (None, task.version)
 
 
 def may_continue(task: Runnable, run: RunSnapshot) -> bool:

@@ -45,14 +45,24 @@ from agentbook.notices import notify
 from agentbook.runs import storage
 from agentbook.runs.consumer import SERVER_ERRORS
 from agentbook.runs.events import Dispatch
-from agentbook.runs.liveness import ASK_AGAIN, FencedNotice, Holder, Superseded, ask_holder, open_claim, superseded
+from agentbook.runs.liveness import (
+    ASK_AGAIN,
+    FencedNotice,
+    Holder,
+    Superseded,
+    ask_holder,
+    find_worker,
+    missing_version,
+    open_claim,
+    superseded,
+)
 from agentbook.runs.snapshots import OTHER_CODE, RunSnapshot, StopRequest
 from agentbook.runs.storage import Versioned, input_of
 from agentbook.runs.timers import now_of
 from agentbook.runs.transitions import halted
 from agentbook.settings import Settings
 from agentbook.worker.attempt import attempt, end_raised
-from agentbook.worker.code_binding import KnownCode, ask_owner, find_successor
+from agentbook.worker.code_binding import ANY_MODULE, KnownCode, ask_owner, find_successor
 from agentbook.worker.loops import Loops, enter_run
 from agentbook.worker.registry import Registration, registration_of, sub_agents_of
 from agentbook.worker.stopping import record_stop
@@ -199,18 +209,26 @@ class Execution:
                 self._known.runs.pop(self.run, None)
 
     async def _note_code(self, run: RunSnapshot, task: Runnable) -> None:
-        made_by = provenance_of(task)
-        if run.pin is None or made_by.changes(run.made_by):
-            noted = {"made_by": made_by.stored}
-            await storage.change(
-                self._loops.service, self.run, lambda now: now.with_code(now.pin or task.pin).model_copy(update=noted)
-            )
+        made_by, is_served = provenance_of(task), self._known.serves_all(task)
+        if moves := run.pin is None or (is_served and task.code != run.digest):
+            self._known.report_change(task, run)
+        elif not (made_by.changes(run.made_by) or (is_served and run.exported is None)):
+            return
+        noted = {"made_by": made_by.stored, "version": task.version, **({"exported": ANY_MODULE} if is_served else {})}
+
+        def note(now: RunSnapshot) -> RunSnapshot:
+            if now.pin != run.pin:
+                return now  # the user has just chosen other code
+            return now.with_code(task.pin if moves else now.pin).model_copy(update=noted)
+
+        await storage.change(self._loops.service, self.run, note)
 
     async def _code_for(self, current: Versioned, handed: bool) -> Runnable | Settlement:
         run, service = current.snapshot, self._loops.service
         owner = "gone" if run.book == self._loops.book else await ask_owner(service, run)
+        taker = run.book
         if owner == "gone":
-            task = self._known.successor(run)
+            task, taker = await self._successor(run)
         elif owner == "busy" or self.run in self._loops.waiting:
             task = self._known.own(run) or self._known.serving(run)
         else:
@@ -220,15 +238,28 @@ class Execution:
         if self._probes is not None:
             await self._probes.close()
             self._probes = None
-        taker = await find_successor(service, self.run) if owner == "gone" else run.book
         if taker is None:
             return await self._halt_for_code(current)
-        if owner == "busy" or handed:  # never hand over twice, or the task could circulate forever
+        if owner == "busy" or handed or not taker:  # never hand over twice, or the task could circulate forever
             return Settlement.DECLINE
         try:
             return Settlement.LEAVE if await self._hand_over(taker) else Settlement.DECLINE
         except TimeoutError:
             return Settlement.LEAVE  # the other book may still take it
+
+    async def _successor(self, run: RunSnapshot) -> tuple[Runnable | None, str | None]:
+        """Return this process's code for a run whose book is gone, or else the book that has it (see `find_worker`)."""
+        service = self._loops.service
+        if (task := self._known.successor(run)) is not None:
+            return task, None
+        if (task := self._known.heir(run)) is not None:
+            # A worker with the run's own code comes first, or a rolling deploy would move the run back and forth.
+            taker = await find_worker(service, run.type, run.digest)
+            may_reply = taker == "" and self._delivery.delivered < _DELIVERIES_BEFORE_HALT
+            return (None, taker) if taker or may_reply else (task, None)
+        if run.version is not None and await find_worker(service, run.type, run.version) is None:
+            return None, None
+        return None, await find_successor(service, self.run)
 
     async def _halt_for_code(self, current: Versioned) -> Settlement:
         service = self._loops.service
@@ -242,6 +273,8 @@ class Execution:
             return Settlement.DECLINE
         name = current.snapshot.type
         serves = name in self._known.registered and not self._known.is_foreign(current.snapshot)
+        if (current.snapshot.version and current.snapshot.exported) or await missing_version(service, current.snapshot):
+            return Settlement.LEAVE
         if not serves and (current.snapshot.origin is not None or not self._known.is_named(current.snapshot)):
             return Settlement.LEAVE  # not an error: the run waits for its script, its cell or a worker
         why = (

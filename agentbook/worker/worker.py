@@ -66,6 +66,7 @@ class Worker:
         self._executions: dict[Execution, asyncio.Task[None]] = {}
         self._without_slot: Counter[Execution] = Counter()  # the count is the number of runs being awaited
         self._announcements: Subscription | None = None
+        self._offers: dict[str, list[Subscription]] = {}
 
     @property
     def healthy(self) -> bool:
@@ -112,10 +113,13 @@ class Worker:
         return bool(done)
 
     async def _answer_as_successor(self, question: Message) -> None:
-        run = question.data.decode()
-        current = await storage.load(self.loops.service, run) if self._pulling else None
-        if current and self._pulls(current.snapshot.type) and self.known.successor(current.snapshot):
-            await self.loops.service.respond(question, self.loops.book.encode())
+        current = await storage.load(self.loops.service, question.data.decode()) if self._pulling else None
+        run = current and current.snapshot
+        if run and self._pulls(run.type) and (self.known.successor(run) or self.known.heir(run)):
+            await self._answer_as_worker(question)
+
+    async def _answer_as_worker(self, question: Message) -> None:
+        await self.loops.service.respond(question, self.loops.book.encode())
 
     def _pulls(self, kind: str) -> bool:
         return kind in self._tasks and not self._tasks[kind].done()
@@ -123,7 +127,17 @@ class Worker:
     async def register(self, task: Runnable) -> None:
         """Serve runs of this code from any process, replacing any object registered under the same name."""
         self.known.registered[task.name] = task
+        await self._withdraw([task.name])
+        if self.known.serves_all(task) and not self._drained:
+            service = self.loops.service
+            subjects = [service.names.serving(task.name, code) for code in (task.code, task.version) if code]
+            self._offers[task.name] = [await service.subscribe(subject, self._answer_as_worker) for subject in subjects]
         await self.pull(task.name)
+
+    async def _withdraw(self, kinds: Iterable[str]) -> None:
+        """Stop answering `find_worker`, so that workers with other code may take over the runs of these types."""
+        for offer in [offer for kind in list(kinds) for offer in self._offers.pop(kind, ())]:
+            await offer.close()
 
     async def pull(self, kind: str) -> None:
         async with self._registering:
@@ -145,11 +159,13 @@ class Worker:
             if kind in self._pulling:
                 del self._pulling[kind]
                 await _cancel_all([self._tasks.pop(kind)])
+                await self._withdraw([kind])
                 self.known.forget(kind)
 
     async def drain(self, timeout: float) -> bool:
         """Stop taking tasks for good, and wait up to `timeout` seconds for those in progress. True if all finished."""
         self._drained = True
+        await self._withdraw(self._offers)
         await _cancel_all(self._tasks.values())
         for execution in self._executions:
             if execution.remote:
@@ -162,6 +178,7 @@ class Worker:
     async def stop(self) -> None:
         if self._announcements is not None:
             await self._announcements.close()
+        await self._withdraw(self._offers)
         await _cancel_all(self._tasks.values())
         for execution in list(self._executions):
             execution.stop(0 if execution.remote else self.grace)

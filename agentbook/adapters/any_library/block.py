@@ -188,6 +188,7 @@ class FunctionAgent(SessionAgent):
         budget: what a run may spend on models; None for no limit.
         retry: how a failed answer is retried; None halts the run.
         timeout: seconds that it may work at a stretch, without waits; None for no limit.
+        version: pins each run to workers that declare the same version, as for `Agent`.
         ignore_tools: as for `journaled`.
         on_change: as for `journaled`.
 
@@ -203,13 +204,13 @@ class FunctionAgent(SessionAgent):
     def __init__(
         self, function: Callable[..., object], *, name: str | None = None, max_iterations: int | None = 50,
         budget: Budget | None = None, retry: RetryPolicy | None = None, timeout: float | None = None,
-        ignore_tools: Collection[str] = (), on_change: OnChange = "halt",
+        version: str | None = None, ignore_tools: Collection[str] = (), on_change: OnChange = "halt",
     ) -> None:  # fmt: skip
         if not callable(function):
             raise ConfigError(f"Invalid function {function!r:.80}: expected a function of the run's input.")
         name = name or base.variable_name(function, getattr(function, "__name__", None))
         loop = LoopBounds(max_iterations=max_iterations)
-        super().__init__(function, name, loop, budget=budget, retry=retry, timeout=timeout)
+        super().__init__(function, name, loop, budget=budget, retry=retry, timeout=timeout, version=version)
         self._options = _BlockOptions(ignore_tools, on_change, None)
 
     @property

@@ -65,6 +65,7 @@ class PydanticAgent(SessionAgent):
         timeout: seconds that it may work at a stretch, without waits; None for no limit.
         max_duration: seconds from a run's first dispatch to its end, including waits; None for no limit.
         max_result_characters: the most that the model reads of one tool result, as for `Agent`; None for no limit.
+        version: pins each run to workers that declare the same version, as for `Agent`.
         options: passed to ``agent.run``, such as `deps`, `model`, `model_settings`, `output_type` and `usage_limits`.
             The `request_limit` of `usage_limits` is the run's `max_iterations`.
 
@@ -83,15 +84,14 @@ class PydanticAgent(SessionAgent):
         deps_factory: Callable[[Any], object] | None = None, prompt: Callable[[Any], object] | None = None,
         replay: Replay = "unsafe", on_unknown: OnUnknown = "ask", stream: bool = True, budget: Budget | None = None,
         retry: RetryPolicy | None = None, timeout: float | None = None, max_duration: float | None = None,
-        max_result_characters: int | None = MAX_RESULT_CHARACTERS, **options: Any,
+        max_result_characters: int | None = MAX_RESULT_CHARACTERS, version: str | None = None, **options: Any,
     ) -> None:  # fmt: skip
         if not isinstance(agent, AbstractAgent):  # pyright: ignore[reportUnnecessaryIsInstance] - user code
             raise ConfigError(f"Invalid agent {agent!r:.80}: PydanticAgent expects a pydantic_ai.Agent.")
         self._limits: UsageLimits = options.get("usage_limits") or UsageLimits()
         loop = LoopBounds(max_iterations=self._limits.request_limit, max_duration=max_duration)
-        super().__init__(
-            agent, name or base.variable_name(agent, agent.name), loop, budget=budget, retry=retry, timeout=timeout
-        )
+        name = name or base.variable_name(agent, agent.name)
+        super().__init__(agent, name, loop, budget=budget, retry=retry, timeout=timeout, version=version)
         if unknown := sorted(options.keys() - _OPTIONS):
             raise ConfigError(f"PydanticAgent has no option {unknown[0]}. It passes on {', '.join(_OPTIONS)}.")
         if deps_factory is not None and "deps" in options:
