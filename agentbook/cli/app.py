@@ -8,7 +8,7 @@ from typing import Any
 import typer
 
 import agentbook
-from agentbook.cli import backups, demo, proofs, runs, serve, server, worker
+from agentbook.cli import backups, check_deploy, demo, proofs, runs, serve, server, worker
 from agentbook.cli.output import NOT_DONE, TakesValues, error_text, fail, set_up_process, with_book
 
 app = typer.Typer(
@@ -31,7 +31,7 @@ _PANELS = {
     ],
     "Experiment": [runs.fork, runs.compare],
     "Audit": [proofs.prove, proofs.verify, proofs.key],
-    "Deploy": [worker.worker, serve.serve, serve.token],
+    "Deploy": [worker.worker, serve.serve, serve.token, check_deploy.check_deploy],
     "Manage the server": [
         server.up, server.down, server.status, server.doctor, backups.backup, backups.restore, backups.move,
     ],

@@ -34,7 +34,7 @@ def backup(file: File, folder: Folder = None, url: Url = None) -> None:
     """Write the whole book to one file. Runs can continue during the backup."""
 
     async def work() -> backups.Contents:
-        async with _source(folder, url) as (connection, place):
+        async with existing_book(folder, url) as (connection, place):
             return await backups.backup(connection, file, place)
 
     contents = asyncio.run(work())
@@ -78,7 +78,10 @@ def move(
         folder = settings_for(None).dir
 
     async def work() -> None:
-        async with _source(folder, url) as (old, place), _destination(old.settings, to, replicas) as (new, destination):
+        async with (
+            existing_book(folder, url) as (old, place),
+            _destination(old.settings, to, replicas) as (new, destination),
+        ):
             contents, resumed = await backups.move(old, new, place, replace=overwrite)
             say(f"{plural(len(contents.trees), 'run')} moved to {destination}")
             if resumed:
@@ -110,7 +113,7 @@ async def _connected(settings: Settings, url: str | None) -> AsyncGenerator[tupl
 
 
 @asynccontextmanager
-async def _source(folder: Path | None, url: str | None) -> AsyncGenerator[tuple[Connection, str]]:
+async def existing_book(folder: Path | None, url: str | None) -> AsyncGenerator[tuple[Connection, str]]:
     settings, url = settings_for(folder), url_for(folder, url)
     if url is None:
         refuse_no_book(settings)

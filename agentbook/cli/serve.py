@@ -60,7 +60,7 @@ def serve(
     from agentbook.gateway import application, server
 
     server.check_tls(host, public_url or (), certfile, keyfile)
-    agents = _agents_in(sources or [])
+    agents = agents_in(sources or [])
     with server.listen(host, port) as listener, opened(folder, url, new=True) as book, Stops() as stops:
         urls = [*(public_url or ()), server.url_of(host, listener, tls=certfile is not None)]
         limit = max_body or application.MAX_BODY
@@ -92,7 +92,7 @@ def serve(
         worker.close(book, stops)
 
 
-def _agents_in(sources: list[str]) -> dict[str, Runnable]:
+def agents_in(sources: list[str]) -> dict[str, Runnable]:
     everything: dict[str, Runnable] = {}
     for source in sources:
         found, lacking = worker.defined_in(source)

@@ -44,6 +44,7 @@ class JournalRequest:
         began_in: the prefix of the run's idempotency keys, if the run started in another book.
         remote: True for a remote worker. Its name is unique to this task, and it may outlive this process.
         write_behind: as `Claim.write_behind`.
+        on_open: called with the journal once it is claimed, and with those of its sub-agents.
     """
 
     place: Place
@@ -60,6 +61,7 @@ class JournalRequest:
     began_in: str | None = None
     remote: bool = False
     write_behind: bool = False
+    on_open: Callable[[TurnJournal], None] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,9 +147,11 @@ async def open_journal(
         if not called and not writer.fold.facts.open_children():
             # An open sub-agent records its progress in its own journal, so consecutive claims here prove nothing.
             await _enforce_restart_limit(writer, limits.restart_limit)
-        await _close_earlier_attempts(writer, request)
         journal = TurnJournal(writer, max_calls=limits.max_calls, unknown_errors=connection.settings.unknown_errors)
         journal.shared = PauseCoordinator(journal)
+        if request.on_open is not None:
+            request.on_open(journal)
+        await _close_earlier_attempts(writer, request)
         return journal
 
 

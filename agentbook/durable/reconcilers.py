@@ -101,6 +101,8 @@ async def reconciled(
     if reconcile is None or call.intent.source is not None:
         return ""
     await writer.confirm_tail()
+    if writer.before_call:
+        await writer.before_call("reconcile", "")
     verdict = await _verdict(reconcile, value, outside_key(writer.book, call.intent.key), writer.claimed_at)
     return await record_verdict(NamedRecords(writer), call.intent.seq, call.intent.name, verdict, live=live)
 

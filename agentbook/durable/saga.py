@@ -504,6 +504,8 @@ async def compensate_all(
             return RollbackResult(planned)
         journal.check()
         await named.writer.confirm_tail()
+        if named.writer.before_call and pending.status != "missed":
+            await named.writer.before_call("undo", "")
         if pending.status == "unknown":
             resolution = await reconcile(pending) if reconcile is not None else None
             if resolution is None:

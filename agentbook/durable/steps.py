@@ -203,7 +203,8 @@ class Steps:
 
     def _gate_has_facts(self, call: StepCall) -> bool:
         """Return False if the gate would certainly admit the call. Skipping the gate makes a step 10% faster."""
-        if (is_intercepted := bool(call.decision or self._journal.interceptors())) or call.replay == "safe":
+        is_intercepted = bool(call.decision or self._journal.interceptors() or self._journal.writer.before_call)
+        if is_intercepted or call.replay == "safe":
             return is_intercepted
         assert call.caller is not None, "it has been matched"
         code = execution_of(call.caller)
@@ -547,6 +548,8 @@ class Steps:
             return None
         if call.reconcile is None or step.marker.source is not None:
             return StepOutcome(halted=self.halted(call, step))
+        if self._named.writer.before_call:
+            await self._named.writer.before_call("reconcile", "")
         reconcile = substituted(call.reconcile, call, self._context.prefix, "reconcile")
         fence = fence_argument(reconcile, self._named.writer.claimed_at)
         result = await running.call(reconcile, (call.input, self.key(call.name)), fence)

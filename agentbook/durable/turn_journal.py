@@ -227,6 +227,8 @@ class TurnJournal:
                 break
             await asyncio.sleep(gate.POLL)
             self.check()
+        if self.writer.before_call and isinstance(decision, gate.Execute) and call.kind != "agent":
+            await self.writer.before_call(call.name, call.key)
         if not isinstance(decision, gate.Halt):
             return decision
         is_handled = isinstance(decision.reason, (gate.ForkDiverged, StepMismatch) if is_step else gate.ForkDiverged)
@@ -536,6 +538,8 @@ class TurnJournal:
 
     def release_memory(self) -> None:
         """Drop the state that suspended code does not need: one process may host thousands of runs."""
+        if self.writer.before_call:
+            return  # a dry run has yet to inspect the fold
         self.writer.fold, self.writer.ended_by = _EMPTY_FOLD, _WAITING
         if self.shared is not None:
             self.shared.release_memory(_WAITING)

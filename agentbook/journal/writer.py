@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TypeVar, overload
@@ -139,6 +139,7 @@ class Writer:
         parent: the parent run's writer for a sub-agent, otherwise None.
         ended_by: the signal that ended this writer. Every later append raises it again.
         keeper: the id of the book that hosts the code of a paused run, or "".
+        before_call: set in a dry run, where it never returns. Await it, with a name and a key, before any call starts.
     """
 
     def __init__(
@@ -161,6 +162,7 @@ class Writer:
         self.fold = fold
         self.ended_by: Signal | None = None
         self.keeper = ""
+        self.before_call: Callable[[str, str], Awaitable[None]] | None = None
         self.clock = connection.clock
         self._connection = connection
         self._subject = connection.names.journal(place.run, place.step)

@@ -31,6 +31,8 @@ async def edited_history(agent: Agent, journal: TurnJournal, messages: list[Mess
         record = None
     if live and (agent.history is not None if record is None else record.seq < facts.tried):
         await journal.writer.confirm_held()  # the hook may pay for a summary
+        if journal.writer.before_call:
+            await journal.writer.before_call("history", "")
         result = await _call_hook(agent, messages)
         if record is not None or result != list(range(len(messages))):
             edit = HistoryEdited(length=len(messages), value=result)

@@ -1,0 +1,90 @@
+"""The ``check-deploy`` command, which predicts what new code would do with the open runs (`worker/dry_run.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Collection
+from dataclasses import asdict
+from typing import Annotated
+
+import typer
+from rich.console import Console
+from rich.progress import track
+
+from agentbook import system
+from agentbook.authoring.runnables import prepare
+from agentbook.book.loop_thread import LoopThread
+from agentbook.cli.backups import existing_book
+from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, say
+from agentbook.cli.serve import agents_in
+from agentbook.durable.code_tasks import UserLoop
+from agentbook.errors import ConfigError, JournalError
+from agentbook.jetstream.connection import Connection
+from agentbook.journal.redaction import Redactor
+from agentbook.runs import storage
+from agentbook.runs.snapshots import RunSnapshot
+from agentbook.views.words import plural
+from agentbook.worker.code_binding import KnownCode
+from agentbook.worker.dry_run import Prediction, predict
+
+
+def check_deploy(
+    sources: Annotated[list[str], typer.Argument(metavar="MODULE…", help="The new code, as for `agentbook worker`.")],
+    types: Annotated[str | None, typer.Option(help="Check only these comma-separated types.")] = None,
+    folder: Folder = None,
+    url: Url = None,
+    json: AsJson = False,
+) -> None:
+    """Replay the open runs against new code. Exit 1 if a run would halt, or cannot be checked.
+
+    Nothing is written, and no step, tool or model is called. Your code outside steps does run, as in any replay, and
+    it continues past pending approvals as if they were granted.
+    """
+    known, wanted = KnownCode(""), [name.strip() for name in (types or "").split(",") if name.strip()]
+    known.registered = agents_in(sources)
+    if unknown := sorted(set(wanted) - known.registered.keys()):
+        raise ConfigError(f"The code has no type {', '.join(unknown)}. It has: {', '.join(sorted(known.registered))}.")
+
+    async def check() -> list[Prediction]:
+        async with existing_book(folder, url) as (connection, _):
+            return [prediction async for prediction in _predictions(connection, known, wanted)]
+
+    loop = system.loop_for_a_thread(UserLoop)
+    thread = LoopThread("agentbook-user", loop, loop.suspended_tasks)
+    try:
+        found = sorted(thread.call(check), key=lambda prediction: (prediction.outlook, prediction.run))
+    finally:
+        thread.close()
+    counts = Counter(prediction.outlook for prediction in found)
+    if json:
+        as_json([asdict(prediction) for prediction in found])
+    else:
+        for prediction in (prediction for prediction in found if prediction.outlook != "continues"):
+            say(f"{prediction.outlook}: run {prediction.run} of {prediction.type}: {prediction.reason}")
+        say(plural(len(found), "open run") + "".join(f" · {name}: {count}" for name, count in counts.items()), "bold")
+    if counts["halts"] or counts["unchecked"]:
+        raise typer.Exit(BAD_NEWS)
+
+
+async def _predictions(connection: Connection, known: KnownCode, types: Collection[str]) -> AsyncIterator[Prediction]:
+    redactor, slots = Redactor(connection.settings.secrets), asyncio.Semaphore(connection.settings.concurrency)
+    for task in known.registered.values():
+        prepare(task, redactor)
+    unreadable: dict[str, JournalError] = {}
+    runs = [
+        run
+        async for run in storage.every(connection, unreadable=unreadable)
+        if run.parent is None and not run.shown.ended and (not types or run.type in types)
+    ]
+
+    async def check(run: RunSnapshot) -> Prediction:
+        async with slots:
+            return await predict(connection, known, redactor, run)
+
+    errors = Console(stderr=True)
+    checks = [asyncio.create_task(check(run)) for run in runs]
+    for checking in track(checks, "replaying", console=errors, transient=True, disable=not errors.is_terminal):
+        yield await checking
+    for run, error in unreadable.items():
+        yield Prediction(run, "", "unchecked", str(error))
