@@ -1055,7 +1055,7 @@ _OWNERSHIP = (
     Guard(
         "provenance: a run notes the code that worked on it last",
         "worker/execution.py",
-        " or made_by.changes(run.made_by)",
+        "made_by.changes(run.made_by) or ",
         "",
         "live/durable/test_provenance.py::test_a_workflow_warns_of_its_old_steps_and_then_counts_as_the_work_of_the_new_code",
     ),
