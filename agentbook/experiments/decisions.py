@@ -94,7 +94,7 @@ class _Plot:
         title, n, rows = self._rows()
         body = "".join(
             f'<div class="ab-count"><span>{hits}/{n}</span><div class="ab-meter" aria-hidden="true">'
-            f'<i class="{"ab-stopped" if marked else "ab-earlier"}" style="width:{hits / n:.0%}"></i></div>'
+            f'<i class="{"ab-stopped" if marked else "ab-neutral"}" style="width:{hits / n:.0%}"></i></div>'
             f"<bdi>{('<b>▶ {}</b>' if marked else '{}').format(escape(sentence(label, 300)))}</bdi></div>"
             for label, hits, marked in rows
         )

@@ -24,7 +24,7 @@ from agentbook.views.untrusted_text import gist, sentence, visible
 _REFRESH_SECONDS = 0.5
 _CAUSES = 3
 
-_TONES = {"earlier": "ab-earlier", "completed": "ab-new", "waiting": "ab-waits"}
+_TONES = {"earlier": "ab-neutral", "completed": "ab-new", "waiting": "ab-waits"}
 """The CSS class of each part of the bar. All other statuses are ``ab-stopped``."""
 
 

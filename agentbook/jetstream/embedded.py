@@ -261,7 +261,7 @@ def _lease(settings: Settings, folder: Folder) -> tuple[socket.socket, Answer] |
     held.close()
     raise ConfigError(
         f"The server in {folder.path} runs with durability {answer.get('durability')!r}, not {settings.durability!r}. "
-        "Use the same durability or another dir, or run `agentbook down` first."
+        f"Set AGENTBOOK_DURABILITY={answer.get('durability')}, use another folder, or run `agentbook down` first."
     )
 
 

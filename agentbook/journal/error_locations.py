@@ -54,6 +54,8 @@ def _innermost(error: ErrorInfo) -> re.Match[str] | None:
 
 
 def _place(frame: re.Match[str]) -> str:
+    if frame["file"] == "<dynamic-code>":  # cloudpickle's name for a cell that was sent to a child process
+        return f"line {frame['line']}"
     if (cell := _CELL.search(frame["file"])) is None:
         # Accept both path separators, because the journal may come from another operating system.
         return f"{PureWindowsPath(frame['file']).name}:{frame['line']}"

@@ -301,7 +301,9 @@ class RunMagics(AgentbookMagics):
             return self.assign(agentbook.current().resume_all(**filters), args.o)
         run = self.handle(args.run)
         laboratory.settle(run)
-        echo(execute(run, operations.resume, options, force=args.force).text)
+        result = execute(run, operations.resume, options, force=args.force)
+        if result.value != "dispatched":  # the card shows that, and `_shown` reports a missing worker
+            echo(result.text)
         return self._shown(run, args)
 
     @magic("[RUN] [--wait] [-o NAME]")

@@ -181,4 +181,4 @@ def _cells(pair: Pair) -> str:
 
 
 def _row(left: str, right: str) -> str:
-    return f'<div class="ab-pair"><div>{left}</div><div>{right}</div></div>'
+    return f'<div class="ab-sides"><div>{left}</div><div>{right}</div></div>'

@@ -168,7 +168,7 @@ def emitted(outputs: int) -> str:
 
 def step_failed(error: ErrorInfo, outcome: str) -> str:
     how = {"unknown": "may have happened", "not_started": "did not start, may run again"}
-    return f"{how.get(outcome, 'failed, may run again')} · {in_short(error)}"
+    return f"{how.get(outcome, 'failed')} · {in_short(error)}"
 
 
 def resolved(resolution: Resolution, verb: str = "said") -> str:

@@ -29,6 +29,7 @@ def test_innermost_user_frame_is_chosen_over_library_frames() -> None:
     [
         ("/tmp/ipykernel_123/4567.py", "cell [?], line 3, in answer: no()"),
         ("<ipython-input-4-0a1b>", "cell [4], line 3, in answer: no()"),
+        ("<dynamic-code>", "line 3, in answer: no()"),
         ("billing.ipynb, cell 2", "billing.ipynb, cell 2:3, in answer: no()"),
         ("/srv/venv/lib/python3.12/site-packages/httpx/_client.py", None),
         (error_info.__code__.co_filename, None),

@@ -10,7 +10,7 @@ import views_stories as stories
 from views_stories import Story
 
 from agentbook.journal.records import ErrorInfo
-from agentbook.views.html import SCOPE, render, stylesheet
+from agentbook.views.html import SCOPE, css, render, stylesheet
 from agentbook.views.run_facts import LiveExecution, RunFacts
 from agentbook.views.timeline import build
 from agentbook.views.words import TERMS
@@ -194,3 +194,11 @@ def test_a_static_view_carries_the_style_it_uses_and_no_other() -> None:
     assert ".ab-chip.ab-interrupted" not in few.partition("</style>")[0]
     assert ".ab-chip.ab-interrupted" in many.partition("</style>")[0]
     assert len(few.partition("</style>")[0]) < len(stylesheet())
+
+
+def test_the_stylesheet_of_one_view_does_not_restyle_another():
+    """All views on a page share one scope, so only the shared sheets may style a class that another sheet uses."""
+    sheets = {name: css(name) for name in ("chat", "comparison", "crashlab", "graph", "lists")}
+    owners = {found: name for name, rules in sheets.items() for found in re.findall(r"(?m)^\.(ab-[\w-]+)\{", rules)}
+    used = {(found, name) for name, rules in sheets.items() for found in re.findall(r"ab-[\w-]+", rules)}
+    assert {(found, name) for found, name in used if owners.get(found, name) != name} == set()
