@@ -1,4 +1,4 @@
-"""Hooks that are called when a run needs a person, and the webhook (docs/operations/monitoring.md).
+"""Hooks that are called when a run needs the user, and the webhook (docs/operations/monitoring.md).
 
 Each hook name has a durable consumer of the run snapshots, which all processes with that hook share. A snapshot is
 acknowledged once the hook has accepted all its pending items. A memo lists them, because they may outlast the snapshot.
@@ -43,7 +43,7 @@ _NEEDS = {"approval": "needs an approval", "question": "has a question"}
 
 @dataclass(frozen=True, slots=True)
 class Notification:
-    """The argument of a hook: a question, approval or halt that needs a person. See `Book.on_pending`.
+    """The argument of a hook: a question, approval or halt that needs the user. See `Book.on_pending`.
 
     Attributes:
         id: Identifies the item. It is the same in every delivery, so use it to drop duplicates.
@@ -140,7 +140,7 @@ class HookRunner:
             try:
                 consumer = Consumer(connection, source, connection.settings.ack_wait, self._process, self._stopping)
                 await consumer.serve(lambda: None)
-            except Exception as error:  # noqa: BLE001 - without this loop, nobody would be notified again
+            except Exception as error:  # noqa: BLE001 - without this loop, no further notification would be sent
                 notify(log, f"Hook {self._name} cannot read the runs, and will retry: {error!r}")
                 await nap(self._stopping, _POLL_SECONDS)
 

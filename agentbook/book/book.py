@@ -325,7 +325,7 @@ class Book(Batches, Forking):
         return WaitingList(self.service.call(list_pending, self.connection))
 
     def on_pending(self, name: str, hook: Callable[[Notification], object]) -> None:
-        """Call `hook` when a run needs a person: for each question, approval and halt, including those open now.
+        """Call `hook` when a run needs the user: for each question, approval and halt, including those open now.
 
         Delivery is at least once. If the hook raises or takes over 30 seconds, it is retried for as long as the item is
         pending, also after a restart. The run is never affected.
