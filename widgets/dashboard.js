@@ -25,7 +25,7 @@ class Dashboard {
     this.rows = new Map(); // run -> { line, row, below, cells }
     this.order = [];
     this.open = new Map(); // run -> { request, view }: the timelines that are open
-    this.requestsByRun = new Map(); // run -> { node, asks }
+    this.requestsByRun = new Map(); // run -> { node, asks, waited }
     this.groups = new Map(); // agent and cause -> { said, node, open }: the groups of equal halts
     this.awaited = new Map(); // request -> callback for its success or failure
     this.query = { text: "", by: "", descending: false };
@@ -174,6 +174,7 @@ class Dashboard {
       this.requestsByRun.delete(run);
     }
     for (const line of lines) (this.requestsByRun.get(line.run) ?? this.need(line)).asks.show(line.asks);
+    this.showWaits();
     // Focus the next question and not its button, so that a second Enter approves nothing.
     if (answered && !here()) (this.needs.querySelector(".ab-ask") ?? this.top).focus();
   }
@@ -221,9 +222,10 @@ class Dashboard {
       });
     });
     asks.run = run;
-    const whose = make("div", { class: "ab-whose" }, make("b", {}, bdi(title)), " · ", bdi(agent), waits);
+    const waited = make("span", { class: "ab-waited" });
+    const whose = make("div", { class: "ab-whose" }, make("b", {}, bdi(title)), " · ", bdi(agent), waited, waits);
     const node = this.needs.appendChild(make("div", { role: "group", "aria-label": title }, whose, asks.root));
-    return this.requestsByRun.set(run, { node, asks }).get(run);
+    return this.requestsByRun.set(run, { node, asks, waited }).get(run);
   }
 
   row(line) {
@@ -250,7 +252,16 @@ class Dashboard {
     return make("tr", { class: "ab-below", hidden: true }, make("td", { colspan: COLUMNS.length }));
   }
 
+  showWaits() {
+    for (const [run, { waited }] of this.requestsByRun) {
+      const [since] = (this.lines.get(run)?.asks ?? []).map((ask) => ask.since).filter(Boolean).sort();
+      const text = since ? age(since, Date.now()) : "now";
+      waited.textContent = text === "now" ? "" : ` · waiting for ${text}`;
+    }
+  }
+
   tick() {
+    this.showWaits();
     for (const { row, line } of this.rows.values()) {
       const cell = row.querySelector(".ab-of-age");
       const text = age(line.created, Date.now());

@@ -141,7 +141,7 @@ def _said(stored: StoredInput, text: str) -> InputStatus:
 async def _approval_ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> Ask:
     arguments, title = cast("JsonValue", waiting.input), printable(waiting.prompt)
     ask = views.chat_types.Ask(
-        "approval", waiting.subject, title, still_waits(waiting.until), do=waiting.code,
+        "approval", waiting.subject, title, still_waits(waiting.until), do=waiting.code, since=waiting.since,
         fields=tuple(views.forms.argument_fields(arguments, waiting.parameters)) or None, pretend=arguments is not None,
     )  # fmt: skip
     if run.fork is None:
@@ -171,11 +171,11 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
             choices = _choices(waiting.schema)
             described = schemas.described(waiting.schema)
             wanted = "" if choices or described == "string" else described
-            return ask(prose(waiting.prompt), still_waits(waiting.until), choices, wanted)
+            return ask(prose(waiting.prompt), still_waits(waiting.until), choices, wanted, since=waiting.since)
         case "budget":
-            return ask(f"{name} has used up its budget.", cause)
+            return ask(f"{name} has used up its budget.", cause, since=waiting.since)
         case "limit":
-            return ask(f"{name} has reached its {waiting.subject}.", cause)
+            return ask(f"{name} has reached its {waiting.subject}.", cause, since=waiting.since)
         case "unreadable":
             return ask("This run cannot be read.", f"{cause} Next: {waiting.code}")
         case "suspended":

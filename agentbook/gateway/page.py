@@ -20,6 +20,7 @@ from fastapi.responses import FileResponse
 from fastapi.sse import EventSourceResponse, ServerSentEvent
 from pydantic import BaseModel, Field
 
+from agentbook.authoring.agents import BaseAgent, SubAgent
 from agentbook.book import Book
 from agentbook.errors import AgentbookError
 from agentbook.gateway.bodies import JsonRoute, check_values
@@ -191,9 +192,13 @@ def page_file(name: str) -> Response:
 
 @router.get("/page/caller")
 def page_caller(book: TheBook, caller: MayRead) -> dict[str, object]:
-    """Return the caller's name and permissions."""
+    """Return the caller's name and permissions, and what the form can start. Sub-agents are left out."""
     may = sorted(filter(caller.may, set(_RIGHTS.values())))
     agents = book.agents() if caller.may("run") and caller.run is None else {}
+    registered = list(book.worker.known.registered.values())
+    tools = (tool for agent in registered if isinstance(agent, BaseAgent) for tool in agent.tools)
+    sub_agents = {tool.agent.name for tool in tools if isinstance(tool, SubAgent)}
+    agents = {name: kind for name, kind in agents.items() if name not in sub_agents}
     return {"name": caller.name, "run": caller.run, "may": may, "agents": agents}
 
 

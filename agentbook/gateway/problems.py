@@ -51,6 +51,7 @@ _FOR_END_USERS = {
     "invalid_token": "Your session has ended. Please sign in again.",
     "forbidden": "You are not allowed to do this.",
     "unsupported_content": "Only text and images can be sent.",
+    "empty_message": "This message is empty.",
     "payload_too_large": "This message is too large.",
     "invalid_input": "This message does not have the expected form.",
     "wrong_answer": "This answer does not have the expected form.",

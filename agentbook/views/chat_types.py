@@ -110,7 +110,7 @@ class Ask:
         choices: the possible answers or overrides, each as a label and a value.
         wanted: a description of the expected answer; empty for any text.
         do: the Python call that resolves the request.
-        since: identifies this halt, because a run can halt on the same subject again.
+        since: when the wait began. It identifies a halt, because a run can halt on the same subject again.
         fields: the arguments that an approval may change.
         pretend: whether an approval may supply the call's result.
         held: for a call that a fork holds, the text that replaces `title`; empty if `title` is shown.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from functools import lru_cache
 from html import escape
 
@@ -13,6 +14,7 @@ from pydantic_core import from_json
 from agentbook.views.untrusted_text import prose
 
 _ADDRESS = re.compile("https?://|mailto:", re.IGNORECASE)
+_SITE = re.compile("https?:/+(?P<user>[^/?#]*@)?(?P<host>[^/?#]*)|mailto:(?P<mailbox>[^?]*)", re.IGNORECASE)
 
 
 class _Parser(MarkdownIt):
@@ -40,8 +42,24 @@ def render(text: str) -> str:
     return prose(html, len(html))
 
 
+def _with_sites(tokens: list[Token]) -> Iterator[Token]:
+    """Show the site after each link, unless the text is the address: any other text could pose as another site."""
+    address = text = ""
+    for token in tokens:
+        yield token
+        if token.type == "link_open":
+            address, text = str(token.attrs["href"]), ""
+        text += token.content
+        if token.type == "link_close" and (site := _SITE.match(address)):
+            name = site["host"] or site["mailbox"] or ""
+            if text != name and (text != address or site["user"]):
+                yield Token("text", "", 0, content=f" ({name})")
+
+
 def _fit(token: Token) -> None:
-    if token.type in ("heading_open", "heading_close"):
+    if token.type == "inline":
+        token.children = list(_with_sites(token.children or []))
+    elif token.type in ("heading_open", "heading_close"):
         token.tag = "p"  # a heading would appear in the notebook's table of contents
         token.attrs = {"class": "ab-md-heading"} if token.nesting > 0 else {}
     elif token.type == "fence":

@@ -160,6 +160,14 @@ def test_a_cancelled_approval_is_denied_unless_it_was_given_elsewhere(gateway, c
     assert (seen.shown[-1], refunded) == ("assistant: That is settled.", [42] * elsewhere)
 
 
+@pytest.mark.parametrize("agent", ["ours", "theirs"])
+def test_a_denied_call_is_shown_once_with_its_result(chat, agent):
+    asked = chat(agent, f"denied-{agent}", say="Refund 42")
+    seen = chat(agent, f"denied-{agent}", resume=resolved(asked, False))
+    assert seen.shown[:2] == asked.shown
+    assert seen.messages[2]["toolCallId"] == asked.interrupts[0]["toolCallId"]
+
+
 def test_a_halt_and_a_cancellation_are_not_taken_for_success(gateway, chat):
     @tool(replay="unsafe", on_unknown="halt")
     def wire() -> str:
@@ -350,6 +358,7 @@ def test_every_message_is_read_once_or_reported_as_ignored(gateway, chat):
     assert imported.shown == ["assistant: No connection.", "user: a", "assistant: Noted: a"]
     assert [len(each) for each in notices(imported)["agentbook.ignored"].values()] == [1, 1]
     assert "unsupported_content" in request(add=[user([SHEET])]).error
+    assert "empty_message" in request(say=" ").error
     assert request(say="b").shown[-3:] == ["assistant: Noted: a", "user: b", "assistant: Noted: a, b"]
     assert request(add=[user("c"), BUBBLE], say="d").shown[-1] == "assistant: Noted: a, b, c, d"
     # Settled inputs expire after seven days.

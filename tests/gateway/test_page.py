@@ -12,7 +12,7 @@ from gateways import serving
 from processes import wait_until
 from pydantic_ai.models.test import TestModel
 
-from agentbook import workflow
+from agentbook import Agent, ScriptedModel, sub_agent, workflow
 from agentbook.gateway import page
 from agentbook.runs import inputs
 
@@ -139,3 +139,10 @@ def test_a_call_whose_key_names_no_run_is_not_looked_up(gateway):
     run = gateway.book.start(asking, None)
     sent = send(gateway.http, run.id, "resolve", subject=f"{run.id}~{'x' * 2**21}.main.0.1", outcome="failed")
     assert sent.status_code == 422
+
+
+def test_the_form_offers_no_sub_agent(gateway):
+    helper = Agent("helper", model=ScriptedModel([]))
+    lead = Agent("lead", model=ScriptedModel([]), tools=[sub_agent("delegate", "Helps.", helper)])
+    gateway.book.register(helper, lead)
+    assert gateway.http.get("/page/caller").json()["agents"].keys() & {"helper", "lead"} == {"lead"}

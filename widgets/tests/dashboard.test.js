@@ -148,6 +148,12 @@ test("an answer goes to its run, and what was typed outlives a change and a refu
   assert.deepEqual([...el.querySelectorAll(".ab-field")], [field]);
 });
 
+test("a run's requests say how long the oldest has waited", async () => {
+  const ask = (minutes) => ({ kind: "question", subject: `q${minutes}`, title: "?", choices: [], since: new Date(Date.now() - minutes * 60_000).toISOString() });
+  const { el } = await open([line("a", { asks: [ask(2), ask(7)] })]);
+  assert.match(el.querySelector(".ab-waited").textContent, /7 min/);
+});
+
 test("ages are in their largest unit and do not count single seconds", () => {
   const ago = (seconds) => age(new Date(0).toISOString(), seconds * 1000);
   assert.deepEqual([3, 12, 19, 61, 3700, 90_000].map(ago), ["now", "10 s", "15 s", "1 min", "1 h", "1 d"]);

@@ -380,6 +380,21 @@ def test_saved_copy_of_a_long_run_has_all_messages() -> None:
     assert "refund order 42" in chat_display.render_html(build(many_turns(300).records, FACTS))
 
 
+@pytest.mark.parametrize(
+    ("link", "shown"),
+    [
+        ("[bank.example](https://evil.example/x)", "bank.example (evil.example)"),
+        ("[**your** bank](https://bank.example@evil.example)", "your bank (evil.example)"),
+        ("<https://bank.example@evil.example>", "https://bank.example@evil.example (evil.example)"),
+        ("[help@bank.example](mailto:a@evil.example)", "help@bank.example (a@evil.example)"),
+        ("<https://bank.example/x>", "https://bank.example/x"),
+        ("[bank.example](https://bank.example/x)", "bank.example"),
+    ],
+)
+def test_a_link_shows_the_site_that_it_opens(link: str, shown: str) -> None:
+    assert re.sub("<.*?>", "", markdown.render(link)).strip() == shown
+
+
 def test_truncated_markdown_never_loads_or_executes_anything() -> None:
     text = f'**b** ![i](https://x.example/i) [j](javascript:go()) [k](/api) &#x202e;\n\n{HOSTILE}\n\n```"><img\nc\n```'
     html = "".join(markdown.render(text[:end]) for end in range(len(text) + 1))
