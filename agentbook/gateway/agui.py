@@ -185,7 +185,11 @@ class _Thread:
         self._require("talk")
         id_, is_approval = entry.interrupt_id, entry.interrupt_id.startswith(APPROVAL_PREFIX)
         is_open = id_ in self._open_questions
-        answer = partial(resources.execute, self._book, self.run, operations.answer, id_, by=self._caller.name)
+
+        async def answer(value: object, reason: str | None = None) -> None:
+            by = self._caller.name
+            await resources.execute(self._book, self.run, operations.answer, id_, value, by=by, reason=reason)
+
         if entry.status != "resolved" and not is_approval:
             self._must_stop |= is_open  # the call that asks cannot continue without an answer
         elif self._caller.is_customer and (is_approval or not (is_open or await self._has_answered(id_))):
@@ -430,10 +434,11 @@ class _Chat:
         """Emit another client's message under a gateway id, or move a new one below the history that was missing."""
         if sent_as in self._sent:
             self._sent.remove(sent_as)
-            if self._messages.keys() - self._held:
-                message = self._messages[sent_as]
-                yield from self.remove([sent_as])  # a snapshot does not reorder the messages that a client has
-                self._messages[sent_as] = message
+            # The first text of its reply can overtake the message's record.
+            last = {id_: self._messages[id_] for id_ in (sent_as, self._next_reply) if id_ in self._messages}
+            if self._messages.keys() - self._held - last.keys():
+                yield from self.remove(list(last))  # a snapshot does not reorder the messages that a client has
+                self._messages |= last
                 yield self._snapshot()
         elif sent_as not in self._messages and (id_ := self._prefix + name) not in self._messages:
             self._messages[id_] = ui.UserMessage(id=id_, content=_text(content))
