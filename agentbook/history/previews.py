@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from pydantic import BaseModel, ConfigDict, ValidationError
 
+from agentbook.ids import is_own_reply
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import PublishError
 from agentbook.journal.records import (
@@ -137,6 +138,23 @@ class Listener:
             return False
         self.holder = preview.holder
         return True
+
+
+@dataclass(slots=True)
+class UnrecordedReply:
+    """The text that the run's own agent has streamed since the record with the sequence `upto`. A stop keeps it."""
+
+    upto: int = 0
+    chunks: list[str] = field(default_factory=list[str])
+
+    def add(self, upto: int, step: str, text: str) -> None:
+        if upto != self.upto:
+            self.upto, self.chunks = upto, []
+        if is_own_reply(step):
+            self.chunks.append(text)
+
+    def since(self, upto: int) -> str:
+        return "".join(self.chunks) if upto == self.upto else ""
 
 
 @dataclass(slots=True)

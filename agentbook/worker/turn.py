@@ -45,8 +45,7 @@ from agentbook.errors import (
 from agentbook.experiments.forks import ForkInterceptor, ask_before_each, load_original
 from agentbook.experiments.originals import input_place
 from agentbook.failpoints import failpoint
-from agentbook.history.previews import Preview, PreviewSender
-from agentbook.ids import is_own_reply
+from agentbook.history.previews import Preview, PreviewSender, UnrecordedReply
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.earlier_calls import EarlierCall, earlier_calls
@@ -185,7 +184,7 @@ class Turn:
         self._ending = asyncio.Lock()
         self._searching = asyncio.Lock()
         self._paused = 0, ""
-        self._streamed: tuple[int, list[str]] | None = None
+        self._streamed = UnrecordedReply()
         self.input, self.woken, self.answered = task.input, task.woken, False
         self.parked: HaltSignal | None = None
         self._placement: Placement | None = None
@@ -503,15 +502,12 @@ class Turn:
         )  # fmt: skip
         if self._preview is not None:
             self._preview.write(place, text)
-        if journal is not None and self.conversation and is_own_reply(name):
-            if self._streamed is None or self._streamed[0] != journal.writer.fold.upto:
-                self._streamed = journal.writer.fold.upto, []
-            self._streamed[1].append(text)
+        if journal is not None and self.conversation:
+            self._streamed.add(journal.writer.fold.upto, name, text)
 
     def unrecorded_text(self) -> str:
         """Return the text that a conversation has streamed since the journal's last record."""
-        upto, chunks = self._streamed or (0, [])
-        return "".join(chunks) if self._journal is not None and upto == self._journal.writer.fold.upto else ""
+        return "" if self._journal is None else self._streamed.since(self._journal.writer.fold.upto)
 
     async def run_code(self, handler: Callable[[Turn], Awaitable[None]]) -> None:
         if self.code is None:
