@@ -194,7 +194,8 @@ def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, int | 
         if old.get(label) != new.get(label)
     ]
     calls = list(_matched(first.calls, second.calls))
-    pairs = _with_moves([_pair(left, right) for left, right in calls])
+    shared = set(map(_arguments, first.calls)) & set(map(_arguments, second.calls))
+    pairs = _with_moves([_pair(left, right, shared) for left, right in calls])
     result, point = Pair("result", first.result, second.result), None
     changed = next((at for at, pair in enumerate(pairs) if not pair.same and not pair.moved), None)
     if changed is not None:
@@ -221,7 +222,16 @@ def _identity(call: Call) -> tuple[str, str]:
     return call.kind, "" if call.kind == "model" else call.name
 
 
-def _pair(left: Call | None, right: Call | None) -> Pair:
+def _arguments(call: Call) -> tuple[str, str]:
+    """Return a plain step's name in the code, and the digest of its arguments. Other calls have no digest."""
+    records = (event.record for event in reversed(call.events) if call.kind == "step" and call.input is None)
+    digests = (getattr(record, field, None) for record in records for field in ("approved", "args"))
+    return call.name.partition("·")[0], next(filter(None, digests), "")[:8]
+
+
+def _pair(left: Call | None, right: Call | None, shared: set[tuple[str, str]]) -> Pair:
+    """Pair two calls. `shared` has the `_arguments` that occur in both runs, in any order."""
+
     def note(call: Call | None) -> str:
         if call is None:
             return ""
@@ -230,7 +240,13 @@ def _pair(left: Call | None, right: Call | None) -> Pair:
 
     either = left or right
     assert either is not None
-    return Pair(either.kind, left and _described(left), right and _described(right), (note(left), note(right)))
+    old, new = left and _described(left), right and _described(right)
+    # A fork copies a step only if its arguments are equal, apart from idempotency keys.
+    if left and right and old == new and not any("#" in (call.source or "") for call in (left, right)):
+        one, other = _arguments(left), _arguments(right)
+        if one[1] and other[1] and not {one, other} <= shared:
+            old, new = f"{old} (arguments {one[1]})", f"{new} (arguments {other[1]})"
+    return Pair(either.kind, old, new, (note(left), note(right)))
 
 
 def _with_moves(pairs: list[Pair]) -> list[Pair]:
@@ -252,6 +268,8 @@ def _divergence(left: Call | None, right: Call | None, *, has_turns: bool) -> st
     turn = f" (turn {either.iteration + 1})" if has_turns and either.parent is None else ""
     if left is None or right is None:
         what = f"only the {'first' if left else 'second'} has the {either.kind} {_quoted(_described(either))}"
+    elif _described(left) == _described(right):
+        what = f"the step {_quoted(left.name)} has other arguments"
     else:
         subject, old, new = "", _described(left), _described(right)
         if left.kind == "model":

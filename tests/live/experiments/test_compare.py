@@ -84,10 +84,10 @@ def test_a_difference_inside_a_sub_agent_is_found(book):
 def test_concurrent_steps_that_finish_in_another_order_do_not_diverge(book):
     @workflow()
     async def both(run, first):
-        done = asyncio.Event()
+        done, fast = asyncio.Event(), [first]  # a captured string would count as an argument
 
         async def work(name):
-            if name != first:
+            if name not in fast:
                 await done.wait()
             return name
 
@@ -165,3 +165,25 @@ def test_the_changed_instructions_of_a_sub_agent_are_shown(book):
     assert "instructions of ask: Be {+very +}exact." in str(
         agentbook.compare(boss("Be exact."), boss("Be very exact."))
     )
+
+
+def test_plain_steps_differ_in_their_arguments_but_not_in_their_order_or_a_forks_keys(book):
+    def send(*_):
+        return "sent"
+
+    @workflow()
+    async def mail(run, names):
+        for name in names.split():
+            await run.step("send", send, name, replay="safe" if name.islower() else "unsafe")
+
+    @workflow()
+    async def keyed(run, _):
+        await run.step("pay", send, run.key("pay"))
+        await run.step("read", send, read_only=True)
+
+    first = ended(book, mail, "ada Bob")
+    others = [ended(book, mail, names) for names in ("eve Bob", "ada Eve", "ada Bob", "Bob ada")]
+    assert [agentbook.compare(first, other).diverges_at for other in others] == [0, 1, None, None]
+    original = ended(book, keyed)
+    (fork := original.fork(at="read")).wait(20)
+    assert agentbook.compare(original, fork).diverges_at is None
