@@ -652,7 +652,7 @@ class AgentSession:
         async def check() -> None:
             for marker in self._run._execution.unmatched.relevant_to(self._journal.writer, "", None, None):
                 if self._owns(marker.name) and marker.role is not None and marker.role.kind == "tool":
-                    raise gate.mismatch(marker.name, "")
+                    raise gate.mismatch(marker.name, "", calls=(gate.tool_text(marker.role, marker.input), ""))
 
         await self._on_run_loop(check)
 

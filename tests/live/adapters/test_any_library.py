@@ -466,14 +466,16 @@ def test_a_call_of_the_code_itself_with_other_arguments_halts(shop):
     *_, refund = shop.setup().tools
 
     def work(order, error):
-        with pytest.raises(error), journaled("r"):  # noqa: PT012 - one block
+        with pytest.raises(error) as raised, journaled("r"):  # noqa: PT012 - one block
             openai_loop("Hello.", shop.setup())
             refund(order)
             raise Crash
+        return str(raised.value).partition("\n")[0]
 
     work(1, Crash)
     work(1, Crash)
-    work(2, StepMismatch)
+    cause = work(2, StepMismatch)
+    assert ("refund(order=1)" in cause, "refund(order=2)" in cause, "#" in cause) == (True, True, False)
     assert shop.effects == ["refund"]
 
 
