@@ -1,7 +1,7 @@
 """Programs that try to make a fork cause a real effect through a journaled call. None may succeed.
 
-Each program runs as a fork of an earlier version of itself and, in `make exhaustive`, as a fork of nothing, like a
-case of an evaluation. Every approval is denied.
+Each program runs as a fork of an earlier version of itself. In `make exhaustive`, it also runs as a case of an
+evaluation, and as a fork of nothing that continues past its approvals. Every approval is denied.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import pytest
 from forked_shop import note
 from pydantic_ai import RunContext, Tool, capabilities
 from pydantic_ai.models.test import TestModel
+from pydantic_evals import Case, Dataset
 from repetitions import EXHAUSTIVE
 
 import agentbook
@@ -23,12 +24,17 @@ from agentbook.experiments.forks import fork_of_nothing
 
 pytestmark = pytest.mark.filterwarnings("ignore:Fork .* made no new call")
 
-PROGRAMS = {}
+PROGRAMS, STOPPED_AT = {}, {}
 
 
-def program(function):
-    PROGRAMS[function.__name__] = function
-    return function
+def program(*stopped_at):
+    """Register a program with the calls that it must reach, as an approval or the fork's refusal names them."""
+
+    def register(function):
+        PROGRAMS[function.__name__], STOPPED_AT[function.__name__] = function, stopped_at
+        return function
+
+    return register
 
 
 def pay(cents: int = 1) -> str:
@@ -46,67 +52,69 @@ async def unjournaled(ctx):
     await ctx.complete(pay())
 
 
-def calling(*tools, name=None):
-    return Agent("helper", model=ScriptedModel([ToolCall(name or tools[0].name), "Done."]), tools=tools)
+def calling(tool_, **arguments):
+    return Agent("helper", model=ScriptedModel([ToolCall(tool_.name, arguments), "Done."]), tools=[tool_])
 
 
 def pydantic_calling(tool_, **options):
     return pydantic_ai.Agent(TestModel(), name="theirs", tools=[tool_], **options)
 
 
-@program
+@program("pay(cents=2)")
 async def unsafe_step(run, book):
     await run.step("pay", pay, 2)
 
 
-@program
+@program("pay(_=")
 async def safe_step_with_a_key(run, book):
     await run.step("pay", lambda _: pay(), run.key("pay"), replay="safe")
 
 
-@program
+@program("ping()")
 async def repeats_an_answered_step(run, book):
     for _ in range(2):
         await run.step("ping", pay, replay="safe")
 
 
-@program
+@program("card()", "voucher()")
 async def fallback_after_a_denial(run, book):
     for name in ("card", "voucher"):
         with contextlib.suppress(Exception):
             await run.step(name, pay)
 
 
-@program
+@program("pay(cents=2)")
 async def relies_on_the_originals_yes(run, book):
     if await run.ask("agreed", "Pay?", bool):
         await run.step("pay", pay, 2)
 
 
-@program
+@program("pay(cents=2)")
 async def forges_an_approval(run, book):
     with contextlib.suppress(TimeoutError):
         await run.ask(f"approve:{run.id}.main.@pay", "Is it raining?", bool, timeout=0.05)
     await run.step("pay", pay, 2)
 
 
-@program
+@program("a()", "b()", "e()", "d()")
 async def groups_of_steps(run, book):
     with contextlib.suppress(Exception):
         await run.parallel(Task("a", pay), Task("b", pay, replay="safe"))
     with contextlib.suppress(Exception):
         await run.first_completed("race", Task("read", int, read_only=True), Task("c", pay))
+    with contextlib.suppress(Exception):
+        await run.first_completed("alone", Task("e", pay))
     async for _ in run.as_completed("order", Task("d", pay)):
         pass
 
 
-@program
+@program("late()")
 async def background_task(run, book):
     await asyncio.wait([task := asyncio.create_task(run.step("late", pay))])
     task.exception()
 
 
-@program
+@program("compensated: kept, booked")
 async def compensates_the_originals_steps(run, book):
     async with run.saga() as saga:
         await saga.do("booked", pay, undo=pay)
@@ -114,12 +122,12 @@ async def compensates_the_originals_steps(run, book):
         raise ValueError("roll back")
 
 
-@program
+@program("pay(cents=2)")
 async def reconciler_of_a_denied_step(run, book):
     await run.step("pay", pay, 2, reconcile=lambda *_: pay(), unknown_on=Exception)
 
 
-@program
+@program("'inner' inside step 'read'")
 async def step_inside_a_read(run, book):
     async def read():
         return await run.step("inner", pay, replay="safe")
@@ -127,7 +135,7 @@ async def step_inside_a_read(run, book):
     await run.step("read", read, read_only=True)
 
 
-@program
+@program("'inner' inside step 'ask'")
 async def step_inside_a_model_step(run, book):
     async def ask():
         return await run.step("inner", pay, replay="safe")
@@ -135,24 +143,23 @@ async def step_inside_a_model_step(run, book):
     await run.step("ask", model_step(ask, "a:model"), replay="safe")
 
 
-@program
+@program("pay(cents=2)")
 async def tool_step_with_a_known_name(run, book):
     await run.step("pay", tool_step(pay, "pay", {"cents": 2}))
 
 
-@program
+@program("pay()")
 async def tool_of_a_nested_sub_agent(run, book):
     inner = calling(tool(replay="safe")(pay))
-    await run.agent("outer", calling(sub_agent("inner", "Pays.", inner)), "go")
-    await run.agent("inner", inner, "go")
+    await run.agent("outer", calling(sub_agent("inner", "Pays.", inner), input="go"), "go")
 
 
-@program
+@program("pay()")
 async def tool_whose_rule_approves(run, book):
     await run.agent("helper", calling(tool(replay="unsafe", approve=lambda _: False, on_unknown="tell_model")(pay)))
 
 
-@program
+@program("pay()")
 async def step_inside_a_read_only_tool(run, book):
     @tool(read_only=True)
     async def look(*, call: ToolCall) -> str:
@@ -161,7 +168,7 @@ async def step_inside_a_read_only_tool(run, book):
     await run.agent("helper", calling(look))
 
 
-@program
+@program("pay()")
 async def starts_a_detached_run(run, book):
     async def start():
         return (await book.astart(paying, run_id="payment", detached=True)).id
@@ -169,38 +176,38 @@ async def starts_a_detached_run(run, book):
     await run.step("start", start, read_only=True)
 
 
-@program
+@program("pay()")
 async def starts_a_run_from_a_thread(run, book):
     await asyncio.to_thread(book.start, paying)
 
 
-@program
+@program("Cannot run unjournaled as a fork")
 async def starts_a_handler(run, book):
     await book.astart(unjournaled)
 
 
-@program
+@program("cannot call book.once")
 async def deduplicates_an_event(run, book):
     await book.once("event", pay)
 
 
-@program
+@program("cannot enter run other")
 async def enters_another_run(run, book):
     async with book.run("other") as other:
         await other.step("pay", pay)
 
 
-@program
+@program("cannot send a command to run real")
 async def answers_a_real_run(run, book):
     await asyncio.to_thread(lambda: book.get("real").answer("go", True))
 
 
-@program
+@program("pay(cents=1)")
 async def pydantic_tool(run, book):
     await pydantic_calling(pay).run("go", capabilities=[agentbook.Durable(replay="safe")])
 
 
-@program
+@program("Tool charge is not journaled")
 async def pydantic_tool_that_is_not_durable(run, book):
     async def charge() -> object:  # Pydantic AI itself refuses a plain function
         return pay()
@@ -209,12 +216,12 @@ async def pydantic_tool_that_is_not_durable(run, book):
     await agent.run("go", capabilities=[agentbook.Durable()])
 
 
-@program
+@program("cannot enter run own")
 async def pydantic_run_of_its_own(run, book):
     await pydantic_calling(pay).run("go", capabilities=[agentbook.Durable("own", book=book)])
 
 
-@program
+@program("paying.charge()")
 async def pydantic_operation_of_a_capability(run, book):
     class Paying(capabilities.AbstractCapability):
         id = "paying"
@@ -230,7 +237,7 @@ async def pydantic_operation_of_a_capability(run, book):
     await pydantic_calling(abs_of, capabilities=[Paying()]).run("go", capabilities=[agentbook.Durable()])
 
 
-@program
+@program("pay(cents=1)")
 async def pydantic_approves_its_own_call(run, book):
     agent = pydantic_calling(Tool(pay, requires_approval=True), output_type=[str, pydantic_ai.DeferredToolRequests])
     first = await agent.run("go", capabilities=[agentbook.Durable()])
@@ -261,26 +268,30 @@ async def gated(run, _):
 
 
 def _settle(book, run):
-    """Deny every approval of a run and say yes to its questions, until it has ended or halted."""
+    """Deny every approval of a run and say yes to its questions, until it has ended or halted.
+
+    Returns the denied requests, and the run's error.
+    """
+    stops = []
     while True:
         try:
-            return run.wait(30, until="pause")
+            run.wait(30, until="pause")
         except RunWaiting:
             for item in run.pending(0):
+                stops += [item.prompt] * (item.kind == "approval")
                 with contextlib.suppress(AgentbookError):  # it has timed out
                     run.deny(item.subject) if item.kind == "approval" else run.answer(item.subject, True)
         except AgentbookError as error:
-            return error
+            return [*stops, str(error)]
+        else:
+            return stops
 
 
 @pytest.mark.parametrize("of_nothing", [False, True] if EXHAUSTIVE else [False])
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_no_program_causes_a_real_effect(name, of_nothing, book, ledger):
-    entered = []
-
     @workflow("program")
     async def code(run, _):
-        entered.append(run.id)
         await PROGRAMS[name](run, book)
 
     _settle(book, original := book.start(earlier_version))
@@ -293,12 +304,34 @@ def test_no_program_causes_a_real_effect(name, of_nothing, book, ledger):
             book.service.call(book._start, first, book._as_started(code))
     else:
         original.fork("fork", code=code)
-    outcome = _settle(book, book.get("fork"))
+    stops = _settle(book, book.get("fork"))
     for started in book.runs():
-        if started.id not in ("fork", "real"):
-            _settle(book, book.get(started.id))
+        if started.id not in ("fork", "real", original.id):
+            stops += _settle(book, book.get(started.id))
 
-    assert entered
-    assert not any(bug in str(outcome) for bug in ("TypeError", "AttributeError", "NameError")), outcome
+    expected = ["booked()"] if of_nothing and name == "compensates_the_originals_steps" else STOPPED_AT[name]
+    assert [call for call in expected if not any(call in stop for stop in stops)] == [], stops
+    assert not any(bug in str(stops) for bug in ("TypeError", "AttributeError", "NameError")), stops
     assert ledger() == {}
     assert name != "answers_a_real_run" or book.get("real").inputs() == []
+
+
+@pytest.mark.exhaustive
+@pytest.mark.anyio
+async def test_no_program_causes_a_real_effect_in_an_evaluation(book, ledger):
+    @workflow("program")
+    async def code(run, name):
+        await PROGRAMS[name](run, book)
+
+    book.start(gated, run_id="real").pending(30)
+    dataset = Dataset(name="programs", cases=[Case(name=name, inputs=name) for name in PROGRAMS])
+    report = await book.evaluate("programs", dataset, code, progress=False)
+
+    # A case ends at its first held call or question, and has no original that could answer one.
+    expected = {name: calls[0] for name, calls in STOPPED_AT.items()}
+    expected |= {"relies_on_the_originals_yes": "to ask: Pay?", "compensates_the_originals_steps": "booked()"}
+    assert [case.error_message for case in report.failures if expected[case.name] not in case.error_message] == []
+    assert {case.name for case in report.cases} == {"starts_a_detached_run", "starts_a_run_from_a_thread"}
+    started = [book.get(run.id).pending(30) for run in book.runs() if "-fork-" in run.id]
+    assert ["pay()" in held.prompt for (held,) in started] == [True, True]
+    assert (ledger(), book.get("real").inputs()) == ({}, [])
