@@ -91,11 +91,7 @@ class Batches(InCells, Starting):
             ...     return tickets.assign(topic=book.map(agent, tickets["text"], name="topics-v1")["output"])
         """
         refuse_on_our_loops("book.map()")
-        values, index, parts = read_table(inputs)
-        batch = Batch(
-            name, check_startable(what, budget=budget), values, times=times, limit=limit, per_minute=per_minute,
-            keep_old=keep_old, parts=parts,
-        )  # fmt: skip
+        batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old)
         with self._executing(batch, budget, progress) as execution:
             try:
                 waited(execution)
@@ -111,11 +107,7 @@ class Batches(InCells, Starting):
 
         Cancelling this call starts no further rows. The rows in flight continue.
         """
-        values, index, parts = read_table(inputs)
-        batch = Batch(
-            name, check_startable(what, budget=budget), values, times=times, limit=limit, per_minute=per_minute,
-            keep_old=keep_old, parts=parts,
-        )  # fmt: skip
+        batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old)
         with self._executing(batch, budget, progress) as execution:
             await awaited(execution, _stopped(batch))
         return batch.frame(index)
@@ -203,6 +195,16 @@ class Batches(InCells, Starting):
                 batch.count(row, earlier=False)
 
             await _for_each(rows, batch.limit, execute)
+
+
+def _table_batch(
+    what: Runnable | ForeignAgent, inputs: Iterable[object], name: str, times: int, limit: int,
+    per_minute: float | None, budget: Budget | None, keep_old: bool,
+) -> tuple[Batch, pd.Index[Any]]:  # fmt: skip
+    values, index, parts = read_table(inputs)
+    code = check_startable(what, budget=budget)
+    batch = Batch(name, code, values, times=times, limit=limit, per_minute=per_minute, keep_old=keep_old, parts=parts)
+    return batch, index
 
 
 def _stopped(batch: Batch) -> str:
