@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, cast
@@ -298,6 +298,10 @@ class Agent(BaseAgent):
             "name": self.name, "model": [model, self.model.name], "instructions": self.instructions, "output": output,
             "tools": list(self.tools), **({} if self.history is None else {"history": self.history}),
         }  # fmt: skip
+
+    @property
+    def tool_code(self) -> Mapping[str, object]:
+        return {tool.name: tool for tool in self.tools}
 
     @property
     def model_settings(self) -> object:

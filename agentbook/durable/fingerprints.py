@@ -8,7 +8,7 @@ import functools
 import inspect
 import linecache
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from types import CodeType, FunctionType
@@ -31,6 +31,11 @@ class Declared:
     def made_of(self) -> dict[str, object]:
         """The parts of the definition by name: plain values, functions, models, other definitions, and lists."""
         raise NotImplementedError
+
+    @property
+    def tool_code(self) -> Mapping[str, object]:
+        """The code of each tool in `made_of`, by name, so that a change can name its tool."""
+        return {}
 
     @property
     def model_settings(self) -> object:

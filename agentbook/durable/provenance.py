@@ -93,6 +93,9 @@ def provenance_of(subject: object, *, entries: bool = False, **more: object) -> 
         return last.result
     walk = _Walk(entries)
     if isinstance(subject := try_wrap_foreign(subject), Declared):
+        for name, code in subject.tool_code.items():  # first, so that the part "tools" is left with their list
+            walk.add(f"tool {name}", code)
+            walk.add("tools", name)
         for part, value in {**subject.made_of, "settings": subject.model_settings, **more}.items():
             if part not in ("name", "deps"):
                 walk.add(part, value)

@@ -69,8 +69,8 @@ def changes_between(parts: Sequence[str], before: Mapping[str, str], after: Mapp
     """
     found: list[Change] = []
     for part in parts:
-        labels = [label for label in {**before, **after} if part == re.sub("^tool .*", "tools", label)]
+        labels = [label for label in {**before, **after} if part in (label, re.sub("^tool .*", "tools", label))]
         pairs = [Pair(label, before.get(label), after.get(label)) for label in labels]
         differing = [Change(visible(pair.label), tuple(marks(pair))) for pair in pairs if not pair.same]
         found += differing or [Change(visible(part))]
-    return tuple(found)
+    return tuple(dict.fromkeys(found))

@@ -147,6 +147,10 @@ class PydanticAgent(SessionAgent):
         }  # fmt: skip
 
     @property
+    def tool_code(self) -> dict[str, object]:
+        return {tool.name: tool.function for tool in function_tools(self.agent.toolsets)}
+
+    @property
     def model_settings(self) -> object:
         declared = getattr(self._model, "settings", None), getattr(self.agent, "model_settings", None)
         return [*declared, self._options.get("model_settings")]

@@ -4,12 +4,15 @@ import subprocess
 import sys
 import warnings
 
+import pydantic_ai
 import pytest
 from processes import wait_until
+from pydantic_ai.models.test import TestModel
 
 from agentbook import Agent, AgentbookWarning, Task, tool, workflow
 from agentbook.durable.provenance import provenance_of
 from agentbook.models.provider import ProviderModel
+from agentbook.views.tries import changes_between
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -181,3 +184,26 @@ def test_a_definition_that_is_registered_in_place_of_a_waiting_runs_gives_one_wa
     with pytest.warns(AgentbookWarning, match="`flow` was redefined .* run r continues with the old definition"):
         book.register(new := asking(ASK.replace("PROMPT + sep", "sep")))
     book.register(new)
+
+
+@pytest.mark.parametrize("library", ["ours", "pydantic_ai"])
+def test_a_changed_tool_is_named(library):
+    def clerk(*functions):
+        if library == "ours":
+            return Agent("clerk", model="openai:gpt-5", tools=[tool(replay="safe")(each) for each in functions])
+        return pydantic_ai.Agent(TestModel(), name="clerk", tools=functions)
+
+    def count() -> int:
+        return 0
+
+    def look() -> int:
+        return 1
+
+    before = provenance_of(clerk(count, look)).stored
+
+    def look() -> int:
+        return 2
+
+    changed = provenance_of(clerk(count, look)).changes(before)
+    assert [change.part for change in changes_between(changed.split(", "), {}, {})] == ["tool look"]
+    assert provenance_of(clerk(count)).changes(before) == "tools"

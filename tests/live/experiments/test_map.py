@@ -177,7 +177,7 @@ def _theirs(instructions="Be brief.", temperature=0):
     [
         (_ours, {"instructions": "Be kind."}, "instructions"),
         (_ours, {"reply": "No."}, "model"),
-        (_ours, {"description": "Find it."}, "tools"),
+        (_ours, {"description": "Find it."}, "tool look"),
         (_theirs, {"instructions": "Be kind."}, "instructions"),
         (_theirs, {"temperature": 1}, "settings"),
     ],
