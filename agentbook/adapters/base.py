@@ -74,7 +74,7 @@ from agentbook.journal.earlier_calls import calls_of_invocation
 from agentbook.journal.error_outcomes import OwnErrorChain, classify, why_unknown
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import ADAPTER, Answer, OnUnknown, Replay, Resolution, Role, StepAttempt, StepValue
-from agentbook.journal.replay_by_position import approval_id, approval_prompt, changed_arguments, verdict
+from agentbook.journal.replay_by_position import approval_id, approval_prompt, call_text, changed_arguments, verdict
 from agentbook.journal.tool_results import denial_text
 from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import keys
@@ -646,13 +646,17 @@ class AgentSession:
 
         await self._on_run_loop(match)
 
-    async def check_replayed(self) -> None:
-        """Raise `StepMismatch` if the loop has not reached an unsafe call that this session recorded earlier."""
+    async def check_replayed(self, instead: AdapterCall | None = None) -> None:
+        """Raise `StepMismatch` if the loop has not reached an unsafe call that this session recorded earlier.
+
+        `instead` is the new call that the loop wants to make, for the message.
+        """
 
         async def check() -> None:
             for marker in self._run._execution.unmatched.relevant_to(self._journal.writer, "", None, None):
                 if self._owns(marker.name) and marker.role is not None and marker.role.kind == "tool":
-                    raise gate.mismatch(marker.name, "", calls=(gate.tool_text(marker.role, marker.input), ""))
+                    new = call_text(instead.name, self._journal.writer.redactor.value(instead.input)) if instead else ""
+                    raise gate.mismatch_of_tool(marker.name, call_text(marker.role.name, marker.input), new)
 
         await self._on_run_loop(check)
 

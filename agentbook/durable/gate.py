@@ -288,27 +288,27 @@ def _check_replay(replay: ReplayState) -> WaitForReplay | Halt | None:
     return None
 
 
-def mismatch(
-    recorded: str, attempted: str, *, abandoned: bool = False, arguments: str = "", calls: tuple[str, str] = ("", "")
-) -> StepMismatch:
-    """Build the `StepMismatch` for a refused call. `calls` describe the two steps, if they stand for tool calls."""
-    message = _explain_mismatch(recorded, attempted, calls, abandoned=abandoned)
-    if arguments and (abandoned or not calls[1]):
+def mismatch_of_tool(step: str, recorded: str, instead: str) -> StepMismatch:
+    """Build the error for a tool call that a replay has not made. `recorded` and `instead` are `call_text`s."""
+    what = f"this code calls {instead:.200} instead" if instead else "this code continues without calling it"
+    message = (
+        f"{recorded:.200} is recorded, and {what}. Nothing was started, because that might do the same work twice. "
+        "Restore the old code and resume, or confirm the change, with run = book.get(…):\n"
+        f"  run.removed({step!r})   the code no longer makes the recorded call"
+    )
+    return StepMismatch(message, step, "")
+
+
+def mismatch(recorded: str, attempted: str, *, abandoned: bool = False, arguments: str = "") -> StepMismatch:
+    """Build the `StepMismatch` for a call that the gate has refused."""
+    message = _explain_mismatch(recorded, attempted, abandoned=abandoned)
+    if arguments:
         brief = arguments.replace("\n", ", ")
         message += f"\n  The refused call: {attempted}({brief[:120]}{'…' * (len(brief) > 120)})"
     return StepMismatch(message, recorded, attempted, abandoned=abandoned, arguments=arguments)
 
 
-def tool_text(role: Role | None, arguments: JsonValue) -> str:
-    """Return the tool call that a step stands for, such as ``refund(order=1)``; an empty string for any other step."""
-    if role is None or role.kind != "tool":
-        return ""
-    text = call_text(role.name, codec.plain(arguments))
-    return text[:200] + "…" * (len(text) > 200)
-
-
-def _explain_mismatch(recorded: str, attempted: str, calls: tuple[str, str], *, abandoned: bool) -> str:
-    was, now = calls[0] or f"step {recorded!r}", calls[1] or repr(attempted)
+def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
     added = f"  run.added({attempted!r})   it is a new call: execute it"
     removed = f"  run.removed({recorded!r})   the code no longer makes the recorded call"
     if abandoned:
@@ -320,16 +320,16 @@ def _explain_mismatch(recorded: str, attempted: str, calls: tuple[str, str], *, 
         )
     if not attempted:
         return (
-            f"{was} is recorded, and this code ends without calling it: its effect would go unnoticed. "
+            f"step {recorded!r} is recorded, and this code ends without calling it: its effect would go unnoticed. "
             f"Restore the old code and resume, or confirm the change, with run = book.get(…):\n{removed}"
         )
-    if recorded.partition("·")[0] == attempted and not calls[1]:
+    if recorded.partition("·")[0] == attempted:
         what = "is recorded with other arguments, and this code asks for it with these instead"
         hint = "Arguments must be the same in every execution: take random values and the time from a safe step. "
     else:
-        what, hint = f"is recorded, and this code asks for {now} instead", ""
+        what, hint = f"is recorded, and this code asks for {attempted!r} instead", ""
     return (
-        f"{was} {what}: that might do the same work twice, so nothing was started. {hint}A step that only "
+        f"step {recorded!r} {what}: that might do the same work twice, so nothing was started. {hint}A step that only "
         "reads should be declared replay='safe'. Restore the old code and resume, or say what has changed, with "
         f"run = book.get(…):\n  run.renamed({recorded!r}, {attempted!r})   it is the recorded call: use its result\n"
         f"{added}\n{removed}"

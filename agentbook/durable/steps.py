@@ -34,7 +34,6 @@ from agentbook.durable.step_functions import (
     has_changed_arguments,
     is_argument,
     name_of,
-    named_arguments,
     running_steps,
     shown_arguments,
     shown_input,
@@ -177,7 +176,8 @@ class Steps:
             if abandoned and abandoned.outcome_unknown and mismatch.recorded not in self.in_flight:
                 return StepOutcome(halted=Halted(abandoned, abandoned.why_unknown))
             if mismatch is not (call.caller and execution_of(call.caller).refusal):  # else it describes an earlier call
-                mismatch = self._with_calls(mismatch, call)
+                shown = shown_arguments(call, self._named.writer.redactor)
+                mismatch = gate.mismatch(mismatch.recorded, call.asked, abandoned=mismatch.abandoned, arguments=shown)
             return StepOutcome(refused=mismatch)
         except asyncio.CancelledError:
             if not (self.is_unknown(call) and self.is_shielded(call)):
@@ -285,15 +285,6 @@ class Steps:
     def is_shielded(self, call: StepCall) -> bool:
         """Return whether a step runs to its end even if its caller is cancelled."""
         return call.replay == "unsafe" and call.agent is None and not self._journal.stopped
-
-    def _with_calls(self, mismatch: StepMismatch, call: StepCall) -> StepMismatch:
-        """Return the gate's error with the arguments of the refused call, and those of a recorded tool call."""
-        redactor, step = self._named.writer.redactor, self.facts.steps.get(mismatch.recorded)
-        marker, described = step and step.marker, call.described
-        was = gate.tool_text(marker.role, marker.input) if marker else ""
-        now = gate.tool_text(described.role, named_arguments(call, redactor)) if described else ""
-        shown, abandoned = shown_arguments(call, redactor), mismatch.abandoned
-        return gate.mismatch(mismatch.recorded, call.asked, abandoned=abandoned, arguments=shown, calls=(was, now))
 
     def _recorded(self, call: StepCall) -> StepOutcome | None:
         step = self.facts.steps.get(call.name)

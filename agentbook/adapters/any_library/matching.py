@@ -314,7 +314,8 @@ class LoopJournal:
                 self._is_first = False
                 await self._resume_at_call(rule, given, id_)
             if rule.policy.replay == "unsafe":
-                await self._catch_up(lambda: self._is_recorded(self._place(rule, given, id_)))
+                new = self._place(rule, given, id_)
+                await self._catch_up(lambda: self._is_recorded(self._place(rule, given, id_)), call=new)
             call = self._place(rule, given, id_)
             if isinstance(call.position, str):
                 if (result := await self._run(rule, call, work)).error is not None:
@@ -398,7 +399,9 @@ class LoopJournal:
     def _unreplayed(self) -> list[_Turn]:
         return [turn for turn in self._turns.values() if turn.state == "recorded" and turn.reply is not None]
 
-    async def _catch_up(self, is_recorded: Callable[[], bool], request: WireRequest | None = None) -> None:
+    async def _catch_up(
+        self, is_recorded: Callable[[], bool], request: WireRequest | None = None, call: AdapterCall | None = None
+    ) -> None:
         """Wait until the recorded unsafe calls are replayed and, for a new `request`, the recorded replies too."""
         since = time.monotonic()
         self._waiting += 1
@@ -407,7 +410,7 @@ class LoopJournal:
                 try:
                     if request is not None and self._unreplayed:
                         raise OperationRejected(self._difference(self._unreplayed[0], request), "run_conflict")
-                    return await self.session.check_replayed()
+                    return await self.session.check_replayed(call)
                 except (OperationRejected, StepMismatch):
                     is_stalled = time.monotonic() - max(since, self._progress_at) > CATCH_UP_SECONDS
                     if is_stalled and self._waiting == len(self._tasks):
