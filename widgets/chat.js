@@ -44,7 +44,7 @@ class Card {
     this.requests = 0;
     this.pending = new Map(); // request -> { timer, late, done }
     this.waiting = []; // updates that arrived before the snapshot
-    const send = (message, done) => this.send(message, done);
+    const send = (message, done, quiet) => this.send(message, done, quiet);
     this.title = make("b", {}, "Loading the run…");
     this.state = make("span", { class: "ab-state", role: "status" });
     this.stop = this.action("Stop", "stop", "Stops this answer. You can continue the conversation.");

@@ -1,6 +1,6 @@
 // The transcript of the chat: one node for each entry, rebuilt only when the entry changes.
 
-import { Forker } from "./chat_forms.js";
+import { Forker, Sampler } from "./chat_forms.js";
 import { Panel, inert } from "./chat_panel.js";
 import { bdi, make, plural } from "./dom.js";
 
@@ -131,7 +131,10 @@ export class Transcript {
     const details = make("details", { class: `ab-entry ab-opens ab-${entry.kind}${entry.past ? " ab-past" : ""}` }, line);
     const fill = () => {
       if (!details.open) return;
-      if (!this.panels.has(entry.id)) this.panels.set(entry.id, new Panel((done) => this.askPanel(entry.id, done), new Forker(entry.id, this.send)));
+      if (!this.panels.has(entry.id)) {
+        const actions = (entry.kind === "model" ? [Sampler, Forker] : [Forker]).map((Action) => new Action(entry.id, this.send));
+        this.panels.set(entry.id, new Panel((done) => this.askPanel(entry.id, done), actions));
+      }
       const panel = this.panels.get(entry.id);
       if (panel.root.parentNode !== details) details.append(panel.root);
       panel.open(entry);

@@ -59,4 +59,30 @@ export class Forker {
   }
 }
 
+// The "Sample 20×" `button` of a model call. Its `form` shows the cost first, and sends nothing until that is confirmed.
+export class Sampler {
+  constructor(entry, send) {
+    // Quiet, because sampling takes long although the kernel is not busy.
+    this.ask = (type, show) => send({ type, entry }, (error, reply) => this.form.replaceChildren(...(error ? [wrong(error)] : show(reply.text))), type === "sample");
+    const onclick = (event) => event.detail > 1 || this.toggle();
+    this.button = make("button", { type: "button", "aria-expanded": "false", onclick }, "Sample 20×");
+    this.form = make("div", { class: "ab-forking", role: "status", hidden: true });
+  }
+
+  toggle() {
+    this.form.hidden = !this.form.hidden;
+    this.button.setAttribute("aria-expanded", !this.form.hidden);
+    if (this.form.hidden) return;
+    this.form.replaceChildren(dim("Loading…"));
+    this.ask("estimate", (cost) => [make("button", { type: "button", class: "ab-main", onclick: () => this.sample() }, "Send the requests"), dim(`${cost}. No tool runs, and earlier samples are reused.`)]);
+  }
+
+  sample() {
+    this.form.replaceChildren(dim("Sampling…"));
+    this.button.focus();
+    this.ask("sample", (counts) => [make("pre", { class: "ab-samples", tabindex: 0 }, counts)]);
+  }
+}
+
+const dim = (text) => make("span", { class: "ab-dim" }, text);
 const wrong = (error) => make("div", { class: "ab-wrong", role: "alert" }, `✗ ${error}`);

@@ -17,14 +17,14 @@ function inertNode(node) {
 }
 
 export class Panel {
-  // `load(done)` requests the tabs. `forker` is the call's "Edit and fork".
-  constructor(load, forker) {
+  // `load(done)` requests the tabs. Each of the `actions`, such as "Edit and fork", has a button and a form.
+  constructor(load, actions) {
     this.load = load;
     this.name = viewName();
     this.tabs = make("div", { class: "ab-tabs", role: "tablist", "aria-label": "Details of the call" });
-    this.actions = make("div", { class: "ab-actions" }, forker.button);
+    this.actions = make("div", { class: "ab-actions" }, ...actions.map(({ button }) => button));
     this.body = make("div", { class: "ab-pane", role: "tabpanel", id: this.name });
-    this.root = make("div", { class: "ab-panel" }, make("div", { class: "ab-tabbar" }, this.tabs, this.actions), forker.form, this.body);
+    this.root = make("div", { class: "ab-panel" }, make("div", { class: "ab-tabbar" }, this.tabs, this.actions), ...actions.map(({ form }) => form), this.body);
     this.tabs.addEventListener("keydown", (event) => this.move(event));
   }
 

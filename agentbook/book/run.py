@@ -323,7 +323,9 @@ class Run(Readable):
 
         return decisions.why(self._sampler(at, model, name, confirm), did, n)
 
-    def _sampler(self, at: int | str | Call, model: ModelLike | None, name: str, confirm: bool) -> Sampler:
+    def _sampler(
+        self, at: int | str | Call, model: ModelLike | None, name: str, confirm: bool, *, quiet: bool = False
+    ) -> Sampler:
         from agentbook.experiments import sampling
 
         refuse_on_our_loops("run.sample() or run.why()")
@@ -339,7 +341,8 @@ class Run(Readable):
             if (earlier := self._child(run_id)) is None or earlier.status != "completed":
                 estimate = plan.estimate(confirm=confirm or earlier is not None)
                 plan.agent.prepare(self.book.redactor)
-                print(estimate, file=sys.stdout if process_kind() == "kernel" else sys.stderr, flush=True)
+                if not quiet:
+                    print(estimate, file=sys.stdout if process_kind() == "kernel" else sys.stderr, flush=True)
                 title = f"Samples of call {call.number} of {self.id}"
                 self.book.start(plan.workflow(), run_id=run_id, labels={"sample": self.id}, title=title)
             return run_id, Run(self.book, run_id).wait(plain=True)

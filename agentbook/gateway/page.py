@@ -28,7 +28,7 @@ from agentbook.gateway.dependencies import PUBLIC, MayRead, MayRun, TheBook, one
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.resources import handle
 from agentbook.gateway.tokens import Right
-from agentbook.live.chat_actions import act, act_on_all, edit_or_fork
+from agentbook.live.chat_actions import act, act_on_all, edit_or_fork, sample
 from agentbook.live.followers import LiveRuns
 from agentbook.live.presenters import (
     CardPresenter,
@@ -56,7 +56,7 @@ _RIGHTS: dict[str, Right] = {
     "earlier": "read", "panel": "read", "record": "read",
     "say": "talk", "withdraw": "talk", "answer": "talk", "approve": "talk", "deny": "talk", "stop": "talk",
     "resolve": "run", "rule": "run", "raise": "run", "resume": "run", "retry": "run", "cancel": "run",
-    "edit_arguments": "run", "pretend": "run", "edit": "run", "fork": "run",
+    "edit_arguments": "run", "pretend": "run", "edit": "run", "fork": "run", "estimate": "run", "sample": "run",
 }  # fmt: skip
 
 Follower = TypeVar("Follower", RunViews, LiveRuns)
@@ -123,6 +123,8 @@ class Pages:
 
     async def answer(self, run: str, message: ViewMessage, by: str) -> Message:
         """Execute a view's action or query, and return the reply."""
+        if message.type in ("estimate", "sample"):
+            return await sample(await handle(self._book, run), message.model_dump())
         if message.type in ("edit", "fork"):
             return await edit_or_fork(await handle(self._book, run), message.model_dump(), by)
         if await act(await handle(self._book, run), message.model_dump(), by):

@@ -13,6 +13,7 @@ from agentbook import codec
 from agentbook.book import Book, Run, operations
 from agentbook.book.answers import current_user, json_or_text
 from agentbook.codec import schemas
+from agentbook.durable.step_functions import in_thread
 from agentbook.errors import OperationRejected, UsageError
 from agentbook.experiments.forks import ForkChange
 from agentbook.experiments.originals import check_point
@@ -25,6 +26,7 @@ from agentbook.views import forms
 from agentbook.views.timeline import Message
 from agentbook.views.timeline_types import to_json
 
+_SAMPLES = 20
 _EDITED = {None: "Input", "model": "Reply", "input": "Message", "question": "Answer"}
 
 
@@ -91,6 +93,8 @@ async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None =
     if snapshot.driver == "cell":
         raise UsageError(f"A cell executes this run. Call book.get({run.id!r}).fork(…), and run the cell with that id.")
     point = await asyncio.to_thread(_call_of_entry, run, _text(message, "entry"))
+    if point is not None:
+        check_point(point)
     if message.get("type") == "edit":
         stored = None if point else await unspilled(run.book.connection, run.id, snapshot.input)
         label = _EDITED.get(point and point.kind, "Result")
@@ -106,6 +110,22 @@ async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None =
     return {**done, "run": fork}
 
 
+async def sample(run: Run, message: Mapping[str, object]) -> Message:
+    """Handle "Sample 20×" for a model call: ``estimate`` returns the cost, and ``sample`` the counted decisions."""
+    from agentbook.experiments import decisions, sampling  # lazy, as in `Run.sample`
+
+    def describe() -> str:
+        call = _call_of_entry(run, _text(message, "entry")) or 0
+        sampler = run._sampler(call, None, "", True, quiet=True)  # pyright: ignore[reportPrivateUsage] - hidden from users
+        if message.get("type") == "sample":
+            return repr(decisions.sample(sampler, _SAMPLES))
+        return sampling.Sampling(sampler.call, sampler.model, [sampler.unchanged], _SAMPLES, bool).estimate(
+            confirm=True
+        )
+
+    return {"type": "done", "id": str(message.get("id")), "text": str(await in_thread(describe, [], {}))}
+
+
 def _call_of_entry(run: Run, entry: str) -> Call | None:
     """Return the call that an entry shows; None for the run's input. The id is its record, and its place in a group."""
     if entry == "0":
@@ -113,8 +133,7 @@ def _call_of_entry(run: Run, entry: str) -> Call | None:
     seq, index, *_ = [*entry.split("."), "0"]
     calls = [call for call in run.calls() if call.run == run.id and seq in map(str, call.seqs)]
     if (point := {str(at): call for at, call in enumerate(calls)}.get(index)) is None:
-        raise UsageError("This entry is not a call of the run, so a fork cannot start at it.")
-    check_point(point)
+        raise UsageError("This entry is not a call of the run, so it cannot be forked or sampled.")
     return point
 
 

@@ -26,7 +26,7 @@ from agentbook.book.book import WaitingList
 from agentbook.errors import RunNotFound, UsageError
 from agentbook.experiments.compare import compare_named
 from agentbook.journal.records import timestamp
-from agentbook.live.chat_actions import act, act_on_all, edit_or_fork
+from agentbook.live.chat_actions import act, act_on_all, edit_or_fork, sample
 from agentbook.live.followers import LiveRuns, report
 from agentbook.live.presenters import (
     LINES,
@@ -181,6 +181,8 @@ class CardWidget(LiveWidget):
         elif message.get("type") == "cancel_try":
             await act(self._try(message), {"type": "cancel"})
             await self._switch_to(self._card)
+        elif message.get("type") in ("estimate", "sample"):
+            reply = await sample(self._card.run, message)
         elif message.get("type") in ("edit", "fork"):
             card = self._card
             if "run" in (reply := await edit_or_fork(card.run, message)):

@@ -44,6 +44,8 @@ def test_a_message_needs_the_right_for_what_it_does(gateway):
         assert send(reader, run.id, kind).status_code == 403
     for kind in ("resolve", "rule", "raise", "resume", "retry", "cancel", "edit_arguments", "pretend", "edit", "fork"):
         assert send(talker, run.id, kind).status_code == 403
+    for kind in ("estimate", "sample"):
+        assert send(talker, run.id, kind).status_code == 403
     assert send(gateway.http, run.id, "new_run").status_code == 422
 
 

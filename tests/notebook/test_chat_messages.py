@@ -146,6 +146,7 @@ def test_an_edited_message_opens_a_fork_in_the_card_with_a_way_back(talk):
     assert (found["head"]["run"], found["frame"]["original"]) == (fork, "forked")
     *_, reply = (entry["id"] for entry in found["entries"] if entry["kind"] == "model")
     assert ask(talk, comm, type="edit", entry=reply)["field"]["text"] == "You said: edited"
+    assert "20 requests" in ask(talk, comm, type="estimate", entry=reply)["text"]
     ask(talk, comm, type="show_original")
     assert texts(chat(talk, comm)) == ["forked", "You said: forked"]
 
