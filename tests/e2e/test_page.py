@@ -394,7 +394,7 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
     before = model.requests
     page.locator(".ab-model .ab-called").first.click()
     button(page, "Sample 20×").click()
-    shows(page, "20 requests to scripted", ".ab-forking")
+    shows(page, "20 requests to scripted", ".ab-forking[role=status]")
     shoot(page, "sample-cost")
     assert model.requests == before
     button(page, "Send the requests").click()
