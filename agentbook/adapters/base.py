@@ -655,7 +655,8 @@ class AgentSession:
         async def check() -> None:
             for marker in self._run._execution.unmatched.relevant_to(self._journal.writer, "", None, None):
                 if self._owns(marker.name) and marker.role is not None and marker.role.kind == "tool":
-                    new = call_text(instead.name, self._journal.writer.redactor.value(instead.input)) if instead else ""
+                    redact = self._journal.writer.redactor.value
+                    new = call_text(instead.name, redact(as_json(instead.input))) if instead else ""
                     raise gate.mismatch_of_tool(marker.name, call_text(marker.role.name, marker.input), new)
 
         await self._on_run_loop(check)

@@ -390,6 +390,7 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
     shows(page, "Pretended.", ".ab-entry.ab-agent")
     button(page, "Back to the original").click()
     shows(page, "Refunded 590.", ".ab-entry.ab-agent")
+    assert (paid, len(served.book.runs())) == ([590], 2)
 
     before = model.requests
     page.locator(".ab-model .ab-called").first.click()
@@ -401,4 +402,3 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
     shows(page, "20/20", ".ab-samples")
     shoot(page, "samples")
     assert model.requests == before + 20
-    assert (paid, len(served.book.runs())) == ([590], 2)
