@@ -647,10 +647,7 @@ class AgentSession:
         await self._on_run_loop(match)
 
     async def check_replayed(self, instead: AdapterCall | None = None) -> None:
-        """Raise `StepMismatch` if the loop has not reached an unsafe call that this session recorded earlier.
-
-        `instead` is the new call that the loop wants to make, for the message.
-        """
+        """Raise `StepMismatch` if the loop has not reached a recorded unsafe call. `instead` is its next call."""
 
         async def check() -> None:
             for marker in self._run._execution.unmatched.relevant_to(self._journal.writer, "", None, None):
