@@ -258,8 +258,8 @@ bench-quick-ratios: setup
 
 # Other durable-execution libraries and their servers, in a separate environment. Restate's server requires npm.
 PEERS := build/peers
-$(PEERS)/.installed: tests/bench/libraries/requirements.txt tests/bench/libraries/constraints.txt
-	$(PYTHON) -m venv $(PEERS)
+$(PEERS)/.installed: tests/bench/libraries/requirements.txt tests/bench/libraries/constraints.txt | $(INSTALLED)
+	$(BIN)/python -m venv $(PEERS)
 	$(PEERS)/bin/python -m pip install --quiet --disable-pip-version-check --requirement $< --constraint $(word 2,$^)
 	npm install --prefix $(PEERS) --ignore-scripts --no-audit --no-fund --silent @restatedev/restate-server@1.7.12
 	@touch $@
