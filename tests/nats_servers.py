@@ -22,7 +22,6 @@ class NatsServer:
         self.extra = extra
         self.store = f'jetstream {{ store_dir: "{folder.as_posix()}", {jetstream} }}' if enabled else ""
         self.port = -1
-        self.arguments: list[str] = []
         self._process: subprocess.Popen | None = None
         folder.mkdir(parents=True, exist_ok=True)
 
@@ -39,7 +38,7 @@ class NatsServer:
         config = self.folder / "server.conf"
         config.write_text(f'{listen}\nports_file_dir: "{self.folder.as_posix()}"\n{self.store}\n{self.extra}\n')
         log = self.folder / "server.log"
-        self._process = subprocess.Popen([find_server(), "-c", config, "-l", log, *self.arguments])
+        self._process = subprocess.Popen([find_server(), "-c", config, "-l", log])
         ports = self.folder / f"{find_server().name}_{self.pid}.ports"
         end = time.monotonic() + 10
         while time.monotonic() < end and self._process.poll() is None:

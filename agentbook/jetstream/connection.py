@@ -141,10 +141,10 @@ class Connection:
                     self.outages.failing(answered, error)
 
     async def _ask_leaders(self) -> None:
-        requests = (self.api.once(f"STREAM.INFO.{stream_name(self.names, base)}") for base in layout(self.names))
-        for outcome in await asyncio.gather(*requests, return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                raise outcome
+        for stream in (stream_name(self.names, base) for base in layout(self.names)):
+            info = await self.api.once(f"STREAM.INFO.{stream}")  # without a leader, any replica answers
+            if not cast("Json", info.get("cluster", {})).get("leader"):
+                raise Undecided(f"stream {stream} has no leader")
 
     @property
     def max_payload(self) -> int:

@@ -289,6 +289,9 @@ async def _replicas(connection: Connection) -> Check:
             counts[stream] = cast("int", info["config"]["num_replicas"])
             if info["config"].get("compression", "none") != "none":
                 compressed.append(stream)
+            if stuck := await _leaderless(connection, stream):
+                advice = f"start every server; if one is lost for good, run `nats consumer rm {stream} {stuck[0]}`"
+                return Check("replicas", "fail", f"consumer {stuck[0]} has no leader, so runs can stall", advice)
             peers = cast("list[Json]", info["cluster"].get("replicas", []))
             offline |= {str(peer["name"]) for peer in peers if peer.get("offline")}
     fewest = min(counts.values(), default=0)
@@ -302,6 +305,12 @@ async def _replicas(connection: Connection) -> Check:
         found = f"{fewest}, but some are offline: {', '.join(sorted(offline))}"
         return Check("replicas", "warn", found, "start these servers before you stop another")
     return Check("replicas", "ok", f"{fewest} of every stream")
+
+
+async def _leaderless(connection: Connection, stream: str) -> list[str]:
+    """List durable consumers without a leader. If a crash interrupted its creation, one needs every server's vote."""
+    answer = await connection.api.once(f"CONSUMER.LIST.{stream}", timeout=10.0)
+    return [name for name in cast("list[str]", answer.get("missing", [])) if not name.startswith("follow-")]
 
 
 def _clock(stamp: object) -> Check | None:

@@ -70,9 +70,9 @@ class Node(NatsServer):
         self.monitor = addresses[f"{name}:8222"]
         own = {f"0.0.0.0:{port}": addresses[f"{name}:{port}"] for port in (4222, 6222)}
         own |= {"127.0.0.1:8222": self.monitor, "/var/lib/nats": str(folder / name)}
+        own |= {f"${variable}": value for variable, value in self.service["environment"].items()}
         super().__init__(folder / name, replaced((FILES / "nats.conf").read_text(), own), enabled=False)
         (self.folder / "secrets.conf").write_text(replaced((folder / "secrets/nats.conf").read_text(), addresses))
-        _program, _option, _config, *self.arguments = self.service["command"]
 
     def start(self) -> Node:
         self.port = -1  # the configuration names the port
@@ -117,7 +117,8 @@ class Program:
             self.process.wait()
 
 
-_http = httpx2.Client(trust_env=False, timeout=5)
+# A new connection for each request, as a probe makes: the server may close an idle one just as it is reused.
+_http = httpx2.Client(trust_env=False, timeout=10, limits=httpx2.Limits(max_keepalive_connections=0))
 
 
 def status_of(url: str) -> int | None:
@@ -258,9 +259,10 @@ def lose_quorum(site: Site) -> None:
         started = time.monotonic()
         for node in site.nodes[:2]:
             node.kill()
-        for gateway in site.gateways:
-            wait_until(lambda gateway=gateway: not gateway.is_healthy(), PATIENCE)
-        say(f"two servers killed: every gateway is unhealthy after {time.monotonic() - started:.0f} s")
+        while (statuses := {status_of(f"{gateway.url}/healthz") for gateway in site.gateways}) != {503}:
+            assert time.monotonic() - started < 60, statuses
+            time.sleep(0.5)
+        say(f"two servers killed: /healthz is 503 after {time.monotonic() - started:.0f} s")
         for node in site.nodes[:2]:
             node.start()
         site.await_orders("the quorum is back")

@@ -12,6 +12,7 @@ x-hardened: &hardened
 x-nats: &nats
   <<: *hardened
   build: { context: ., target: nats }
+  command: [nats-server, --config, /etc/nats/nats.conf]
   configs: [{ source: nats, target: /etc/nats/nats.conf }]
   secrets: [{ source: nats, target: /etc/nats/secrets.conf }]
   stop_signal: SIGUSR2 # lame duck mode: hand over leadership and clients, then exit
@@ -47,15 +48,15 @@ x-gateway: &gateway
 services:
   nats1:
     <<: *nats
-    command: [nats-server, --config, /etc/nats/nats.conf, --name, nats1]
+    environment: { SERVER_NAME: nats1 }
     volumes: ["nats1:/var/lib/nats"]
   nats2:
     <<: *nats
-    command: [nats-server, --config, /etc/nats/nats.conf, --name, nats2]
+    environment: { SERVER_NAME: nats2 }
     volumes: ["nats2:/var/lib/nats"]
   nats3:
     <<: *nats
-    command: [nats-server, --config, /etc/nats/nats.conf, --name, nats3]
+    environment: { SERVER_NAME: nats3 }
     volumes: ["nats3:/var/lib/nats"]
   gateway1:
     <<: *gateway
