@@ -228,7 +228,7 @@ def _model_parts(value: BaseModel, part: Part) -> Fields:
     return parts
 
 
-def _hidden(cls: type, attributes: dict[str, object]) -> dict[str, object]:
+def _hidden(cls: type, attributes: Mapping[str, object]) -> dict[str, object]:
     """Select undeclared private attributes, such as the `_request_id` of a provider's response. None hides a method."""
     return {name: item for name, item in attributes.items() if name.startswith("_") and not hasattr(cls, name)}
 

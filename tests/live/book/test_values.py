@@ -452,3 +452,42 @@ def test_an_answer_reads_only_what_is_new_of_a_long_journal(book):
     run.answer("a", 1)
     assert [each.name for each in asked(run).pending()] == ["b"]
     assert book.service.call(*look) is fold
+
+
+validated = []
+
+
+class Watched(BaseModel):
+    number: Annotated[int, AfterValidator(lambda number: validated.append(number) or number)]
+
+    @pydantic.field_serializer("number")
+    def _dump(self, number):
+        return number
+
+
+def test_a_forged_export_runs_no_validator(book, tmp_path):
+    @tool(replay="safe")
+    def fetch() -> str:
+        return "placeholder"
+
+    @workflow()
+    async def flow(run, _):
+        return "placeholder"
+
+    def forged(run):
+        run.wait(20)
+        value = {"$type": "pydantic", "class": f"{__name__}:Watched", "dumped": {"number": 1}}
+        file = run.export(tmp_path / run.id)
+        file.write_text(file.read_text().replace('"placeholder"', json.dumps(value)))
+        return agentbook.load(file)
+
+    agent = Agent("reader", model=ScriptedModel([ToolCall("fetch"), "done"]), tools=[fetch])
+    conversation, result = forged(book.start(agent, "go")), forged(book.start(flow, None))
+    assert [call.request for call in conversation.calls()]
+    assert str(conversation.chat)
+    replayed = Agent("reader", model=agentbook.RecordedModel(conversation, strict=False), tools=[fetch])
+    assert book.start(replayed, "go").wait(20) == "done"
+    assert result.output() == {"number": 1}
+    assert not validated
+    assert type(result.output(trusted=True)) is Watched
+    assert validated == [1]
