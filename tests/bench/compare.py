@@ -28,6 +28,8 @@ Start = Callable[[], Peer]
 
 Figures = dict[str, float]
 
+_WARM_UP = {"n": 100, "turns": 20, "runs": 20}
+
 
 @contextmanager
 def nats(durability: str, home: Path) -> Iterator[str]:
@@ -64,17 +66,18 @@ ROWS = {
 
 
 def _seconds(start: Start, job: str, trials: int, **arguments: int) -> float:
-    """Return the median wall time of a job, after one trial as a warm-up."""
+    """Return the median wall time of a job, after a smaller one as a warm-up."""
     with start() as peer:
-        return median([peer.do(job, run=f"{job}-{trial}", **arguments)["wall"] for trial in range(trials + 1)][1:])
+        peer.do(job, run="warm-up", **{name: min(size, _WARM_UP[name]) for name, size in arguments.items()})
+        return median(peer.do(job, run=f"{job}-{trial}", **arguments)["wall"] for trial in range(trials))
 
 
 def w1(start: Start, home: Path, n: int) -> Figures:
-    return {"w1 step (µs)": _seconds(start, "steps", 5, n=n) / n * 1e6}
+    return {"w1 step (µs)": _seconds(start, "steps", 3, n=n) / n * 1e6}
 
 
 def w2(start: Start, home: Path, n: int) -> Figures:
-    return {"w2 turns a second": n / _seconds(start, "agent", 9, turns=n)}
+    return {"w2 turns a second": n / _seconds(start, "agent", 5, turns=n)}
 
 
 def w3(start: Start, home: Path, n: int) -> Figures:

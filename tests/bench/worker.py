@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import importlib
 import json
+import os
 import sys
 import time
 from functools import partial
@@ -84,6 +85,8 @@ def main(peer: str, home: str, address: str) -> None:
                 assert total == work.total(run, arguments["n"]), f"{run} has a wrong result"
             print(json.dumps(told), flush=True)
         runner.run(it.close())
+        if peer.startswith("libraries."):
+            os._exit(0)  # some of them leave threads or tasks that outlive their `close`
 
 
 if __name__ == "__main__":
