@@ -252,8 +252,7 @@ class Starting(BookBase):
         if force or stopped or now.book == self.id or await ask_owner(self.connection, now) == "gone":
             if changed or now.book != self.id:
                 self.worker.known.report_change(what, now)
-            noted = {"book": self.id, "exported": started.exported, "version": what.version}
-            noted |= _ownership_update(now, started)
+            noted = {"book": self.id, "exported": started.exported, **_ownership_update(now, started)}
             await storage.change(self.connection, run, lambda there: there.with_code(what.pin).model_copy(update=noted))
 
     async def adopt_children(self, parent: RunSnapshot) -> None:

@@ -5,8 +5,10 @@ from __future__ import annotations
 import bisect
 import dis
 import functools
+import hashlib
 import inspect
 import linecache
+import re
 import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -20,6 +22,9 @@ from agentbook import codec
 from agentbook.codec.encoding import COLLECTIONS
 from agentbook.errors import ValueNotJournalable
 from agentbook.wrappers import try_wrap_foreign
+
+_CLASS_MODULE = re.compile(rb'("\$type":"\w+","class":")[\w.]+:')
+"""The module in a serialized object, which is ``__main__`` in a script and the file's name on a worker."""
 
 
 class Declared:
@@ -143,7 +148,8 @@ class _FingerprintBuilder:
         # The function itself may fill a mutable collection, so its content does not identify the code.
         if type(value) not in (list, dict, set, bytearray, *COLLECTIONS):
             with suppress(ValueNotJournalable):
-                self.found.held[name] = digest = codec.digest(codec.encode(value, stable=True))
+                stored = _CLASS_MODULE.sub(rb"\1", codec.canonical(codec.encode(value, stable=True)))
+                self.found.held[name] = digest = hashlib.sha256(stored).hexdigest()
                 return digest
         self.found.is_complete = False
         self.origins.append(_plain_values(value))

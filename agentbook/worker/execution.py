@@ -214,7 +214,7 @@ class Execution:
             self._known.report_change(task, run)
         elif not (made_by.changes(run.made_by) or (is_served and run.exported is None)):
             return
-        noted = {"made_by": made_by.stored, "version": task.version, **({"exported": ANY_MODULE} if is_served else {})}
+        noted = {"made_by": made_by.stored, **({"exported": ANY_MODULE} if is_served else {})}
 
         def note(now: RunSnapshot) -> RunSnapshot:
             if now.pin != run.pin:
@@ -601,7 +601,7 @@ class Execution:
             await self._delivery.nak()
         elif settlement is Settlement.DECLINE:
             # Jitter keeps two books that decline each other's tasks from missing each other forever.
-            pause = min(0.05 * 2**self._delivery.delivered, _MAX_DECLINE_DELAY)
+            pause = min(0.05 * 2 ** min(self._delivery.delivered, 10), _MAX_DECLINE_DELAY)
             await self._delivery.nak(pause * random.uniform(0.2, 1.0))  # noqa: S311 - no secret
         return settlement
 

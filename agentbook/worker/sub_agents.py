@@ -27,7 +27,7 @@ from agentbook.errors import (
     Committed,
     ConfigError,
     HaltSignal,
-    OperationRejected,
+    JournalError,
     Paused,
     RestartLimit,
     RunEnded,
@@ -406,9 +406,11 @@ class ChildRuns:
         if existing.status == "purged":
             raise RunEnded(f"Run {first.run} was purged.")
         if (existing.type, existing.parent) != (first.type, first.parent):
-            raise OperationRejected(
-                f"Run {first.run} belongs to agent {existing.type}, so agent {first.type} cannot continue it.",
-                "run_conflict",
+            # As the error of a tool call, this would let the model repeat what the sub-agent has done so far.
+            raise JournalError(
+                f"Run {first.run} belongs to agent {existing.type}, so agent {first.type} cannot continue it. Restore "
+                "the sub-agent's name, and resume its parent.",
+                "replay_mismatch",
             )
         return await self._caught_up(current)
 

@@ -125,21 +125,27 @@ def test_objects_made_for_a_request_forks_and_rows_stay_bound_to_their_code(new_
     assert (found.pop("r"), list(found.values())) == ("continues", ["halts"] * 3)
 
 
-@pytest.mark.parametrize(("variable", "expected"), [("shared", "continues"), ("mine", "halts")])
-def test_a_script_exports_only_what_its_import_defines(new_book, settings, tmp_path, monkeypatch, variable, expected):
-    (path := tmp_path / f"script_{variable}.py").write_text(f"""
-import agentbook
+def test_a_script_exports_only_what_its_import_defines(new_book, settings, tmp_path, monkeypatch):
+    (path := tmp_path / "deployed_script.py").write_text("""
+import agentbook, enum
+Tone = enum.Enum("Tone", "BRIEF")
+def reply(text, tone=Tone.BRIEF):
+    return text
+echo = agentbook.FunctionAgent(reply)
 def clerk(text):
     return agentbook.Agent("clerk", model=agentbook.ScriptedModel(["Hello."]), instructions=text)
 shared = clerk(__name__)
 if __name__ == "__main__":
     mine = clerk("For Ada.")
     with agentbook.open() as book:
-        book.start({variable}, "Hi.", run_id="r", conversation=True).wait(20)
+        for run, agent in dict(shared=shared, mine=mine, echo=agentbook.FunctionAgent(reply)).items():
+            book.start(agent, "Hi.", run_id=run, conversation=True).wait(20)
 """)
     subprocess.run([sys.executable, path], env=environment(settings), check=True)
     monkeypatch.setattr(sys, "path", list(sys.path))
-    assert outlook(new_book(), load_source(str(path))["shared"]) == expected
+    book, module = new_book(), load_source(str(path))
+    assert [outlook(book, module["shared"], run) for run in ("shared", "mine")] == ["continues", "halts"]
+    assert outlook(book, module["echo"], "echo") == "continues"  # not exported, but the same code in another module
 
 
 def act(name, *values):
@@ -192,13 +198,13 @@ async def refunds(request):
     return ToolCall(request.tools[0].name, {"input": "42"}) if last.role == "user" else str(last.output)
 
 
-def clerk(name="refund", result="old", nested=False):
+def clerk(name="refund", result="old", nested=False, title="clerk"):
     @tool(replay="unsafe", approve=True, name=name)
     def refund(input: str) -> str:  # noqa: A002 - as a sub-agent takes it
         effects.append(name)
         return result
 
-    agent = Agent("clerk", model=refunds, tools=[refund])
+    agent = Agent(title, model=refunds, tools=[refund])
     return Agent("boss", model=refunds, tools=[sub_agent("ask", "Refunds.", agent)]) if nested else agent
 
 
@@ -207,6 +213,7 @@ def test_an_approval_never_passes_to_another_tool(new_book, nested):
     run = waiting(new_book, clerk(nested=nested))
     renamed, fixed = clerk("wire", nested=nested), clerk(result="new", nested=nested)
     assert [outlook(run.book, code) for code in (renamed, fixed)] == ["halts", "continues"]
+    assert not nested or outlook(run.book, clerk(nested=True, title="teller")) == "halts"
     with new_book() as new:
         new.register(renamed)
         approve(run)
@@ -214,6 +221,19 @@ def test_an_approval_never_passes_to_another_tool(new_book, nested):
     new_book().register(fixed)
     run.resume()
     assert (run.wait(20), effects.count("refund"), "wire" in effects) == ("new", 1, False)
+
+
+def test_steps_inside_a_changed_tool_are_reported_as_unchecked(new_book):
+    def teller(step):
+        @tool(replay="safe")
+        async def refund(input: str, call: ToolCall) -> bool:  # noqa: A002 - as `refunds` passes it
+            await call.step(step, act, step)
+            return await call.ask("Done?", bool)
+
+        return Agent("teller", model=refunds, tools=[refund])
+
+    book = waiting(new_book, teller("pay")).book
+    assert [outlook(book, teller(step)) for step in ("pay", "charge")] == ["continues", "unchecked"]
 
 
 def pydantic_clerk(instructions="Be brief.", factor=1):
