@@ -22,7 +22,8 @@ from agentbook.durable.provenance import provenance_of
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import AgentbookError, JournalError, JournalUnavailable, OperationRejected, Paused, Settled
 from agentbook.jetstream.connection import Connection
-from agentbook.jetstream.refusals import Ack, Stored
+from agentbook.jetstream.refusals import Ack, Stored, WrongLastSequence
+from agentbook.jetstream.streams import RUNS
 from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import Commit, Pause
 from agentbook.journal.redaction import Redactor
@@ -210,6 +211,9 @@ class _Overlay:
         return getattr(self._live, name)
 
     async def publish(self, subject: str, data: bytes, *, expect: int | None = None, **_: object) -> Ack:
+        creates_run = expect == 0 and subject.startswith(self._live.names.run(""))
+        if creates_run and await self.last(RUNS, subject) is not None:
+            raise WrongLastSequence("the run exists")
         self._branched_at.setdefault(subject, expect)
         self._written.append(Stored(next(self._seqs), subject, data))
         return Ack(self._written[-1].seq)

@@ -23,6 +23,7 @@ from agentbook import (
     FunctionAgent,
     PydanticAgent,
     RunHalted,
+    ScriptedModel,
     ToolCall,
     handler,
     sub_agent,
@@ -223,6 +224,25 @@ def test_an_approval_never_passes_to_another_tool(new_book, nested):
     assert (run.wait(20), effects.count("refund"), "wire" in effects) == ("new", 1, False)
 
 
+def test_a_sub_agent_of_a_workflow_is_checked_in_its_current_turn(new_book):
+    def flow(name):
+        @tool(replay="unsafe")
+        def look() -> None:
+            act("look")
+
+        script = [ToolCall("look"), ToolCall("refund", {"input": "42"}), "Done."]
+        agent = Agent("clerk", model=ScriptedModel(script), tools=[look, *clerk(name).tools])
+
+        @workflow("order")
+        async def delegate(run, text):
+            return await run.agent("clerk", agent, text)
+
+        return delegate
+
+    book = waiting(new_book, flow("refund")).book
+    assert [outlook(book, flow(name)) for name in ("refund", "wire")] == ["continues", "halts"]
+
+
 def test_steps_inside_a_changed_tool_are_reported_as_unchecked(new_book):
     def teller(step):
         @tool(replay="safe")
@@ -346,6 +366,7 @@ with agentbook.open() as book:
 """
 
 
+@pytest.mark.timeout(240)
 def test_two_deploys_with_real_processes(new_book, settings, tmp_path):
     approvals, chats = times(50), times(20)
     options = {"cwd": tmp_path, "env": environment(settings), "text": True, "stdout": subprocess.PIPE}
