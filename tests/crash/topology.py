@@ -278,7 +278,7 @@ def check(site: Site) -> None:
     assert paid == due, {"lost": due - paid, "repeated": paid - due}
     assert set(site.probes) == {200}
     with agentbook.open(site.url, engine=False) as book:
-        assert all(book.run(name).check() for name in site.finished)
+        assert all(book.get(name).check() for name in site.finished)
     secrets = [site.token, *re.findall(r'PASSWORD: "(\w+)"', (site.folder / "secrets/nats.conf").read_text())]
     for log in site.folder.glob("**/*.log"):
         assert not any(secret in log.read_text() for secret in secrets), f"{log} holds a secret"
