@@ -129,4 +129,6 @@ def outside_key(book: str, key: str) -> str:
 
 def subject_of(typed: str, run: str) -> str:
     """Strip the optional book id from a key that the user typed, giving the key as the journal stores it."""
+    if not isinstance(typed, str):  # pyright: ignore[reportUnnecessaryIsInstance] - the caller may be untyped
+        raise ConfigError(f"Expected a call's key or a question's name, such as item.subject, not {typed!r:.80}.")
     return re.sub(rf"\A(approve:)?{BOOK_PREFIX}(?={re.escape(root_of(run))}[.~])", r"\1", typed)

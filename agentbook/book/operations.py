@@ -23,7 +23,7 @@ from agentbook.durable.step_functions import in_thread
 from agentbook.errors import AgentbookError, ConfigError, JournalError, OperationRejected, UsageError
 from agentbook.experiments.forks import ForkChange
 from agentbook.history.calls import Call
-from agentbook.ids import check_any_run_id
+from agentbook.ids import check_any_run_id, subject_of
 from agentbook.journal.records import ErrorInfo, StepRuling
 from agentbook.journal.replay_by_position import APPROVAL_PREFIX, approval_id
 from agentbook.journal.resolutions import StatedOutcome
@@ -338,7 +338,8 @@ async def decide(
     elif arguments:
         changes = codec.plain(codec.encode(dict(cast("Mapping[str, object]", arguments)), "arguments"))
         decision, text = answers.Amendment("arguments", changes), f"approved with {changes!r:.200}"
-    result = await answer(book, run, approval_id(call.removeprefix(APPROVAL_PREFIX)), decision, by=by, reason=reason)
+    question = approval_id(subject_of(call, run).removeprefix(APPROVAL_PREFIX))
+    result = await answer(book, run, question, decision, by=by, reason=reason)
     return replace(result, text=f"run {run}: {text}")
 
 

@@ -258,7 +258,7 @@ class Steps:
             return await use.outcome()
 
         return call._replace(
-            function=outcome, metadata={**call.metadata, "source": use.source}, timeout=None,
+            function=outcome, metadata={**call.metadata, "source": use.source}, timeout=None, unknown_on=None,
             failed_on=None if use.error is None or isinstance(use.error, OutcomeUnknown) else BaseException,
             described=described and described.without_usage(),
         )  # fmt: skip

@@ -18,7 +18,19 @@ from pydantic_evals import Case, Dataset
 from repetitions import EXHAUSTIVE
 
 import agentbook
-from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, model_step, sub_agent, tool, tool_step, workflow
+from agentbook import (
+    Agent,
+    ScriptedModel,
+    Task,
+    ToolCall,
+    ToolError,
+    handler,
+    model_step,
+    sub_agent,
+    tool,
+    tool_step,
+    workflow,
+)
 from agentbook.errors import AgentbookError, RunWaiting
 from agentbook.experiments.forks import fork_of_nothing
 
@@ -335,3 +347,19 @@ async def test_no_program_causes_a_real_effect_in_an_evaluation(book, ledger):
     started = [book.get(run.id).pending(30) for run in book.runs() if "-fork-" in run.id]
     assert ["pay()" in held.prompt for (held,) in started] == [True, True]
     assert (ledger(), book.get("real").inputs()) == ({}, [])
+
+
+def test_a_denied_step_has_failed_whatever_its_unknown_on(book, ledger):
+    @workflow("program")
+    async def code(run, _):
+        with pytest.raises(ToolError):
+            await run.step("pay", pay, 2, unknown_on=Exception)
+        return "denied"
+
+    _settle(book, original := book.start(earlier_version))
+    fork = original.fork(code=code)
+    (held,) = fork.pending(30)
+    with pytest.raises(agentbook.ConfigError):
+        fork.deny(held)
+    fork.deny(held.subject)
+    assert fork.wait(30) == "denied"
