@@ -63,7 +63,9 @@ quick: lint
 test: lint
 	@$(MAKE) $(IN_PARALLEL) arrows widget-tests types suite
 
+# In a fresh clone, one process compiles the tests and what they import. Otherwise every worker would.
 suite: setup
+	@test -d tests/live/__pycache__ || $(BIN)/python -m pytest --collect-only $(SUITE) >/dev/null || true
 	$(PYTEST) $(ARGS) $(SUITE)
 
 # The same tests with every repetition (tests/repetitions.py), and those marked `exhaustive`.
