@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from pathlib import Path
 
 import nbformat
@@ -29,8 +30,9 @@ def colab(tmp_path_factory):
     folder = tmp_path_factory.mktemp("colab")
     venv, quickly = folder / "venv", ["--quiet", "--no-compile", "--disable-pip-version-check"]
     python = str(venv / "bin" / "python")
-    subprocess.run([base, "-m", "venv", venv], check=True)
-    subprocess.run([python, "-m", "pip", "install", *quickly, "-r", Path(__file__).with_name("colab.txt")], check=True)
+    subprocess.run([base, "-m", "venv", "--without-pip", venv], check=True)
+    wanted = ["pip", "-r", Path(__file__).with_name("colab.txt")]
+    subprocess.run([sys.executable, "-m", "pip", "--python", python, "install", *quickly, *wanted], check=True)
     before = installed(venv)
     kernel = Kernel(folder, python).start()
     try:

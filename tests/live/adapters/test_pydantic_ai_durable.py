@@ -414,7 +414,7 @@ async def test_in_a_workflow_approvals_wait_without_a_worker(new_book, replay_wa
 
 
 async def test_a_workflow_whose_prompt_differs_in_a_replay_halts_and_does_not_pay_again(new_book):
-    book, shop, prompts = new_book(replay_waits=True), Shop("pay"), iter("abcd")
+    book, shop, prompts = new_book(replay_waits=True, catch_up_timeout=2), Shop("pay"), iter("abcd")
 
     @workflow()
     async def refund(run, _):

@@ -174,9 +174,9 @@ def mentions(pattern: str, *languages: str) -> list[tuple[str, typing.Any]]:
 
 
 def test_every_command_and_option_that_a_page_mentions_exists():
-    missing = []
+    missing, root = [], typer.main.get_command(command_line)
     for page, (arguments,) in mentions(r"(?:venv/bin/)?agentbook (.+)", "sh"):
-        command, words = typer.main.get_command(command_line), arguments.split()
+        command, words = root, arguments.split()
         while hasattr(command, "commands"):
             command = command.commands.get(words.pop(0))
         options = {name for parameter in getattr(command, "params", ()) for name in parameter.opts}

@@ -1,6 +1,7 @@
 """The table of guards is in step with the code; `make guards` runs it."""
 
 import ast
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -11,15 +12,19 @@ import agentbook
 TESTS = Path(__file__).parents[2]
 
 
+@cache
+def functions_in(path):
+    nodes = ast.walk(ast.parse(path.read_text()))
+    return [node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
+
+
 @pytest.mark.parametrize("guard", GUARDS, ids=lambda guard: guard.name)
 def test_each_guard_stands_once_in_the_code_and_its_test_is_there(guard):
     text = (Path(agentbook.__file__).parent / guard.file).read_text()
     assert text.count(guard.code) == 1
     ast.parse(text.replace(guard.code, guard.without))
     path, _, name = guard.test.partition("::")
-    tree = ast.parse((TESTS / path).read_text())
-    functions = [each.name for each in ast.walk(tree) if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef)]
-    assert name.partition("[")[0] in functions
+    assert name.partition("[")[0] in functions_in(TESTS / path)
 
 
 def test_no_guard_is_named_twice():
