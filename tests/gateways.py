@@ -56,11 +56,13 @@ def environment_of(book):
 
 
 @contextmanager
-def serve_command(book, *arguments, port=0, env=None, cwd=None, python=sys.executable):
+def serve_command(book, *arguments, port=0, env=None, cwd=None, python=sys.executable, stderr=None):
     """Run `agentbook serve` on the same book. The gateway also has the `process`, and the owner's `link`."""
     command = [python, "-m", "agentbook", "serve", "--port", str(port), *map(str, arguments)]
     env = environment_of(book) | (env or {})
-    with subprocess.Popen(command, env=env, cwd=cwd, stdout=subprocess.PIPE, encoding="utf-8") as process:
+    with subprocess.Popen(
+        command, env=env, cwd=cwd, stdout=subprocess.PIPE, stderr=stderr, encoding="utf-8"
+    ) as process:
         try:
             addresses = (re.search(r"^serving .* on (http\S+:(\d+))", line) for line in process.stdout)
             address = next(filter(None, addresses), None)

@@ -23,6 +23,7 @@ from agentbook.ids import check_name
 from agentbook.journal.records import Replay
 from agentbook.journal.redaction import Redactor
 from agentbook.models import Model, ScriptedModel, ToolSpec, as_model
+from agentbook.models.api_keys import keys
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, HistoryHook, KeepRecent
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import FunctionModel, ModelLike, RemoteModel, answering, function_name
@@ -271,8 +272,8 @@ class Agent(BaseAgent):
     def prepare(self, redactor: Redactor) -> None:
         if isinstance(model := answering(self.model), RemoteModel):
             model.check()
-        if isinstance(self.model, RemoteModel):
-            for name, secret in self.model.secrets().items():
+        if not isinstance(self.model, ScriptedModel):  # a custom model may read a provider's key itself
+            for name, secret in (self.model.secrets() if isinstance(self.model, RemoteModel) else keys()).items():
                 redactor.add(secret, name)
 
     @property

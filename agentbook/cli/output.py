@@ -6,6 +6,7 @@ import functools
 import inspect
 import io
 import json
+import logging
 import re
 import sys
 import traceback
@@ -23,7 +24,7 @@ from rich.text import Text
 from typer.core import TyperCommand
 
 from agentbook import system
-from agentbook.book import Book, Run
+from agentbook.book import Book, Run, code_loading
 from agentbook.book import open as open_book
 from agentbook.errors import AgentbookError, UsageError
 from agentbook.jetstream.server import Folder as EmbeddedFolder
@@ -80,7 +81,19 @@ def _warning_line(
 
 def error_text(error: Exception) -> str:
     """Return the message of an `AgentbookError`, or the traceback of any other error."""
-    return str(error) if isinstance(error, AgentbookError) else "".join(traceback.format_exception(error)).rstrip()
+    if isinstance(error, AgentbookError):
+        return str(error)
+    first = frames = error.__traceback__
+    while frames is not None:
+        if frames.tb_frame.f_globals.get("__name__") == code_loading.__name__:
+            first = frames.tb_next  # the user's module has raised, so the frames that led to it are noise
+        frames = frames.tb_next
+    return "".join(traceback.format_exception(type(error), error, first)).strip()
+
+
+def log_to_stderr() -> None:
+    """Print the warnings and errors of a service, unless the code that it has loaded has set up logging."""
+    logging.basicConfig(format="%(asctime)s %(levelname)s %(name)s: %(message)s", datefmt="%Y-%m-%dT%H:%M:%S%z")
 
 
 def say(text: object = "", style: str = "") -> None:

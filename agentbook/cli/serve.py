@@ -16,7 +16,7 @@ from agentbook.authoring import Runnable
 from agentbook.book import Book
 from agentbook.book.answers import current_user
 from agentbook.cli import worker
-from agentbook.cli.output import AsJson, Folder, Url, as_json, opened, say, say_lines
+from agentbook.cli.output import AsJson, Folder, Url, as_json, log_to_stderr, opened, say, say_lines
 from agentbook.cli.processes import Stops
 from agentbook.errors import ConfigError, ServerError, UsageError
 from agentbook.gateway import require_extra, tokens
@@ -61,6 +61,7 @@ def serve(
 
     server.check_tls(host, public_url or (), certfile, keyfile)
     agents = agents_in(sources or [])
+    log_to_stderr()
     with server.listen(host, port) as listener, opened(folder, url, new=True) as book, Stops() as stops:
         urls = [*(public_url or ()), server.url_of(host, listener, tls=certfile is not None)]
         limit = max_body or application.MAX_BODY

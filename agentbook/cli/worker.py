@@ -23,7 +23,17 @@ from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.book.book import lingering
 from agentbook.book.code_loading import load_source
-from agentbook.cli.output import BAD_NEWS, Folder, Url, declare_parameters, fail, say, settings_for, url_for
+from agentbook.cli.output import (
+    BAD_NEWS,
+    Folder,
+    Url,
+    declare_parameters,
+    fail,
+    log_to_stderr,
+    say,
+    settings_for,
+    url_for,
+)
 from agentbook.cli.processes import TICK_SECONDS, Stage, Stops, supervise, work_alone
 from agentbook.errors import ConfigError, JournalUnavailable
 from agentbook.worker.registry import startables_in
@@ -80,6 +90,7 @@ declare_parameters(worker, inspect.signature(_Options, eval_str=True).parameters
 def _work(options: _Options, stops: Stops, reached: Callable[[Stage], None]) -> None:
     source, types, engine = options.source, options.types, options.engine
     found, lacking = defined_in(source)
+    log_to_stderr()
     wanted = [name.strip() for name in types.split(",") if name.strip()] if types is not None else sorted(found)
     unknown = [name for name in wanted if name not in found]
     if unknown or not wanted:

@@ -91,8 +91,10 @@ async def _reasons(connection: Connection, run: RunSnapshot) -> AsyncIterator[Re
             yield "fail", "damaged, or written by another version of agentbook", "run `agentbook pending` for details"
         elif run.step.lacks_code:
             yield "warn", f"halted, because the workers have different code for {run.type}", _PENDING
-        else:
+        elif waiting.kind in ("question", "approval"):
             yield "warn", "waiting for the user", _PENDING
+        else:
+            yield "warn", "halted", _PENDING
     if run.step.status != "running":
         return
     holder, kind = await ask_holder(connection, run.run, run.step_name), run.type

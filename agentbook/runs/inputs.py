@@ -230,9 +230,10 @@ async def why_dropped(
     first, second = await content_of(connection, original), redactor.value(codec.encode(content, "content"))
     if (original.mode, codec.digest(first)) == (mode, codec.digest(second)):
         return ""
+    new, old = ("early answer" if kind == EARLY else kind for kind in (mode, original.mode))
     return (
-        f"The {mode} {second!r:.100} was not sent: run {original.run} already has a message with the request id "
-        f"{original.request_id!r} (the {original.mode} {first!r:.100}). Send the new message with a new id."
+        f"The {new} {second!r:.100} was not sent: run {original.run} already has a message with the request id "
+        f"{original.request_id!r} (the {old} {first!r:.100}). Send the new message with a new id."
     )
 
 

@@ -425,6 +425,8 @@ class Execution:
             await self._attempt(context)
         if context.outcome in ("step.continue", "step.completed"):
             context.unlink()
+        elif context.parked is not None:
+            log.warning("Run %s is halted: %s", self.run, context.parked.cause.partition("\n")[0])
 
     async def _attempt(self, context: Turn) -> None:
         try:

@@ -9,6 +9,7 @@ import subprocess
 import httpx2
 import pytest
 from gateways import environment_of, serve_command
+from processes import wait_until
 from typer.testing import CliRunner
 
 import agentbook
@@ -23,6 +24,16 @@ from agentbook import workflow
 @workflow()
 async def where(run, _):
     return os.getpid()
+"""
+
+LEAKING_AGENT = """
+import os
+from agentbook import Agent
+
+async def model(request):
+    raise PermissionError(os.environ["SHOP_API_KEY"])
+
+support = Agent("support", model=model)
 """
 
 
@@ -71,6 +82,22 @@ def test_invalid_options_are_rejected_with_advice(gateway, command, line, advice
     error = command(line.format(port=gateway.port)).exception
     assert isinstance(error, agentbook.AgentbookError)
     assert re.search(advice, str(error))
+
+
+def test_the_log_has_a_halt_and_a_customers_reference_but_no_api_key(book, tmp_path):
+    (tmp_path / "agents.py").write_text(LEAKING_AGENT)
+    key, log = "sk-0123456789abcdefghij", tmp_path / "log"
+    with (
+        log.open("w") as stderr,
+        serve_command(book, "agents.py", env={"SHOP_API_KEY": key}, cwd=tmp_path, stderr=stderr) as served,
+    ):
+        owner = served.client(token_in(served.link))
+        owner.post("/runs", json={"run_id": "r", "agent": "support", "input": "hi"})
+        wait_until(lambda: "PermissionError" in log.read_text("utf-8"))
+        issued = owner.post("/chat-tokens", json={"customer": "ada", "thread": "r", "agent": "support"})
+        reference = served.client(issued.json()["token"]).get("/runs").json()["hint"]
+    assert reference in log.read_text("utf-8")
+    assert key not in log.read_text("utf-8") + repr(book.get("r").journal())
 
 
 @pytest.mark.posix

@@ -1399,7 +1399,7 @@ _FORKS = (
     Guard(
         "fork: a denied step does not start",
         "durable/steps.py",
-        "if answer is not None and (decided := verdict(answer.value)) != \"approved\":",
+        'if answer is not None and (decided := verdict(answer.value)) != "approved":',
         "if False:",
         "live/experiments/test_fork_effects.py::test_no_program_causes_a_real_effect[fallback_after_a_denial-False]",
     ),

@@ -185,6 +185,7 @@ def test_import_error_is_reported_once_for_all_processes(book, folder):
     with a_worker(book, folder, "bad.py", processes=3) as worker:
         text, _ = worker.communicate(timeout=30)
     assert (worker.returncode, text.count("ZeroDivisionError"), text.count("threshold 20000")) == (2, 1, 1)
+    assert [Path(line.split('"')[1]).name for line in text.splitlines() if 'File "' in line] == ["bad.py"]
 
 
 @pytest.mark.parametrize("processes", [1, 2])

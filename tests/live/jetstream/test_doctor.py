@@ -134,6 +134,11 @@ async def asks(run, _):
     return await run.ask("pay", "Pay?", bool)
 
 
+@agentbook.workflow()
+async def divides(run, divisor):
+    return 1 / divisor
+
+
 def test_stuck_runs_are_listed_with_their_reason(settings):
     def found():
         return {check.found for check in asyncio.run(doctor(settings, more=examine_runs)) if check.name == "runs"}
@@ -146,8 +151,11 @@ def test_stuck_runs_are_listed_with_their_reason(settings):
         book.service.call(book.worker.unregister, "asks")
         runs[1].answer("pay", True)
         wait_until(lambda: runs[1].status == "running")
+        broken = book.start(divides, 0, run_id="broken")
+        wait_until(lambda: broken.status == "halted")
         book.service.call(book.connection.publish, book.connection.names.run("newer"), b'{"v": 99}')
         assert found() == {
+            "1 halted (broken)",
             "1 waiting for the user (asking)",
             "1 waiting for a free worker that has the code of asks (answered)",
             "1 written by another version of agentbook (newer)",
