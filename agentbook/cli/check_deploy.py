@@ -82,9 +82,8 @@ async def _predictions(connection: Connection, known: KnownCode, types: Collecti
         async with slots:
             return await predict(connection, known, redactor, run)
 
-    errors = Console(stderr=True)
     checks = [asyncio.create_task(check(run)) for run in runs]
-    for checking in track(checks, "replaying", console=errors, transient=True, disable=not errors.is_terminal):
+    for checking in track(checks, "replaying", console=Console(stderr=True)):
         yield await checking
     for run, error in unreadable.items():
         yield Prediction(run, "", "unchecked", str(error))

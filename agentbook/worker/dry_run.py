@@ -60,8 +60,8 @@ class Prediction:
 async def predict(connection: Connection, known: KnownCode, redactor: Redactor, run: RunSnapshot) -> Prediction:
     """Replay an open root run against the code that `known` has registered. Call it on a `UserLoop`."""
     outlook, reason = await _outlook(connection, known, redactor, run)
-    if run.shown.status == "halted" and outlook in ("halts", "unchecked"):
-        outlook, reason = "skipped", f"it is halted already. With this code: {reason}"
+    if run.shown.status == "halted" and outlook not in ("pinned", "skipped"):
+        outlook, reason = "skipped", f"it is halted already. With this code: {reason or 'its replay succeeds'}"
     return Prediction(run.run, run.type, outlook, redactor.text(reason))
 
 

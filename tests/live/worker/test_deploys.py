@@ -101,6 +101,13 @@ def test_a_run_stays_with_its_code_while_a_worker_has_it_and_follows_a_deploy_an
     assert say(run) == "old"
 
 
+def test_a_script_reports_that_it_continues_a_run_with_changed_code(new_book, caplog):
+    book = waiting(new_book, desk("old"), conversation=True).book
+    for release in ("old", "new"):
+        book.start(desk(release), "Refund me.", run_id="r", conversation=True)
+    assert [record.name for record in caplog.records].count("agentbook.worker.code_binding") == 1
+
+
 def test_a_pinned_run_waits_for_its_version_and_says_so(new_book):
     run = waiting(new_book, desk("old", "1"), conversation=True)
     (new := new_book()).register(second := desk("new", "2"))
