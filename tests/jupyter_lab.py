@@ -127,12 +127,15 @@ class Lab:
 
 
 class NotebookPage:
-    """A notebook that is open in the browser."""
+    """A notebook that is open in the browser. JupyterLab is loaded only if the page does not show it yet."""
 
     def __init__(self, page: Page, lab: Lab, name: str) -> None:
         self.page = page
         self.name = name
-        page.goto(lab.url(f"lab/workspaces/{name.partition('.')[0]}/tree/{name}?reset"))
+        if page.url == "about:blank":
+            page.goto(lab.url(f"lab/workspaces/{name.partition('.')[0]}/tree/{name}?reset"))
+        else:
+            page.evaluate("async (path) => void (await jupyterapp.commands.execute('docmanager:open', { path }))", name)
         page.wait_for_selector(".jp-Notebook .jp-CodeCell", timeout=60_000)
         self.await_kernel()
 
@@ -198,6 +201,14 @@ class NotebookPage:
     def shut_down(self) -> None:
         """Shut Down Kernel."""
         self.page.evaluate("window.jupyterapp.shell.currentWidget.sessionContext.shutdown()")
+
+    def close(self) -> None:
+        """Shut down the kernel and close the notebook without saving it. JupyterLab stays in the page."""
+        self.shut_down()
+        self.page.evaluate("window.jupyterapp.shell.currentWidget.dispose()")
+        self.page.locator(".jp-Notebook").wait_for(state="detached")
+        self.page.locator(".jp-Launcher").wait_for()
+        self.page.mouse.move(0, 0)
 
     def theme(self, name: str) -> None:
         """Change the theme: Light or Dark."""

@@ -1,4 +1,4 @@
-"""JupyterLab for the session, a browser for each module, a fresh profile for each test."""
+"""JupyterLab and a browser for each module, and a new notebook and kernel for each test."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from processes import wait_until
 
 from agentbook.jetstream import embedded
 from agentbook.settings import Settings
+
+VIEWPORT = {"width": 1300, "height": 950}
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +47,7 @@ def browser():
 @pytest.fixture
 def open_notebook(lab, browser):
     """Opens a notebook in a profile of its own; at the end the page has had no error."""
-    context = browser.new_context(viewport={"width": 1300, "height": 950})
+    context = browser.new_context(viewport=VIEWPORT)
     context.set_default_timeout(30_000)
     errors: list[str] = []
 
@@ -59,16 +61,41 @@ def open_notebook(lab, browser):
     assert errors == []
 
 
+@pytest.fixture(scope="module")
+def _idle_pages():
+    """The page that the previous test has left with JupyterLab loaded, which takes a browser several seconds."""
+    return []
+
+
 @pytest.fixture
-def open_cells(lab, open_notebook, request):
-    """Opens a notebook of these cells, after the one that defines the module's agents."""
+def open_cells(lab, browser, _idle_pages, request):
+    """Opens a notebook of these cells, after the one that defines the module's agents; the page must have no error."""
+    page = _idle_pages.pop() if _idle_pages else browser.new_page(reduced_motion="reduce")
+    page.set_default_timeout(30_000)
+    page.set_viewport_size(VIEWPORT)
+    notebooks, errors, failures = [], [], request.session.testsfailed
+
+    def note_error(error):
+        errors.append(str(error))
 
     def opened(*cells):
+        assert not notebooks, "use `open_notebook` for a second notebook"
         name = f"{re.sub('[^a-z]+', '-', request.node.name)[-60:]}.ipynb"
         lab.write(name, [request.module.AGENTS, *cells])
-        return open_notebook(name)
+        notebooks.append(NotebookPage(page, lab, name))
+        return notebooks[0]
 
-    return opened
+    page.on("pageerror", note_error)
+    yield opened
+    page.remove_listener("pageerror", note_error)
+    # Tests that take pictures change the layout.
+    if errors or page.is_closed() or request.session.testsfailed > failures or os.environ.get("AGENTBOOK_SHOTS"):
+        page.context.close()
+    else:
+        for notebook in notebooks:
+            notebook.close()
+        _idle_pages.append(page)
+    assert errors == []
 
 
 @pytest.fixture
