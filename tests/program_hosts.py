@@ -22,7 +22,7 @@ from agentbook.book.held_runs import Cells
 from agentbook.book.run_blocks import InCells, enclosing_run
 from agentbook.book.starting import first_snapshot
 from agentbook.durable.code_tasks import UserLoop
-from agentbook.errors import AgentbookError, ResumeHalt, RunHalted, Signal
+from agentbook.errors import AgentbookError, OperationRejected, ResumeHalt, RunHalted, Signal
 from agentbook.jetstream.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.streams import HISTORY, Names
 from agentbook.journal.records import decode
@@ -34,6 +34,7 @@ from agentbook.runs.events import decode as decode_event
 from agentbook.runs.timers import now_of, timers_of
 from agentbook.runs.transitions import Accepted, Arrival, advance
 from agentbook.settings import Settings
+from agentbook.worker.code_binding import KnownCode
 from agentbook.worker.execution import Execution
 from agentbook.worker.loops import Loops
 from agentbook.worker.remote_turn import CallResult, CompleteTask, ContinueTask, PauseTask, RemoteCall, RemoteTurn
@@ -267,7 +268,7 @@ class Process:
         delivery = SimpleNamespace(
             data=dispatch.encode(), delivered=self.world.deliveries + 1, ack=nothing, nak=nothing, in_progress=nothing
         )
-        await _Execution(self.loops, SETTINGS, "worker", SimpleNamespace(runs={}), delivery).execute(_TIME_LIMIT)
+        await _Execution(self.loops, SETTINGS, "worker", KnownCode("book"), delivery).execute(_TIME_LIMIT)
         await asyncio.sleep(0.01)
 
     async def _advance(self, happened):
@@ -428,7 +429,11 @@ class InCell(Process):
             if subjects is None:
                 return "halted"
             for subject in sorted(subjects):
-                await book.cells.resolve(RUN, subject, self.truth(subject), min_age=None)
+                try:
+                    await book.cells.resolve(RUN, subject, self.truth(subject), min_age=None)
+                except OperationRejected as refusal:
+                    if refusal.reason != "not_halted":  # a task that the cell left running has reconciled the step
+                        raise
         return "gave up"
 
     def _submit(self, work):

@@ -50,6 +50,16 @@ class UnmatchedCalls:
         after = (first or seq) if self._in_cell else 0
         return next((marker.seq for marker, _ in self._started.values() if marker.seq > after), seq) < seq
 
+    def was_unsafe(self, facts: Facts, call: StepCall) -> bool:
+        """Return whether a new safe step has the name of an unmatched unsafe one.
+
+        A deploy may have added the idempotency key that makes the step safe, and the recorded call had none. A cell is
+        exempt: there the user has just declared that very step safe.
+        """
+        if not self._started or self._in_cell or call.name in facts.steps or call.described is not None:
+            return False
+        return any(facts.steps[name].asked == call.asked for name in self._started)
+
     def relevant_to(self, writer: Writer, name: str, call: StepCall | None, first: int | None) -> Iterator[StepAttempt]:
         """Yield the steps that an unsafe call, or the end of the code, must wait for, unless it is declared ``added``.
 

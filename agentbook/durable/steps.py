@@ -205,11 +205,15 @@ class Steps:
         """Return False if the gate would certainly admit the call. Skipping the gate makes a step 10% faster."""
         is_intercepted = bool(call.decision or self._journal.interceptors() or self._journal.writer.before_call)
         if is_intercepted or call.replay == "safe":
-            return is_intercepted
+            return is_intercepted or self._was_unsafe(call)
         assert call.caller is not None, "it has been matched"
         code = execution_of(call.caller)
         in_doubt = code.unmatched or code.abandoned or code.refusal or self.facts.refused_fallbacks
         return bool(in_doubt or len(code.tasks) > 1 or self._has_tool_calls)
+
+    def _was_unsafe(self, call: StepCall) -> bool:
+        assert call.caller is not None, "it has been matched"
+        return execution_of(call.caller).unmatched.was_unsafe(self.facts, call)
 
     @property
     def _has_tool_calls(self) -> bool:
@@ -226,12 +230,14 @@ class Steps:
             denial = gate.Use(error=ToolError("Denied", denial_text(answer)), source="denial")
             use = denial if decided == "denied" else gate.supplied(answer)
             return use, self._answered(call, use)
-        replay = execution.replay_state(self._journal, call.asked, call) if call.replay == "unsafe" else None
         new = self._for_gate(call)
+        if call.replay == "safe" and self._was_unsafe(call):
+            new = new._replace(replay="unsafe")
+        replay = execution.replay_state(self._journal, call.asked, call) if new.replay == "unsafe" else None
         decision = await self._journal.admit(new if answer is None else new._replace(approved=True), replay)
         if isinstance(decision, gate.Use):
             return decision, self._answered(call, decision)
-        if replay is not None and execution.unmatched:
+        if call.replay == "unsafe" and execution.unmatched:
             first = execution.order.first_released
             markers = execution.unmatched.relevant_to(self._named.writer, call.asked, call, first)
             newest = max((marker.seq for marker in markers), default=None)

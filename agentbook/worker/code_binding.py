@@ -2,7 +2,7 @@
 
 A name only selects the task queue. **A run belongs to the object that was started**, in the book that started it. If
 that book is gone, identical code may resume the run. Different code needs an explicit request, with one exception:
-**the run of an exported object continues with a worker's object of that name** once no worker has its code (`heir`).
+**the run of an exported object continues with a worker's object of that name** once no worker has its code.
 
 **A book executes another book's run only on request, unless it has registered the code.** Identical code can behave
 differently in another process, for example under a ``--dry-run`` flag.
@@ -120,7 +120,7 @@ class KnownCode:
         module = script["__spec__"].name if script.get("__spec__") else Path(script.get("__file__", "")).stem
         return f"{module}:{variable}" if module and variable else None
 
-    def heir(self, run: RunSnapshot) -> Runnable | None:
+    def exported_for(self, run: RunSnapshot) -> Runnable | None:
         """Return the registered object that may resume a run by name, whatever its code."""
         task = self.registered.get(run.type)
         if task is None or run.exported is None or run.fork is not None or CODE_LABEL in run.labels:

@@ -74,7 +74,7 @@ async def _outlook(
         return "unchecked", f"the code has no `{run.type}`. If other workers serve it, leave it out with --types"
     if not has_version(registered, run):
         return "pinned", f"it needs a worker with version {run.version} of `{run.type}`"
-    if (task := known.successor(run) or known.heir(run)) is None:
+    if (task := known.successor(run) or known.exported_for(run)) is None:
         return "halts", f"it is bound to another definition of `{run.type}`, and halts once no process has that code"
     for _ in range(3):
         try:

@@ -252,7 +252,7 @@ class Execution:
         service = self._loops.service
         if (task := self._known.successor(run)) is not None:
             return task, None
-        if (task := self._known.heir(run)) is not None:
+        if (task := self._known.exported_for(run)) is not None:
             # A worker with the run's own code comes first, or a rolling deploy would move the run back and forth.
             taker = await find_worker(service, run.type, run.digest)
             may_reply = taker == "" and self._delivery.delivered < _DELIVERIES_BEFORE_HALT

@@ -115,7 +115,7 @@ class Worker:
     async def _answer_as_successor(self, question: Message) -> None:
         current = await storage.load(self.loops.service, question.data.decode()) if self._pulling else None
         run = current and current.snapshot
-        if run and self._pulls(run.type) and (self.known.successor(run) or self.known.heir(run)):
+        if run and self._pulls(run.type) and (self.known.successor(run) or self.known.exported_for(run)):
             await self._answer_as_worker(question)
 
     async def _answer_as_worker(self, question: Message) -> None:

@@ -10,7 +10,7 @@ from live.durable.test_replay_guards import LIMIT, Photo, charges, gathered, in_
 from processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, ToolCall, handler, tool, workflow
-from agentbook.errors import ConfigError, OutcomeUnknown, ResumeHalt, StepMismatch
+from agentbook.errors import ConfigError, OutcomeUnknown, ResumeHalt, RunHalted, StepMismatch
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -248,3 +248,23 @@ async def test_a_run_can_be_purged_as_soon_as_its_event_is_handled(book):
         await book.once(f"event-{number}", str, number)
         book.purge(f"once-event-{number}")
         assert book.get(f"once-event-{number}").status == "purged"
+
+
+async def test_a_paid_step_is_not_repeated_by_declaring_it_safe_with_other_arguments(book, new_book):
+    bank = Bank()
+
+    def version(arguments, replay):
+        @workflow("shop")
+        async def shop(run, _):
+            await run.step("pay", bank.charge, *arguments, replay=replay)
+            await run.ask("close", "Close?", bool)
+
+        return shop
+
+    await asyncio.to_thread((await book.astart(version(("card",), "unsafe"), run_id="order")).pending, 30)
+    book = await reopened(book, new_book)
+    run = await book.astart(version(("card", 0.0), "safe"), run_id="order")
+    await asyncio.to_thread(run.answer, "close", True)
+    with pytest.raises(RunHalted):
+        await run
+    assert bank.charged == ["card"]
