@@ -24,10 +24,12 @@ from agentbook.durable.tool_call_types import CallProgress
 from agentbook.errors import (
     CancelSignal,
     Fenced,
+    HaltSignal,
     JournalError,
     JournalFull,
     JournalUnavailable,
     Paused,
+    ResumeHalt,
     RunEnded,
     Settled,
     Signal,
@@ -381,7 +383,9 @@ class Execution:
             log.info("run %s: %s", self.run, outcome)
             return Settlement.LEAVE
         except (Settled, Paused, RunEnded) as ended:
-            if not isinstance(ended, Paused):
+            if isinstance(ended, HaltSignal | ResumeHalt):
+                _log_halt(ended)
+            elif not isinstance(ended, Paused):
                 log.info("Run %s: the holder has stopped: %r", self.run, ended)
             ended.__traceback__ = None  # suspended code keeps the signal, which would keep all these frames alive
             return Settlement.ACK
@@ -426,7 +430,7 @@ class Execution:
         if context.outcome in ("step.continue", "step.completed"):
             context.unlink()
         elif context.parked is not None:
-            log.warning("Run %s is halted: %s", self.run, context.parked.cause.partition("\n")[0])
+            _log_halt(context.parked)
 
     async def _attempt(self, context: Turn) -> None:
         try:
@@ -614,6 +618,10 @@ async def end_waiting(loops: Loops, run: str) -> None:
     current = await storage.load(loops.user, run)
     if context is not None and current is not None and current.snapshot.status == "cancelled":
         await context.cancel_waiting(CancelSignal(f"run {run} was cancelled"))
+
+
+def _log_halt(halt: Paused) -> None:
+    log.warning("%s", str(halt).partition("\n")[0])  # `agentbook pending` has the advice that follows
 
 
 def _take_exception(work: asyncio.Task[None]) -> None:

@@ -26,9 +26,17 @@ async def where(run, _):
     return os.getpid()
 """
 
-LEAKING_AGENT = """
+HALTING = """
 import os
-from agentbook import Agent
+from agentbook import Agent, workflow
+from agentbook.errors import OutcomeUnknown
+
+def pay():
+    raise OutcomeUnknown("the line went dead")
+
+@workflow()
+async def pays(run, _):
+    await run.step("pay", pay)
 
 async def model(request):
     raise PermissionError(os.environ["SHOP_API_KEY"])
@@ -85,7 +93,7 @@ def test_invalid_options_are_rejected_with_advice(gateway, command, line, advice
 
 
 def test_the_log_has_a_halt_and_a_customers_reference_but_no_api_key(book, tmp_path):
-    (tmp_path / "agents.py").write_text(LEAKING_AGENT)
+    (tmp_path / "agents.py").write_text(HALTING)
     key, log = "sk-0123456789abcdefghij", tmp_path / "log"
     with (
         log.open("w") as stderr,
@@ -93,7 +101,8 @@ def test_the_log_has_a_halt_and_a_customers_reference_but_no_api_key(book, tmp_p
     ):
         owner = served.client(token_in(served.link))
         owner.post("/runs", json={"run_id": "r", "agent": "support", "input": "hi"})
-        wait_until(lambda: "PermissionError" in log.read_text("utf-8"))
+        owner.post("/runs", json={"run_id": "unknown", "agent": "pays"})
+        wait_until(lambda: all(word in log.read_text("utf-8") for word in ("PermissionError", "unknown.main")))
         issued = owner.post("/chat-tokens", json={"customer": "ada", "thread": "r", "agent": "support"})
         reference = served.client(issued.json()["token"]).get("/runs").json()["hint"]
     assert reference in log.read_text("utf-8")
