@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import sys
+from contextlib import suppress
 from dataclasses import asdict
 from importlib.util import find_spec
 from pathlib import Path
@@ -14,12 +15,15 @@ import typer
 
 import agentbook
 from agentbook import system
+from agentbook.cli.backups import existing_book
 from agentbook.cli.output import BAD_NEWS, AsJson, Folder, Url, as_json, opened, say, settings_for, url_for
 from agentbook.errors import ConfigError, MissingExtra, ServerError, UsageError
 from agentbook.jetstream import doctor as jetstream_doctor
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, parse
+from agentbook.jetstream.server import Folder as EmbeddedFolder
 from agentbook.runs.diagnosis import count_runs, examine_runs
+from agentbook.settings import Settings
 
 _SIGNS = {"ok": ("✓", "green"), "warn": ("!", "yellow"), "fail": ("✗", "bold red")}
 
@@ -86,6 +90,7 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
         ]
     elif not failed:
         lines = [f"no server runs in {settings.dir}; `agentbook up` starts it, and so does opening a book"]
+        counts = _count_offline(settings)
     if counts:
         facts["runs"] = counts
         lines.append("runs: " + (", ".join(f"{count:,} {name}" for name, count in counts.items() if count) or "none"))
@@ -99,6 +104,25 @@ def status(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
         )
     if failed or counts.get("halted"):
         raise typer.Exit(BAD_NEWS)
+
+
+def _count_offline(settings: Settings) -> dict[str, int]:
+    """Count the runs of a book whose server is not running: a run stays halted after its script has exited."""
+
+    async def count() -> dict[str, int]:
+        async with existing_book(settings.dir, None) as (connection, _):
+            return await count_runs(connection)
+
+    if not EmbeddedFolder(settings.dir).config.exists():
+        return {}
+    try:
+        counts = asyncio.run(count())
+    except UsageError:  # the server has been started, but no book was ever opened on it
+        counts = {}
+    finally:
+        with suppress(UsageError):  # another process has opened the book meanwhile
+            embedded.down(settings)
+    return counts if any(counts.values()) else {}
 
 
 def doctor(folder: Folder = None, url: Url = None, json: AsJson = False) -> None:

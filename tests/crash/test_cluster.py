@@ -9,6 +9,7 @@ import time
 import pytest
 from crash.races import race
 from nats_servers import Cluster
+from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook import open as open_book
@@ -100,7 +101,7 @@ def test_a_new_book_waits_for_as_many_servers_as_it_has_replicas(tmp_path):
         with open_book(url, settings=Settings(replicas=3, append_deadline=60.0)) as book:
             assert book.runs() is not None
         coming.join()
-        assert replicas_check(Settings(), url).verdict == "ok"
+        wait_until(lambda: replicas_check(Settings(), url).verdict == "ok", 30)  # new consumers elect their leaders
     finally:
         cluster.kill()
         late.kill()

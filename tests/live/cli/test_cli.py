@@ -13,6 +13,7 @@ import pytest
 from commands import run_agentbook
 from processes import environment, wait_until
 
+import agentbook
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.authoring import Handler
 from agentbook.cli.output import short_duration
@@ -101,6 +102,17 @@ def halted(book):
     wait_until(lambda: run.status == "halted", 20)
     fixed.set()
     return run
+
+
+def test_status_reports_a_halted_run_after_its_server_has_stopped(folder):
+    async def handle(ctx):
+        raise JournalError("too many calls", "call_limit")
+
+    with agentbook.open(settings=folder.settings) as book, pytest.raises(agentbook.RunHalted):
+        book.start(Handler("hand", handle)).wait(20)
+    folder("down")
+    assert "1 halted" in folder("status", code=1)
+    assert "no server runs" in folder("down")
 
 
 def test_up_status_and_down_start_show_and_stop_the_folders_server(folder):
