@@ -1303,6 +1303,13 @@ _SECOND_PAYMENTS = (
         "live/durable/test_second_payments.py::test_an_event_that_its_step_has_changed_is_not_handled_again[afterwards]",
     ),
     Guard(
+        "second payments: a step that is now safe waits for its unsafe namesake",
+        "durable/steps.py",
+        "is_intercepted or self._was_unsafe(call)",
+        "is_intercepted",
+        "live/durable/test_second_payments.py::test_a_paid_step_is_not_repeated_by_declaring_it_safe_with_other_arguments",
+    ),
+    Guard(
         "second payments: equal calls of an agent with effects are one run",
         "durable/step_matching.py",
         "not (call.agent and call.agent.read_only)",
