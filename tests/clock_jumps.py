@@ -2,6 +2,9 @@
 
 libfaketime does not reach nats-server, which has no C library. But every process asks for the time through a page that
 the kernel lends it, the vDSO. The process gets a copy of that page whose `clock_gettime` adds some seconds.
+
+The kernel's clock stays. A Python that was built without `sem_clockwait` passes the kernel wall-clock deadlines, so in
+such a process a lock's timeout expires too early or too late. Do not use one in a test's script.
 """
 
 import ctypes

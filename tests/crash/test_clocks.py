@@ -52,7 +52,7 @@ with agentbook.open(sys.argv[1]) as book:
     paying.acquire(), paying.acquire()
     input("paying\\n")
     paid.set()
-    print([run.wait(20) for run in runs], flush=True)
+    print([run.wait() for run in runs], flush=True)
     book.start(asks, run_id="asks")
     input("asking\\n")
 """

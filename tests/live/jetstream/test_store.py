@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import ctypes
 import os
 import re
 import shutil
@@ -119,7 +120,8 @@ async def test_server_that_hangs_after_a_partial_purge_is_restarted(tmp_path):
         stream, hung = connection.names.stream(JOURNAL), embedded.status(settings).server_pid
         (block,) = tmp_path.glob(f"jetstream/*/streams/{stream}/msgs/*.blk")
         room = block.stat().st_size + 23  # part of the 30-byte tombstone
-        resource.prlimit(hung, resource.RLIMIT_FSIZE, (room, room))
+        # Some builds of Python lack `resource.prlimit`.
+        assert ctypes.CDLL(None).prlimit(hung, resource.RLIMIT_FSIZE, (ctypes.c_uint64 * 2)(room, room), None) == 0
         with pytest.raises(Undecided):
             await connection.api.once(f"STREAM.PURGE.{stream}", {"filter": old}, 1)
         wait_until(lambda: embedded.status(settings).server_pid not in (hung, None), 60)
