@@ -172,7 +172,7 @@ class Steps:
         except StepMismatch as mismatch:
             if self.is_unknown(call):  # it has to be resolved in any case
                 return StepOutcome(halted=self.halted(self._as_approved(call), self.facts.steps[call.name]))
-            abandoned = self.facts.steps[mismatch.recorded] if mismatch.abandoned else None
+            abandoned = self.facts.steps.get(mismatch.recorded) if mismatch.abandoned else None
             if abandoned and abandoned.outcome_unknown and mismatch.recorded not in self.in_flight:
                 return StepOutcome(halted=Halted(abandoned, abandoned.why_unknown))
             if mismatch is not (call.caller and execution_of(call.caller).refusal):  # else it describes an earlier call

@@ -129,6 +129,11 @@ def test_no_order_is_paid_twice_and_every_halt_has_a_cause(host, half):
             Trial(host, seed).run()
 
 
+@pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
+def test_a_cell_refuses_the_fallback_for_a_cancelled_step_that_has_not_started_yet():
+    Trial("cell", 300).run()
+
+
 def test_a_timer_that_comes_due_just_after_a_halt_does_not_delay_the_pause():
     source = """
 async def program(run):
