@@ -117,11 +117,11 @@ class SessionAgent(WrappedAgent):
 
 def variable_name(agent: object, name: str | None) -> str:
     """Return `name` as one word. Without a name, use that of the module-level variable that holds the agent."""
-    modules = [module for module_name, module in list(sys.modules.items()) if module_name != "__main__"]
+    modules = [module for module_name, module in sys.modules.copy().items() if module_name != "__main__"]
     variables = (
         variable
         for module in (*modules, sys.modules["__main__"])
-        for variable, value in list(getattr(module, "__dict__", {}).items())
+        for variable, value in dict(getattr(module, "__dict__", {})).items()
         if value is agent and not variable.startswith("_")
     )
     return re.sub(r"[^A-Za-z0-9_-]+", "-", name or next(variables, "")).strip("-_")[:64] or "agent"

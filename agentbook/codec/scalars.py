@@ -123,7 +123,7 @@ def known_class(name: str) -> object:
         if (found := _look_up(local_name)) is not None:
             return found
     module, _, qualname = name.partition(":")
-    files = {module_name: _file_of(loaded) for module_name, loaded in list(sys.modules.items())}
+    files = {module_name: _file_of(loaded) for module_name, loaded in sys.modules.copy().items()}
     if module in ("__main__", NOTEBOOK):
         choices = [["__main__", *served], [module_name for module_name, file in files.items() if _is_user_file(file)]]
     else:

@@ -210,7 +210,7 @@ def _imported(kind: type, _modules: int) -> dict[int, object]:
     """
     found: dict[int, object] = {}
     for module in (module for module in list(sys.modules.values()) if module is not sys.modules["__main__"]):
-        variables = list(getattr(module, "__dict__", {}).items())
+        variables = dict(getattr(module, "__dict__", {})).items()
         values = {id(value): value for name, value in variables if type(value) is kind and not name.startswith("_")}
         names = [getattr(value, "name", None) or key for key, value in values.items()]
         found |= {key: values[key] for key, name in zip(values, names, strict=True) if names.count(name) == 1}
