@@ -8,7 +8,7 @@ import asyncio
 import json
 import time
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Callable, Generator
+from collections.abc import Callable, Generator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -16,8 +16,9 @@ from typing import Annotated, Generic, Literal, TypeVar
 
 from fastapi import APIRouter, Depends, Query, Response
 from fastapi.concurrency import run_in_threadpool
+from fastapi.encoders import jsonable_encoder
 from fastapi.responses import FileResponse
-from fastapi.sse import EventSourceResponse, ServerSentEvent
+from fastapi.sse import format_sse_event
 from pydantic import BaseModel, Field
 
 from agentbook.authoring.agents import BaseAgent, SubAgent
@@ -27,6 +28,7 @@ from agentbook.gateway.bodies import JsonRoute, check_values
 from agentbook.gateway.dependencies import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.resources import handle
+from agentbook.gateway.streams import Chunks, EventStream
 from agentbook.gateway.tokens import Right
 from agentbook.live.chat_actions import act, act_on_all, edit_or_fork, sample
 from agentbook.live.followers import LiveRuns
@@ -204,11 +206,14 @@ def page_caller(book: TheBook, caller: MayRead) -> dict[str, object]:
     return {"name": caller.name, "run": caller.run, "may": may, "agents": agents}
 
 
-@router.get("/page/stream", response_class=EventSourceResponse)
-async def page_stream(
-    book: TheBook, pages: ThePages, watched: Annotated[Watched, Depends(_watched)]
-) -> AsyncIterator[ServerSentEvent]:
-    """Yield ``[view, message]`` for all views of a page. A page that falls behind is disconnected, and reconnects."""
+@router.get("/page/stream")
+async def page_stream(book: TheBook, pages: ThePages, watched: Annotated[Watched, Depends(_watched)]) -> EventStream:
+    """Stream ``[view, message]`` for a page's views. A page that falls behind is disconnected, and reconnects."""
+    # FastAPI's own stream would leave a generator that is suspended at a `yield` to the garbage collector.
+    return EventStream(_page_events(book, pages, watched))
+
+
+async def _page_events(book: Book, pages: Pages, watched: Watched) -> Chunks:
     loop, unsent, changed = asyncio.get_running_loop(), deque[tuple[float, ViewName, Message]](), asyncio.Event()
 
     def put(view: ViewName, message: Message) -> None:
@@ -225,14 +230,14 @@ async def page_stream(
     try:
         while not showing.done():
             if unsent:
-                yield ServerSentEvent(raw_data=json.dumps(unsent.popleft()[1:]))
+                yield format_sse_event(data_str=json.dumps(unsent.popleft()[1:]))
             else:
                 changed.clear()
                 await changed.wait()
         if not showing.cancelled():
             showing.result()
     except AgentbookError as error:
-        yield ServerSentEvent(data=["page", _without_hint(error).problem])
+        yield format_sse_event(data_str=json.dumps(jsonable_encoder(["page", _without_hint(error).problem])))
     finally:
         showing.cancel()
 
