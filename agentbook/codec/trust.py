@@ -1,4 +1,4 @@
-"""Decoding of values from a file that somebody else may have written.
+"""Decoding of values from an untrusted file.
 
 A stored value names its class, so the file's author can choose any class that this process has loaded. Most objects are
 restored field by field, without calling their class. Inside `untrusted`, every other object is restored as plain data.

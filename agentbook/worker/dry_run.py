@@ -183,7 +183,7 @@ class _DryRun:
         return None if self._journals else "the code did not open its journal in time"
 
     def _reworded(self) -> str | None:
-        """Return a question that the replay has asked anew, instead of one that is recorded and still unanswered."""
+        """Return a question that the replay has asked again, instead of one that is recorded and still unanswered."""
         for facts in (journal.writer.fold.facts for journal in self._journals):
             for question in facts.questions.values():
                 if question.seq >= _Overlay.FIRST and question.asked in facts.questions.keys() - facts.answers.keys():

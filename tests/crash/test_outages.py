@@ -192,7 +192,7 @@ async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, m
     bank.open.set()
     await until(lambda: book.unrecorded == ["a", "b", "cell"])
     book.close()
-    # The outage outlasts every time limit of the stop, which would otherwise go on to stop the engine.
+    # The outage outlasts every time limit of the stop, which would otherwise also stop the engine.
     await asyncio.sleep(book.worker.grace + 1.5)
     assert not book._engine_task.done()
     own_server.start()

@@ -181,7 +181,8 @@ class Site:
             name, end = f"order-{number}-{order}", time.monotonic() + PATIENCE
             self.request("POST", "/runs", {"run_id": name, "agent": "order", "input": name})
             while (run := self.request("GET", f"/runs/{name}?wait=10s"))["status"] != "completed":
-                assert run["status"] not in ("halted", "failed") and time.monotonic() < end, run  # noqa: PT018
+                assert run["status"] not in ("halted", "failed"), run
+                assert time.monotonic() < end, run
                 for question in run["pending"]:
                     self.request("POST", question["path"], {"value": name})
                 time.sleep(0.2)
