@@ -27,7 +27,7 @@ from agentbook.runs.consumer import Consumer, Source, nap
 from agentbook.runs.liveness import needs_caller
 from agentbook.runs.pending import ASKING, Waiting, waiting_in, waits_unannounced
 from agentbook.runs.snapshots import RunSnapshot
-from agentbook.worker.loops import Loops
+from agentbook.worker.event_loops import Loops
 
 __all__ = ["Notification", "Webhook"]
 

@@ -34,10 +34,10 @@ from agentbook.runs.events import decode as decode_event
 from agentbook.runs.timers import now_of, timers_of
 from agentbook.runs.transitions import Accepted, Arrival, advance
 from agentbook.settings import Settings
-from agentbook.worker.code_binding import KnownCode
-from agentbook.worker.execution import Execution
-from agentbook.worker.loops import Loops
+from agentbook.worker.event_loops import Loops
 from agentbook.worker.remote_turn import CallResult, CompleteTask, ContinueTask, PauseTask, RemoteCall, RemoteTurn
+from agentbook.worker.routing_and_versions import KnownCode
+from agentbook.worker.task_delivery import Execution
 
 RUN = "run"
 SETTINGS = Settings(restart_limit=99, ack_wait=3000, catch_up_timeout=1.0)

@@ -1,4 +1,4 @@
-// What a card shows about its cell: the switch between the cell's runs, and the notices of `agentbook/views/tries.py`.
+// What a card shows about its cell: the switch between the cell's runs, and the notices of `agentbook/views/cell_changes.py`.
 
 import { bdi, confirming, make } from "./dom.js";
 

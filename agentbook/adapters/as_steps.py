@@ -16,10 +16,10 @@ from agentbook.durable.step_functions import StepCall
 from agentbook.durable.step_roles import WithRole
 from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.errors import JournalError, ToolError, UsageError
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.records import ADAPTER, Answer, Question, Role
 from agentbook.journal.replay_by_position import approval_prompt, call_in, changed_arguments
 from agentbook.journal.workflow_records import Editable
-from agentbook.journal.writer import Writer
 
 YES = Answer(id="", value=True)
 """The decision for a step that only records a denial, so that the gate does not hold it."""

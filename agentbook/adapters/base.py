@@ -39,8 +39,8 @@ from agentbook.adapters.calls import (
     stream_proxy,
 )
 from agentbook.adapters.deferred import DeferredCalls
-from agentbook.adapters.state import DepsSnapshot, InvocationCheck, ServerSessions, typed_fields, warn
 from agentbook.adapters.turns import AnswerStopped, ConversationTurn, RequestLimitReached, SessionAgent, variable_name
+from agentbook.adapters.unstored_state import DepsSnapshot, InvocationCheck, ServerSessions, typed_fields, warn
 from agentbook.book import Book, current
 from agentbook.book import open as open_book
 from agentbook.book.book import open_books
@@ -48,12 +48,12 @@ from agentbook.book.run_blocks import CellRun, _watched, enclosing_run, visit
 from agentbook.codec import encode
 from agentbook.codec.schemas import FOR_STAFF
 from agentbook.durable import gate, step_functions
+from agentbook.durable.approval_edits import schema_of, with_changes
 from agentbook.durable.approvals import REFUSED
 from agentbook.durable.code_execution import CodeExecution
 from agentbook.durable.code_tasks import UserLoop
 from agentbook.durable.provenance import Provenance, provenance_of
 from agentbook.durable.reconcilers import fence_argument
-from agentbook.durable.step_arguments import schema_of, with_changes
 from agentbook.durable.step_functions import Reconcile, StepCall
 from agentbook.durable.step_identity import is_serializable
 from agentbook.durable.step_roles import WithRole
@@ -70,17 +70,17 @@ from agentbook.errors import (
 )
 from agentbook.failpoints import substituted
 from agentbook.ids import check_run_id, step_key
-from agentbook.journal.earlier_calls import calls_of_invocation
 from agentbook.journal.error_outcomes import OwnErrorChain, classify, why_unknown
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import ADAPTER, Answer, OnUnknown, Replay, Resolution, Role, StepAttempt, StepValue
+from agentbook.journal.repeated_calls import calls_of_invocation
 from agentbook.journal.replay_by_position import approval_id, approval_prompt, call_text, changed_arguments, verdict
 from agentbook.journal.tool_results import denial_text
 from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import keys
 from agentbook.models.messages import UNKNOWN_CALL
 from agentbook.models.model import RECORDED, ToolOrigin, answering, ask, current_answering, report_reply, requesting_for
-from agentbook.worker.loops import within_run
+from agentbook.worker.event_loops import within_run
 from agentbook.wrappers import reduce_state, reducers, register_wrapper
 
 __all__ = [

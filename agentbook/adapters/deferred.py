@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 
 from agentbook.adapters.calls import AdapterCall, digest
-from agentbook.adapters.state import Session, warn
+from agentbook.adapters.unstored_state import Session, warn
 from agentbook.errors import OperationRejected
 
 _RETURNED, _RESUMED = "deferred/turn-", "deferred/resumed-"

@@ -33,8 +33,8 @@ from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.timers import now_of
 from agentbook.runs.wake_conditions import later
 from agentbook.usage import Usage, read_usage
-from agentbook.worker.code_binding import Started
-from agentbook.worker.loops import within_run
+from agentbook.worker.event_loops import within_run
+from agentbook.worker.routing_and_versions import Started
 from agentbook.wrappers import ForeignAgent
 
 if TYPE_CHECKING:

@@ -45,18 +45,18 @@ from agentbook.errors import AgentbookError, ConfigError, MissingExtra, RunNotFo
 from agentbook.experiments.forks import refuse_in_fork
 from agentbook.ids import check_any_run_id, check_name, new_claim_id
 from agentbook.jetstream.connection import Connection, connect, parse
-from agentbook.jetstream.identity import copy_in
+from agentbook.jetstream.copy_detection import copy_in
 from agentbook.jetstream.messages import Message, Target
 from agentbook.jetstream.server import Folder
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.writer import Writer
 from agentbook.models.model import current_answering
 from agentbook.notices import guard_log, notify
 from agentbook.proofs import keys
 from agentbook.proofs.seals import seal_ended
 from agentbook.runs import control, storage
 from agentbook.runs.consumer import DeadLetter, dead_letters, replay_dead_letter
-from agentbook.runs.copies import suspend_in_copy, warning_of
+from agentbook.runs.copied_books import suspend_in_copy, warning_of
 from agentbook.runs.engine import Engine
 from agentbook.runs.pending import Waiting, list_pending
 from agentbook.runs.retention import prune
@@ -65,8 +65,8 @@ from agentbook.runs.timers import MemoryWaker, Waker, use
 from agentbook.settings import Durability, Settings, url_from_environment
 from agentbook.views.untrusted_text import gist, visible
 from agentbook.views.words import instant, still_waits
-from agentbook.worker.execution import TAKEN
-from agentbook.worker.loops import Loops
+from agentbook.worker.event_loops import Loops
+from agentbook.worker.task_delivery import TAKEN
 from agentbook.worker.time_limits import has_unsafe_call
 from agentbook.worker.worker import Worker, wait_for_stop
 

@@ -25,7 +25,7 @@ from agentbook.runs.snapshots import Origin
 from agentbook.runs.timers import now_of
 from agentbook.settings import Settings
 from agentbook.worker.cell_run import EndedCell, HeldCell, claim_cell, ended_cell
-from agentbook.worker.loops import Loops
+from agentbook.worker.event_loops import Loops
 
 log = logging.getLogger(__name__)
 

@@ -24,8 +24,8 @@ from agentbook.errors import AgentbookError, JournalError, JournalUnavailable
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import PublishError, Stored
 from agentbook.jetstream.streams import DEAD, JOURNAL, MEMO, RUNS
+from agentbook.journal.fenced_writer import TAKEOVER
 from agentbook.journal.records import decode, model_paid_by, usage_in
-from agentbook.journal.writer import TAKEOVER
 from agentbook.notices import notify
 from agentbook.runs.consumer import SERVER_ERRORS
 from agentbook.runs.diagnosis import COUNTED, counted_as

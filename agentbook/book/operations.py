@@ -39,7 +39,7 @@ from agentbook.runs.pending import Waiting, WaitingKind, waiting_in
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views.untrusted_text import gist
 from agentbook.views.words import LEFT_TO_CALLER, input_status, plural
-from agentbook.worker.code_binding import ask_owner
+from agentbook.worker.routing_and_versions import ask_owner
 
 T = TypeVar("T")
 P = ParamSpec("P")

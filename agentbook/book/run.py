@@ -43,7 +43,7 @@ from agentbook.runs.children import children_in
 from agentbook.runs.limits_and_retries import Budget, bounds_in
 from agentbook.runs.pending import Waiting
 from agentbook.runs.snapshots import RunSnapshot
-from agentbook.worker.loops import within_run
+from agentbook.worker.event_loops import within_run
 
 if TYPE_CHECKING:
     from agentbook import Book

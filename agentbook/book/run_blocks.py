@@ -45,7 +45,7 @@ from agentbook.notices import AgentbookWarning, notify
 from agentbook.runs.control import until_free
 from agentbook.runs.pending import Waiting
 from agentbook.worker.cell_run import EndedCell, HeldCell
-from agentbook.worker.loops import within_run
+from agentbook.worker.event_loops import within_run
 
 log = logging.getLogger(__name__)
 

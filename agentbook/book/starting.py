@@ -30,7 +30,7 @@ from agentbook.experiments.forks import started_in_fork
 from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.records import timestamp
-from agentbook.models.readable import check_prompt
+from agentbook.models.plain_values import check_prompt
 from agentbook.notices import AgentbookWarning, notify
 from agentbook.runs import control, storage
 from agentbook.runs.children import note_start, open_descendants
@@ -39,8 +39,8 @@ from agentbook.runs.inputs import effective_snapshot
 from agentbook.runs.limits_and_retries import Budget
 from agentbook.runs.snapshots import Origin, RunSnapshot, StepSnapshot, WhatKind
 from agentbook.runs.timers import now_of
-from agentbook.worker.code_binding import Started, ask_owner, has_version, kind_of, may_continue
-from agentbook.worker.loops import within_run
+from agentbook.worker.event_loops import within_run
+from agentbook.worker.routing_and_versions import Started, ask_owner, has_version, kind_of, may_continue
 from agentbook.wrappers import ForeignAgent, wrap_foreign
 
 log = logging.getLogger(__name__)

@@ -27,7 +27,7 @@ from agentbook.runs.timers import now_of
 from agentbook.settings import Settings, url_from_environment
 from agentbook.views.untrusted_text import sentence
 from agentbook.views.words import instant, still_waits, waiting
-from agentbook.worker.loops import within_run
+from agentbook.worker.event_loops import within_run
 
 log = logging.getLogger(__name__)
 

@@ -25,8 +25,8 @@ from agentbook.journal.redaction import Redactor
 from agentbook.runs import storage
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views.words import plural
-from agentbook.worker.code_binding import KnownCode
 from agentbook.worker.dry_run import Prediction, predict
+from agentbook.worker.routing_and_versions import KnownCode
 
 
 def check_deploy(

@@ -12,7 +12,7 @@ from __future__ import annotations
 from agentbook.codec.changed_classes import same
 from agentbook.codec.encoding import Encoded, decode, encode, is_tabular, plain, shown
 from agentbook.codec.schemas import canonical, digest, equal
-from agentbook.codec.trust import untrusted
+from agentbook.codec.untrusted_files import untrusted
 
 __all__ = [
     "Encoded",

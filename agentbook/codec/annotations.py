@@ -19,12 +19,12 @@ from typing import Annotated, Any
 
 from pydantic import BaseModel
 
-from agentbook.codec import formats, objects
+from agentbook.codec import arrow_and_images, objects
 from agentbook.codec.encoding import SERIALIZABLE, advice
 from agentbook.codec.scalars import Unstorable, class_name, with_current_classes
 
 # Packages whose types can be judged only from an actual value.
-_CHECKED_BY_VALUE = formats.LIBRARIES.union(
+_CHECKED_BY_VALUE = arrow_and_images.LIBRARIES.union(
     ("numpy", "pandas", "pendulum", "arrow", "dateutil", "typing", "typing_extensions")
 )
 _ITERATORS = (abc.Iterator, abc.Generator, abc.AsyncIterator, abc.AsyncGenerator)

@@ -1,6 +1,6 @@
 """`encode` and `decode`, which convert between Python values and their JSON representation.
 
-scalars.py, objects.py, tables.py and formats.py define the representations of individual types.
+scalars.py, objects.py, pandas_and_numpy.py and arrow_and_images.py define the representations of individual types.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, cast, get_args, get_origin
 
 from pydantic import ConfigDict, JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
-from agentbook.codec import formats, objects, scalars, tables, trust
+from agentbook.codec import arrow_and_images, objects, pandas_and_numpy, scalars, untrusted_files
 from agentbook.codec.scalars import MAX_DEPTH, TAG, Fields, Part, Reader, Unstorable
 from agentbook.codec.schemas import canonical
 from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
@@ -25,7 +25,7 @@ _ATOMS: frozenset[object] = frozenset({bool, type(None)})
 _LONG = 1 << 62
 _TABULAR = (
     "pandas.DataFrame", "pandas.Series", "pandas.Index", "pandas.RangeIndex", "pandas.MultiIndex", "numpy.array",
-    formats.ARROW,
+    arrow_and_images.ARROW,
 )  # fmt: skip
 _kind = cast(Callable[[object], object], type)
 
@@ -57,7 +57,7 @@ def encode(value: object, path: str = "value", *, stable: bool = False) -> JsonV
 
     Args:
         path: The name of the value in error messages, such as ``result``.
-        stable: Reject the values of formats.py, whose bytes can differ for equal contents. Use it to identify a value.
+        stable: Reject Arrow tables and images, whose bytes can differ for equal contents. Use it to identify a value.
 
     Raises:
         ValueNotJournalable: The value or one of its parts is not serializable. If the value's own code raised an
@@ -175,15 +175,17 @@ class _Encoder:
         stored = (
             objects.to_stored(value, part)
             or scalars.library_time_to_stored(value)
-            or tables.array_to_stored(value, part)
-            or (None if self._stable else formats.to_stored(value))
+            or pandas_and_numpy.array_to_stored(value, part)
+            or (None if self._stable else arrow_and_images.to_stored(value))
         )
         if stored is None:
             # A DataFrame adds two more levels around its columns.
-            stored = tables.frame_to_stored(value, lambda item, suffix: self.encode(item, path + suffix, depth - 4))
+            stored = pandas_and_numpy.frame_to_stored(
+                value, lambda item, suffix: self.encode(item, path + suffix, depth - 4)
+            )
             if stored is None:
                 raise Unstorable(_advice(value))
-            tables.check_same(decode(stored), value)
+            pandas_and_numpy.check_same(decode(stored), value)
         return stored
 
     def _dict(self, value: dict[object, object], path: str, depth: int) -> JsonValue:
@@ -314,7 +316,7 @@ def _tagged(stored: Fields) -> object:
     if read is None:
         raise FormatVersion(f"Unknown serialized type {tag!r}. Upgrade agentbook to read this value.")
     try:
-        if tag in objects.FROM_STORED and trust.must_stay_plain(stored):
+        if tag in objects.FROM_STORED and untrusted_files.must_stay_plain(stored):
             return _decode(next(stored[part] for part in ("fields", "dumped", "value") if part in stored))
         return read(stored, _decode)
     except JournalError:
@@ -348,9 +350,9 @@ _READERS: dict[str, Callable[[Any, Reader], object]] = {
     "SimpleNamespace": lambda stored, read: SimpleNamespace(**read(stored["items"])),
     **{tag: _scalar_reader(read) for tag, read in scalars.FROM_STORED.items()},
     **objects.FROM_STORED,
-    **formats.FROM_STORED,
-    **tables.ARRAYS_FROM_STORED,
-    **tables.FRAMES_FROM_STORED,
+    **arrow_and_images.FROM_STORED,
+    **pandas_and_numpy.ARRAYS_FROM_STORED,
+    **pandas_and_numpy.FRAMES_FROM_STORED,
 }
 
 

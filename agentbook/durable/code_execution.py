@@ -27,9 +27,9 @@ from agentbook.durable.replay_order import ReplayOrder
 from agentbook.durable.step_functions import StepCall
 from agentbook.durable.step_identity import Digests, MutableValues
 from agentbook.errors import StepMismatch
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import Record
-from agentbook.journal.writer import Writer
 
 T = TypeVar("T")
 

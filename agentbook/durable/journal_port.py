@@ -8,8 +8,8 @@ from typing import Protocol
 from agentbook.durable import gate
 from agentbook.durable.tool_call_types import Answers, CallProgress, CodeHost, ToolContextPort
 from agentbook.errors import Paused, Signal
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.records import Replay, StepAttempt, ToolIntent
-from agentbook.journal.writer import Writer
 
 MakeToolContext = Callable[[str, str, Replay], ToolContextPort]
 

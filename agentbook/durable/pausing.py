@@ -21,8 +21,8 @@ from agentbook.durable.step_functions import running_steps
 from agentbook.durable.tool_call_types import Blocked
 from agentbook.durable.tool_calls import running_tool
 from agentbook.errors import ConfigError, HaltSignal, Paused, ResumeHalt, RollingBack, RunEnded, Sleeping
-from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.records import Commit, timestamp
+from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 
 _SOON = 0.05
 """The run does not pause if a timer is due within this many seconds."""

@@ -19,10 +19,10 @@ from agentbook.durable.code_tasks import is_cancelled
 from agentbook.durable.tool_call_types import Reconcile
 from agentbook.errors import PayloadTooLarge, Signal, ValueNotJournalable
 from agentbook.ids import outside_key
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Resolution
 from agentbook.journal.workflow_records import NamedRecords
-from agentbook.journal.writer import Writer
 
 
 def fence_argument(reconcile: Callable[..., object], fence: int) -> dict[str, object]:

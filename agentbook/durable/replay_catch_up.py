@@ -13,9 +13,9 @@ import re
 from collections.abc import Hashable, Iterator, Mapping
 
 from agentbook.durable.step_functions import StepCall, identity
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.records import Resolution, Role, StepAttempt
-from agentbook.journal.writer import Writer
 
 _REPETITION = re.compile(r"·\d+")
 

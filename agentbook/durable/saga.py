@@ -41,9 +41,9 @@ from agentbook.journal import compensation_order
 from agentbook.journal.compensation_order import CallToUndo, UndoStatus
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fold import DIED, NamedStep
-from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.records import ErrorInfo, Record, Replay
 from agentbook.journal.tool_results import error_info
+from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.journal.workflow_records import NamedRecords
 from agentbook.notices import AgentbookWarning
 

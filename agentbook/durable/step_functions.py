@@ -23,7 +23,7 @@ from pydantic_core import from_json, to_json
 
 from agentbook import codec
 from agentbook.codec.annotations import result_type_error
-from agentbook.durable import step_arguments
+from agentbook.durable import approval_edits
 from agentbook.durable.code_tasks import CodeTask
 from agentbook.durable.gate import NewCall
 from agentbook.durable.provenance import Provenance, provenance_of
@@ -336,14 +336,14 @@ def editable(call: StepCall, redactor: Redactor) -> Editable | None:
     if call.role not in (None, "tool"):
         return None
     function, args, kwargs = _unwrapped(call.function, call.args, call.kwargs)
-    parameters = None if call.role or call.sagas else step_arguments.schema_of(function, (args, kwargs))
+    parameters = None if call.role or call.sagas else approval_edits.schema_of(function, (args, kwargs))
     return Editable(codec.encode(named_arguments(call, redactor)), parameters)
 
 
 def edited(call: StepCall, changes: Mapping[str, JsonValue], *, in_cell: bool) -> StepCall:
     """Return a step with the arguments of its approval. Replay still matches the arguments in the code."""
     function, args, kwargs = _unwrapped(call.function, call.args, call.kwargs)
-    args, kwargs = step_arguments.with_changes(function, (args, kwargs), changes)
+    args, kwargs = approval_edits.with_changes(function, (args, kwargs), changes)
     new = step_call(call.asked[-LONGEST_NAME:], function, args, kwargs, in_cell=in_cell)
     metadata = {**call.metadata, "approved": new.digest}
     return call._replace(function=function, args=args, kwargs=kwargs, plain=new.plain, metadata=metadata)

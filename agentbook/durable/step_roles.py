@@ -17,8 +17,8 @@ from pydantic_core import to_jsonable_python
 from agentbook import codec, tracing
 from agentbook.durable.gate import Use
 from agentbook.errors import ConfigError
+from agentbook.journal.model_requests import RequestPart, digest_of, parts_of
 from agentbook.journal.records import Replay, Role
-from agentbook.journal.requests import RequestPart, digest_of, parts_of
 from agentbook.usage import amounts
 
 log = logging.getLogger(__name__)

@@ -62,10 +62,10 @@ from agentbook.ids import named_child_id, outside_key, step_key
 from agentbook.journal.compensation_order import saga_has_ended
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts, NamedStep
-from agentbook.journal.halts import Halted
 from agentbook.journal.records import Answer, ErrorOutcome, Record, Resolution, StepValue, usage_in
 from agentbook.journal.replay_by_position import changed_arguments, verdict
 from agentbook.journal.tool_results import denial_text, sharing_advice
+from agentbook.journal.unknown_outcomes import Halted
 from agentbook.journal.workflow_records import NamedRecords, as_recorded, recorded_error
 from agentbook.notices import AgentbookWarning
 

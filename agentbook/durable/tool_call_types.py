@@ -33,8 +33,8 @@ from agentbook.errors import (
 )
 from agentbook.ids import outside_key
 from agentbook.journal.fold import Fold
-from agentbook.journal.halts import cause_of_halts
 from agentbook.journal.records import ErrorInfo, Interruption, OnUnknown, Pause, Replay, ToolResult, Wait
+from agentbook.journal.unknown_outcomes import cause_of_halts
 
 T = TypeVar("T")
 

@@ -24,7 +24,7 @@ from agentbook.durable.code_execution import CodeExecution
 from agentbook.durable.code_tasks import library
 from agentbook.durable.execution_context import AgentsPort
 from agentbook.durable.journal_port import MakeToolContext
-from agentbook.durable.model_slots import ModelSlots
+from agentbook.durable.model_concurrency import ModelSlots
 from agentbook.durable.pausing import PauseCoordinator
 from agentbook.durable.step_roles import TallyPort
 from agentbook.durable.tool_call_types import (
@@ -56,8 +56,9 @@ from agentbook.failpoints import failpoint
 from agentbook.ids import call_key
 from agentbook.journal import replay_by_position
 from agentbook.journal.checkpoints import copied
-from agentbook.journal.earlier_calls import EarlierCall
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Fold, may_have_happened_in
+from agentbook.journal.model_requests import digest_of, parts_of
 from agentbook.journal.records import (
     Action,
     Commit,
@@ -71,9 +72,8 @@ from agentbook.journal.records import (
     ToolIntent,
     Wait,
 )
-from agentbook.journal.requests import digest_of, parts_of
+from agentbook.journal.repeated_calls import EarlierCall
 from agentbook.journal.tool_results import error_info
-from agentbook.journal.writer import Writer
 from agentbook.usage import Spent
 
 Response = TypeVar("Response")

@@ -14,7 +14,7 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.errors import MissingExtra, UsageError
 from agentbook.history.calls import Call
-from agentbook.models.readable import MAX_CELLS, of_stored
+from agentbook.models.plain_values import MAX_CELLS, of_stored
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.usage import read_usage
 from agentbook.views import tables, words

@@ -25,10 +25,10 @@ from agentbook.experiments.originals import EDITED, Original, OriginalCall, Sign
 from agentbook.history.calls import Call
 from agentbook.ids import call_key, outside_key, root_of, step_key, text_token
 from agentbook.jetstream.connection import Connection
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import fetch_value
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.writer import Writer
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.runs.limits_and_retries import Budget
 from agentbook.runs.snapshots import Fork

@@ -17,13 +17,13 @@ from agentbook.durable.step_roles import model_step
 from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.errors import ConfigError, ModelError, UsageError
 from agentbook.history.calls import Call
-from agentbook.history.requests import Request, serialized
-from agentbook.journal.requests import without_credentials
+from agentbook.history.model_requests import Request, serialized
+from agentbook.journal.model_requests import without_credentials
 from agentbook.models import Model, ModelReply, ModelRequest, ProviderModel, ToolMessage, as_model
 from agentbook.models.messages import TruncatedReply
 from agentbook.models.model import answering, ask
+from agentbook.models.plain_values import Sent
 from agentbook.models.provider import is_provided
-from agentbook.models.readable import Sent
 from agentbook.usage import read_usage
 from agentbook.views import words
 

@@ -18,8 +18,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from agentbook.clock import SystemClock
 from agentbook.errors import ConfigError
+from agentbook.gateway.authentication import host_of, is_loopback, origin_of
 from agentbook.gateway.dependencies import CALLER
-from agentbook.gateway.guard import host_of, is_loopback, origin_of
 from agentbook.journal.records import timestamp
 from agentbook.notices import redacted
 

@@ -10,7 +10,7 @@ from typing import Literal
 from pydantic import JsonValue
 
 from agentbook import codec
-from agentbook.history.requests import Request, RequestLog
+from agentbook.history.model_requests import Request, RequestLog
 from agentbook.journal.records import ErrorInfo, Record, Replay, Resolution, WithRequest
 from agentbook.usage import amounts
 

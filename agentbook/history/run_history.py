@@ -17,7 +17,7 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind
-from agentbook.history.requests import RequestLog
+from agentbook.history.model_requests import RequestLog
 from agentbook.ids import call_key, step_key
 from agentbook.journal.fold import unsettled_starts
 from agentbook.journal.payloads import is_blob

@@ -31,7 +31,7 @@ from typing import cast
 
 from agentbook import system
 from agentbook.errors import ServerError
-from agentbook.jetstream import identity
+from agentbook.jetstream import copy_detection
 from agentbook.jetstream.server import Folder, NatsServer, explain
 
 LOST_RACE = "another supervisor has the folder"
@@ -284,7 +284,7 @@ def main() -> None:
     system.collect_garbage_rarely()
     folder = Folder(Path(path))
     try:
-        if (lock := identity.take(folder)) is None:
+        if (lock := copy_detection.take(folder)) is None:
             _report({"error": LOST_RACE, "text": ""})
             return
         supervisor = Supervisor(folder, lock, binary, durability, float(grace))

@@ -17,8 +17,8 @@ from pydantic import JsonValue
 from pydantic_core import from_json, to_json
 
 from agentbook.errors import JournalTruncated
+from agentbook.journal.model_requests import Values, references_in, resolved, with_references
 from agentbook.journal.records import Commit, Record
-from agentbook.journal.requests import Values, references_in, resolved, with_references
 
 _NONE: Mapping[Any, Any] = MappingProxyType({})
 

@@ -25,7 +25,6 @@ from typing import Literal
 from pydantic import JsonValue
 
 from agentbook.journal.fold import Facts, NamedStep, PastCall
-from agentbook.journal.halts import key_of
 from agentbook.journal.records import (
     ErrorInfo,
     Record,
@@ -37,6 +36,7 @@ from agentbook.journal.records import (
     ToolPartial,
     ToolResult,
 )
+from agentbook.journal.unknown_outcomes import key_of
 
 UndoStatus = Literal["skip", "unknown", "undo", "done", "uncompensated", "missed", "child"]
 

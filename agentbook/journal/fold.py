@@ -7,7 +7,7 @@
 - The run's named records (`Facts`): steps, timers, questions, answers and sagas. They apply to every turn and are never
   dropped.
 
-Folding is pure. A memo caches a fold, so that opening a journal does not read all of it (`memo.py`).
+Folding is pure. A memo caches a fold, so that opening a journal does not read all of it (`fold_cache.py`).
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from pydantic import JsonValue
 
 from agentbook.ids import call_key, step_key
 from agentbook.journal.checkpoints import StoredState, restore, store
+from agentbook.journal.model_requests import RequestPart, packed, references_to
 from agentbook.journal.records import (
     FENCING,
     Answer,
@@ -53,7 +54,6 @@ from agentbook.journal.records import (
     WithRequest,
     ungrouped,
 )
-from agentbook.journal.requests import RequestPart, packed, references_to
 from agentbook.usage import Spent, spent_by
 
 _READ_OVERHEAD = 200
@@ -96,7 +96,7 @@ class Fold:
         step_owners: the intents of tool calls that have started an unsafe step, by key.
         failed_calls: the keys of `step_owners` that ended with an error, and the ids of sub-agents whose call did.
         children: the ids of all sub-agents started in any turn.
-        checked_children: the children in which `earlier_calls.py` found nothing. A cache, not stored in memos.
+        checked_children: the children in which `repeated_calls.py` found nothing. A cache, not stored in memos.
         child_claims: how often this process has claimed each child. Not stored in memos.
         sources: the `source` of each positional call that an interceptor has answered in any turn, by key.
         facts: the named records of all turns.

@@ -17,7 +17,7 @@ from agentbook.errors import JournalError, JournalTruncated, RunEnded
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import ShortRead, Stored
 from agentbook.jetstream.streams import JOURNAL, MEMO
-from agentbook.journal import memo
+from agentbook.journal import fold_cache
 from agentbook.journal.check import CheckReport, Violation, check
 from agentbook.journal.checkpoints import records_used_by
 from agentbook.journal.fold import Fold
@@ -212,17 +212,19 @@ async def _newest_memo(connection: Connection, run: str, step: str) -> Stored | 
     return found[-1] if found else None
 
 
-async def read_memo(connection: Connection, run: str, step: str, stored_memo: Stored | None) -> memo.Memo | None:
-    data = b"" if stored_memo is None else memo.expanded(stored_memo.data)
-    if (stored := memo.parse(data)) is None:
+async def read_memo(connection: Connection, run: str, step: str, stored_memo: Stored | None) -> fold_cache.Memo | None:
+    data = b"" if stored_memo is None else fold_cache.expanded(stored_memo.data)
+    if (stored := fold_cache.parse(data)) is None:
         return None
     if is_blob(stored["fold"]):
         try:
-            data = memo.expanded(await fetch_value(connection, run, stored["fold"], name=memo.memo_name(step)))
+            data = fold_cache.expanded(
+                await fetch_value(connection, run, stored["fold"], name=fold_cache.memo_name(step))
+            )
         except JournalTruncated:
             return None  # the blob was replaced or is missing: read the journal instead
         stored["fold"] = from_json(data)
-    found = memo.build(stored)
+    found = fold_cache.build(stored)
     if found is not None:
         found.fold.memo_size = len(data)
     return found

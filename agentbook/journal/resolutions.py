@@ -18,13 +18,13 @@ from agentbook.clock import Clock
 from agentbook.errors import OperationRejected, RunEnded, UsageError
 from agentbook.ids import new_claim_id, step_key
 from agentbook.jetstream.connection import Connection
+from agentbook.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.journal.fold import Fold, NamedStep
-from agentbook.journal.halts import Call, halt_pause, open_halts, start_of, started_calls
 from agentbook.journal.payloads import filled
 from agentbook.journal.reader import FoldCache, read_fold, read_journal
 from agentbook.journal.records import ErrorInfo, Pause, Record, Resolution, StepAttempt, StepRuling, ToolIntent
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.writer import Place, TailMoved, Writer
+from agentbook.journal.unknown_outcomes import Call, halt_pause, open_halts, start_of, started_calls
 
 
 @dataclass(frozen=True, slots=True)

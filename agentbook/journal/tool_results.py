@@ -11,9 +11,9 @@ from pydantic import JsonValue
 
 from agentbook.errors import AgentbookError, Failure, PayloadTooLarge, ToolError, ValueNotJournalable
 from agentbook.journal.error_locations import with_cell_numbers
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Answer, ErrorInfo, Interruption, Replay, ToolResult
-from agentbook.journal.writer import Writer
 
 _ERROR_CHARACTERS = 16_384
 _FRAMES = 12

@@ -17,6 +17,7 @@ from pydantic import JsonValue
 from agentbook.codec.exceptions import error_from_stored
 from agentbook.errors import JournalError
 from agentbook.failpoints import failpoint
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import (
     Answer,
@@ -36,7 +37,6 @@ from agentbook.journal.records import (
     step_record,
 )
 from agentbook.journal.tool_results import error_info, errors_in
-from agentbook.journal.writer import Writer
 from agentbook.notices import AgentbookWarning
 
 Asked = Mapping[str, object]

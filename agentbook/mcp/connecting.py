@@ -33,7 +33,7 @@ from pydantic_core import ValidationError, from_json
 
 from agentbook.errors import ToolError
 from agentbook.models import Image
-from agentbook.models.readable import as_text
+from agentbook.models.plain_values import as_text
 
 T = TypeVar("T")
 

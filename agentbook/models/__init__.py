@@ -17,8 +17,8 @@ from agentbook.models.messages import (
     UserMessage,
 )
 from agentbook.models.model import Model, StreamingModel, as_model
+from agentbook.models.plain_values import Sent
 from agentbook.models.provider import ProviderModel
-from agentbook.models.readable import Sent
 from agentbook.models.scripted import ScriptedModel
 
 __all__ = [

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from agentbook.models.messages import AssistantMessage, Image, Message, ToolMessage, UserMessage
-from agentbook.models.readable import as_text, without_images
+from agentbook.models.plain_values import as_text, without_images
 
 HistoryHook = Callable[[list[Message]], Sequence[Message | str] | Awaitable[Sequence[Message | str]]]
 """Receives the conversation before each model request, and returns the messages to keep. A string is a note."""

@@ -5,9 +5,9 @@ Importing this module needs the ``models`` extra.
 
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, truncated
 from agentbook.models.messages import arguments_of
+from agentbook.models.plain_values import readable
 from agentbook.models.provider_client import maker_of, on_this_loop, own_key
 from agentbook.models.provider_messages import check_complete, content_of, message_of, response_of
-from agentbook.models.readable import readable
 from agentbook.usage import usage_of
 
 __all__ = [

@@ -18,8 +18,8 @@ from agentbook.durable.tool_call_types import ToolCall, is_async, without_partia
 from agentbook.errors import ConfigError
 from agentbook.journal.redaction import Redactor
 from agentbook.models.messages import ModelReply, ModelRequest, ToolRequest, reject_truncated, well_formed
+from agentbook.models.plain_values import as_read
 from agentbook.models.provider import ProviderModel, is_provided
-from agentbook.models.readable import as_read
 
 if TYPE_CHECKING:
     from pydantic_ai.models import Model as PydanticAIModel

@@ -43,7 +43,7 @@ from agentbook.models.messages import (
     reject_truncated,
     well_formed,
 )
-from agentbook.models.readable import as_text, readable, without_images
+from agentbook.models.plain_values import as_text, readable, without_images
 from agentbook.usage import usage_of
 
 CALL = "call"

@@ -13,17 +13,17 @@ from agentbook.book.notebook_origin import acting_for, here, name_now, whose
 from agentbook.crashlab import Fault
 from agentbook.durable.provenance import provenance_of
 from agentbook.errors import OperationRejected, RunEnded, UsageError
-from agentbook.history.requests import Request
+from agentbook.history.model_requests import Request
 from agentbook.ids import check_run_id, text_token
-from agentbook.journal.requests import without_credentials
+from agentbook.journal.model_requests import without_credentials
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notices import echo
 from agentbook.runs import control, storage
 from agentbook.runs.retention import made_unsafe_call
 from agentbook.runs.snapshots import Origin, RunSnapshot
 from agentbook.views.card import Found
+from agentbook.views.cell_changes import CellFacts, Change, changes_between
 from agentbook.views.dashboard import line_of
-from agentbook.views.tries import CellFacts, Change, changes_between
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import counted
 

@@ -40,10 +40,10 @@ from agentbook.live.presenters import (
 from agentbook.views import chat_display
 from agentbook.views import timeline as views_timeline
 from agentbook.views.card import Found, Frame, for_execution
+from agentbook.views.cell_changes import CellFacts
 from agentbook.views.dashboard import RunQuery
 from agentbook.views.graph import RunGraph
 from agentbook.views.html import stylesheet
-from agentbook.views.tries import CellFacts
 from agentbook.views.widget_sources import module
 
 _SAVED = "agentbook-saved"

@@ -20,7 +20,7 @@ from agentbook import system
 from agentbook.book import LoadedRun, Run
 from agentbook.errors import FormatVersion, JournalError
 from agentbook.history.calls import PROMPT, Call
-from agentbook.history.requests import serialized
+from agentbook.history.model_requests import serialized
 from agentbook.history.run_history import History
 from agentbook.journal.records import Interruption
 from agentbook.models import Message, ModelReply, ModelRequest, ToolMessage, UserMessage

@@ -25,7 +25,7 @@ from agentbook.errors import ConfigError, NotRecorded
 from agentbook.ids import BOOK_PREFIX, root_of
 from agentbook.models import Message, ModelReply, ModelRequest, ToolMessage
 from agentbook.models.model import RECORDED, as_recorded, requesting_run
-from agentbook.models.readable import as_read
+from agentbook.models.plain_values import as_read
 from agentbook.models.scripted import words
 from agentbook.recordings.exchanges import Exchange, is_recording, read, recorded_in
 

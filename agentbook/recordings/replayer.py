@@ -25,7 +25,7 @@ from agentbook.errors import ConfigError, JournalError, NotRecorded, ReplayMisma
 from agentbook.history.run_history import History
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import Names
-from agentbook.journal.earlier_calls import EarlierCall
+from agentbook.journal.fenced_writer import Place, Writer
 from agentbook.journal.fold import Fold
 from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import (
@@ -41,7 +41,7 @@ from agentbook.journal.records import (
     Wait,
 )
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.writer import Place, Writer
+from agentbook.journal.repeated_calls import EarlierCall
 from agentbook.models import Model
 from agentbook.recordings.recorded_model import RecordedModel
 from agentbook.runs.inputs import Placement, StoredInput

@@ -29,13 +29,13 @@ from pydantic import BaseModel, ConfigDict
 from agentbook import system
 from agentbook.errors import JournalError, ServerError, UsageError
 from agentbook.ids import FORMAT_VERSION, SEAL_OBJECT, other_format, root_of
-from agentbook.jetstream import streams, transfer
+from agentbook.jetstream import stream_backups, streams
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import MORE_SERVERS, NO_PEERS, STREAM_NOT_FOUND, ApiError, Json, PublishError, Stored
 from agentbook.jetstream.streams import BOOK_ID, DEAD, INPUTS, JOURNAL, MEMO, PAYLOADS, RESTORING, RUNS, stream_name
 from agentbook.notices import notify
 from agentbook.runs import control, storage
-from agentbook.runs.copies import in_a_copy, suspended, warning_of
+from agentbook.runs.copied_books import in_a_copy, suspended, warning_of
 from agentbook.runs.inputs import StoredInput
 from agentbook.runs.liveness import SILENCE
 
@@ -132,7 +132,7 @@ async def _write(connection: Connection, file: IO[bytes], place: str) -> Content
         states: dict[str, Json] = {}
         for base in (JOURNAL, PAYLOADS):  # order matters: a value is stored before the record that refers to it
             with archive.open(base, mode="w", force_zip64=True) as member:
-                states[base] = await transfer.download(connection, stream_name(connection.names, base), member)
+                states[base] = await stream_backups.download(connection, stream_name(connection.names, base), member)
         await changes.read()
         for root, tree in trees.items():
             if _is_purged(latest := changes.trees[root]):  # if it was purged during the backup, its records are gone
@@ -235,7 +235,7 @@ async def restore(connection: Connection, file: Path | IO[bytes], contents: Cont
             if base == JOURNAL:
                 config |= {"deny_delete": False, "metadata": streams.FORMAT_NOTE | {RESTORING: "yes"}}
             with archive.open(base) as member:
-                await transfer.upload(connection, config, state, member)
+                await stream_backups.upload(connection, config, state, member)
         await _delete(connection, MEMO)  # the journal now carries the RESTORING marker
         for base in streams.layout(connection.names).keys() - contents.states.keys():
             await streams.ensure(connection, base)

@@ -17,11 +17,11 @@ from agentbook.ids import run_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import SubjectFull
 from agentbook.jetstream.streams import HISTORY, TASKS
-from agentbook.journal.earlier_calls import earlier_calls
 from agentbook.journal.fold import Fold
-from agentbook.journal.halts import halt_pause, open_halts, start_of
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import Overrun, Pause
+from agentbook.journal.repeated_calls import earlier_calls
+from agentbook.journal.unknown_outcomes import halt_pause, open_halts, start_of
 from agentbook.runs.children import cancel_children, cancel_started
 from agentbook.runs.events import Dispatch, RunEvent
 from agentbook.runs.inputs import settle_committed, settle_ended

@@ -29,7 +29,7 @@ from agentbook.runs.dispatching import ensure
 from agentbook.runs.events import StepEvent
 from agentbook.runs.events import decode as decode_event
 from agentbook.runs.inputs import EARLY, StoredInput, is_over, settle_late, waking_input
-from agentbook.runs.reconciler import Reconciler
+from agentbook.runs.periodic_repair import Reconciler
 from agentbook.runs.retention import Ages
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.storage import Versioned, store, unaccepted_event

@@ -38,6 +38,7 @@ from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import Stored
 from agentbook.jetstream.streams import INPUTS
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import spilled, unspilled
 from agentbook.journal.reader import look_at_fold, read_journal
@@ -46,7 +47,6 @@ from agentbook.journal.redaction import Redactor
 from agentbook.journal.replay_by_position import key_of_approval
 from agentbook.journal.resolutions import rule
 from agentbook.journal.tool_results import shortened
-from agentbook.journal.writer import Writer
 from agentbook.runs import storage
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.storage import compare_and_swap

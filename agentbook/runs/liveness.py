@@ -17,8 +17,8 @@ from agentbook.errors import CancelSignal, JournalUnavailable, Signal, Stale
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import ShortRead, Stored
 from agentbook.jetstream.streams import JOURNAL, TASKS
+from agentbook.journal.fenced_writer import SERVER
 from agentbook.journal.records import FENCING, Claim, Commit, Pause, decode
-from agentbook.journal.writer import SERVER
 from agentbook.runs.snapshots import RunSnapshot
 
 SILENCE = 1.0

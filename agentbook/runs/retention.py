@@ -21,11 +21,11 @@ from agentbook.ids import new_claim_id, root_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import PublishError
 from agentbook.jetstream.streams import DEAD, HISTORY, INPUTS, JOURNAL, MEMO, RUNS, TASKS, TIMERS
+from agentbook.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.journal.fold import Fold
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Purged, StepAttempt, ToolIntent
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.writer import Place, TailMoved, Writer
 from agentbook.runs import storage
 from agentbook.runs.children import children_in
 from agentbook.runs.control import end

@@ -13,10 +13,10 @@ from pydantic_core import from_json, to_json
 
 from agentbook import codec
 from agentbook.history.calls import Call, Event
-from agentbook.history.requests import Request
+from agentbook.history.model_requests import Request
 from agentbook.history.run_history import History
 from agentbook.models.messages import UNKNOWN_CALL, AssistantMessage, Message, ToolMessage, UserMessage
-from agentbook.models.readable import as_text
+from agentbook.models.plain_values import as_text
 from agentbook.views import values, words
 from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.values import LIVE, SAVED, DisplayLimits, note, text

@@ -10,12 +10,12 @@ from dataclasses import dataclass, replace
 from itertools import takewhile
 from typing import Literal
 
-from agentbook.journal.writer import GROUP
+from agentbook.journal.fenced_writer import GROUP
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
+from agentbook.views.cell_changes import CellFacts
 from agentbook.views.timeline import Timeline
 from agentbook.views.timeline_types import Block, Chip, own
-from agentbook.views.tries import CellFacts
 
 Found = Literal["new", "taken_up", "finished", "purged"]
 """The state in which an execution of a cell found its run."""

@@ -37,12 +37,12 @@ from os.path import commonprefix
 
 from agentbook.notices import printable
 from agentbook.views import html, markdown, words
+from agentbook.views.cell_changes import CellFacts
 from agentbook.views.chat_types import YOU, Ask, ChatData, Draft, Entry, InputStatus
 from agentbook.views.html import SCOPE, stylesheet
 from agentbook.views.tables import approval
 from agentbook.views.timeline import Message, Timeline, error
 from agentbook.views.timeline_types import kept, to_json
-from agentbook.views.tries import CellFacts
 from agentbook.views.words import STATES, plural, vocabulary
 
 _INLINE = 100

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from pydantic import JsonValue
 
 from agentbook import codec
-from agentbook.codec.formats import outline
+from agentbook.codec.arrow_and_images import outline
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import Answer, Claim, Commit, ErrorInfo, Pause, Resolution, StepRuling, Wait
 from agentbook.journal.replay_by_position import call_text, changed_arguments, verdict

@@ -59,7 +59,7 @@ from agentbook.models.context_window import truncated
 from agentbook.models.messages import FINAL_ANSWER, ToolRequest, TruncatedReply, from_state, to_state
 from agentbook.models.model import ToolOrigin, answering, report_reply, requesting_for
 from agentbook.models.model import ask as ask_model
-from agentbook.models.readable import Sent, of_stored
+from agentbook.models.plain_values import Sent, of_stored
 from agentbook.models.retries_and_fallbacks import exhausted_error, following
 from agentbook.runs.inputs import MODES, Placed
 from agentbook.worker.budget import Tally

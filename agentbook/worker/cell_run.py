@@ -23,16 +23,16 @@ from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.streams import JOURNAL
+from agentbook.journal.fenced_writer import Place, Writer, fenced_by
 from agentbook.journal.payloads import filled
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import Commit, ErrorInfo, decode, timestamp
-from agentbook.journal.writer import Place, Writer, fenced_by
 from agentbook.runs import storage
 from agentbook.runs.answers import AwaitedAnswers
 from agentbook.runs.liveness import Holder, superseded
 from agentbook.runs.snapshots import MAIN_STEP, RunSnapshot
 from agentbook.settings import Settings
-from agentbook.worker.loops import Loops, enter_run
+from agentbook.worker.event_loops import Loops, enter_run
 from agentbook.worker.registry import sub_agents_of
 from agentbook.worker.time_limits import grace_period, has_unsafe_call
 from agentbook.worker.turn import Turn, TurnTask

@@ -24,18 +24,18 @@ from agentbook.errors import AgentbookError, JournalError, JournalUnavailable, O
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.streams import RUNS
+from agentbook.journal.fenced_writer import Place
 from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import Commit, Pause
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.replay_by_position import approval_id
-from agentbook.journal.writer import Place
 from agentbook.runs import answers, storage
 from agentbook.runs.pending import waiting_in
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.worker.attempt import attempt
-from agentbook.worker.code_binding import KnownCode, has_version
-from agentbook.worker.loops import enter_run
+from agentbook.worker.event_loops import enter_run
 from agentbook.worker.registry import registration_of, sub_agents_of
+from agentbook.worker.routing_and_versions import KnownCode, has_version
 from agentbook.worker.turn import Turn, TurnTask
 
 Outlook = Literal["continues", "asks", "pinned", "skipped", "halts", "unchecked"]

@@ -20,7 +20,7 @@ from agentbook.journal.records import HistoryEdited
 from agentbook.models import AssistantMessage, Message, ModelRequest, ToolMessage, UserMessage
 from agentbook.models.context_window import REMOVED, paired
 from agentbook.models.messages import restored, stored
-from agentbook.models.readable import as_read, readable
+from agentbook.models.plain_values import as_read, readable
 
 
 async def edited_history(agent: Agent, journal: TurnJournal, messages: list[Message], *, live: bool) -> list[Message]:

@@ -20,11 +20,11 @@ from agentbook.durable.turn_journal import LateResult
 from agentbook.errors import AgentbookError, RunNotFound, Signal
 from agentbook.ids import new_claim_id, root_of
 from agentbook.jetstream.connection import Connection, connect
+from agentbook.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.journal.fold import Fold, PastCall
-from agentbook.journal.halts import Call, halt_pause, open_halts, started_calls
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import Commit, Resolution
-from agentbook.journal.writer import Place, TailMoved, Writer
+from agentbook.journal.unknown_outcomes import Call, halt_pause, open_halts, started_calls
 from agentbook.notices import notify
 from agentbook.runs import storage
 from agentbook.runs.answers import resume_resolved

@@ -26,21 +26,19 @@ from agentbook.durable.turn_journal import LateResult
 from agentbook.errors import AgentbookError, Fenced, FormatVersion, JournalError, JournalUnavailable, RunEnded, Settled
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import TASKS
+from agentbook.journal.fenced_writer import Place, Writer
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import filled
 from agentbook.journal.reader import FoldCache, read_fold, read_journal
 from agentbook.journal.records import Claim, Commit, InputPlaced, Pause, ToolIntent, ToolResult
-from agentbook.journal.writer import Place, Writer
 from agentbook.runs import storage
 from agentbook.runs.events import Dispatch
 from agentbook.runs.inputs import placed_earlier
 from agentbook.runs.liveness import superseded
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.storage import Versioned
-from agentbook.worker.code_binding import KnownCode
-from agentbook.worker.execution import Execution, Settlement
+from agentbook.worker.event_loops import Loops
 from agentbook.worker.late_results import record_late_result
-from agentbook.worker.loops import Loops
 from agentbook.worker.remote_turn import (
     CallResult,
     CompleteTask,
@@ -51,7 +49,9 @@ from agentbook.worker.remote_turn import (
     TaskEnd,
     plain_state,
 )
+from agentbook.worker.routing_and_versions import KnownCode
 from agentbook.worker.task_context import TaskContext
+from agentbook.worker.task_delivery import Execution, Settlement
 from agentbook.worker.turn import Turn, TurnTask
 from agentbook.worker.worker import Worker, ensure_queue
 

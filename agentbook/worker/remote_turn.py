@@ -25,6 +25,7 @@ from agentbook.failpoints import failpoint
 from agentbook.ids import outside_key
 from agentbook.journal import replay_by_position
 from agentbook.journal.fold import PastCall
+from agentbook.journal.model_requests import RequestPart, digest_of, parts_of
 from agentbook.journal.payloads import filled
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import (
@@ -41,7 +42,6 @@ from agentbook.journal.records import (
     ToolResult,
 )
 from agentbook.journal.replay_by_position import Interrupted, RunAgain, ToolDecision, Unresolved
-from agentbook.journal.requests import RequestPart, digest_of, parts_of
 from agentbook.journal.tool_results import append_result, error_info
 from agentbook.models.messages import ModelReply, TruncatedReply, reject_truncated
 from agentbook.runs.inputs import Placement

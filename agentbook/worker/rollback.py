@@ -16,13 +16,13 @@ from agentbook.durable.workflow_control import WorkflowControl
 from agentbook.errors import JournalError, Paused, RollingBack, UsageError
 from agentbook.journal import compensation_order
 from agentbook.journal.compensation_order import CallToUndo
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import DIED, PastCall
-from agentbook.journal.halts import Halted, unpaused_halt
 from agentbook.journal.payloads import filled
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Record, Resolution, ToolIntent
+from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.journal.workflow_records import NamedRecords
-from agentbook.journal.writer import Writer
 from agentbook.worker.sub_agents import SubAgents
 from agentbook.worker.task_context import TaskContext
 from agentbook.worker.turn import Turn

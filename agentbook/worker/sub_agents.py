@@ -18,7 +18,7 @@ from typing import cast
 from agentbook import codec, tracing
 from agentbook.authoring import BaseAgent, SubAgent
 from agentbook.authoring.runnables import prepare
-from agentbook.durable.model_slots import ModelSlots
+from agentbook.durable.model_concurrency import ModelSlots
 from agentbook.durable.step_functions import AgentLike
 from agentbook.durable.tool_call_types import ToolCall, ToolFunction
 from agentbook.durable.turn_journal import TurnJournal
@@ -38,10 +38,10 @@ from agentbook.errors import (
 from agentbook.ids import child_id, depth_of
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.compensation_order import RollbackSummary
-from agentbook.journal.earlier_calls import EarlierCall
+from agentbook.journal.fenced_writer import Place, Writer
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import ErrorInfo, ToolIntent
-from agentbook.journal.writer import Place, Writer
+from agentbook.journal.repeated_calls import EarlierCall
 from agentbook.runs import storage
 from agentbook.runs.answers import AnswersFromInputs
 from agentbook.runs.children import rollback_summaries

@@ -14,8 +14,8 @@ from datetime import timedelta
 
 from agentbook.errors import HaltSignal
 from agentbook.jetstream.connection import Connection
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.records import Commit, Pause
-from agentbook.journal.writer import Writer
 from agentbook.runs import control, storage
 from agentbook.runs.events import Dispatch
 from agentbook.runs.snapshots import RunSnapshot

@@ -22,7 +22,7 @@ from agentbook.durable.claiming import JournalRequest, Limits, open_journal, reo
 from agentbook.durable.code_tasks import library
 from agentbook.durable.execution_context import AgentsPort, ExecutionContext
 from agentbook.durable.gate import refuse_new_call
-from agentbook.durable.model_slots import ModelSlots
+from agentbook.durable.model_concurrency import ModelSlots
 from agentbook.durable.tool_call_types import CallProgress
 from agentbook.durable.turn_journal import SubAgentsPort, TurnJournal
 from agentbook.durable.workflow_context import WorkflowContext
@@ -48,12 +48,12 @@ from agentbook.failpoints import failpoint
 from agentbook.history.previews import Preview, PreviewSender, UnrecordedReply
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.streams import JOURNAL
-from agentbook.journal.earlier_calls import EarlierCall, earlier_calls
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import Commit, ErrorInfo, Pause, Replay, Wait, decode
 from agentbook.journal.redaction import Redactor
+from agentbook.journal.repeated_calls import EarlierCall, earlier_calls
 from agentbook.journal.tool_results import error_info
-from agentbook.journal.writer import Writer
 from agentbook.models.model import current_answering
 from agentbook.runs import storage
 from agentbook.runs.answers import AnswersFromInputs
@@ -62,7 +62,7 @@ from agentbook.runs.events import StepEvent, StepEventType, event_of
 from agentbook.runs.inputs import MODES, Placed, Placement, queued, recorded, submit
 from agentbook.runs.limits_and_retries import Budget, RetryPolicy
 from agentbook.runs.liveness import superseded
-from agentbook.runs.saga_mark import SagaMark
+from agentbook.runs.rollback_flag import SagaMark
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot, StopRequest
 from agentbook.runs.storage import store
 from agentbook.runs.timers import now_of

@@ -19,14 +19,14 @@ from agentbook.jetstream.messages import Message
 from agentbook.jetstream.reading import Delivery, Puller
 from agentbook.jetstream.streams import TASKS
 from agentbook.jetstream.transport import Subscription
-from agentbook.journal.writer import Writer
+from agentbook.journal.fenced_writer import Writer
 from agentbook.runs import storage
 from agentbook.runs.events import Dispatch
 from agentbook.runs.liveness import Superseded
 from agentbook.settings import Settings
-from agentbook.worker.code_binding import KnownCode, Owner
-from agentbook.worker.execution import Execution, end_waiting
-from agentbook.worker.loops import Loops, Within
+from agentbook.worker.event_loops import Loops, Within
+from agentbook.worker.routing_and_versions import KnownCode, Owner
+from agentbook.worker.task_delivery import Execution, end_waiting
 from agentbook.worker.time_limits import has_unsafe_call
 
 log = logging.getLogger(__name__)

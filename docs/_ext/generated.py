@@ -29,7 +29,7 @@ from agentbook.book.run_blocks import CellRun
 from agentbook.cli.app import app as command_line
 from agentbook.durable.saga import Saga
 from agentbook.durable.tool_call_types import ToolOutcome
-from agentbook.history.requests import Request
+from agentbook.history.model_requests import Request
 from agentbook.journal.records import Envelope, Record
 from agentbook.notebook.magics import MAGICS
 from agentbook.proofs.verification import Proof

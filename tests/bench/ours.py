@@ -20,8 +20,8 @@ from agentbook import handler
 from agentbook.durable.claiming import JournalRequest, Limits, open_journal
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, connect
+from agentbook.journal.fenced_writer import Place
 from agentbook.journal.reader import FoldCache, read_fold
-from agentbook.journal.writer import Place
 
 STATE = {"text": "x" * 300}
 

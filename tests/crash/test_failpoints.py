@@ -14,8 +14,8 @@ from agentbook import SagaAborted, system
 from agentbook.book.starting import first_snapshot
 from agentbook.errors import OperationRejected, RunHalted
 from agentbook.failpoints import INPUT_FAILPOINTS, SAGA_FAILPOINTS, STEP_FAILPOINTS, WAIT_FAILPOINTS
+from agentbook.journal.fenced_writer import GROUP
 from agentbook.journal.records import Claim, ungrouped
-from agentbook.journal.writer import GROUP
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
 

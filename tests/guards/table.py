@@ -31,7 +31,7 @@ class Guard:
 _JOURNAL = (
     Guard(
         "the expected tail on every append: the fence",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "                    expect=self.tail,\n",
         "",
         "live/journal/test_append.py::test_fenced_error_names_the_new_holder_time_and_record",
@@ -45,35 +45,35 @@ _JOURNAL = (
     ),
     Guard(
         "one's own record is known again after a lost acknowledgement",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "        if (tail.claim, tail.n) == (self.claim, pending.n):\n            return tail.seq\n",
         "",
         "live/journal/test_append.py::test_lost_ack_of_any_append_is_recovered_without_duplicates",
     ),
     Guard(
         "it is one's own by claim and number, not by being there",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "        if (tail.claim, tail.n) == (self.claim, pending.n):\n",
         "        if tail.n == pending.n:\n",
         "live/journal/test_append.py::test_one_of_many_racing_writers_wins",
     ),
     Guard(
         "a record of an undecided append is decided before the next one",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "            await self._decide(self._pending)\n        if self._queue",
         "            self._pending = None\n        if self._queue",
         "live/journal/test_append.py::test_cancelled_append_is_settled_before_the_next_append",
     ),
     Guard(
         "a signal sticks to its writer",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "        if self.ended_by is not None:\n            raise self.ended_by\n",
         "",
         "live/journal/test_append.py::test_externally_ended_writer_cannot_append_under_the_newest_claim",
     ),
     Guard(
         "an empty journal under a holder is no fresh start",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "        if stored is None and self.tail:\n",
         "        if False:\n",
         "live/journal/test_append.py::test_empty_journal_under_a_holder_raises_truncated",
@@ -206,14 +206,14 @@ _JOURNAL = (
     ),
     Guard(
         "a memo holds what is still unknown",
-        "journal/memo.py",
+        "journal/fold_cache.py",
         " for seq, call in fold.unknown_calls.items()],\n",
         " for seq, call in ()],\n",
         "unit/journal/test_memo.py::test_a_call_of_an_earlier_turn_whose_outcome_is_unknown_is_in_the_memo",
     ),
     Guard(
         "a memo holds the named steps",
-        "journal/memo.py",
+        "journal/fold_cache.py",
         " for record in self.fold.facts.records()])\n",
         " for record in ()])\n",
         "live/durable/test_resolution.py::test_a_step_in_flight_during_a_memo_is_unknown_after_a_crash",
@@ -258,7 +258,7 @@ _SAGAS = (
     ),
     Guard(
         "late: a rollback's claim waits for the previous holder",
-        "worker/execution.py",
+        "worker/task_delivery.py",
         "await self._wait_for_previous_holder()",
         "pass",
         "live/durable/test_late_results.py::test_the_rollback_of_a_cancelled_saga_waits_for_unsafe_calls_in_flight[as_saga-pay]",
@@ -511,35 +511,35 @@ _INPUTS = (
 _WORKER = (
     Guard(
         "a fenced holder does not settle its successor's task",
-        "worker/execution.py",
+        "worker/task_delivery.py",
         '            log.info("run %s: %s", self.run, outcome)\n            return Settlement.LEAVE\n',
         '            log.info("run %s: %s", self.run, outcome)\n            return Settlement.ACK\n',
         "crash/test_matrix.py::test_a_stalled_holder_that_wakes_changes_nothing",
     ),
     Guard(
         "a heartbeat prolongs only one's own claim",
-        "worker/execution.py",
+        "worker/task_delivery.py",
         "        if tail is None or tail.claim == self._claim():\n",
         "        if True:\n",
         "live/worker/test_stubborn_code.py::test_a_holder_that_was_fenced_does_not_pass_for_a_live_one",
     ),
     Guard(
         "a redelivery asks who lives",
-        "worker/execution.py",
+        "worker/task_delivery.py",
         "            if await self._held_elsewhere(self._loops.service):\n",
         "            if False:\n",
         "live/worker/test_worker.py::test_a_redelivery_does_not_fence_a_live_holder",
     ),
     Guard(
         "a run begins with the code that it was started with",
-        "worker/execution.py",
+        "worker/task_delivery.py",
         "        task = await self._code_for(versioned, handed)\n",
         "        task = self._known.registered[versioned.snapshot.type]\n",
         "live/worker/test_code_binding.py::test_two_books_never_run_each_others_agent_of_one_name",
     ),
     Guard(
         "a cancelled run's calls are recorded",
-        "worker/execution.py",
+        "worker/task_delivery.py",
         "            if isinstance(self._signal, CancelSignal):\n                await "
         "context.close_interrupted_calls()\n",
         "",
@@ -648,7 +648,7 @@ _COMPOSITION = (
     ),
     Guard(
         "a sub-agent looks at the tails above it before a model call",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "        if self.parent is not None:\n            await self.parent.confirm_held()\n",
         "",
         "live/worker/test_sub_agents.py::test_a_sub_agent_under_a_claimed_root_claims_nothing_and_asks_no_model[claimed]",
@@ -752,7 +752,7 @@ _WAITS = (
     ),
     Guard(
         "the process that keeps the code is asked first to go on",
-        "worker/execution.py",
+        "worker/task_delivery.py",
         "        if first and not handed and await self._host_takes_it():\n",
         "        if False:\n",
         "live/durable/test_plain_python.py::test_a_run_continues_in_place_in_its_host_although_another_worker_is_available",
@@ -811,7 +811,7 @@ _WAITS = (
 _REPETITIONS = (
     Guard(
         "repetitions: a sub-agent that continues is searched again",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "            self.parent.fold.checked_children.discard(self.place.run)\n",
         "",
         "live/durable/test_repetitions.py::test_a_sub_agent_is_checked_again_after_it_has_continued",
@@ -853,7 +853,7 @@ _REPETITIONS = (
     ),
     Guard(
         "repetitions: approving another call does not release an unmatched one",
-        "journal/earlier_calls.py",
+        "journal/repeated_calls.py",
         " if seq < root.answered}",
         "}",
         "live/durable/test_repetitions.py::test_a_completed_call_that_a_new_attempt_does_not_match_needs_approvals_until_the_answer[0]",
@@ -874,7 +874,7 @@ _REPETITIONS = (
     ),
     Guard(
         "repetitions: a call that its handler gave up is unknown",
-        "journal/earlier_calls.py",
+        "journal/repeated_calls.py",
         " or call.abandoned",
         "",
         "live/durable/test_repetitions.py::test_a_handler_cannot_retry_an_unknown_call_by_itself[own timeout]",
@@ -891,7 +891,7 @@ _REPETITIONS = (
 _OUTAGES = (
     Guard(
         "a second cancellation cuts no record",
-        "worker/execution.py",
+        "worker/task_delivery.py",
         "self._work = None  #",
         "pass  #",
         "crash/test_outages.py::test_results_wait_for_room",
@@ -919,7 +919,7 @@ _OUTAGES = (
     ),
     Guard(
         "after an outage a redelivery waits for the holder",
-        "worker/execution.py",
+        "worker/task_delivery.py",
         "if not (doubted or waited):",
         "if True:",
         "crash/test_outages.py::test_who_is_back_first_leaves_the_others_their_runs",
@@ -954,7 +954,7 @@ _OUTAGES = (
     ),
     Guard(
         "a cancelled caller's result is kept",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "            self._keep(record, what)\n",
         "",
         "crash/test_outages.py::test_results_whose_caller_is_cancelled_are_stored_all_the_same",
@@ -995,28 +995,28 @@ _ERRORS = (
 _GROUPS = (
     Guard(
         "groups: no record overtakes the values before it",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "                    await self._check_writable()\n                    return await",
         "                    return await",
         "live/journal/test_groups.py::test_unsafe_step_waits_for_earlier_values_to_be_stored",
     ),
     Guard(
         "groups: a fenced holder calls no more than one group",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "len(self._queue) < GROUP and ",
         "",
         "live/journal/test_groups.py::test_holder_fenced_during_a_group_makes_no_calls_beyond_it",
     ),
     Guard(
         "groups: only what is stored leaves the queue",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         "self._queue[pending.queued :]",
         "()",
         "live/journal/test_groups.py::test_group_with_a_lost_ack_is_stored_once",
     ),
     Guard(
         "groups: by default a step that has returned is stored",
-        "journal/writer.py",
+        "journal/fenced_writer.py",
         " and self.fold.holder.write_behind",
         "",
         "live/journal/test_groups.py::test_ineligible_safe_step_waits_for_its_record[default]",
@@ -1054,14 +1054,14 @@ _OWNERSHIP = (
     ),
     Guard(
         "provenance: a run notes the code that worked on it last",
-        "worker/execution.py",
+        "worker/task_delivery.py",
         "made_by.changes(run.made_by) or ",
         "",
         "live/durable/test_provenance.py::test_a_workflow_warns_of_its_old_steps_and_then_counts_as_the_work_of_the_new_code",
     ),
     Guard(
         "ownership: only a worker takes a run that it has not named",
-        "worker/code_binding.py",
+        "worker/routing_and_versions.py",
         "if not self.is_named(run) or (",
         "if (",
         "live/worker/test_code_binding.py::test_a_book_that_is_no_worker_neither_takes_nor_halts_a_run_that_it_has_not_named",
@@ -1318,7 +1318,7 @@ _SECOND_PAYMENTS = (
     ),
     Guard(
         "second payments: a retried agent needs an approval for what took effect",
-        "journal/earlier_calls.py",
+        "journal/repeated_calls.py",
         " | _retried_agents(fold)",
         "",
         "live/durable/test_repetitions.py::test_an_agent_that_failed_after_paying_needs_an_approval_if_it_is_called_again",

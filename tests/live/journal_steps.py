@@ -9,10 +9,10 @@ from agentbook.durable.claiming import JournalRequest, Limits, open_journal
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.check import check
+from agentbook.journal.fenced_writer import Place, Writer
 from agentbook.journal.fold import Fold
 from agentbook.journal.reader import read_journal
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.writer import Place, Writer
 
 LIMITS = Limits(append_deadline=10.0)
 _runs = itertools.count()

@@ -23,7 +23,7 @@ from agentbook.errors import (
 )
 from agentbook.jetstream.streams import TASKS
 from agentbook.journal.records import Claim, StepError, StepValue
-from agentbook.runs.reconciler import Reconciler
+from agentbook.runs.periodic_repair import Reconciler
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 

@@ -12,7 +12,7 @@ from pydantic_ai.models.test import TestModel
 from agentbook import Agent, AgentbookWarning, Task, tool, workflow
 from agentbook.durable.provenance import provenance_of
 from agentbook.models.provider import ProviderModel
-from agentbook.views.tries import changes_between
+from agentbook.views.cell_changes import changes_between
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 

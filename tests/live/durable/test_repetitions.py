@@ -12,7 +12,7 @@ from agentbook.durable.reconcilers import did_not_happen
 from agentbook.errors import OperationRejected, OutcomeUnknown, RunHalted
 from agentbook.journal.check import repetitions
 from agentbook.journal.fold import fold
-from agentbook.journal.memo import Memo, build, parse
+from agentbook.journal.fold_cache import Memo, build, parse
 from agentbook.journal.records import Answer
 
 pytestmark = pytest.mark.live

@@ -17,11 +17,11 @@ from agentbook.errors import (
     RunEnded,
     ToolError,
 )
-from agentbook.journal.halts import open_halts
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import ErrorInfo, Resolution
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.resolutions import StatedOutcome, resolve
+from agentbook.journal.unknown_outcomes import open_halts
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 

@@ -26,7 +26,7 @@ from agentbook.journal.records import ErrorInfo, Pause, SagaCompensated, SagaFai
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.journal.workflow_records import NamedRecords
 from agentbook.runs import storage
-from agentbook.runs.saga_mark import SagaMark
+from agentbook.runs.rollback_flag import SagaMark
 from agentbook.runs.snapshots import Final
 
 pytestmark = [pytest.mark.anyio, pytest.mark.live]

@@ -22,9 +22,9 @@ from agentbook.errors import (
 )
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import StreamFull
-from agentbook.journal import writer
+from agentbook.journal import fenced_writer
+from agentbook.journal.fenced_writer import TailMoved
 from agentbook.journal.records import Claim, Commit, StepValue, step_record
-from agentbook.journal.writer import TailMoved
 from agentbook.settings import Settings
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -384,13 +384,13 @@ async def test_recent_ack_replaces_the_tail_check(step, monkeypatch):
     monkeypatch.setattr(step.connection, "last", look)
     await journal.writer.append(value(1))
     for just_now, looked in ((60, 0), (0, 1)):
-        monkeypatch.setattr(writer, "_JUST_NOW", just_now)
+        monkeypatch.setattr(fenced_writer, "_JUST_NOW", just_now)
         await journal.writer.confirm_held()
         assert len(looks) == looked
 
 
 async def test_holder_makes_no_model_call_after_its_last_record(step, monkeypatch):
-    monkeypatch.setattr(writer, "_JUST_NOW", 60)
+    monkeypatch.setattr(fenced_writer, "_JUST_NOW", 60)
     journal = await step.open()
     await journal.commit("continue")
     with pytest.raises(UsageError, match="after its commit"):

@@ -14,8 +14,8 @@ from agentbook.book import open as open_book
 from agentbook.errors import Failure, FormatVersion, JournalError, RunFailed, RunHalted
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import JOURNAL, TASKS, layout, stream_name
+from agentbook.journal.fenced_writer import TailMoved
 from agentbook.journal.records import Claim, StepValue, ToolIntent
-from agentbook.journal.writer import TailMoved
 
 pytestmark = pytest.mark.live
 

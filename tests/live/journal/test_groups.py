@@ -9,8 +9,8 @@ from live.journal_steps import through_proxy
 import agentbook
 from agentbook.durable.workflow_control import WorkflowControl
 from agentbook.errors import Fenced, RunHalted
+from agentbook.journal.fenced_writer import GROUP, Writer
 from agentbook.journal.records import ungrouped
-from agentbook.journal.writer import GROUP, Writer
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 

@@ -11,7 +11,7 @@ from pydantic_core import to_json
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import JOURNAL, MEMO
-from agentbook.journal import memo, writer
+from agentbook.journal import fenced_writer, fold_cache
 from agentbook.journal.reader import FoldCache, read_fold, read_journal
 from agentbook.journal.records import Commit, StepValue, decode
 
@@ -23,7 +23,7 @@ TURNS = 200
 @pytest.fixture(autouse=True)
 def memos_of_short_journals(monkeypatch):
     """Lower the memo threshold, so that short journals get memos."""
-    monkeypatch.setattr(writer, "_SMALLEST_MEMO", 4000)
+    monkeypatch.setattr(fenced_writer, "_SMALLEST_MEMO", 4000)
 
 
 @pytest.fixture
@@ -130,7 +130,7 @@ async def from_the_head(step):
 @pytest.mark.anyio
 async def test_memo_avoids_reading_from_the_head(step, server, settings):
     await grown(step)
-    found = memo.build(memo.parse((await stored_memo(step)).data))
+    found = fold_cache.build(fold_cache.parse((await stored_memo(step)).data))
     fold, short = await read_by(server.target, settings, step.run)
     whole, long = await from_the_head(step), (await read_by(server.target, settings, step.run))[1]
     assert fold == whole
@@ -145,7 +145,7 @@ async def test_memo_avoids_reading_from_the_head(step, server, settings):
         lambda fields: {**fields, "claim": "f" * 32},
         lambda fields: {**fields, "n": fields["n"] + 1},
         lambda fields: {**fields, "upto": fields["upto"] + 10_000},
-        lambda fields: {**fields, "v": memo.VERSION + 1},
+        lambda fields: {**fields, "v": fold_cache.VERSION + 1},
         lambda fields: {**fields, "fold": {}},
         lambda fields: {**fields, "fold": {"$blob": {"sha256": "0" * 64, "size": 3}}},
         lambda fields: "junk",
@@ -154,7 +154,7 @@ async def test_memo_avoids_reading_from_the_head(step, server, settings):
 )
 async def test_foreign_or_malformed_memo_is_ignored(step, change):
     journal = await grown(step)
-    fields = memo.parse((await stored_memo(step)).data)
+    fields = fold_cache.parse((await stored_memo(step)).data)
     fields["fold"]["state"] = {"messages": ["a lie"]}
     name = step.connection.names.memo(step.run, "agent")
     await step.connection.publish(name, to_json(change(fields)))
@@ -188,7 +188,7 @@ async def test_oversized_memo_is_stored_in_the_object_store(connection):
         await journal.writer.remember()
     stored = await stored_memo(step)
     assert len(stored.data) < 1000
-    upto = memo.parse(stored.data)["upto"]
+    upto = fold_cache.parse(stored.data)["upto"]
     # Without the records before it, only the memo can tell the state.
     await connection.api.call(f"STREAM.PURGE.{connection.names.stream(JOURNAL)}", {"filter": step.subject, "seq": upto})
     fold = await read_fold(connection, step.run, "agent", None, FoldCache())
@@ -202,7 +202,7 @@ def test_check_finds_an_incorrect_memo(book):
     async def remembered():
         fold = await read_fold(book.connection, "r", "agent", None, FoldCache())
         last = (await read_journal(book.connection, "r", "agent"))[-1]
-        return memo.Memo(fold.upto, last.claim, last.n, fold)
+        return fold_cache.Memo(fold.upto, last.claim, last.n, fold)
 
     truth = book.service.call(remembered)
     lie = dataclasses.replace(truth, fold=dataclasses.replace(truth.fold, state={"messages": ["a lie"]}))

@@ -426,7 +426,7 @@ async def test_min_age_rejects_a_recent_call_or_one_of_unknown_age(step, stamped
     at = stamped
     if not isinstance(stamped, str):
         at = (datetime.now(UTC) + timedelta(seconds=stamped)).isoformat()
-    monkeypatch.setattr("agentbook.journal.writer.timestamp", lambda _: at)
+    monkeypatch.setattr("agentbook.journal.fenced_writer.timestamp", lambda _: at)
     await halted(step)
     young = r"(is unknown|started (-\d+|[1-5]?\d)\.\d s ago), and min_age is 60 s"
     with raises_reason(OperationRejected, "halt_too_young", match=young):

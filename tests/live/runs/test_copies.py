@@ -19,10 +19,10 @@ from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.book.starting import first_snapshot
 from agentbook.cli.app import app
 from agentbook.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, ServerError, UsageError
-from agentbook.jetstream import embedded, identity, streams, transfer
+from agentbook.jetstream import copy_detection, embedded, stream_backups, streams
 from agentbook.jetstream.server import Folder, users_of
 from agentbook.runs import control, storage
-from agentbook.runs.copies import in_a_copy
+from agentbook.runs.copied_books import in_a_copy
 from agentbook.settings import Settings
 
 pytestmark = pytest.mark.live
@@ -99,9 +99,9 @@ def keys():
 def served(path):
     """Return how a supervisor started in this folder classifies it: a copy, or None."""
     folder = Folder(path)
-    os.close(identity.take(folder))
+    os.close(copy_detection.take(folder))
     folder.config.write_text(f"jetstream {{ store_dir: {json.dumps(str(path))}, }}")
-    return identity.copy_in(folder)
+    return copy_detection.copy_in(folder)
 
 
 def copy_if_there(old, new):
@@ -264,12 +264,12 @@ def test_backup_of_active_runs_is_crash_consistent(opened, tmp_path, monkeypatch
     book = opened("one")
     runs = [book.start(what, "hi") for what in (busy, helper) * 3]
 
-    async def late(*arguments, download=transfer.download):
+    async def late(*arguments, download=stream_backups.download):
         turns = runs[-1].info.turns
         await asyncio.to_thread(wait_until, lambda: runs[-1].info.turns > turns + 1)
         return await download(*arguments)
 
-    monkeypatch.setattr(transfer, "download", late)  # simulates a large book, whose runs advance during the backup
+    monkeypatch.setattr(stream_backups, "download", late)  # as in a large book, whose runs advance during the backup
     wait_until(lambda: runs[-1].info.turns > 2)
     command("backup", "book.zip", "--dir", "one")
     enough.set()
@@ -338,7 +338,7 @@ def test_a_restore_that_stops_in_its_first_upload_leaves_no_empty_book(opened, b
         raise TimeoutError
 
     with monkeypatch.context() as patch:
-        patch.setattr(transfer, "upload", silent)
+        patch.setattr(stream_backups, "upload", silent)
         with pytest.raises(ServerError, match="not restored"):
             command("restore", "book.zip", "--dir", "one", "--replace")
     with pytest.raises(ConfigError, match="partly restored"):

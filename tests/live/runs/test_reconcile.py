@@ -14,12 +14,12 @@ from agentbook.errors import RunHalted
 from agentbook.jetstream.streams import HISTORY, JOURNAL, RUNS, TASKS, TIMERS
 from agentbook.journal.records import Wait, decode
 from agentbook.journal.redaction import Redactor
-from agentbook.runs import control, inputs, liveness, reconciler, storage
+from agentbook.runs import control, inputs, liveness, periodic_repair, storage
 from agentbook.runs.control import start
 from agentbook.runs.dispatching import ensure
 from agentbook.runs.engine import Engine
 from agentbook.runs.events import StepEvent
-from agentbook.runs.reconciler import Reconciler
+from agentbook.runs.periodic_repair import Reconciler
 from agentbook.runs.retention import purge
 from agentbook.runs.snapshots import Final, StepSnapshot
 from agentbook.runs.transitions import dispatched, finish
@@ -274,7 +274,7 @@ async def test_orphaned_large_value_is_deleted_but_referenced_and_recent_ones_ar
 
 
 async def test_each_pass_is_bounded_and_the_next_continues_from_there(connection, monkeypatch):
-    monkeypatch.setattr(reconciler, "AT_ONCE", 2)
+    monkeypatch.setattr(periodic_repair, "AT_ONCE", 2)
     for number in range(5):
         assert await storage.create(connection, a_run(run=f"r{number}"))
     look = a_reconciler(connection)

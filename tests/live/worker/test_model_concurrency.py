@@ -11,7 +11,7 @@ from pydantic_ai.messages import ModelResponse, TextPart
 from pydantic_ai.models.function import FunctionModel
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, Settings, ToolCall, sub_agent, workflow
-from agentbook.durable import model_slots
+from agentbook.durable import model_concurrency
 from agentbook.errors import ConfigError, ModelError, RunHalted
 
 pytestmark = pytest.mark.live
@@ -37,7 +37,7 @@ class Gauge:
 
 
 def queued(count):
-    wait_until(lambda: len(model_slots._queues["scripted"]) == count, 20)
+    wait_until(lambda: len(model_concurrency._queues["scripted"]) == count, 20)
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ from agentbook.errors import (
     RunNotFound,
     UsageError,
 )
+from agentbook.journal.fenced_writer import Place
 from agentbook.journal.records import Claim
-from agentbook.journal.writer import Place
 from agentbook.models import ToolMessage
 from agentbook.models.messages import ToolRequest
 

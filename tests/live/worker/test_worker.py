@@ -16,7 +16,7 @@ from agentbook.errors import RunCancelledError, RunHalted
 from agentbook.jetstream.streams import JOURNAL, TASKS
 from agentbook.runs.control import start
 from agentbook.runs.timers import now_of
-from agentbook.worker.execution import Execution
+from agentbook.worker.task_delivery import Execution
 
 pytestmark = pytest.mark.live
 
@@ -208,7 +208,7 @@ def test_a_redelivery_does_not_fence_a_live_holder(book, monkeypatch, caplog):
         return "slow"
 
     monkeypatch.setattr(Execution, "_heartbeat", lost)
-    caplog.set_level("INFO", "agentbook.worker.execution")
+    caplog.set_level("INFO", "agentbook.worker.task_delivery")
     run = book.start(Agent("sleeper", model=ScriptedModel([ToolCall("slow"), DONE]), tools=[slow]), "hi")
     wait_until(lambda: "skipped delivery" in caplog.text or kinds(run).count("claim") > 1)
     go.set()

@@ -12,9 +12,9 @@ from typing_extensions import TypedDict
 from agentbook.authoring import Agent, tool
 from agentbook.authoring.agents import Output
 from agentbook.errors import ConfigError, InvalidOutput
-from agentbook.journal.requests import digest_of
+from agentbook.journal.model_requests import digest_of
 from agentbook.models import ModelRequest, ScriptedModel
-from agentbook.models.readable import Sent
+from agentbook.models.plain_values import Sent
 
 MODEL = ScriptedModel(["x"])
 

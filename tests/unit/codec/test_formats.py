@@ -15,7 +15,7 @@ from agentbook import Image, ValueNotJournalable
 from agentbook.codec import decode, encode
 from agentbook.durable.step_identity import stable_form
 from agentbook.journal.redaction import Redactor
-from agentbook.models.readable import readable
+from agentbook.models.plain_values import readable
 
 SECRET = "sk-a-long-and-secret-key"
 DATA = {"key": [SECRET, None], "day": [date(2030, 5, 1), None], "sizes": [[1, 2], []]}

@@ -25,9 +25,9 @@ from agentbook.errors import AgentbookError, Paused, Signal
 from agentbook.jetstream.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.streams import JOURNAL, Names
 from agentbook.journal.check import check
+from agentbook.journal.fenced_writer import Place
 from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import Pause, decode
-from agentbook.journal.writer import Place
 from agentbook.settings import Settings
 from agentbook.worker.user_code import UserCode
 
@@ -356,7 +356,7 @@ def test_a_program_with_grouped_safe_steps_replays_the_same_results(loop, monkey
 
     monkeypatch.setattr(World, "publish", slowly)
     monkeypatch.setattr(World, "write_behind", True)
-    monkeypatch.setattr("agentbook.journal.writer.GROUP", 3)
+    monkeypatch.setattr("agentbook.journal.fenced_writer.GROUP", 3)
     for seed in range(PROGRAMS // 3):
         _, first, second = a_program(rng := random.Random(seed), "waits", "failures", "races", "equal")
         beside = ["group", ["row", *row("b")], ["row", *row("c")]]

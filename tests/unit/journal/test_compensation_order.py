@@ -3,10 +3,9 @@
 import pytest
 from unit.journal_model import RUN, STEP, Paper
 
-from agentbook.journal import compensation_order, memo
+from agentbook.journal import compensation_order, fold_cache
 from agentbook.journal.check import check
 from agentbook.journal.fold import Facts, Fold
-from agentbook.journal.halts import open_halts
 from agentbook.journal.records import (
     Claim,
     Commit,
@@ -23,6 +22,7 @@ from agentbook.journal.records import (
     ToolPartial,
     ToolResult,
 )
+from agentbook.journal.unknown_outcomes import open_halts
 
 ERROR = ErrorInfo(type="NoRoom", message="full")
 DIED = {"interrupted": Interruption(cause="its holder died", partial=["half"])}
@@ -317,7 +317,7 @@ def test_unknown_call_of_an_earlier_turn_is_kept_and_can_be_resolved(story):
     story.interrupt(charge)
     story.call("look", replay="safe", output=1)
     story.turn()
-    found = memo.build(memo.parse(memo.Memo(story.fold.upto, "c", 0, story.fold).encode())).fold
+    found = fold_cache.build(fold_cache.parse(fold_cache.Memo(story.fold.upto, "c", 0, story.fold).encode())).fold
     assert found == story.fold
     assert list(found.unknown_calls) == [charge.seq]
     story.add(Pause(reason="halt", subjects=[charge.key], cause="?", head=story.paper.head))
@@ -331,15 +331,15 @@ def test_unknown_call_of_an_earlier_turn_is_kept_and_can_be_resolved(story):
 
 def test_memo_keeps_one_object_for_a_call_that_is_current_and_unknown(story):
     charge = story.call("charge", **DIED)
-    found = memo.build(memo.parse(memo.Memo(story.fold.upto, "c", 0, story.fold).encode())).fold
+    found = fold_cache.build(fold_cache.parse(fold_cache.Memo(story.fold.upto, "c", 0, story.fold).encode())).fold
     assert found.unknown_calls[charge.seq] is found.intents[charge.seq]
 
 
 def test_memo_without_unknown_calls_field_is_ignored(story):
     story.call("charge", **DIED)
-    stored = memo.parse(memo.Memo(story.fold.upto, "c", 0, story.fold).encode())
+    stored = fold_cache.parse(fold_cache.Memo(story.fold.upto, "c", 0, story.fold).encode())
     del stored["fold"]["uncertain"]
-    assert memo.build(stored) is None
+    assert fold_cache.build(stored) is None
 
 
 def broken(story, rule):

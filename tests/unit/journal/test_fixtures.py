@@ -12,7 +12,7 @@ import pytest
 
 from agentbook.errors import AgentbookError, FormatVersion, JournalError
 from agentbook.ids import FORMAT_VERSION
-from agentbook.journal import memo
+from agentbook.journal import fold_cache
 from agentbook.journal.check import check
 from agentbook.journal.fold import fold
 from agentbook.journal.payloads import references
@@ -79,7 +79,7 @@ def test_the_sample_journal_folds_and_is_clean(records):
 def memo_of_first(count):
     records = [decode(stored(line["record"]), line["seq"]) for line in LINES[:count]]
     last = records[-1]
-    return memo.Memo(last.seq, last.claim, last.n, fold(records)).encode()
+    return fold_cache.Memo(last.seq, last.claim, last.n, fold(records)).encode()
 
 
 def test_the_fold_at_each_record_matches_its_stored_memo():

@@ -9,7 +9,7 @@ from repetitions import times
 from unit.journal.test_replay import asks, play, tales
 from unit.journal_model import Paper
 
-from agentbook.journal import memo
+from agentbook.journal import fold_cache
 from agentbook.journal.checkpoints import store
 from agentbook.journal.fold import Fold
 from agentbook.journal.reader import RunCache
@@ -220,12 +220,12 @@ def folded(records, start=None):
 
 def remembered(fold, last):
     """The fold as it comes back from a stored memo, inline or as a large one."""
-    written = memo.Memo(fold.upto, last.claim, last.n, fold)
-    inline = memo.build(memo.parse(written.encode()))
+    written = fold_cache.Memo(fold.upto, last.claim, last.n, fold)
+    inline = fold_cache.build(fold_cache.parse(written.encode()))
     assert (inline.upto, inline.claim, inline.n) == (last.seq, last.claim, last.n)
-    stored = memo.parse(written.encode(b'{"$blob": {"sha256": "x", "size": 1}}'))
+    stored = fold_cache.parse(written.encode(b'{"$blob": {"sha256": "x", "size": 1}}'))
     assert stored["fold"] == {"$blob": {"sha256": "x", "size": 1}}
-    large = memo.build({**stored, "fold": json.loads(written.encode_fold())})
+    large = fold_cache.build({**stored, "fold": json.loads(written.encode_fold())})
     assert large == inline
     return inline.fold
 
@@ -317,19 +317,19 @@ def test_memo_keeps_a_retry_override_after_the_step_fails_again():
     ],
 )
 def test_unreadable_memo_is_ignored(stored):
-    assert memo.build(stored) is None
+    assert fold_cache.build(stored) is None
 
 
 @pytest.mark.parametrize("stored", [b"", b"junk", b"[1]", b"7", b"{}", b'{"v":2'])
 def test_malformed_memo_is_ignored(stored):
-    assert memo.parse(stored) is None
+    assert fold_cache.parse(stored) is None
 
 
 def test_memo_of_another_version_is_ignored():
-    written = memo.Memo(1, "c", 0, Fold()).encode()
-    assert memo.parse(written) is not None
+    written = fold_cache.Memo(1, "c", 0, Fold()).encode()
+    assert fold_cache.parse(written) is not None
     for version in (1, 3):
-        assert memo.parse(written.replace(b'"v":2', b'"v":%d' % version)) is None
+        assert fold_cache.parse(written.replace(b'"v":2', b'"v":%d' % version)) is None
 
 
 def test_waiting_runs_do_not_evict_active_runs_from_the_cache():

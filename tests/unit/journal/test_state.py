@@ -11,8 +11,8 @@ from unit.journal_model import Paper
 
 from agentbook.errors import JournalTruncated
 from agentbook.journal.checkpoints import restore, store
+from agentbook.journal.model_requests import references_to
 from agentbook.journal.records import Claim, Commit, ModelResponse, ToolResult
-from agentbook.journal.requests import references_to
 
 scalars = st.none() | st.booleans() | st.integers(-5, 5) | st.floats(-2, 2) | st.sampled_from(["", "a", "ü😀"])
 values = st.recursive(

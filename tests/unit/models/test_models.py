@@ -7,8 +7,8 @@ from pydantic import TypeAdapter, ValidationError
 
 from agentbook.durable.tool_call_types import ToolCall
 from agentbook.errors import ConfigError
+from agentbook.journal.model_requests import digest_of
 from agentbook.journal.records import ErrorInfo, Interruption
-from agentbook.journal.requests import digest_of
 from agentbook.models import (
     AssistantMessage,
     Message,
@@ -22,7 +22,7 @@ from agentbook.models import (
     as_model,
 )
 from agentbook.models.messages import restored, stored
-from agentbook.models.readable import Sent
+from agentbook.models.plain_values import Sent
 
 messages = TypeAdapter(Message)
 

@@ -43,7 +43,7 @@ from agentbook.jetstream.refusals import (
 )
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.fold import Fold
-from agentbook.journal.memo import Memo, compressed, memo_name
+from agentbook.journal.fold_cache import Memo, compressed, memo_name
 from agentbook.journal.payloads import spill, store_value
 from agentbook.journal.records import (
     Claim,

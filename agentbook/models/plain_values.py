@@ -20,9 +20,9 @@ from typing import Any, cast
 from pydantic_core import to_json, to_jsonable_python
 
 from agentbook import codec
-from agentbook.codec import formats
+from agentbook.codec import arrow_and_images
 from agentbook.errors import JournalError, UsageError
-from agentbook.journal.requests import RequestPart, without_credentials
+from agentbook.journal.model_requests import RequestPart, without_credentials
 from agentbook.models.messages import (
     IMAGE_KINDS,
     Image,
@@ -127,7 +127,7 @@ def readable(value: Any) -> object:
             return _of_numpy(value)
         case _ if library == "pandas":
             return _of_pandas(value)
-        case _ if library in formats.LIBRARIES:
+        case _ if library in arrow_and_images.LIBRARIES:
             return _of_format(value, library)
         case Enum():
             return readable(value.value)
@@ -238,7 +238,7 @@ def _of_bytes(data: bytes) -> str | Image:
 
 def _of_format(value: Any, library: str) -> object:
     if library == "PIL":
-        return Image(url=formats.image_url(value))
+        return Image(url=arrow_and_images.image_url(value))
     if library == "matplotlib":
         return codec.decode(codec.encode(value))
     is_table = hasattr(value, "columns")

@@ -13,8 +13,8 @@ from pydantic import Field, JsonValue, ValidationError
 from pydantic_core import to_json
 
 from agentbook import codec
+from agentbook.journal.model_requests import resolved
 from agentbook.journal.records import Record, WithRequest
-from agentbook.journal.requests import resolved
 from agentbook.models import AssistantMessage, Message, ModelRequest, ToolMessage, ToolRequest, ToolSpec, UserMessage
 from agentbook.models.messages import arguments_of, restored
 from agentbook.notices import printable

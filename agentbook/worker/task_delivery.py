@@ -41,8 +41,8 @@ from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.reading import Delivery
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.jetstream.transport import Subscription
+from agentbook.journal.fenced_writer import KEEPER, Place, Writer, fenced_by
 from agentbook.journal.records import Record
-from agentbook.journal.writer import KEEPER, Place, Writer, fenced_by
 from agentbook.notices import notify
 from agentbook.runs import storage
 from agentbook.runs.consumer import SERVER_ERRORS
@@ -64,9 +64,9 @@ from agentbook.runs.timers import now_of
 from agentbook.runs.transitions import halted
 from agentbook.settings import Settings
 from agentbook.worker.attempt import attempt, end_raised
-from agentbook.worker.code_binding import ANY_MODULE, KnownCode, ask_owner, find_successor
-from agentbook.worker.loops import Loops, enter_run
+from agentbook.worker.event_loops import Loops, enter_run
 from agentbook.worker.registry import Registration, registration_of, sub_agents_of
+from agentbook.worker.routing_and_versions import ANY_MODULE, KnownCode, ask_owner, find_successor
 from agentbook.worker.stopping import record_stop
 from agentbook.worker.time_limits import Stopwatch, end_if_overdue, grace_period, has_unsafe_call
 from agentbook.worker.turn import Turn, TurnTask

@@ -18,9 +18,9 @@ from agentbook.ids import root_of, run_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import Stored
 from agentbook.jetstream.streams import HISTORY, RUNS, TASKS
-from agentbook.journal.halts import halt_pause, open_halts
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import Pause, Resolution
+from agentbook.journal.unknown_outcomes import halt_pause, open_halts
 from agentbook.runs import storage
 from agentbook.runs.consumer import SERVER_ERRORS
 from agentbook.runs.control import end, resume
