@@ -16,9 +16,9 @@ from agentbook.durable.step_functions import StepCall
 from agentbook.durable.step_roles import WithRole
 from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.errors import JournalError, ToolError, UsageError
+from agentbook.journal.approval_requests import approval_prompt, call_in, changed_arguments
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.records import ADAPTER, Answer, Question, Role
-from agentbook.journal.replay_by_position import approval_prompt, call_in, changed_arguments
 from agentbook.journal.workflow_records import Editable
 
 YES = Answer(id="", value=True)

@@ -70,11 +70,11 @@ from agentbook.errors import (
 )
 from agentbook.failpoints import substituted
 from agentbook.ids import check_run_id, step_key
+from agentbook.journal.approval_requests import approval_id, approval_prompt, call_text, changed_arguments, verdict
 from agentbook.journal.error_outcomes import OwnErrorChain, classify, why_unknown
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import ADAPTER, Answer, OnUnknown, Replay, Resolution, Role, StepAttempt, StepValue
 from agentbook.journal.repeated_calls import calls_of_invocation
-from agentbook.journal.replay_by_position import approval_id, approval_prompt, call_text, changed_arguments, verdict
 from agentbook.journal.tool_results import denial_text
 from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import keys

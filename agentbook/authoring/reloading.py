@@ -19,7 +19,7 @@ from typing import Any
 from pydantic import BaseModel
 
 from agentbook.authoring.agents import Agent, BaseAgent, SubAgent
-from agentbook.codec.scalars import user_modules
+from agentbook.codec.class_names import user_modules
 from agentbook.durable.fingerprints import Declared
 from agentbook.durable.provenance import provenance_of
 

@@ -22,9 +22,9 @@ from agentbook.experiments.batch import Batch, BatchRow, read_table
 from agentbook.experiments.forks import fork_of_nothing, refuse_in_fork
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.outages import be_patient
+from agentbook.journal.approval_requests import call_in
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import usage_in
-from agentbook.journal.replay_by_position import call_in
 from agentbook.runs import control, storage
 from agentbook.runs.children import children_in
 from agentbook.runs.limits_and_retries import Budget

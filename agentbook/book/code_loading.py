@@ -13,7 +13,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, cast
 
-from agentbook.codec.scalars import NOTEBOOK, served
+from agentbook.codec.class_names import NOTEBOOK, served
 from agentbook.errors import ConfigError
 
 TAG = "agentbook"

@@ -24,8 +24,8 @@ from agentbook.errors import AgentbookError, ConfigError, JournalError, Operatio
 from agentbook.experiments.forks import ForkChange
 from agentbook.history.calls import Call
 from agentbook.ids import check_any_run_id, subject_of
+from agentbook.journal.approval_requests import APPROVAL_PREFIX, approval_id
 from agentbook.journal.records import ErrorInfo, StepRuling
-from agentbook.journal.replay_by_position import APPROVAL_PREFIX, approval_id
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.journal.tool_results import error_info
 from agentbook.notices import one_message

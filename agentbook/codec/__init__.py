@@ -9,9 +9,9 @@ This package is internal. Import public names from `agentbook`.
 
 from __future__ import annotations
 
+from agentbook.codec.canonical_json import canonical, digest, equal
 from agentbook.codec.changed_classes import same
 from agentbook.codec.encoding import Encoded, decode, encode, is_tabular, plain, shown
-from agentbook.codec.schemas import canonical, digest, equal
 from agentbook.codec.untrusted_files import untrusted
 
 __all__ = [

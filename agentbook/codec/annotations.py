@@ -20,8 +20,9 @@ from typing import Annotated, Any
 from pydantic import BaseModel
 
 from agentbook.codec import arrow_and_images, objects
+from agentbook.codec.class_names import class_name, with_current_classes
 from agentbook.codec.encoding import SERIALIZABLE, advice
-from agentbook.codec.scalars import Unstorable, class_name, with_current_classes
+from agentbook.codec.scalars import Unstorable
 
 # Packages whose types can be judged only from an actual value.
 _CHECKED_BY_VALUE = arrow_and_images.LIBRARIES.union(

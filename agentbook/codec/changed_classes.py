@@ -12,10 +12,11 @@ from typing import Any, cast
 
 from pydantic import BaseModel, JsonValue
 
+from agentbook.codec.canonical_json import canonical, equal
+from agentbook.codec.class_names import known_class
 from agentbook.codec.encoding import encode
 from agentbook.codec.objects import fields_of
-from agentbook.codec.scalars import TAG, TYPES, Fields, known_class
-from agentbook.codec.schemas import canonical, equal
+from agentbook.codec.scalars import TAG, TYPES, Fields
 from agentbook.errors import ValueNotJournalable
 
 Classes = dict[str, list[str]]

@@ -17,8 +17,9 @@ from typing import Any, cast, get_args, get_origin
 from pydantic import ConfigDict, JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
 from agentbook.codec import arrow_and_images, objects, pandas_and_numpy, scalars, untrusted_files
+from agentbook.codec.canonical_json import canonical
+from agentbook.codec.class_names import with_current_classes
 from agentbook.codec.scalars import MAX_DEPTH, TAG, Fields, Part, Reader, Unstorable
-from agentbook.codec.schemas import canonical
 from agentbook.errors import FormatVersion, JournalError, ValueNotJournalable
 
 _ATOMS: frozenset[object] = frozenset({bool, type(None)})
@@ -370,7 +371,7 @@ def _validated(value: object, type: Any) -> object:  # noqa: A002 - as in `decod
             return value  # a figure is restored as an `Image`
         rejection = error
     # A function keeps the class that its annotation named, even after that class's cell has run again.
-    if (current := scalars.with_current_classes(type)) != type:
+    if (current := with_current_classes(type)) != type:
         return _validated(value, current)
     if rejection is not None:
         raise JournalError(f"A stored value does not match the expected type {type!r}: {rejection}") from rejection

@@ -19,8 +19,9 @@ from pydantic import JsonValue, ValidationError
 from pydantic_core import PydanticCustomError
 from pydantic_core.core_schema import ErrorType
 
+from agentbook.codec.class_names import find_class, known_class
 from agentbook.codec.encoding import decode, encode
-from agentbook.codec.scalars import Fields, find_class, known_class
+from agentbook.codec.scalars import Fields
 from agentbook.errors import JournalError, ValueNotJournalable
 from agentbook.notices import redacted
 

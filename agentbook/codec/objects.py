@@ -17,8 +17,9 @@ import pydantic  # `pydantic.X` attributes are loaded lazily
 from pydantic import BaseModel, JsonValue, TypeAdapter
 from pydantic_core import PydanticUndefined
 
+from agentbook.codec.class_names import class_name, find_class
 from agentbook.codec.field_types import checksums, imports, incompatible_fields
-from agentbook.codec.scalars import TAG, TYPES, Fields, Part, Reader, Unstorable, class_name, find_class
+from agentbook.codec.scalars import TAG, TYPES, Fields, Part, Reader, Unstorable
 from agentbook.errors import JournalError, ValueNotJournalable
 
 

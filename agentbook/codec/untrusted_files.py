@@ -17,8 +17,9 @@ from typing import Any
 
 from pydantic import BaseModel
 
+from agentbook.codec.class_names import known_class
 from agentbook.codec.field_types import checksums
-from agentbook.codec.scalars import TAG, TYPES, known_class
+from agentbook.codec.scalars import TAG, TYPES
 
 _untrusted = ContextVar("untrusted", default=False)
 

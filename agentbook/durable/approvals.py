@@ -17,7 +17,7 @@ from agentbook.durable.gate import AskApproval, NewCall, RepeatCheck, Use, suppl
 from agentbook.durable.journal_port import JournalPort
 from agentbook.durable.tool_call_types import Answers, Blocked, PreparedCall, SubmittedAnswer
 from agentbook.errors import AnswerStopped, JournalError, QuestionPending
-from agentbook.journal import replay_by_position
+from agentbook.journal import approval_requests, replay_by_position
 from agentbook.journal.records import Answer
 from agentbook.journal.replay_by_position import (
     DeniedCall,
@@ -82,7 +82,7 @@ class Approvals:
                 # The rule is evaluated only once, so its result must survive the pause.
                 await self._ask(prepared, match.key)
                 await self._named.store_answer(
-                    replay_by_position.approval_id(match.key), True, replay_by_position.BY_RULE
+                    approval_requests.approval_id(match.key), True, approval_requests.BY_RULE
                 )
         return Blocked(pending)
 
@@ -94,16 +94,16 @@ class Approvals:
         call = NewCall(kind, name, prepared.replay or "unsafe", prepared.call.input, key, origin=prepared.origin)
         call, asked = call._replace(read_only=prepared.read_only), self._is_asked(prepared, key)
         if asked:
-            question = self._named.facts.questions[replay_by_position.approval_id(key)]
+            question = self._named.facts.questions[approval_requests.approval_id(key)]
             if question.repeats and prepared.on_unknown == "refuse":
                 await self._named.store_answer(question.id, False, "agentbook", REFUSED)
             if (answer := await self._answer(key)) is None:
                 return QuestionPending(question.run, question.id, question.prompt)
-            if (verdict := replay_by_position.verdict(answer.value)) == "denied":
+            if (verdict := approval_requests.verdict(answer.value)) == "denied":
                 return DeniedCall(key, answer, intent)
             if verdict == "supplied":
                 return Admitted(key, intent, supplied(answer))
-            call = call._replace(approved=answer.by != replay_by_position.BY_RULE)
+            call = call._replace(approved=answer.by != approval_requests.BY_RULE)
         elif isinstance(match, RunNow):  # an intent proves that the tool's own rule has already passed the call
             call = call._replace(
                 approval=await _required_approval(prepared),
@@ -129,23 +129,23 @@ class Approvals:
         return RepeatCheck(self._recorded(prepared), batch.union(siblings))
 
     def _is_asked(self, prepared: PreparedCall, key: str) -> bool:
-        if replay_by_position.approval_id(key) not in self._named.facts.questions:
+        if approval_requests.approval_id(key) not in self._named.facts.questions:
             return False
         name, value = prepared.call.name, self._recorded(prepared)
-        return replay_by_position.approval_question(self._named.facts, key, name, value) is not None
+        return approval_requests.approval_question(self._named.facts, key, name, value) is not None
 
     async def _ask(self, prepared: PreparedCall, key: str, reason: str = "", repeats: Sequence[str] = ()) -> None:
         name, value = prepared.call.name, self._recorded(prepared)
         # An idempotency key that has been used must keep its arguments.
         is_used = any(call.intent and call.intent.key == key for call in self._named.writer.fold.intents.values())
         await self._named.put_question(
-            replay_by_position.approval_id(key), replay_by_position.approval_prompt(name, value, reason),
-            replay_by_position.APPROVAL_SCHEMA, digest=replay_by_position.approval_digest(name, value), repeats=repeats,
+            approval_requests.approval_id(key), approval_requests.approval_prompt(name, value, reason),
+            approval_requests.APPROVAL_SCHEMA, digest=approval_requests.approval_digest(name, value), repeats=repeats,
             editable=None if is_used else Editable(value, prepared.parameters),
         )  # fmt: skip
 
     async def _answer(self, key: str) -> Answer | None:
-        id_ = replay_by_position.approval_id(key)
+        id_ = approval_requests.approval_id(key)
         if (known := self._named.facts.answers.get(id_)) is not None:
             return known
         submitted = await self._journal.answers(id_)
@@ -158,7 +158,7 @@ async def answer_for_stop(answers: Answers, by: str | None, question: str) -> Su
     """Return the answer to a question without waiting, while a turn is being stopped. An open approval is denied."""
     if (answer := await answers(question)) is not None:
         return answer
-    if replay_by_position.key_of_approval(question) is None:
+    if approval_requests.key_of_approval(question) is None:
         raise AnswerStopped
     return SubmittedAnswer(False, by, "the answer was stopped")
 

@@ -17,12 +17,13 @@ from agentbook.errors import Committed, RestartLimit, Stale
 from agentbook.failpoints import failpoint
 from agentbook.ids import new_claim_id
 from agentbook.jetstream.connection import Connection
+from agentbook.journal.approval_requests import denial_of
 from agentbook.journal.fenced_writer import Place, TailMoved, Writer, fenced_by
 from agentbook.journal.fold import DIED, Fold
 from agentbook.journal.reader import FoldCache, only_user_records_since, read_fold
 from agentbook.journal.records import Claim, Commit, ErrorInfo, Interruption, Pause, Resolution, ToolResult
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.replay_by_position import denial_of, open_before, resolved_before
+from agentbook.journal.replay_by_position import open_before, resolved_before
 from agentbook.journal.tool_results import append_result, denied_result, resolved_result
 from agentbook.journal.unknown_outcomes import Halted, halt_signal, pause_cause, unpaused_halt
 

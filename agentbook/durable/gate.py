@@ -19,10 +19,11 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.errors import AnswerStopped, JournalError, StepMismatch, ToolError
+from agentbook.journal.approval_requests import SUPPLIED, call_text, supplied_value
 from agentbook.journal.fold import NamedStep, PastCall
 from agentbook.journal.records import Answer, Replay, Role
 from agentbook.journal.repeated_calls import EarlierCall
-from agentbook.journal.replay_by_position import SUPPLIED, call_text, supplied_value, was_requested
+from agentbook.journal.replay_by_position import was_requested
 from agentbook.journal.unknown_outcomes import start_of
 
 CallKind = Literal["model", "tool", "step", "agent", "question", "sleep"]

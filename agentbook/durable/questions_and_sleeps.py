@@ -40,8 +40,8 @@ from agentbook.errors import (
     Sleeping,
     UsageError,
 )
+from agentbook.journal.approval_requests import key_of_approval
 from agentbook.journal.records import Answer, Timer, timestamp
-from agentbook.journal.replay_by_position import key_of_approval
 from agentbook.journal.workflow_records import Editable, NamedRecords
 
 T = TypeVar("T")

@@ -31,10 +31,10 @@ from agentbook.durable.step_identity import ARGUMENT, held_by, stable_form
 from agentbook.durable.step_roles import WithRole
 from agentbook.durable.tool_call_types import is_async, without_partial
 from agentbook.errors import ConfigError, ValueNotJournalable
+from agentbook.journal.approval_requests import argument_lines
 from agentbook.journal.error_outcomes import ErrorTypes, OwnErrorChain
 from agentbook.journal.records import Answer, OnUnknown, Replay
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.replay_by_position import argument_lines
 from agentbook.journal.workflow_records import Asked, Editable
 
 LONGEST_NAME = 200

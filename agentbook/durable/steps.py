@@ -59,11 +59,11 @@ from agentbook.errors import (
 )
 from agentbook.failpoints import failpoint, substituted
 from agentbook.ids import named_child_id, outside_key, step_key
+from agentbook.journal.approval_requests import changed_arguments, verdict
 from agentbook.journal.compensation_order import saga_has_ended
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.records import Answer, ErrorOutcome, Record, Resolution, StepValue, usage_in
-from agentbook.journal.replay_by_position import changed_arguments, verdict
 from agentbook.journal.tool_results import denial_text, sharing_advice
 from agentbook.journal.unknown_outcomes import Halted
 from agentbook.journal.workflow_records import NamedRecords, as_recorded, recorded_error

@@ -46,11 +46,11 @@ from agentbook.errors import (
 from agentbook.failpoints import failpoint, substituted
 from agentbook.ids import child_id
 from agentbook.journal import replay_by_position
+from agentbook.journal.approval_requests import approved_input, denial_of
 from agentbook.journal.error_outcomes import OwnErrorChain, why_unknown
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import DIED, PastCall
 from agentbook.journal.records import Interruption, Replay, Resolution, ToolIntent, ToolPartial, ToolResult
-from agentbook.journal.replay_by_position import approved_input, denial_of
 from agentbook.journal.tool_results import append_result, cancelled_outcome, denied_result, error_info, resolved_result
 from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.journal.workflow_records import NamedRecords

@@ -57,7 +57,7 @@ from agentbook.ids import call_key
 from agentbook.journal import replay_by_position
 from agentbook.journal.checkpoints import copied
 from agentbook.journal.fenced_writer import Writer
-from agentbook.journal.fold import Fold, may_have_happened_in
+from agentbook.journal.fold import Fold
 from agentbook.journal.model_requests import digest_of, parts_of
 from agentbook.journal.records import (
     Action,
@@ -74,6 +74,7 @@ from agentbook.journal.records import (
 )
 from agentbook.journal.repeated_calls import EarlierCall
 from agentbook.journal.tool_results import error_info
+from agentbook.journal.unknown_outcomes import may_have_happened_in
 from agentbook.usage import Spent
 
 Response = TypeVar("Response")

@@ -42,10 +42,10 @@ from agentbook.durable.steps import HeldStep, StepOutcome, Steps
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import ConfigError, HaltSignal, JournalError, ResumeHalt, Signal, StepMismatch
 from agentbook.ids import step_key
+from agentbook.journal.approval_requests import approval_id, approval_prompt
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.records import Answer, Mismatch, Replay, StepAbandoned
-from agentbook.journal.replay_by_position import approval_id, approval_prompt
 from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.journal.workflow_records import Asked, NamedRecords
 from agentbook.wrappers import ForeignAgent

@@ -12,7 +12,7 @@ from math import comb
 from agentbook.errors import ConfigError, UsageError
 from agentbook.experiments.sampling import Sampler, ablations
 from agentbook.history.calls import Call
-from agentbook.journal.replay_by_position import call_text
+from agentbook.journal.approval_requests import call_text
 from agentbook.models import ModelReply
 from agentbook.views import tables, words
 from agentbook.views.untrusted_text import sentence

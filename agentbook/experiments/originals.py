@@ -19,8 +19,8 @@ from agentbook.errors import UsageError
 from agentbook.history.calls import PROMPT, Call, CallKind
 from agentbook.history.run_history import History
 from agentbook.ids import call_key, outside_key, root_of, run_of
+from agentbook.journal.approval_requests import key_of_approval
 from agentbook.journal.records import ErrorInfo, InputPlaced, ModelResponse, Question, Role, StepValue, Stopped, Timer
-from agentbook.journal.replay_by_position import key_of_approval
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import as_reply
 

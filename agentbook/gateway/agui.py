@@ -33,7 +33,7 @@ from agentbook.gateway.problems import Refused, for_end_user, problem_of
 from agentbook.gateway.streams import Chunks, EventStream
 from agentbook.gateway.tokens import Grant, Right
 from agentbook.ids import check_run_id, is_own_reply, run_of, text_token
-from agentbook.journal.replay_by_position import APPROVAL_PREFIX, approval_id
+from agentbook.journal.approval_requests import APPROVAL_PREFIX, approval_id
 from agentbook.models.messages import Image
 from agentbook.runs import inputs, storage
 from agentbook.runs.snapshots import AGENT_STEP

@@ -21,7 +21,7 @@ from agentbook.gateway.bodies import LONGEST_WAIT, Name, Remark, RunState
 from agentbook.gateway.dependencies import MayRead, one_per_app, require
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.tokens import Grant, Right
-from agentbook.journal.replay_by_position import APPROVAL_PREFIX
+from agentbook.journal.approval_requests import APPROVAL_PREFIX
 from agentbook.runs.snapshots import Status, WhatKind
 
 if TYPE_CHECKING:

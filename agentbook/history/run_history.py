@@ -19,7 +19,6 @@ from agentbook import codec
 from agentbook.history.calls import PROMPT, Call, CallKind, Event, EventKind
 from agentbook.history.model_requests import RequestLog
 from agentbook.ids import call_key, step_key
-from agentbook.journal.fold import unsettled_starts
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
     FENCING,
@@ -48,6 +47,7 @@ from agentbook.journal.records import (
     ToolResult,
     ungrouped,
 )
+from agentbook.journal.unknown_outcomes import unsettled_starts
 
 _Outcome = tuple[EventKind, JsonValue, ErrorInfo | None]
 _SEQ = attrgetter("seq")

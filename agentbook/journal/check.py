@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from itertools import pairwise
 
 from agentbook import codec
+from agentbook.journal.approval_requests import approval_digest, changed_arguments, verdict
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
     FENCING,
@@ -37,7 +38,6 @@ from agentbook.journal.records import (
     ToolResult,
     ungrouped,
 )
-from agentbook.journal.replay_by_position import approval_digest, changed_arguments, verdict
 from agentbook.notices import one_message
 
 __all__ = ["CheckReport", "Violation", "check"]

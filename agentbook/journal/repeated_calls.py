@@ -12,10 +12,10 @@ from typing import Literal, NamedTuple
 from agentbook.errors import ResumeHalt
 from agentbook.ids import AGENT_STEP
 from agentbook.jetstream.connection import Connection
+from agentbook.journal.approval_requests import verdict
 from agentbook.journal.fold import Fold, NamedStep, PastCall
 from agentbook.journal.reader import FoldCache, read_fold, read_journal
 from agentbook.journal.records import Commit, ToolIntent
-from agentbook.journal.replay_by_position import verdict
 from agentbook.journal.unknown_outcomes import Call, Halted, key_of, start_of, started_calls, unpaused_halt
 
 

@@ -5,16 +5,26 @@ A call is a tool call or a named step. `resolutions.py` records the user's resol
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from agentbook.errors import ResumeHalt
 from agentbook.ids import outside_key
 from agentbook.journal.fold import DIED as DIED
 from agentbook.journal.fold import Fold, NamedStep, PastCall
-from agentbook.journal.records import Pause, StepAttempt, ToolIntent
+from agentbook.journal.records import (
+    Pause,
+    Record,
+    Resolution,
+    StepAttempt,
+    StepError,
+    StepValue,
+    ToolIntent,
+    ToolResult,
+)
 
 Call = PastCall | NamedStep
+Start = ToolIntent | StepAttempt
 
 _SHOWN = 500
 
@@ -32,7 +42,7 @@ class Halted:
         return key_of(self.call)
 
 
-def start_of(call: Call) -> ToolIntent | StepAttempt:
+def start_of(call: Call) -> Start:
     start = call.intent if isinstance(call, PastCall) else call.marker
     assert start is not None, "a started call has an intent"
     return start
@@ -47,6 +57,50 @@ def key_of(call: Call) -> str:
         return call.key
     assert call.intent is not None, "a started call has an intent"
     return call.intent.key
+
+
+def unsettled_starts(records: Iterable[Record]) -> list[Start]:
+    """Return the intents of the unsafe calls whose outcome is unknown, in order."""
+    found: dict[int, Start] = {}
+    started: dict[int, Start] = {}
+    for record in records:
+        match record:
+            case ToolIntent(replay="unsafe", child=None) | StepAttempt(replay="unsafe"):
+                started[record.seq] = found[record.seq] = record
+            case ToolResult(reused=None) if record.intent in started:
+                if record.interrupted is None:
+                    found.pop(record.intent, None)
+                else:
+                    found[record.intent] = started[record.intent]
+            case StepValue() | StepError(outcome="not_started" | "failed"):
+                _settle(found, (record.step, record.name))
+            case Resolution() if record.of in started and record.outcome != "unknown":
+                # A resolution also covers the call's earlier intents.
+                _settle(found, _call(started[record.of]))
+            case _:
+                pass
+    return list(found.values())
+
+
+def may_have_happened_in(fold: Fold) -> list[str]:
+    """Return the names of the unsafe calls whose outcome is still unknown, for a run that is about to end."""
+    if not fold.unknown_calls and not any(
+        step.outcome_unknown or step.resolution for step in fold.facts.steps.values()
+    ):
+        return []
+    records = [*fold.facts.records()]
+    for call in fold.unknown_calls.values():
+        records += [record for record in (call.intent, call.result, call.resolution) if record is not None]
+    return [start.name for start in unsettled_starts(sorted(records, key=lambda record: record.seq))]
+
+
+def _settle(found: dict[int, Start], call: tuple[str, str]) -> None:
+    for seq in [seq for seq, start in found.items() if _call(start) == call]:
+        del found[seq]
+
+
+def _call(start: Start) -> tuple[str, str]:
+    return start.step, start.key if isinstance(start, ToolIntent) else start.name
 
 
 def pause_cause(halted: Sequence[Halted]) -> str:

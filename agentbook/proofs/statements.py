@@ -13,8 +13,8 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.history.calls import Call
+from agentbook.journal.approval_requests import key_of_approval, verdict
 from agentbook.journal.records import Answer, ErrorInfo, InputPlaced, Question
-from agentbook.journal.replay_by_position import key_of_approval, verdict
 from agentbook.proofs.verification import FORMAT, MAX_BYTES
 from agentbook.runs.snapshots import RunSnapshot
 

@@ -22,9 +22,9 @@ from agentbook.ids import check_any_run_id, root_of, run_of, subject_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.journal import resolutions
+from agentbook.journal.approval_requests import key_of_approval, verdict
 from agentbook.journal.records import Question, Resolution, StepRuling, timestamp
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.replay_by_position import key_of_approval, verdict
 from agentbook.journal.resolutions import StatedOutcome
 from agentbook.notices import how_to_answer
 from agentbook.runs import early_answers, inputs, storage

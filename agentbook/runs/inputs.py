@@ -38,13 +38,13 @@ from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import Stored
 from agentbook.jetstream.streams import INPUTS
+from agentbook.journal.approval_requests import key_of_approval
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import spilled, unspilled
 from agentbook.journal.reader import look_at_fold, read_journal
 from agentbook.journal.records import InputPlaced, StepRuling, timestamp
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.replay_by_position import key_of_approval
 from agentbook.journal.resolutions import rule
 from agentbook.journal.tool_results import shortened
 from agentbook.runs import storage

@@ -17,11 +17,11 @@ from agentbook import codec
 from agentbook.errors import FormatVersion, JournalError, ResumeHalt, RunEnded
 from agentbook.ids import run_of
 from agentbook.jetstream.connection import Connection
+from agentbook.journal.approval_requests import APPROVAL_PREFIX, key_of_approval
 from agentbook.journal.error_locations import describe_origin
 from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.reader import look_at_fold
 from agentbook.journal.records import Mismatch, Pause, Question, timestamp
-from agentbook.journal.replay_by_position import APPROVAL_PREFIX, key_of_approval
 from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.notices import one_message
 from agentbook.runs import inputs, storage

@@ -18,6 +18,7 @@ from pydantic_core import from_json
 from agentbook.history.calls import PROMPT, Call, Event
 from agentbook.history.previews import Listener, Preview
 from agentbook.history.run_history import History, outcome_in
+from agentbook.journal.approval_requests import key_of_approval
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import (
     Answer,
@@ -36,7 +37,6 @@ from agentbook.journal.records import (
     Stopped,
     Timer,
 )
-from agentbook.journal.replay_by_position import key_of_approval
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.usage import read_usage

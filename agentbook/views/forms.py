@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pydantic import JsonValue
 
 from agentbook import codec
-from agentbook.journal.replay_by_position import argument_lines, call_text
+from agentbook.journal.approval_requests import argument_lines, call_text
 from agentbook.views.untrusted_text import sentence, visible
 
 LONGEST = 50_000

@@ -15,6 +15,7 @@ from pydantic_core import to_json
 from agentbook.history.calls import Call, Event
 from agentbook.history.run_history import History
 from agentbook.ids import root_of
+from agentbook.journal.approval_requests import key_of_approval
 from agentbook.journal.error_locations import place_in_user_code
 from agentbook.journal.records import (
     Answer,
@@ -28,7 +29,6 @@ from agentbook.journal.records import (
     Timer,
     TimerFired,
 )
-from agentbook.journal.replay_by_position import key_of_approval
 from agentbook.models.model import RECORDED
 from agentbook.views import words
 from agentbook.views.timeline_types import Chip, ChipKind, Column

@@ -16,9 +16,9 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.codec.arrow_and_images import outline
+from agentbook.journal.approval_requests import call_text, changed_arguments, verdict
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import Answer, Claim, Commit, ErrorInfo, Pause, Resolution, StepRuling, Wait
-from agentbook.journal.replay_by_position import call_text, changed_arguments, verdict
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.views.untrusted_text import gist, sentence, visible
 

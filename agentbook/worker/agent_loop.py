@@ -38,11 +38,11 @@ from agentbook.errors import (
 )
 from agentbook.history.run_history import History
 from agentbook.ids import root_of
+from agentbook.journal.approval_requests import denial_of
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import filled
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import ErrorInfo, FailedRequest, ToolIntent, timestamp
-from agentbook.journal.replay_by_position import denial_of
 from agentbook.journal.tool_results import as_written
 from agentbook.journal.workflow_records import NamedRecords
 from agentbook.models import (

@@ -24,11 +24,11 @@ from agentbook.errors import AgentbookError, JournalError, JournalUnavailable, O
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.streams import RUNS
+from agentbook.journal.approval_requests import approval_id
 from agentbook.journal.fenced_writer import Place
 from agentbook.journal.reader import FoldCache
 from agentbook.journal.records import Commit, Pause
 from agentbook.journal.redaction import Redactor
-from agentbook.journal.replay_by_position import approval_id
 from agentbook.runs import answers, storage
 from agentbook.runs.pending import waiting_in
 from agentbook.runs.snapshots import RunSnapshot

@@ -23,7 +23,7 @@ from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import ConfigError, HaltSignal, InputsQueued, OperationRejected, ToolError, UsageError
 from agentbook.failpoints import failpoint
 from agentbook.ids import outside_key
-from agentbook.journal import replay_by_position
+from agentbook.journal import approval_requests, replay_by_position
 from agentbook.journal.fold import PastCall
 from agentbook.journal.model_requests import RequestPart, digest_of, parts_of
 from agentbook.journal.payloads import filled
@@ -287,7 +287,7 @@ class RemoteTurn:
         if result.interrupted is not None:
             interruption = Interruption(partial=partial, cause=result.interrupted.cause)
             return Instruction(do="use", why="interrupted", result=CallResult(interrupted=interruption))
-        denied = replay_by_position.denial_of(self._fold.facts, call.intent)
+        denied = approval_requests.denial_of(self._fold.facts, call.intent)
         why = "denied" if denied else "resolved" if call.resolution else "replayed"
         if result.error is not None:
             return Instruction(do="use", why=why, result=CallResult(error=_remote(result.error)))

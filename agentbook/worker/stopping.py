@@ -11,9 +11,8 @@ from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import InputsQueued, ToolError
 from agentbook.experiments.forks import ForkInterceptor
 from agentbook.experiments.originals import OriginalStop
-from agentbook.journal.fold import may_have_happened_in
 from agentbook.journal.records import Stopped
-from agentbook.journal.unknown_outcomes import start_of
+from agentbook.journal.unknown_outcomes import may_have_happened_in, start_of
 from agentbook.runs.snapshots import StopRequest
 from agentbook.worker.turn import Turn
 

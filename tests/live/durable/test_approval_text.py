@@ -8,7 +8,7 @@ from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.book.run import next_steps
 from agentbook.book.waiting_reasons import waiting_reasons
 from agentbook.errors import RunWaiting
-from agentbook.journal.replay_by_position import approval_prompt
+from agentbook.journal.approval_requests import approval_prompt
 
 pytestmark = pytest.mark.live
 

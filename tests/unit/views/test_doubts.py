@@ -7,8 +7,9 @@ import views_stories as stories
 from views_stories import Story
 
 from agentbook.history.run_history import History
-from agentbook.journal.fold import fold, may_have_happened_in
+from agentbook.journal.fold import fold
 from agentbook.journal.records import Resolution, StepAttempt, StepValue, ToolIntent
+from agentbook.journal.unknown_outcomes import may_have_happened_in
 from agentbook.views import chat, chat_display, html, text
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import build
