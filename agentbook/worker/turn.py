@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from functools import partial
@@ -496,8 +497,12 @@ class Turn:
         """Return True to cancel the user's code with this turn, or False to abandon it without running `finally`."""
         if self._workflow is None or self._journal is None or not self.cancelled:
             return self._workflow is None
+        confirmation = asyncio.create_task(self._journal.writer.confirm_tail())
+        while not confirmation.done():
+            with suppress(asyncio.CancelledError):  # each heartbeat repeats the cancellation that led here
+                await asyncio.wait({confirmation})
         try:
-            await self._journal.writer.confirm_tail()
+            confirmation.result()
         except (AgentbookError, Signal):
             return False
         return True

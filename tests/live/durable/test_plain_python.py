@@ -840,6 +840,30 @@ def test_a_run_cancelled_while_waiting_cleans_up_and_starts_nothing(book):
     assert bank.asked == []
 
 
+def test_a_cancelled_run_cleans_up_although_heartbeats_repeat_the_cancellation(new_book):
+    started, released = threading.Event(), threading.Event()
+
+    def keep_the_loop_busy():
+        """Make each iteration of the loop longer than a heartbeat, so that each sees another cancellation."""
+        time.sleep(0.05)
+        if not released.is_set():
+            asyncio.get_running_loop().call_soon(keep_the_loop_busy)
+
+    @workflow()
+    async def sale(run, _):
+        try:
+            keep_the_loop_busy()
+            started.set()
+            await asyncio.Event().wait()
+        finally:
+            released.set()
+
+    run = new_book(heartbeat=0.01).start(sale)
+    assert started.wait(20)
+    run.cancel()
+    assert released.wait(20)
+
+
 def test_each_repetition_of_a_step_has_its_own_compensation(book):
     undone = []
 
