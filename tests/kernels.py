@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import os
-import secrets
 import signal
 import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 import zmq
-from jupyter_client.connect import write_connection_file
 from jupyter_client.session import Session
 
 from agentbook import system
@@ -68,19 +68,20 @@ class Kernel:
         self._replies: dict[str, dict] = {}
         self._news = threading.Condition()
         self._process: subprocess.Popen | None = None
+        self._open = False
 
     def start(self) -> Kernel:
         """Start the kernel's process and connect to it."""
-        key = secrets.token_hex(16).encode()
-        file = str(self.folder / f"kernel-{time.monotonic_ns()}.json")
-        _, ports = write_connection_file(file, ip="127.0.0.1", key=key)
+        # The kernel picks its own ports and writes the file. A port picked here could be taken before it is bound.
+        file = self.folder / f"kernel-{time.monotonic_ns()}.json"
         # A session of its own, as Jupyter starts it: an interrupt goes to the whole group.
         with (self.folder / "kernel.log").open("ab") as log:
             self._process = subprocess.Popen(
-                [self._python, "-m", "ipykernel_launcher", "-f", file, "--colors=nocolor"],
+                [self._python, "-m", "ipykernel_launcher", "-f", str(file), "--colors=nocolor"],
                 cwd=self.folder, env=self._environment, start_new_session=True, stdout=log, stderr=log,
             )  # fmt: skip
-        self._session = Session(key=key)
+        ports = self.until(lambda: self._connection_info(file), 60)
+        self._session = Session(key=ports["key"].encode())
         self._context = zmq.Context()
         self._shell = self._context.socket(zmq.DEALER)
         self._shell.connect(f"tcp://127.0.0.1:{ports['shell_port']}")
@@ -90,10 +91,19 @@ class Kernel:
         self.until(self._answers, 60)
         return self
 
+    def _check_alive(self) -> None:
+        assert self._process is not None
+        assert self._process.poll() is None, f"the kernel has exited: {(self.folder / 'kernel.log').read_text()}"
+
+    def _connection_info(self, file: Path) -> dict | None:
+        self._check_alive()
+        with suppress(FileNotFoundError, json.JSONDecodeError):  # the kernel has not finished writing it
+            return json.loads(file.read_text())
+        return None
+
     def _answers(self) -> bool:
         """True once both ways are open: what is published before we are subscribed is lost."""
-        assert self._process is not None
-        assert self._process.poll() is None, "the kernel's process has ended"
+        self._check_alive()
         self._session.send(self._shell, "kernel_info_request", {})
         return bool(self._shell.poll(500)) and bool(self._take()) and any(each.kind == "status" for each in self.heard)
 
@@ -138,9 +148,10 @@ class Kernel:
         self._process.kill()
         self._process.wait()
         self._process = None
-        self._open = False
-        self._listening.join()
-        self._context.destroy(linger=0)
+        if self._open:
+            self._open = False
+            self._listening.join()
+            self._context.destroy(linger=0)
 
     def open_gate(self, name: str) -> None:
         """Let the tool go on that waits for it."""

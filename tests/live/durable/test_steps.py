@@ -606,11 +606,14 @@ async def test_a_halt_waits_for_calls_in_flight_and_starts_no_others(runs):
 
     async def charge():
         await entered.wait()
-        go_on = asyncio.get_running_loop().call_later
-        go_on(0.05, go.set)
         await run.step("charge", runs.does("charge", TimeoutError()))
 
-    results = await asyncio.gather(slow_then_mail(), charge(), return_exceptions=True)
+    async def release_after_the_halt():
+        while not run._pausing._halted:
+            await run._pausing.next_change()
+        go.set()
+
+    *results, _ = await asyncio.gather(slow_then_mail(), charge(), release_after_the_halt(), return_exceptions=True)
     assert [type(result) for result in results] == [ResumeHalt, ResumeHalt]
     assert await runs.told("slow") == ["start", "value"]
     assert runs.starts == ["slow", "charge"]
