@@ -732,7 +732,7 @@ _WAITS = (
     Guard(
         "a run that has ended elsewhere does not cancel its code here",
         "worker/turn.py",
-        "            await self._journal.writer.confirm_tail()\n",
+        "            confirmation.result()\n",
         "            pass\n",
         "crash/test_failpoints.py::test_what_stands_around_waits_is_left_once_though_a_worker_stops_before_within_and_after_them[7-question-stall]",
     ),
