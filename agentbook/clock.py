@@ -60,27 +60,28 @@ class SteadyClock:
 
     def __init__(self) -> None:
         self._lock = threading.RLock()
-        self._seen = math.inf
+        self._check_at = math.inf
         self._stopped = 0.0
 
     def time(self) -> float:
         now = time.monotonic()
-        if now - self._seen > TICK / 2:
+        if now > self._check_at:
             with self._lock:
-                self._stopped += max(0.0, now - self._seen - _SILENCE)
-                self._seen = max(now, self._seen)
+                last_check = self._check_at - TICK / 2
+                self._stopped += max(0.0, now - last_check - _SILENCE)
+                self._check_at = max(now, last_check) + TICK / 2
         return now - self._stopped
 
     async def keep(self) -> None:
         """Read the clock every `TICK` seconds until cancelled. Suspensions are detected only while this runs."""
-        self._seen = time.monotonic()
+        self._check_at = time.monotonic() + TICK / 2
         try:
             while True:
                 await asyncio.sleep(TICK)
                 self.time()
         finally:
             with self._lock:
-                self._seen = math.inf
+                self._check_at = math.inf
 
 
 class ServerClock:

@@ -86,7 +86,7 @@ def _is_plain(value: Any, depth: int) -> bool:
         if depth == 0:
             return False
         for key, item in value.items():
-            if type(key) is not str or key[:1] == "$" or not (key.isascii() or scalars.is_text(key)):
+            if type(key) is not str or not (key.isidentifier() or (key[:1] != "$" and scalars.is_text(key))):
                 return False
             kind = _kind(item)
             if kind is str:
@@ -300,8 +300,7 @@ def _decode(stored: JsonValue) -> Any:
         if TAG in stored:
             return _tagged(stored)
         return {
-            key[1:] if key[:1] == "$" else key: item if type(item) in _JSON_ATOMS else _decode(item)
-            for key, item in stored.items()
+            key.removeprefix("$"): item if type(item) in _JSON_ATOMS else _decode(item) for key, item in stored.items()
         }
     elif isinstance(stored, list):
         return [item if type(item) in _JSON_ATOMS else _decode(item) for item in stored]
@@ -421,7 +420,7 @@ def plain(stored: JsonValue) -> JsonValue:
     if not isinstance(stored, dict):
         return stored
     if TAG not in stored:
-        return {name[1:] if name[:1] == "$" else name: plain(item) for name, item in stored.items()}
+        return {name.removeprefix("$"): plain(item) for name, item in stored.items()}
     for part in ("fields", "items", "dumped", "value", "name", "escaped"):
         if part in stored and not (part == "name" and is_tabular(stored)):
             return plain(stored[part])

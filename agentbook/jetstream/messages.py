@@ -32,10 +32,10 @@ class Message:
 
 def encode_headers(headers: Mapping[str, str], status: str = "") -> bytes:
     """Encode a header block, with an optional status line. Line breaks are removed to prevent header injection."""
-    lines = "".join([f"{name}: {value}\r\n" for name, value in headers.items()])
-    if lines.count("\n") != len(headers) or lines.count("\r") != len(headers):
-        lines = "".join([f"{name}: {value.translate(_NEWLINES)}\r\n" for name, value in headers.items()])
-    return f"NATS/1.0{status and ' '}{status}\r\n{lines}\r\n".encode()
+    lines = [*map(": ".join, headers.items())]
+    if not "".join(lines).isprintable():
+        lines = [line.translate(_NEWLINES) for line in lines]
+    return "\r\n".join([f"NATS/1.0 {status}" if status else "NATS/1.0", *lines, "\r\n"]).encode()
 
 
 def decode_headers(block: bytes) -> dict[str, str]:

@@ -141,7 +141,8 @@ async def _page(
     requests: Requests, stream: str, subject: str, start: int, size: int, _: float
 ) -> tuple[list[Stored], bool]:
     body = {"seq": start, "next_by_subj": subject, "batch": _BATCH, "max_bytes": size}
-    page, end = await requests.page(f"$JS.API.DIRECT.GET.{stream}", json.dumps(body).encode(), _PAGE_TIMEOUT)
+    page: list[Message] = []
+    end = await requests.call(f"$JS.API.DIRECT.GET.{stream}", json.dumps(body).encode(), _PAGE_TIMEOUT, page=page)
     if end.status == "204":
         return [_stored(message) for message in page], int(end.headers.get("Nats-Num-Pending", "0")) > 0
     elif end.status == "404":

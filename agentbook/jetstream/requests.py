@@ -57,7 +57,7 @@ class _Waiting:
 
     __slots__ = ("_seen", "_timeout", "due", "future", "page", "subject")
 
-    def __init__(self, subject: str, timeout: float, page: list[Message] | None = None) -> None:
+    def __init__(self, subject: str, timeout: float, page: list[Message] | None) -> None:
         loop = asyncio.get_running_loop()
         self.subject = subject
         self.future: asyncio.Future[Message] = loop.create_future()
@@ -107,9 +107,17 @@ class Requests:
         self._transport.on_drop.add(self._dropped)
 
     async def call(
-        self, subject: str, data: bytes, timeout: float, headers: Mapping[str, str] | None = None
+        self,
+        subject: str,
+        data: bytes,
+        timeout: float,
+        headers: Mapping[str, str] | None = None,
+        page: list[Message] | None = None,
     ) -> Message:
         """Send a request and return its reply.
+
+        For a batched reply, pass the list `page`, which receives the messages. The reply is then the status message
+        that ends the batch, and the timeout restarts with each message.
 
         Raises:
             NoResponders: `subject` has no subscribers.
@@ -117,29 +125,18 @@ class Requests:
             NotConnected: The request was not sent.
             Undecided: No reply arrived within `timeout` seconds, or the connection dropped.
         """
-        return await self._send(_Waiting(subject, timeout), data, headers)
-
-    async def page(self, subject: str, data: bytes, silence: float) -> tuple[list[Message], Message]:
-        """Like `call`, for a batched reply. Return the messages, and the status message that ends the batch.
-
-        The request times out after `silence` seconds without a message.
-        """
-        page: list[Message] = []
-        return page, await self._send(_Waiting(subject, silence, page), data)
-
-    async def _send(self, waiting: _Waiting, data: bytes, headers: Mapping[str, str] | None = None) -> Message:
         token = str(next(self._tokens))
-        self._waiting[token] = waiting
+        waiting = self._waiting[token] = _Waiting(subject, timeout, page)
         self._schedule_check(waiting.due)
         try:
             if self._no_inbox is not None:
                 raise self._no_inbox
-            await self._transport.publish(waiting.subject, data, self._prefix + token, headers)
+            await self._transport.publish(subject, data, self._prefix + token, headers)
             reply = await waiting.future
         finally:
             del self._waiting[token]
-        if reply.status == "503" and not reply.data:
-            raise NoResponders(f"no responders on {waiting.subject}")
+        if not reply.data and reply.status == "503":
+            raise NoResponders(f"no responders on {subject}")
         return reply
 
     def _schedule_check(self, due: float) -> None:
@@ -232,7 +229,7 @@ class Api:
         if "error" in answer:
             code, error, text = error_in(answer)
             raise refusal(code, error, text, len(data), self._transport.max_payload)
-        return Ack(seq=cast("int", answer["seq"]), duplicate=bool(answer.get("duplicate")))
+        return Ack(cast("int", answer["seq"]), bool(answer.get("duplicate")))
 
     def tries(self, deadline: float) -> Tries:
         """Yield the seconds remaining before each attempt, with backoff. While disconnected, wait for the reconnect."""
@@ -283,6 +280,6 @@ class Tries:
 
 
 def json_object(data: bytes) -> Json:
-    value: object = from_json(data, cache_strings="keys")  # the values are mostly unique timestamps
+    value: Json = from_json(data, cache_strings="keys")  # the values are mostly unique timestamps
     assert isinstance(value, dict)
-    return cast("Json", value)
+    return value

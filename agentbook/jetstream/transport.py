@@ -193,7 +193,12 @@ class Transport:
             raise TooLarge(size, client.max_payload)
         if not client.is_connected:
             raise NotConnected("not connected")
-        await client.send(subject, reply, block, data)
+        to = f"{subject} {reply}" if reply else subject
+        command = f"HPUB {to} {len(block)} {size}\r\n" if block else f"PUB {to} {size}\r\n"
+        message = b"".join((command.encode(), block, data, _END))
+        client._pending.append(message)
+        client._pending_data_size += len(message)
+        await client._flush_pending()
 
     async def subscribe(self, subject: str, handler: Handler, queue: str = "") -> Subscription:
         async def deliver(message) -> None:
@@ -354,16 +359,6 @@ class DirectClient(Client):
         self._writing = False
         self._batching = False
 
-    async def send(self, subject: str, reply: str, headers: bytes, data: bytes) -> None:
-        """Write a message with an encoded header block. The caller has checked the connection and the size."""
-        to = f"{subject} {reply}" if reply else subject
-        size = len(headers) + len(data)
-        command = f"HPUB {to} {len(headers)} {size}\r\n" if headers else f"PUB {to} {size}\r\n"
-        message = b"".join((command.encode(), headers, data, _END))
-        self._pending.append(message)
-        self._pending_data_size += len(message)
-        await self._flush_pending()
-
     async def _flush_pending(self, force_flush: bool = False) -> None:
         socket = self._transport
         writer = socket._io_writer if isinstance(socket, transport.TcpTransport) else None
@@ -373,12 +368,13 @@ class DirectClient(Client):
         # A single request-reply caller writes immediately. Concurrent writes are batched per event loop iteration,
         # because each system call releases the GIL and must wait to reacquire it.
         self._unanswered += 1
+        stream = writer.transport
         if not self._batching and self._unanswered <= _MAX_UNBATCHED:
-            self._write(writer.transport)
+            self._write(stream)
         elif not self._writing:
             self._writing = True
             asyncio.get_running_loop().call_soon(self._write_batch)
-        if writer.transport.get_write_buffer_size():
+        if stream.get_write_buffer_size():
             with contextlib.suppress(OSError):  # the read loop sees the same error and reconnects
                 await writer.drain()
 
@@ -475,8 +471,7 @@ class Frames:
                 if stop > end:
                     self._keep(data[at:], stop - end)
                     break
-                receiver = self._receivers.get(int(words[2]))
-                if receiver is not None:
+                if (receiver := self._receivers.get(int(words[2]))) is not None:
                     self._dispatch(receiver, words, data[line_end + 2 : stop - 2])
                     at = stop
                     continue

@@ -245,9 +245,9 @@ class Writer:
         Returns the record as a replay will read it, with sequence 0 if it is not stored yet. Raises as `append` does.
         """
         if self._may_queue and isinstance(record, StepDraft):
-            data = self.redactor.encoded(record.after({"at": timestamp(self.clock.now())}))
+            data = self.redactor.encoded(record.encode_with({"at": timestamp(self.clock.now())}))
             if len(data) <= min(_SMALL, self._connection.max_payload // (2 * GROUP)):
-                value = StepValue.read_back(data, 0)
+                value = StepValue.read_back(data)
                 self._queue += (value,)
                 self.fold.facts.add(value)
                 self._sending = self._sending or asyncio.create_task(self._send(), name=f"values of {self.place.run}")
@@ -364,7 +364,8 @@ class Writer:
 
         The read is skipped if the leader has just confirmed a write. Raises as `confirm_tail` does.
         """
-        await self.wait_while_closing()
+        if self._closing or self.parent:
+            await self.wait_while_closing()
         if self.parent is not None:
             await self.parent.confirm_held()
         if self._queue:
@@ -451,24 +452,25 @@ class Writer:
 
     def _encoded(self, record: Record | StepDraft, at: str) -> bytes:
         place = self.place
-        return record.stamped(
-            run=place.run, step=place.step, iteration=place.iteration, attempt=place.attempt,
-            claim=self.claim, n=self._next, at=at,
-        ).encode()  # fmt: skip
+        envelope = {
+            "run": place.run, "step": place.step, "iteration": place.iteration, "attempt": place.attempt,
+            "claim": self.claim, "n": self._next, "at": at,
+        }  # fmt: skip
+        return record.encode_with(envelope)
 
     async def _append_group(self, values: list[StepValue]) -> None:
         """Append values exactly as the code received them. They are already redacted, and too small to spill."""
         record = StepValues(values=values) if len(values) > 1 else values[0]
         data = self._encoded(record, values[-1].at)
         what = f"the value of step {values[0].name}" + (f" and {len(values) - 1} more" if len(values) > 1 else "")
-        self._pending = _Pending(record, self._next, data, record.read_back(data, 0), what, None, len(values))
+        self._pending = _Pending(record, self._next, data, record.read_back(data), what, None, len(values))
         await self._decide(self._pending)
         for value in values:
             failpoint("after_step_value", self.place.iteration, value.name)
 
     async def _append(self, record: Record | StepDraft, what: str, ttl: str | None = None) -> Record:
         whole = self.redactor.encoded(self._encoded(record, timestamp(self.clock.now())))
-        read = record.read_back(whole, 0)  # validate first, so that nothing unreadable is stored
+        read = record.read_back(whole)  # validate first, so that nothing unreadable is stored
         data = await spill(self._connection, self.place.run, whole, what)
         self._pending = _Pending(record, self._next, data, read, what, ttl)
         return await self._decide(self._pending)
@@ -488,7 +490,7 @@ class Writer:
             self._folded.set()
         if pending.n == 0:
             self.claimed_at, self.book = seq, self.fold.book
-        self._ended = stored.kind if isinstance(stored, Commit | Pause) else ""
+        self._ended = stored.kind if stored.kind in ("commit", "pause") else ""
         failpoint("after_append", stored.iteration, stored.kind)
         return stored
 

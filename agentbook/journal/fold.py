@@ -198,7 +198,7 @@ class Fold:
             self.head, self.began = record.seq, record.at
         self.bytes_since_memo += size + _READ_OVERHEAD
         self.claims_in_row = self._claims_in_row(record)
-        resumed = type(self.closed_by) is Pause and self.closed_by.reason == "parked"
+        closed_by = self.closed_by
         if record.kind in FENCING:
             self.fence = record.claim
             if not isinstance(record, Resolution | StepRuling):
@@ -220,6 +220,7 @@ class Fold:
                 elif type(record) is StepAttempt and (record.child or self.intents):
                     self._note_owner(record)
             case Claim():
+                resumed = type(closed_by) is Pause and closed_by.reason == "parked"
                 if self.holder is not None and record.attempt > self.holder.attempt:
                     self.facts.tried, resumed = record.seq, True
                 if resumed:

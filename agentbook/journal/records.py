@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import ClassVar, Literal, Self, cast, get_args
+from typing import Any, ClassVar, Literal, Self, cast, get_args
 
 from pydantic import BaseModel, ConfigDict, Field, JsonValue, ValidationError, model_validator
 from pydantic_core import PydanticSerializationError, from_json, to_json
@@ -136,6 +136,10 @@ class Envelope(Part, frozen=True):
         stamped.__setstate__({**state, "__pydantic_extra__": None, "__pydantic_private__": None})
         return stamped
 
+    def encode_with(self, envelope: dict[str, Any]) -> bytes:
+        """Serialize the record with the fields of its envelope, which are the arguments of `stamped`."""
+        return self.stamped(**envelope).encode()
+
     def encode(self) -> bytes:
         """Serialize to a UTF-8 JSON object without unset fields. Raises `ValueNotJournalable` for NaN or infinity."""
         try:
@@ -151,9 +155,9 @@ class Envelope(Part, frozen=True):
         return data
 
     @classmethod
-    def read_back(cls, data: bytes, seq: int) -> Self:
-        """Decode bytes whose record kind is already known. Equivalent to `decode`, without looking up the kind."""
-        return cls.__pydantic_validator__.validate_json(data, strict=True).stored_at(seq)
+    def read_back(cls, data: bytes) -> Self:
+        """Decode bytes whose record kind is already known. The record has no sequence until `stored_at` sets it."""
+        return cls.__pydantic_validator__.validate_json(data, strict=True)
 
     def stored_at(self, seq: int) -> Self:
         object.__setattr__(self, "seq", seq)
@@ -683,18 +687,11 @@ class StepDraft:
     kind: Literal["step.attempt", "step.value"]
     data: bytes
 
-    def stamped(self, **envelope: object) -> StepDraft:
-        return StepDraft(self.kind, self.after({"v": FORMAT_VERSION, "kind": self.kind, **envelope}))
+    def encode_with(self, envelope: dict[str, Any]) -> bytes:
+        return b"%b,%b" % (to_json({"v": FORMAT_VERSION, "kind": self.kind, **envelope})[:-1], self.data[1:])
 
-    def after(self, fields: dict[str, object]) -> bytes:
-        """Return one JSON object with `fields` followed by the draft's own fields."""
-        return b"%b,%b" % (to_json(fields)[:-1], self.data[1:])
-
-    def encode(self) -> bytes:
-        return self.data
-
-    def read_back(self, data: bytes, seq: int) -> Record:
-        return _MODELS[self.kind].read_back(data, seq)
+    def read_back(self, data: bytes) -> Record:
+        return _MODELS[self.kind].read_back(data)
 
 
 def step_record(kind: Literal["step.attempt", "step.value"], fields: dict[str, object]) -> Record | StepDraft:
@@ -745,7 +742,7 @@ def decode(data: bytes, seq: int) -> Record:
         model = _MODELS_BY_BYTES.get(data[_KIND_AT : data.find(b'"', _KIND_AT)])
         if model is not None:
             try:
-                record = model.read_back(data, seq)
+                record = model.read_back(data).stored_at(seq)
             except ValidationError:
                 return _read(data, seq)
             if record.model_fields_set >= _ENVELOPE:

@@ -208,7 +208,7 @@ class ReadOnlyWriter(Writer):
     async def append(self, record: Record | StepDraft, *, what: str = "a record") -> Record:
         del what
         if isinstance(record, StepDraft):
-            record = record.read_back(record.encode(), 0)
+            record = record.read_back(record.data)
         if self._end is None or not isinstance(record, Commit):
             raise self._unrecorded(_describe(record))
         hidden = {"output": self.redactor.value(record.output), "state": self.redactor.value(record.state)}
