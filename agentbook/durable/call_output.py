@@ -72,6 +72,10 @@ class CallOutput:
         output = _current.get()
         return output if output is not None and output._open else None
 
+    @property
+    def is_empty(self) -> bool:
+        return not (self._text or self._values or self._omitted)
+
     def write(self, text: str) -> None:
         self._text += text
         if "\r" in text:  # a progress bar redraws its line

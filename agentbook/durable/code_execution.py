@@ -140,7 +140,6 @@ class CodeExecution:
 
     async def receive(self, seq: int, at: str = "") -> None:
         """Wait until the result at `seq`, recorded at the time `at`, is released. Call it from library code."""
-        self.order.note_call()
         if self.alone and (self._cell is None or self._cell.all_known or not self.order.has_earlier(seq)):
             self.order.release(seq)
         else:
@@ -256,6 +255,11 @@ class CodeExecution:
 
 def execution_of(task: CodeTask) -> CodeExecution:
     return task.execution  # pyright: ignore[reportReturnType] - `cast` would add a call to each use
+
+
+def execution_behind(call: StepCall) -> CodeExecution:
+    """Return the execution that has made a matched call."""
+    return call.caller.execution  # pyright: ignore[reportReturnType, reportOptionalMemberAccess] - as above
 
 
 class _OwnRecords:

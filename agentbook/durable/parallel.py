@@ -104,7 +104,7 @@ async def race(
             if winner is not None and call.replay == "safe" and not task.done():
                 running = steps.in_flight.get(call.name)
                 # If other callers also wait for the step, cancel only this race's wait.
-                task.cancel() if running is None or running.shared else running.cancel()
+                task.cancel() if running is None or running.callers > 1 else running.cancel()
         if tasks:
             await asyncio.wait(tasks)
         outcomes = [task.result() for task in tasks if not task.cancelled()]

@@ -5,6 +5,8 @@ A cell waits in place. Anywhere else the run pauses: it holds no claim and no wo
 and are recorded. `PauseCoordinator` writes one pause for all blocked calls.
 """
 
+# pyright: reportPrivateUsage=false
+
 from __future__ import annotations
 
 import asyncio
@@ -71,7 +73,7 @@ class PauseCoordinator:
 
     def active_call(self) -> ActiveCall:
         """Return the context manager that encloses a durable call. During a halt, only nested calls can enter it."""
-        return ActiveCall(self, bool(running_steps(self.journal)) or running_tool(self.journal.writer) is not None)
+        return ActiveCall(self)
 
     async def wait(self, *signals: Paused) -> None:
         """Pause the run for a blocked call, once no other call is active. Call it inside `active_call`.
@@ -208,10 +210,11 @@ class PauseCoordinator:
         self.changed()
 
     def changed(self) -> None:
-        watching, self._watching = self._watching, []
-        for waiter in watching:
-            if not waiter.done():
-                waiter.set_result(None)
+        if self._watching:
+            watching, self._watching = self._watching, []
+            for waiter in watching:
+                if not waiter.done():
+                    waiter.set_result(None)
         if self._outer is not None:
             self._outer.changed()
 
@@ -234,26 +237,10 @@ class PauseCoordinator:
                 return
             await self.journal.suspend(self._signal)
 
-    async def begin(self, nested: bool) -> None:
-        """Register the start of a durable call. `nested` is True if it runs inside another active call."""
-        if self._outer is not None:
-            await self._outer.admitted()
-        elif not nested and (self._closed or self._blocked or self._signal is not None or self._pausing is not None):
-            await self._admit()
-        self._calls += 1
-
-    async def end(self, nested: bool, raised: BaseException | None) -> None:
-        """End a call. If steps inside it have halted, pause the run for them now."""
-        try:
-            if (
-                not nested
-                and self._nested_halts
-                and (raised is None or (isinstance(raised, Paused) and not self._signal))
-            ):
-                await self.wait()
-        finally:
-            self._calls -= 1
-            self.changed()
+    async def _pause_for_nested_halts(self, raised: BaseException | None) -> None:
+        """Pause the run for halted steps inside a call that is ending. `raised` is that call's exception."""
+        if raised is None or (isinstance(raised, Paused) and not self._signal):
+            await self.wait()
 
     @property
     def _busy(self) -> bool:
@@ -317,32 +304,41 @@ class PauseCoordinator:
 class ActiveCall:
     """The context manager of `PauseCoordinator.active_call`. Every step uses it, and a generator would be slower."""
 
-    __slots__ = ("_caller", "_coordinator", "_nested")
+    __slots__ = ("_caller", "_nested", "_pausing")
 
-    def __init__(self, coordinator: PauseCoordinator, nested: bool) -> None:
-        self._coordinator = coordinator
-        self._nested = nested
-        self._caller: CodeTask | None = None
+    def __init__(self, pausing: PauseCoordinator) -> None:
+        self._pausing = pausing
+        self._nested = running_steps(pausing.journal) or running_tool(pausing.journal.writer)
 
     async def __aenter__(self) -> None:
-        # Until the call ends, the running code is the library's and not the caller's.
+        pausing = self._pausing
         self._caller = caller = active_task.get()
         if caller is not None:
             caller.callbacks = 0
             if caller.overdue:
                 raise_overdue(caller)
-        active_task.set(None)
+        active_task.set(None)  # until the call ends, the running code is the library's and not the caller's
         try:
-            await self._coordinator.begin(self._nested)
+            if pausing._outer is not None:
+                await pausing._outer.admitted()
+            elif not self._nested and (pausing._closed or pausing._blocked or pausing._signal or pausing._pausing):
+                await pausing._admit()
         except BaseException:
-            active_task.set(self._caller)
+            active_task.set(caller)
             raise
+        pausing._calls += 1
 
     async def __aexit__(self, kind: object, raised: BaseException | None, trace: object) -> None:
+        pausing = self._pausing
         try:
-            await self._coordinator.end(self._nested, raised)
+            try:
+                if pausing._nested_halts and not self._nested:
+                    await pausing._pause_for_nested_halts(raised)
+            finally:
+                pausing._calls -= 1
+                pausing.changed()
             if not self._nested:
-                await self._coordinator.journal.return_to_code(raised)
+                await pausing.journal.return_to_code(raised)
         finally:
             active_task.set(self._caller)
 

@@ -36,6 +36,7 @@ _PYTHON = chr(ord("a") + sys.version_info.minor - 11)
 
 _LIBRARIES = ("<frozen", *{sysconfig.get_path(each) for each in ("stdlib", "purelib", "platlib")})
 _EMPTY = CellType()
+_code_of = attrgetter("__code__")
 _SCALARS = frozenset({str, bytes, int, float, bool})
 _SECRET_NAME = re.compile(
     r"(?<![a-z])(key|apikey|token|secret|passw\w+|pwd|pin|credentials?|auth|headers|dsn)(?![a-z])"
@@ -171,7 +172,7 @@ class _Walk:
             state.append(None if cell == _EMPTY else type(cast("object", cell.cell_contents)))
         # Every step pays for this, so the loops are left to `map`.
         state += map(id, map(call, self._lookups))
-        state += map(id, map(attrgetter("__code__"), self._functions))
+        state += map(id, map(_code_of, self._functions))
         return state
 
     def add(self, part: str, value: object) -> None:

@@ -388,7 +388,7 @@ class Sagas:
         def halted(planned: CallToUndo) -> Halted:
             call = known.steps.get(planned.start.name)
             assert isinstance(planned.call, NamedStep), "a saga has steps only"
-            return Halted(planned.call, DIED) if call is None else self.steps.halted(call, planned.call)
+            return Halted(planned.call, DIED) if call is None else self.steps.halted(call)
 
         async def reconcile(planned: CallToUndo) -> Record | None:
             call = known.steps.get(planned.start.name)

@@ -21,7 +21,7 @@ from collections.abc import Hashable, Iterable, Sequence
 
 from agentbook import codec
 from agentbook.codec.changed_classes import Classes, as_of, classes_in
-from agentbook.durable.code_execution import MatchedSteps, StepRequest, execution_of
+from agentbook.durable.code_execution import CodeExecution, MatchedSteps, StepRequest, execution_of
 from agentbook.durable.code_tasks import CodeTask
 from agentbook.durable.replay_catch_up import may_have_effect
 from agentbook.durable.step_functions import StepCall, argument_objects, check_returns, identity
@@ -72,7 +72,7 @@ class NameIndex:
 def caller_fields(name: str, asked: str, task: CodeTask) -> dict[str, object]:
     """Return the record fields for a call's name in the code and its task's path, omitting default values."""
     fields: dict[str, object] = {} if name == asked else {"asked": asked}
-    return fields | ({"branch": list(task.path)} if task.path else {})
+    return fields | {"branch": list(task.path)} if task.path else fields
 
 
 def _work(call: StepCall) -> str | None:
@@ -156,32 +156,34 @@ class StepMatcher:
         if call.is_event:
             return self._match_event(call._replace(caller=task), function)
         execution.order.note_call()
+        matched = execution.matched
         call, classes = (call, None) if call.typed is None else self._with_recorded_classes(call)
-        same_values, digests = execution.matched.values.identify(call.mutable)
-        arguments = call.what, same_values
-        call, counter = self._counted(call, arguments, task)
+        same_values, digests = matched.values.identify(call.mutable) if call.mutable else ((), {})
+        arguments = call.asked, call.digest, same_values
+        call, counter = self._counted(call, arguments, task, execution)
         request = StepRequest(function, arguments, counter)
 
-        names = self._equal_steps(call, request, digests, execution.matched)
+        names = self._equal_steps(call, request, digests, matched)
         spent = self._spent(call, names, task) if names and counter is None else []
         position = len(spent) if counter is None else execution.counts.get(counter, 0)
-        name = names[position] if position < len(names) else self._new_name(call, request, task)
+        name = names[position] if position < len(names) else self._new_name(call, request, task, matched)
 
         if digests and counter is None and execution.since:
             self._refuse_other_object(call, name, digests)
-        if call.agent is not None and name in execution.matched.requests and name not in execution.matched.finished:
+        if call.agent is not None and name in matched.requests and name not in matched.finished:
             self._warn(call, "is called twice at once with equal arguments: both calls share one run of the agent.")
 
         if counter is not None:
             execution.counts[counter] = position + 1
-        execution.matched.requests[name] = request
+        matched.requests[name] = request
         execution.unmatched.match(name)
-        fields = {**caller_fields(name, call.asked, task), "args": call.digest}
+        fields = caller_fields(name, call.asked, task)
+        fields["args"] = call.digest
         call = call._replace(name=name, caller=task, metadata=fields)
         if digests:
-            fields |= self._note_variant(call, digests, execution.matched)
+            fields |= self._note_variant(call, digests, matched)
         if (step := self._named.facts.steps.get(name)) is not None and step.final_record is not None:
-            self._warn_if_reused(call, digests, execution.matched)
+            self._warn_if_reused(call, digests, matched)
         if classes:
             fields["classes"] = classes
         if call.replay == "unsafe":
@@ -219,7 +221,9 @@ class StepMatcher:
         if classes and classes not in self._classes.setdefault(asked, []):
             self._classes[asked].append(classes)
 
-    def _counted(self, call: StepCall, arguments: Hashable, task: CodeTask) -> tuple[StepCall, Hashable | None]:
+    def _counted(
+        self, call: StepCall, arguments: Hashable, task: CodeTask, execution: CodeExecution
+    ) -> tuple[StepCall, Hashable | None]:
         """Return the call, and the key of the counter that numbers equal calls. Unsafe steps have no counter: None."""
         if call.replay == "unsafe" and not (call.agent and call.agent.read_only):
             return call, None
@@ -227,23 +231,24 @@ class StepMatcher:
             return call, arguments
         # The first caller's digest does not depend on its task, so that a reordered list reuses its results. Nor does
         # that of a step inside another step, whose function may not run in a replay.
-        is_nested = task.parent is None and task is not execution_of(task).root
-        if not is_nested and execution_of(task).matched.first_callers.setdefault(arguments, task) is not task:
+        is_nested = task.parent is None and task is not execution.root
+        if not is_nested and execution.matched.first_callers.setdefault(arguments, task) is not task:
             call = call._replace(digest=codec.digest([call.digest, list(task.path)]))
         return call, (arguments, task)
 
     def _equal_steps(self, call: StepCall, request: StepRequest, digests: Digests, matched: MatchedSteps) -> list[str]:
         """Return the names of the steps that equal a call, in order. Raises ConfigError as `match`."""
-        names = self._index.known(*call.what)
-        function = matched.requests.get(names[0], request).function if names else request.function
-        if request.counter is None and function != request.function:
-            raise ConfigError(
-                f"Step {self._shown(call)!r} was called with {function} before, and now with {request.function} and "
-                "equal arguments. Give each of them a name of its own."
-            )
+        names = self._index.known(call.asked, call.digest)
+        if names and request.counter is None:
+            before = matched.requests.get(names[0], request).function
+            if before != request.function:
+                raise ConfigError(
+                    f"Step {self._shown(call)!r} was called with {before} before, and now with {request.function} and "
+                    "equal arguments. Give each of them a name of its own."
+                )
         if digests and (first := matched.first_variants.get(call.what)) is not None:
             self._distinguish(call, digests, *first)
-        if (variants := self._variants.get(call.what)) is not None and variants.distinct_by:
+        if self._variants and (variants := self._variants.get(call.what)) and variants.distinct_by:
             names = variants.like(digests)
         if digests and names and matched.requests.get(names[0], request).arguments != request.arguments:
             raise self._indistinguishable(call, call.mutable)
@@ -298,7 +303,7 @@ class StepMatcher:
         earlier_tries = (self._named.facts.steps[name].error for name in spent)
         return visible + [error.seq for error in earlier_tries if error is not None and error.seq not in visible]
 
-    def _new_name(self, call: StepCall, request: StepRequest, task: CodeTask) -> str:
+    def _new_name(self, call: StepCall, request: StepRequest, task: CodeTask, matched: MatchedSteps) -> str:
         """Check a call that is new, and return its name in the journal. Raises ConfigError as `match`."""
         name = self._shown(call)
         check_returns(call)
@@ -308,22 +313,21 @@ class StepMatcher:
                 f"Step {name!r} is recorded, and is called again outside of the run's block, where a rerun of the "
                 "cell is indistinguishable from a new call. Make the call inside `async with book.run(…) as run:`."
             )
-        mutating = execution_of(task).matched.mutating
-        earlier = mutating.get(argument_objects(call)) if mutating else None
+        earlier = matched.mutating.get(argument_objects(call)) if matched.mutating else None
         if earlier and earlier.plain != call.plain and may_have_effect(self._named.facts, earlier.name):
             raise ConfigError(
                 f"Step {name!r} has changed its argument, and is called again with the same object: that might do the "
                 "same work twice. Make its function return the new data and leave its arguments unchanged."
             )
         if call.asked in self.keys_taken:
-            first = execution_of(task).matched.requests.get(call.asked)
+            first = matched.requests.get(call.asked)
             if first.arguments != request.arguments if first else call.asked in self._named.facts.steps:
                 raise ConfigError(
                     f"Step {name!r} is called again with other arguments after run.key({name!r}) was read outside of "
                     "it. Both calls would use the same idempotency key, and a service would drop the second. Call "
                     f'run.key inside the function, or give each step a name of its own: f"{name} {{id}}".'
                 )
-        return self._index.add(*call.what)
+        return self._index.add(call.asked, call.digest)
 
     def _changed_argument(self, name: str, digests: Digests) -> str | None:
         """Return the name of an unserializable argument that differs from the record, if the step was called once."""

@@ -11,8 +11,7 @@ import asyncio
 import contextlib
 import logging
 import warnings
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from time import perf_counter
 from typing import NamedTuple
 
@@ -21,7 +20,7 @@ from agentbook.codec.exceptions import error_to_stored
 from agentbook.durable import gate
 from agentbook.durable.abandoned_calls import CancelledAfterUnsafeCall
 from agentbook.durable.call_output import CallOutput
-from agentbook.durable.code_execution import execution_of
+from agentbook.durable.code_execution import execution_behind
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.reconcilers import did_not_happen, fence_argument, record_verdict, verdict_of
 from agentbook.durable.replay_order import yield_to_loop
@@ -47,7 +46,6 @@ from agentbook.errors import (
     ConfigError,
     HaltSignal,
     InvalidInput,
-    JournalError,
     OutcomeUnknown,
     PayloadTooLarge,
     RollingBack,
@@ -63,7 +61,7 @@ from agentbook.journal.approval_requests import changed_arguments, verdict
 from agentbook.journal.compensation_order import saga_has_ended
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts, NamedStep
-from agentbook.journal.records import Answer, ErrorOutcome, Record, Resolution, StepValue, usage_in
+from agentbook.journal.records import Answer, ErrorOutcome, Record, Resolution, Role, StepValue, usage_in
 from agentbook.journal.tool_results import denial_text, sharing_advice
 from agentbook.journal.unknown_outcomes import Halted
 from agentbook.journal.workflow_records import NamedRecords, as_recorded, recorded_error
@@ -111,7 +109,7 @@ class Steps:
     `decisions` holds the user's answers about held steps, by their names and digests.
     """
 
-    __slots__ = ("_context", "_detach", "_journal", "_named", "decisions", "in_flight", "on_end")
+    __slots__ = ("_context", "_in_cell", "_journal", "_named", "_writer", "decisions", "in_flight", "on_end")
 
     on_end: Callable[[], None]
 
@@ -119,18 +117,18 @@ class Steps:
         self.in_flight: dict[str, InFlightStep] = {}
         self.decisions: dict[tuple[str, str], Answer] = {}
         self._journal = journal
+        self._writer = journal.writer
         self._named = named
         self._context = context
-        # In a cell, an interrupted caller leaves its step running.
-        self._detach = context.waiting == "in_place"
+        self._in_cell = context.waiting == "in_place"
 
     @property
     def facts(self) -> Facts:
-        return self._journal.writer.fold.facts
+        return self._writer.fold.facts
 
     def key(self, name: str) -> str:
-        writer = self._journal.writer
-        return outside_key(writer.book, step_key(writer.place.run, writer.place.step, name))
+        place = self._writer.place
+        return outside_key(self._writer.book, step_key(place.run, place.step, name))
 
     def value(self, call: StepCall) -> object:
         """Return a step's recorded value, decoded as the return type of its function."""
@@ -144,23 +142,80 @@ class Steps:
         An exception of the function is part of the outcome. Only signals, cancellation and journal errors are raised.
         If `behind`, a plain safe step may return before its value is stored (journal/README.md, Groups).
         """
-        if self._named.writer.behind and (step := self.facts.steps.get(call.name)) and step.value:
-            await self._named.writer.decide_pending()  # a second caller must see the results in journal order
+        if self._writer.behind and (step := self.facts.steps.get(call.name)) and step.value:
+            await self._writer.decide_pending()  # a second caller must see the results in journal order
         self._journal.check()
-        detach = (self._detach and not call.attached) or call.agent is not None  # see `cancel_agent`
-        running = self.in_flight.get(call.name)
-        if running is not None:
-            return await running.join(detach=detach, shielded=lambda: self.is_shielded(call))
-        recorded = self._recorded(call)
-        if recorded is not None:
-            self._journal.replayed += 1
-            tracing.answered("replayed", {"agentbook.call": call.name})
-            return recorded
-        if self._context.undoing is not None or not self.facts.failed.keys().isdisjoint(call.sagas):
-            raise RollingBack(f"Cannot start step {call.name!r}: no new step starts during a rollback")
-        gated, decision = self._gate_has_facts(call), gate.EXECUTE
+        if (running := self.in_flight.get(call.name)) is None:
+            facts = self.facts
+            if call.name in facts.steps and (recorded := self._recorded(call)) is not None:
+                self._journal.replayed += 1
+                tracing.answered("replayed", {"agentbook.call": call.name})
+                return recorded
+            if self._context.undoing is not None or (facts.failed and not facts.failed.keys().isdisjoint(call.sagas)):
+                raise RollingBack(f"Cannot start step {call.name!r}: no new step starts during a rollback")
+            admitted = await self._pass_gate(call) if self._gate_has_facts(call) else (call, None)
+            if isinstance(admitted, StepOutcome):
+                return admitted
+            running = self._launch(*admitted, behind)
+        running.callers += 1
         try:
-            decision, call = await self._admit(call) if gated else (decision, call)
+            while running.outcome is None:
+                try:
+                    await running.wait_ended()
+                except asyncio.CancelledError:
+                    if not self.is_shielded(call):
+                        await self._leave(call, running)
+                        raise
+        finally:
+            running.callers -= 1
+        if isinstance(running.outcome, BaseException):
+            raise running.outcome
+        return running.outcome
+
+    async def _leave(self, call: StepCall, running: InFlightStep) -> None:
+        """Cancel a step if its last caller was cancelled, and wait until its outcome is recorded."""
+        # In a cell, an interrupted caller leaves its step running. For an agent, see `cancel_agent`.
+        continues = (self._in_cell and not call.attached) or call.agent is not None or running.storing_outcome
+        if running.callers == 1 and not continues:
+            running.cancel()
+            await running.wait_ended()  # a second cancellation ends this wait, if the function ignores the first
+
+    def _launch(self, call: StepCall, use: gate.Use | None, behind: bool) -> InFlightStep:
+        """Start an admitted step in its own task. `use` is the outcome that an interceptor has supplied, if any."""
+        # after the gate, which explains changed code better
+        if call.saga is not None and saga_has_ended(self.facts, call.saga):
+            raise ConfigError(
+                f"Saga {call.saga!r} has ended, so it cannot compensate {call.name!r}. Put the step into a saga with "
+                "another name: run.saga(name)"
+            )
+        running = self.in_flight[call.name] = InFlightStep(self._journal, call.name, 0 if use is None else use.order)
+        running.write_behind = behind and call.replay == "safe" and call.described is None and call.saga is None
+        needs_budget = call.described is not None and call.role == "model" and use is None
+        run = self._run_agent if call.agent is not None else self._run_request if needs_budget else self._run
+        running.start(run(call, running), self._ended)
+        return running
+
+    def _gate_has_facts(self, call: StepCall) -> bool:
+        """Return False if the gate would certainly admit the call. Skipping the gate makes a step 10% faster."""
+        if call.decision or self._journal.interceptors() or self._writer.before_call:
+            return True
+        code = execution_behind(call)
+        if call.replay == "safe":
+            return code.unmatched.was_unsafe(self.facts, call)
+        in_doubt = code.unmatched or code.abandoned or code.refusal or self.facts.refused_fallbacks
+        return bool(in_doubt or len(code.tasks) > 1 or self._has_tool_calls)
+
+    @property
+    def _has_tool_calls(self) -> bool:
+        fold = self._writer.fold
+        return bool(
+            fold.children or fold.intents or fold.unknown_calls or fold.step_owners or fold.facts.has_interruption
+        )
+
+    async def _pass_gate(self, call: StepCall) -> tuple[StepCall, gate.Use | None] | StepOutcome:
+        """Return the arguments of `_launch` if the gate admits a step, and otherwise the step's outcome."""
+        try:
+            decision, call = await self._admit(call)
         except InvalidInput as invalid:
             return StepOutcome(error=invalid)
         except gate.ForkDiverged as diverged:
@@ -168,70 +223,39 @@ class Steps:
         except gate.StepRepeatsError as error:
             if error.earlier.status == "unknown":
                 return StepOutcome(halted=error.earlier.halted)
-            call = self._as_approved(call)._replace(repeats=error.earlier.key)
+            decision, call = gate.EXECUTE, self._as_approved(call)._replace(repeats=error.earlier.key)
         except StepMismatch as mismatch:
-            if self.is_unknown(call):  # it has to be resolved in any case
-                return StepOutcome(halted=self.halted(self._as_approved(call), self.facts.steps[call.name]))
-            abandoned = self.facts.steps.get(mismatch.recorded) if mismatch.abandoned else None
-            if abandoned and abandoned.outcome_unknown and mismatch.recorded not in self.in_flight:
-                return StepOutcome(halted=Halted(abandoned, abandoned.why_unknown))
-            if mismatch is not (call.caller and execution_of(call.caller).refusal):  # else it describes an earlier call
-                shown = shown_arguments(call, self._named.writer.redactor)
-                mismatch = gate.mismatch(mismatch.recorded, call.asked, abandoned=mismatch.abandoned, arguments=shown)
-            return StepOutcome(refused=mismatch)
+            return self._refused(call, mismatch)
         except asyncio.CancelledError:
             if not (self.is_unknown(call) and self.is_shielded(call)):
                 raise
             return await self.run(call)  # it has started before, so its caller must learn how it ended
         if isinstance(decision, gate.AskApproval):
             return StepOutcome(held=HeldStep(call, decision))
-        if gated and (call.name in self.in_flight or self._recorded(call) is not None):
+        if call.name in self.in_flight or self._recorded(call) is not None:
             return await self.run(call)  # another task started it while this one waited at the gate
-        # after the gate, which explains changed code better
-        if call.saga is not None and saga_has_ended(self.facts, call.saga):
-            raise ConfigError(
-                f"Saga {call.saga!r} has ended, so it cannot compensate {call.name!r}. Put the step into a saga with "
-                "another name: run.saga(name)"
-            )
-        running = self.in_flight[call.name] = InFlightStep(self._journal, call.name)
-        running.write_behind = behind and call.replay == "safe" and call.described is None and call.saga is None
-        run = self._run_agent if call.agent is not None else self._run_request if call.role == "model" else self._run
-        if isinstance(decision, gate.Use):
-            running.order, run = decision.order, self._run if call.agent is None else run  # it needs no budget
-        running.start(run(call, running), self._ended)
-        return await running.join(detach=detach, shielded=lambda: self.is_shielded(call))
+        return call, decision if isinstance(decision, gate.Use) else None
 
-    def _gate_has_facts(self, call: StepCall) -> bool:
-        """Return False if the gate would certainly admit the call. Skipping the gate makes a step 10% faster."""
-        is_intercepted = bool(call.decision or self._journal.interceptors() or self._journal.writer.before_call)
-        if is_intercepted or call.replay == "safe":
-            return is_intercepted or self._was_unsafe(call)
-        assert call.caller is not None, "it has been matched"
-        code = execution_of(call.caller)
-        in_doubt = code.unmatched or code.abandoned or code.refusal or self.facts.refused_fallbacks
-        return bool(in_doubt or len(code.tasks) > 1 or self._has_tool_calls)
-
-    def _was_unsafe(self, call: StepCall) -> bool:
-        assert call.caller is not None, "it has been matched"
-        return execution_of(call.caller).unmatched.was_unsafe(self.facts, call)
-
-    @property
-    def _has_tool_calls(self) -> bool:
-        fold = self._journal.writer.fold
-        return bool(
-            fold.children or fold.intents or fold.unknown_calls or fold.step_owners or fold.facts.has_interruption
-        )
+    def _refused(self, call: StepCall, mismatch: StepMismatch) -> StepOutcome:
+        if self.is_unknown(call):  # it has to be resolved in any case
+            return StepOutcome(halted=self.halted(self._as_approved(call)))
+        abandoned = self.facts.steps.get(mismatch.recorded) if mismatch.abandoned else None
+        if abandoned and abandoned.outcome_unknown and mismatch.recorded not in self.in_flight:
+            return StepOutcome(halted=Halted(abandoned, abandoned.why_unknown))
+        if mismatch is not execution_behind(call).refusal:  # else it describes an earlier call
+            shown = shown_arguments(call, self._writer.redactor)
+            mismatch = gate.mismatch(mismatch.recorded, call.asked, abandoned=mismatch.abandoned, arguments=shown)
+        return StepOutcome(refused=mismatch)
 
     async def _admit(self, call: StepCall) -> tuple[gate.Admission, StepCall]:
         """Pass a step through the gate, which may raise `StepMismatch` or substitute an interceptor's outcome."""
-        assert call.caller is not None, "it has been matched"
-        execution, answer = execution_of(call.caller), call.decision or self.decisions.get((call.name, call.digest))
+        execution, answer = execution_behind(call), call.decision or self.decisions.get((call.name, call.digest))
         if answer is not None and (decided := verdict(answer.value)) != "approved":
             denial = gate.Use(error=ToolError("Denied", denial_text(answer)), source="denial")
             use = denial if decided == "denied" else gate.supplied(answer)
             return use, self._answered(call, use)
         new = self._for_gate(call)
-        if call.replay == "safe" and self._was_unsafe(call):
+        if call.replay == "safe" and execution.unmatched.was_unsafe(self.facts, call):
             new = new._replace(replay="unsafe")
         replay = execution.replay_state(self._journal, call.asked, call) if new.replay == "unsafe" else None
         decision = await self._journal.admit(new if answer is None else new._replace(approved=True), replay)
@@ -239,19 +263,18 @@ class Steps:
             return decision, self._answered(call, decision)
         if call.replay == "unsafe" and execution.unmatched:
             first = execution.order.first_released
-            markers = execution.unmatched.relevant_to(self._named.writer, call.asked, call, first)
+            markers = execution.unmatched.relevant_to(self._writer, call.asked, call, first)
             newest = max((marker.seq for marker in markers), default=None)
             call = call._replace(metadata={**call.metadata, "unmatched": newest})
         return decision, self._as_approved(call)
 
     def _as_approved(self, call: StepCall) -> StepCall:
         changes = changed_arguments(self.decisions.get((call.name, call.digest)))
-        return edited(call, changes, in_cell=self._detach) if changes else call
+        return edited(call, changes, in_cell=self._in_cell) if changes else call
 
     def _answered(self, call: StepCall, use: gate.Use) -> StepCall:
         """Return a call whose function only delivers an interceptor's outcome."""
-        assert call.caller is not None, "it has been matched"
-        execution, described = execution_of(call.caller), call.described
+        execution, described = execution_behind(call), call.described
         use = use if described is None else described.convert(use)
 
         async def outcome(*_: object, **__: object) -> object:
@@ -271,7 +294,7 @@ class Steps:
 
     def _for_gate(self, call: StepCall) -> gate.NewCall:
         """Describe a step to the gate. A step inside a tool is covered by the check of that tool's call."""
-        place, inside = self._named.writer.place, running_steps(self._journal)
+        place, inside = self._writer.place, running_steps(self._journal)
         within = step_key(place.run, place.step, inside[-1]) if inside else self._context.prefix.removesuffix("/")
         new = call.for_gate(self._context.prefix)._replace(
             key=step_key(place.run, place.step, call.name), within=within
@@ -289,7 +312,10 @@ class Steps:
         return step is not None and step.outcome_unknown
 
     def is_shielded(self, call: StepCall) -> bool:
-        """Return whether a step runs to its end even if its caller is cancelled."""
+        """Return whether a step runs to its end, and returns its outcome, even if its caller is cancelled.
+
+        Interrupting it would leave its effect unknown, and the code might repeat that effect in a fallback.
+        """
         return call.replay == "unsafe" and call.agent is None and not self._journal.stopped
 
     def _recorded(self, call: StepCall) -> StepOutcome | None:
@@ -313,11 +339,10 @@ class Steps:
         for running in in_flight:
             await running.wait_ended()
 
-    def halted(self, call: StepCall, step: NamedStep, reason: str = "") -> Halted:
+    def halted(self, call: StepCall, reason: str = "") -> Halted:
         """Describe a step with an unknown outcome for the operator. `reason` is why its reconciler could not decide."""
-        why = step.why_unknown
-        shown = self._named.writer.redactor.value(shown_input(call))
-        return Halted(step, f"{why}; {reason}" if reason else why, shown)
+        step, shown = self.facts.steps[call.name], self._writer.redactor.value(shown_input(call))
+        return Halted(step, f"{step.why_unknown}; {reason}" if reason else step.why_unknown, shown)
 
     async def _run(self, call: StepCall, running: InFlightStep) -> StepOutcome:
         """Execute a step that has no final record: record its start, call its function, and record the outcome."""
@@ -331,27 +356,28 @@ class Steps:
                 "step with value=… to skip it, or with did_not_happen=True to execute it and the steps after it"
             )
             await self._named.store_error(call.name, unknown, "unknown")
-            return StepOutcome(halted=self.halted(call, self.facts.steps[call.name]))
-        on_late = self._late_result_handler(call)
-        assert call.caller is not None, "it has been matched"
-        objects, mutating = argument_objects(call), execution_of(call.caller).matched.mutating
-        if objects is not None and call.replay == "unsafe":
-            mutating[objects] = call
-        output = CallOutput(self._named.writer.redactor, in_cell=self._detach)
-        with output if call.role in (None, "tool") else contextlib.nullcontext():
+            return StepOutcome(halted=self.halted(call))
+        on_late = None if call.replay == "safe" else self._late_result_handler(call)
+        if (objects := argument_objects(call)) is not None and call.replay == "unsafe":
+            execution_behind(call).matched.mutating[objects] = call
+        output = CallOutput(self._writer.redactor, in_cell=self._in_cell)
+        with output if call.described is None or call.role == "tool" else contextlib.nullcontext():
             call, result = await self._call_function(call, running, on_late)
         if result.error is not None:
             return await self._store_error(call, running, result, result.error, output)
-        if not (mutated := objects is not None and has_changed_arguments(call)):
-            mutating.pop(objects, None)
+        mutated = objects is not None and has_changed_arguments(call)
+        if objects is not None and not mutated:
+            execution_behind(call).matched.mutating.pop(objects, None)
         try:
-            behind = running.write_behind and not running.cancelled
-            outcome = await self._store_value(call, result.value, output, behind=behind)
+            outcome = await self._store_value(
+                call, result.value, output, running.write_behind and not running.cancelled
+            )
         except Signal:
             if on_late is not None:
                 on_late(result.value)
             raise
-        self._role_failpoint(call, tool="after_result", model="after_model")
+        if call.described is not None:
+            self._role_failpoint(call.described.role, tool="after_result", model="after_model")
         if mutated and not is_argument(call, result.value):
             self._warn_of_mutation(call)
         return outcome
@@ -359,7 +385,7 @@ class Steps:
     async def _recover(self, call: StepCall, running: InFlightStep) -> StepOutcome | None:
         """Return the outcome of a step that was started before, or its halt. Return None if it may start again."""
         step = self.facts.steps[call.name]
-        await self._named.writer.decide_pending()  # a record whose caller was cancelled may be stored by now
+        await self._writer.decide_pending()  # a record whose caller was cancelled may be stored by now
         if step.outcome_unknown and (outcome := await self._handle_unknown(call, running, step)) is not None:
             return outcome
         return None if step.final_record is None else recorded_outcome(step.final_record)
@@ -374,8 +400,8 @@ class Steps:
             if (stopped := self._stop_reason(running)) is not None:
                 await self._named.store_error(call.name, stopped, "not_started")
             return stopped
-        writer = self._named.writer
-        if call.role == "tool":
+        writer = self._writer
+        if role_fields and call.role == "tool":
             await running.unless_cancelled(self._named.announce(call.name, role_fields))
         else:
             # No record is written, so only a read can reveal that another worker has claimed the run.
@@ -386,23 +412,25 @@ class Steps:
         self, call: StepCall, running: InFlightStep, on_late: OnLate | None
     ) -> tuple[StepCall, FunctionResult]:
         """Call a step's function in a tracing span. Return the call, with a model's usage added, and the result."""
-        self._role_failpoint(call, tool="after_intent")
-        redact = self._named.writer.redactor.text
-        with step_span(call.name, call.described, call.replay, redact) as span:
-            parts = call.described.request_parts(call.args, call.kwargs) if call.described else ()
+        described, redact, parts = call.described, self._writer.redactor.text, ()
+        if described is not None:
+            self._role_failpoint(described.role, tool="after_intent")
+            parts = described.request_parts(call.args, call.kwargs)
+        with step_span(call.name, described, call.replay, redact) as span:
             started = perf_counter()
             function = substituted(call.function, call, self._context.prefix)
             result = await running.call(function, call.args, call.kwargs, call.timeout, on_late)
-            if call.described is not None and call.role != "tool":
-                role = call.described.with_request(parts).ended(result.value, result.error, ms_since(started))
-                request = self._named.writer.fold.request_fields(parts)
+            if described is not None and call.role != "tool":
+                role = described.with_request(parts).ended(result.value, result.error, ms_since(started))
+                request = self._writer.fold.request_fields(parts)
                 call = call._replace(metadata={**call.metadata, "role": role, **request})
                 tracing.used(span, role.usage)
             if result.error is not None:
                 tracing.failed(span, result.error, redact)
         running.storing_outcome = call.replay == "safe" and not running.cancelled
-        failpoint("inside_step", self._named.writer.place.iteration, call.name)
-        self._role_failpoint(call, tool="inside_tool", model="inside_model")
+        failpoint("inside_step", self._writer.place.iteration, call.name)
+        if described is not None:
+            self._role_failpoint(described.role, tool="inside_tool", model="inside_model")
         return call, result
 
     def _warn_of_mutation(self, call: StepCall) -> None:
@@ -414,16 +442,16 @@ class Steps:
             stacklevel=1,
         )
 
-    def _late_result_handler(self, call: StepCall) -> OnLate | None:
-        """Return the callback for a value that arrives after an unsafe step was interrupted; None for a safe step."""
-        if call.replay == "safe" or (marker := self.facts.steps[call.name].marker) is None:
-            return None
+    def _late_result_handler(self, call: StepCall) -> OnLate:
+        """Return the callback for a value that arrives after an unsafe step was interrupted."""
+        marker = self.facts.steps[call.name].marker
+        assert marker is not None, "its intent is recorded"
         return lambda value: self._journal.late_result(marker, value, lambda: call.name in self.in_flight)
 
-    def _role_failpoint(self, call: StepCall, **by_kind: str) -> None:
+    def _role_failpoint(self, role: Role, **by_kind: str) -> None:
         """Trigger the failpoint that an `Agent` would trigger for the same model request or tool call."""
-        if call.described is not None and (role := call.described.role).kind in by_kind:
-            failpoint(by_kind[role.kind], self._named.writer.place.iteration, role.name)
+        if role.kind in by_kind:
+            failpoint(by_kind[role.kind], self._writer.place.iteration, role.name)
 
     async def _run_request(self, call: StepCall, running: InFlightStep) -> StepOutcome:
         """Execute a model request if the budgets cover it. Where the run cannot pause, only count the request."""
@@ -439,10 +467,10 @@ class Steps:
 
     async def _run_agent(self, call: StepCall, running: InFlightStep) -> StepOutcome:
         """Start or resume the child run of an agent, and execute it until it ends or pauses."""
-        await self._named.writer.confirm_held()
+        await self._writer.confirm_held()
         assert call.agent is not None
         assert self._context.agents is not None, "every active run can start agents"
-        agents, place, step = self._context.agents(), self._named.writer.place, self.facts.steps.get(call.name)
+        agents, place, step = self._context.agents(), self._writer.place, self.facts.steps.get(call.name)
         child = named_child_id(place.run, place.step, call.name)
         intercepted = "source" in call.metadata
         agents.prepare(call.agent)
@@ -462,7 +490,7 @@ class Steps:
         """Cancel the agent of an abandoned call, after its unsafe calls in flight have finished."""
         if self._context.agents is None:
             return
-        agents, place = self._context.agents(), self._named.writer.place
+        agents, place = self._context.agents(), self._writer.place
         child = named_child_id(place.run, place.step, call.name)
         if (running := self.in_flight.get(call.name)) is not None:
             await agents.drain(child)
@@ -474,15 +502,15 @@ class Steps:
             await self._named.store_error(call.name, error(why), "failed")
 
     async def _store_value(
-        self, call: StepCall, value: object, output: CallOutput | None = None, *, behind: bool = False
+        self, call: StepCall, value: object, output: CallOutput | None = None, behind: bool = False
     ) -> StepOutcome:
         try:
             stored = codec.encode(value, f"the value of step {call.name}")
             metadata = dict(call.metadata) if call.replay == "safe" else {}
-            if call.role == "model":
+            if call.described is not None and call.role == "model":
                 # An intent cannot have the usage, and does not have the request.
                 metadata |= {name: call.metadata[name] for name in ("role", "parts", "sent") if name in call.metadata}
-            if output is not None:
+            if output is not None and not output.is_empty:
                 # Views read only the output of an adapter's value.
                 form = call.described and call.described.role.form
                 metadata.update(output.fields(stored.get("output") if form and isinstance(stored, dict) else stored))
@@ -495,7 +523,7 @@ class Steps:
                 # not see an error, or it might repeat the effect in a fallback.
                 error.args = (f"{error}. So it did happen: resolve it with value=…, and fix its return value",)
                 await self._named.store_error(call.name, error, "unknown")
-                return StepOutcome(error=error, halted=self.halted(call, self.facts.steps[call.name]))
+                return StepOutcome(error=error, halted=self.halted(call))
             return StepOutcome(error=error)
         self._journal.ran += 1
         return StepOutcome(record, seq=record.seq, at=record.at)
@@ -553,28 +581,24 @@ class Steps:
             await record_verdict(self._named, step.marker.seq, f"step {call.name}", did_not_happen)
             return None
         if call.reconcile is None or step.marker.source is not None:
-            return StepOutcome(halted=self.halted(call, step))
-        if self._named.writer.before_call:
-            await self._named.writer.before_call("reconcile", "")
+            return StepOutcome(halted=self.halted(call))
+        if self._writer.before_call:
+            await self._writer.before_call("reconcile", "")
         reconcile = substituted(call.reconcile, call, self._context.prefix, "reconcile")
-        fence = fence_argument(reconcile, self._named.writer.claimed_at)
+        fence = fence_argument(reconcile, self._writer.claimed_at)
         result = await running.call(reconcile, (call.input, self.key(call.name)), fence)
         if running.cancelled:
             return StepOutcome(error=asyncio.CancelledError(f"step {call.name} was cancelled"))
         verdict = verdict_of(result.value, result.error)
         resolution = await record_verdict(self._named, step.marker.seq, f"step {call.name}", verdict, live=live)
         if isinstance(resolution, str):
-            return StepOutcome(halted=self.halted(call, step, resolution))
+            return StepOutcome(halted=self.halted(call, resolution))
         return recorded_outcome(resolution) if resolution.outcome == "happened" else None
 
     def _stop_reason(self, running: InFlightStep) -> BaseException | None:
         if running.cancelled:
             return asyncio.CancelledError(f"step {running.name} was cancelled")
-        try:
-            self._journal.check()
-        except (Signal, JournalError) as stopped:
-            return stopped
-        return None
+        return self._journal.stop_reason
 
     def _ended(self, running: InFlightStep) -> None:
         del self.in_flight[running.name]
@@ -605,31 +629,35 @@ class InFlightStep:
     Cancelling a caller does not cancel that task. Only `cancel` stops the function, and the outcome is still recorded.
 
     Attributes:
+        callers: how many tasks wait for its `outcome`.
         storing_outcome: True while the outcome of a safe step is being stored. A timeout does not wait for that write,
             because it would not wait in a replay either.
         write_behind: True if the value may be returned before it is stored (journal/README.md, Groups).
         order: as `Use.order`.
     """
 
-    def __init__(self, journal: object, name: str) -> None:
-        self.name, self.order = name, 0
-        self.cancelled = self.storing_outcome = self.write_behind = False
+    cancelled = storing_outcome = write_behind = False
+    callers = 0
+    outcome: StepOutcome | BaseException | None = None
+    _task: asyncio.Task[None] | None = None
+    _cancellable: asyncio.Task[object] | None = None
+
+    def __init__(self, journal: object, name: str, order: int = 0) -> None:
+        self.name = name
+        self.order = order
         self._journal = journal
-        self._callers = 0
         self._waiters: list[asyncio.Future[None]] = []
-        self._outcome: StepOutcome | BaseException | None = None
-        self._task: asyncio.Task[None] | None = None
-        self._cancellable: asyncio.Task[object] | None = None
 
     def start(self, work: Coroutine[object, object, StepOutcome], on_end: Callable[[InFlightStep], None]) -> None:
         """Start the step. `on_end` is called when the step has finished, before any waiting caller resumes."""
-        self._task = asyncio.create_task(self._work(work, on_end), name=f"step {self.name}")
+        # Not `create_task`: the loop's task factory is only for the tasks of the run's code.
+        self._task = asyncio.Task(self._work(work, on_end), name=f"step {self.name}")
 
     async def _work(self, work: Coroutine[object, object, StepOutcome], on_end: Callable[[InFlightStep], None]) -> None:
         try:
-            self._outcome = await work
-        except BaseException as error:  # noqa: BLE001 - `join` raises it
-            self._outcome = error
+            self.outcome = await work
+        except BaseException as error:  # noqa: BLE001 - `Steps.run` raises it
+            self.outcome = error
             # If no caller is waiting, this is the only trace of the error.
             log.debug("step %s: %r", self.name, error)
         on_end(self)
@@ -638,44 +666,13 @@ class InFlightStep:
             if not waiter.done():
                 waiter.set_result(None)
 
-    async def join(self, *, detach: bool, shielded: Callable[[], bool]) -> StepOutcome:
-        """Wait for the outcome.
-
-        If the last waiting caller is cancelled, the function is cancelled too unless `detach`, and its outcome is
-        recorded first. A `shielded` step ignores the cancellation and returns its outcome: interrupting it would leave
-        its effect unknown, and the code might repeat that effect in a fallback.
-        """
-        self._callers += 1
-        try:
-            while True:
-                try:
-                    await self.wait_ended()
-                    break
-                except asyncio.CancelledError:
-                    if not shielded():
-                        raise
-        except asyncio.CancelledError:
-            if self._callers == 1 and not (detach or self.storing_outcome):
-                self.cancel()
-                # A second cancellation abandons this wait, for example if the function ignores the first.
-                await self.wait_ended()
-            raise
-        finally:
-            self._callers -= 1
-        assert self._outcome is not None, "the step has finished"
-        if isinstance(self._outcome, BaseException):
-            raise self._outcome
-        return self._outcome
-
-    @property
-    def shared(self) -> bool:
-        return self._callers > 1
-
-    async def wait_ended(self) -> None:
-        if self._outcome is None:
-            waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    def wait_ended(self) -> asyncio.Future[None]:
+        waiter: asyncio.Future[None] = asyncio.Future()
+        if self.outcome is None:
             self._waiters.append(waiter)
-            await waiter
+        else:
+            waiter.set_result(None)
+        return waiter
 
     def cancel(self) -> None:
         """Cancel the function. A regular function keeps running in its thread, and may produce a late result."""
@@ -703,11 +700,21 @@ class InFlightStep:
             return FunctionResult(error=asyncio.CancelledError(f"step {self.name} was cancelled"), started=False)
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
-        cancellations = task.cancelling()
+        cancellations, limit = task.cancelling(), None if timeout is None else asyncio.timeout(timeout)
         token = step_stack.set((*step_stack.get(), (self._journal, self.name)))
         self._cancellable = task
         try:
-            result = await self._call_with_timeout(partial(call_function, function, args, kwargs, on_late), timeout)
+            if limit is None:
+                result = FunctionResult(await call_function(function, args, kwargs, on_late))
+            else:
+                async with limit:
+                    result = FunctionResult(await call_function(function, args, kwargs, on_late))
+        except BaseException as error:  # noqa: BLE001 - user code: SystemExit and KeyboardInterrupt would end the loop
+            result = FunctionResult(error=error, timed_out=limit is not None and limit.expired())
+            if result.timed_out and isinstance(error, TimeoutError):
+                expired = TimeoutError(f"step {self.name} took longer than its timeout of {timeout:g} s")
+                expired.__cause__ = error
+                result = result._replace(error=expired)
         finally:
             self._cancellable = None
             step_stack.reset(token)
@@ -721,22 +728,3 @@ class InFlightStep:
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.sleep(0)
         return result
-
-    async def _call_with_timeout(self, work: Callable[[], Awaitable[object]], timeout: float | None) -> FunctionResult:
-        if timeout is None:
-            try:
-                return FunctionResult(await work())
-            except BaseException as error:  # noqa: BLE001 - user code: SystemExit and KeyboardInterrupt would end the loop
-                return FunctionResult(error=error)
-        limit = asyncio.timeout(timeout)
-        try:
-            async with limit:
-                return FunctionResult(await work())
-        except TimeoutError as error:
-            if not limit.expired():
-                return FunctionResult(error=error)
-            expired = TimeoutError(f"step {self.name} took longer than its timeout of {timeout:g} s")
-            expired.__cause__ = error
-            return FunctionResult(error=expired, timed_out=True)
-        except BaseException as error:  # noqa: BLE001 - as above
-            return FunctionResult(error=error, timed_out=limit.expired())

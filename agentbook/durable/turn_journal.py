@@ -636,10 +636,14 @@ class TurnJournal:
         self.position += 1
         return self.position - 1
 
+    @property
+    def stop_reason(self) -> Signal | JournalError | None:
+        """The reason why no further call may start, or None."""
+        return self.writer.ended_by or self._stopped or self._mismatch
+
     def check(self) -> None:
-        signal = self.writer.ended_by or self._stopped or self._mismatch
-        if signal is not None:
-            raise signal
+        if (reason := self.stop_reason) is not None:
+            raise reason
 
     @contextmanager
     def replay_only(self) -> Generator[None]:

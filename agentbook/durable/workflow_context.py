@@ -154,8 +154,9 @@ class WorkflowContext:
 
     def _caller(self) -> CodeTask:
         """Return the task that is making a call. Call it before entering `active_call`."""
-        inside = running_steps(self._journal)
-        return self._execution.task_within(inside[-1]) if inside else self._execution.current_task
+        if inside := running_steps(self._journal):
+            return self._execution.task_within(inside[-1])
+        return active_task.get() or self._main.root
 
     def key(self, name: str) -> str:
         """Return the idempotency key of a step. It is the same on every attempt, and unique across runs and books.
@@ -478,7 +479,7 @@ class WorkflowContext:
         execution, task = execution_of(caller), asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
         unsafe = [call.name for call in calls if call.replay == "unsafe"]
-        shielded = group is None and len(unsafe) == len(calls) and not (calls and calls[0].agent)
+        shielded = len(unsafe) == len(calls) and group is None and not (calls and calls[0].agent)
         cancellations, returned, halted = task.cancelling(), False, False
         if unsafe:
             execution.abandoned.calls_started(unsafe, caller)
@@ -599,22 +600,21 @@ class WorkflowContext:
 
     def _matched(self, call: StepCall) -> StepCall:
         """Return a call under its name in the journal. Raise ConfigError or RunEnded if it cannot be made."""
-        name = call.asked.removeprefix(self._context.prefix)
         call = self._matcher.match(call, self._caller())
         if self._lazy_sagas is not None:
             call = self._lazy_sagas.enlist(call)
+        facts, name = self._named.facts, call.asked.removeprefix(self._context.prefix)
         if call.name in running_steps(self._journal):
             raise ConfigError(
                 f"Step {name!r} is called inside its own function, and would wait for itself. Give the inner step "
                 "another name."
             )
-        step = self._named.facts.steps.get(call.name)
-        if step is not None and not call.is_event:  # `Book.once` has a warning of its own
-            self._changes.check_step(name, call.made_by, step.value)
-        recorded = step is not None and (
-            step.final_record or self._named.facts.seen_error(call.name, call.since, call.pinned_before)
-        )
-        if not recorded and self._named.facts.failed.keys().isdisjoint(call.sagas):
+        if (step := facts.steps.get(call.name)) is not None:
+            if not call.is_event:  # `Book.once` has a warning of its own
+                self._changes.check_step(name, call.made_by, step.value)
+            if step.final_record or facts.seen_error(call.name, call.since, call.pinned_before):
+                return call
+        if not facts.failed or facts.failed.keys().isdisjoint(call.sagas):
             self._checks.not_ended()
         return call
 

@@ -19,7 +19,7 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from datetime import datetime
 from importlib.util import find_spec
@@ -183,7 +183,7 @@ class Connection:
     def server_info(self) -> Mapping[str, object]:
         return self._transport.info
 
-    async def publish(
+    def publish(
         self,
         subject: str,
         data: bytes,
@@ -193,7 +193,7 @@ class Connection:
         ttl: str | None = None,
         headers: Mapping[str, str] | None = None,
         timeout: float = 5.0,
-    ) -> Ack:
+    ) -> Coroutine[object, object, Ack]:
         """Publish a message to a stream, without retrying.
 
         Args:
@@ -210,7 +210,7 @@ class Connection:
             Undecided: The message may or may not have been stored.
             PublishError: The server rejected the message for another reason.
         """
-        return await self.api.publish(subject, data, _headers(expect, msg_id, ttl, headers), timeout)
+        return self.api.publish(subject, data, _headers(expect, msg_id, ttl, headers), timeout)
 
     async def publish_decided(
         self,

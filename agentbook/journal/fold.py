@@ -310,10 +310,9 @@ class Fold:
                 self.step_owners[key] = call.intent
 
     def _claims_in_row(self, record: Record) -> int:
-        if type(record) is FailedRequest or type(record) is StepStarted:
-            return self.claims_in_row  # neither is progress: the request failed, and the call may crash again
         if type(record) is not Claim:
-            return 0
+            # These two are not progress: the request failed, and the call may crash again.
+            return self.claims_in_row if type(record) in (FailedRequest, StepStarted) else 0
         if record.in_place:
             return self.claims_in_row or 1  # the code did not crash
         # A forced takeover resets the count, but only with its first claim, so that later crashes still count.

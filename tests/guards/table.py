@@ -642,8 +642,8 @@ _COMPOSITION = (
     Guard(
         "nothing new begins in a rollback",
         "durable/steps.py",
-        "        if self._context.undoing is not None or not self.facts.failed.keys().isdisjoint(call.sagas):\n",
-        "        if False:\n",
+        "if self._context.undoing is not None or (facts.failed and not facts.failed.keys().isdisjoint(call.sagas)):",
+        "if False:",
         "live/durable/test_sagas.py::test_a_rollback_compensates_recorded_steps_and_starts_no_new_ones",
     ),
     Guard(
@@ -1298,15 +1298,15 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a step is not called again with the argument that it changed",
         "durable/steps.py",
-        "mutating[objects] = call",
+        "execution_behind(call).matched.mutating[objects] = call",
         "pass",
         "live/durable/test_second_payments.py::test_an_event_that_its_step_has_changed_is_not_handled_again[afterwards]",
     ),
     Guard(
         "second payments: a step that is now safe waits for its unsafe namesake",
         "durable/steps.py",
-        "is_intercepted or self._was_unsafe(call)",
-        "is_intercepted",
+        "return code.unmatched.was_unsafe(self.facts, call)",
+        "return False",
         "live/durable/test_second_payments.py::test_a_paid_step_is_not_repeated_by_declaring_it_safe_with_other_arguments",
     ),
     Guard(
