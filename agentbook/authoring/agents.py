@@ -199,6 +199,8 @@ class Agent(BaseAgent):
         for option, limit in (("max_concurrency", max_concurrency), ("max_result_characters", max_result_characters)):
             if limit is not None and limit < 1:
                 raise ConfigError(f"Agent {name}: {option} must be at least 1, not {limit}.")
+        if not isinstance(instructions, str):  # pyright: ignore[reportUnnecessaryIsInstance] - callers may be untyped
+            raise ConfigError(f"Agent {name}: instructions must be a string, not {instructions!r:.80}.")
         if history is not None and not callable(history):
             raise ConfigError(f"Agent {name}: history must be a function, not {history!r:.80}. See Agent.keep_recent.")
         if callable(tools):

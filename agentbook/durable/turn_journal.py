@@ -291,12 +291,13 @@ class TurnJournal:
             if isinstance(past, replay_by_position.FailedBefore):
                 self.position = position
                 raise error_from_stored(past.record.raised)
-            await self.writer.confirm_held()
             try:
                 digest = digest_of(parts := parts_of(sent))
                 place = self.writer.place
                 key = call_key(place.run, place.step, place.iteration, position)
                 use = await self.admit_without_approval(gate.NewCall("model", name, "safe", digest, key))
+                if use is None:
+                    await self.writer.confirm_held()
             except BaseException:
                 self.position = position
                 raise

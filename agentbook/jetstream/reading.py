@@ -19,6 +19,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, cast
 
+from pydantic_core import to_json
+
 from agentbook.errors import ServerError
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.refusals import (
@@ -71,7 +73,7 @@ async def one(
     """
     if standalone and not rare:
         with suppress(Undecided, PermissionDenied):
-            found = await requests.call(f"$JS.API.DIRECT.GET.{stream}", json.dumps(which).encode(), _DIRECT_GET_SECONDS)
+            found = await requests.call(f"$JS.API.DIRECT.GET.{stream}", to_json(which), _DIRECT_GET_SECONDS)
             # A mirror of the stream may answer too, and may be stale.
             if found.block.startswith(f"Nats-Stream: {stream}\r\n".encode(), _metadata_offset(found)):
                 return _stored(found)
@@ -142,7 +144,7 @@ async def _page(
 ) -> tuple[list[Stored], bool]:
     body = {"seq": start, "next_by_subj": subject, "batch": _BATCH, "max_bytes": size}
     page: list[Message] = []
-    end = await requests.call(f"$JS.API.DIRECT.GET.{stream}", json.dumps(body).encode(), _PAGE_TIMEOUT, page=page)
+    end = await requests.call(f"$JS.API.DIRECT.GET.{stream}", to_json(body), _PAGE_TIMEOUT, page=page)
     if end.status == "204":
         return [_stored(message) for message in page], int(end.headers.get("Nats-Num-Pending", "0")) > 0
     elif end.status == "404":
@@ -378,9 +380,7 @@ class Puller:
         self._requests += 1
         inbox = f"{self._inbox.subject}.{self._requests}"
         body = {"batch": n, "no_wait": True, "expires": round(expires * 1e9)}
-        await self._transport.publish(
-            f"$JS.API.CONSUMER.MSG.NEXT.{self._stream}.{self._durable}", json.dumps(body).encode(), inbox
-        )
+        await self._transport.publish(f"$JS.API.CONSUMER.MSG.NEXT.{self._stream}.{self._durable}", to_json(body), inbox)
         found: list[Delivery] = []
         try:
             async with asyncio.timeout(expires + 1.0):

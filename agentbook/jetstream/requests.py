@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
-import json
 import math
 import random
 import re
@@ -18,7 +17,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextvars import Context
 from typing import TypeVar, cast
 
-from pydantic_core import from_json
+from pydantic_core import from_json, to_json
 
 from agentbook.errors import JournalUnavailable
 from agentbook.jetstream.messages import Message
@@ -194,7 +193,7 @@ class Api:
 
     async def once(self, operation: str, body: Json | None = None, timeout: float = 5.0) -> Json:
         """Send one API request. Raises `ApiError` on rejection, and `Undecided` if the failure may be temporary."""
-        data = b"" if body is None else json.dumps(body).encode()
+        data = b"" if body is None else to_json(body)
         reply = await self._requests.call(f"$JS.API.{operation}", data, timeout)
         answer = json_object(reply.data)
         if "error" in answer:

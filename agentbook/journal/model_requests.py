@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import re
+from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol, cast, runtime_checkable
+from typing import Any, NamedTuple, cast
 
 from pydantic import JsonValue
 from pydantic_core import to_json, to_jsonable_python
@@ -50,10 +51,10 @@ class RequestPart(NamedTuple):
         return cls(stored, _key(to_json(stored)), codec.digest(stored))
 
 
-@runtime_checkable
-class HasParts(Protocol):
-    """A request in agentbook's own format (`models.readable.Sent`)."""
+class HasParts(ABC):
+    """A request in agentbook's own format (`models.plain_values.Sent`)."""
 
+    @abstractmethod
     def stored_parts(self) -> list[RequestPart]: ...
 
 

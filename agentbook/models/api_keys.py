@@ -13,7 +13,7 @@ MIN_KEY_LENGTH = 16
 
 
 def keys() -> dict[str, str]:
-    found = {name: bare(text) for name, text in os.environ.items() if name.endswith(_ENDINGS)}
+    found = {name: bare(os.environ.get(name, "")) for name in os.environ if name.endswith(_ENDINGS)}
     return {name: text for name, text in found.items() if len(text) >= MIN_KEY_LENGTH}
 
 

@@ -22,7 +22,7 @@ from pydantic_core import to_json, to_jsonable_python
 from agentbook import codec
 from agentbook.codec import arrow_and_images
 from agentbook.errors import JournalError, UsageError
-from agentbook.journal.model_requests import RequestPart, without_credentials
+from agentbook.journal.model_requests import HasParts, RequestPart, without_credentials
 from agentbook.models.messages import (
     IMAGE_KINDS,
     Image,
@@ -63,7 +63,7 @@ def as_sent(message: Message) -> tuple[Message | None, RequestPart]:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Sent:
+class Sent(HasParts):
     """What a model call sends, in the form from which the journal records `Call.request`.
 
     Attributes:

@@ -98,8 +98,8 @@ async def agent_turn(ctx: Turn, agent: Agent, sub_agents: SubAgents) -> None:
         removed += sum(each.role == "assistant" for each in messages) - sum(each.role == "assistant" for each in edited)
         messages = edited
     output = None if agent.output is None else agent.output.spec.name
-    request = ModelRequest(
-        system=agent.instructions, messages=messages, tools=agent.specs(), output=output, removed_replies=removed
+    request = ModelRequest.model_construct(  # validating the whole conversation again would slow down every turn
+        system=agent.instructions, messages=[*messages], tools=agent.specs(), output=output, removed_replies=removed
     )
     reply = await _ask_within_budget(ctx, agent, journal, request, live=live)
     if not (calls_of(agent, reply) or (reply.text or "").strip()):

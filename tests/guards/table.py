@@ -137,8 +137,8 @@ _JOURNAL = (
     Guard(
         "the tail is read before a model call",
         "durable/turn_journal.py",
-        "            await self.writer.confirm_held()\n",
-        "",
+        "if use is None:\n                    await self.writer.confirm_held()\n",
+        "pass\n",
         "live/journal/test_handle.py::test_a_fenced_holder_does_not_spend_a_model_call",
     ),
     Guard(

@@ -113,3 +113,9 @@ def test_code_without_source_is_known_by_its_bytecode():
     assert source(one) == source(compiled("def f(x):\n    return x + 1"))
     assert source(one) != source(two) != source(three)
     assert source(len) == "builtins:len"
+
+
+@pytest.mark.parametrize("instructions", [None, ["Be brief."], lambda: "Be brief."])
+def test_instructions_that_are_not_a_string_are_refused_before_a_run_starts(instructions):
+    with pytest.raises(ConfigError, match="instructions"):
+        Agent("clerk", model=ScriptedModel(["Hello."]), instructions=instructions)
