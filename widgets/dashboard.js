@@ -38,7 +38,8 @@ class Dashboard {
     const hint = "Filter by name, status or question";
     this.filter = make("input", { class: "ab-filter", type: "search", placeholder: hint, "aria-label": hint, hidden: true });
     this.filter.addEventListener("input", () => this.find({ text: this.filter.value }));
-    this.resume = make("button", { class: "ab-resume-all", type: "button", hidden: true, onclick: () => this.resumeAll() });
+    const resumeShown = () => this.actOnAll("resume_all", "Resuming…", this.query.text ? this.order : undefined);
+    this.resume = make("button", { class: "ab-resume-all", type: "button", hidden: true, onclick: resumeShown });
     this.report = make("div", { class: "ab-report", role: "status" });
     this.none = make("div", { class: "ab-none", role: "status" });
     this.body = make("tbody");
@@ -84,13 +85,9 @@ class Dashboard {
     this.ask("find", Object.assign(this.query, change));
   }
 
-  // With a filter it resumes only the runs that are shown.
-  resumeAll() {
-    this.actOnAll("resume_all", this.query.text ? this.order : undefined);
-  }
-
-  actOnAll(type, runs) {
-    this.report.textContent = type === "resume_all" ? "Resuming…" : "Cancelling…";
+  // Send a command for some runs, or for all, and show its report.
+  actOnAll(type, progress, runs) {
+    this.report.textContent = progress;
     const id = this.ask(type, runs && { runs });
     this.awaited.set(id, (error, { report }) => (this.report.textContent = error ?? report));
   }
@@ -202,8 +199,8 @@ class Dashboard {
       this.drawNeeds();
     };
     const each = make("button", { type: "button", "aria-expanded": String(Boolean(group.open)), onclick: toggle }, "Show each");
-    const resume = make("button", { type: "button", class: "ab-main", onclick: () => this.actOnAll("resume_all", runs) }, `Resume all ${count}`);
-    const cancel = confirming(`Cancel all ${count}`, () => this.actOnAll("cancel_all", runs));
+    const resume = make("button", { type: "button", class: "ab-main", onclick: () => this.actOnAll("resume_all", "Resuming…", runs) }, `Resume all ${count}`);
+    const cancel = confirming(`Cancel all ${count}`, () => this.actOnAll("cancel_all", "Cancelling…", runs));
     const title = make("b", { class: "ab-text" }, `${count} runs of `, bdi(agent), " are halted with the same cause.");
     node.setAttribute("aria-label", title.textContent);
     node.replaceChildren(title, make("div", { class: "ab-text" }, cause), make("div", { class: "ab-answers" }, resume, cancel, each));

@@ -48,7 +48,7 @@ class Model {
   async post({ run = this.run, ...message }) {
     const { id, part } = message;
     const failed = (problem) => ({ type: "error", id, part, message: problem.message + (problem.final ? "" : " Try again when the server is back.") });
-    const path = ["resume_all", "cancel_all"].includes(message.type) ? "page/resume" : `page/runs/${encodeURIComponent(run)}/messages`;
+    const path = run === undefined ? "page/messages" : `page/runs/${encodeURIComponent(run)}/messages`;
     const reply = await request(path, JSON.stringify(message)).catch(failed);
     this.tell(reply);
     if (message.type === "fork" && reply.run) openRun(reply.run);

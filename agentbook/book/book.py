@@ -36,6 +36,7 @@ from agentbook.book.forking import Forking
 from agentbook.book.held_runs import Cells
 from agentbook.book.loop_thread import LoopThread, process_kind, refuse_on_our_loops
 from agentbook.book.nats_api import NatsApi
+from agentbook.book.options import ResumableStatus, ResumeFilters, ResumeReason
 from agentbook.book.outcome import RunFigures, RunInfo, figures_of, info_now, summary
 from agentbook.book.run import Run
 from agentbook.clock import Clock, SteadyClock
@@ -354,8 +355,8 @@ class Book(Batches, Forking):
         self.service.call(register)
 
     def resume_all(
-        self, *, status: operations.ResumableStatus | None = None, reason: operations.ResumeReason | None = None,
-        agent: str | None = None, **limits: float,
+        self, *, status: ResumableStatus | None = None, reason: ResumeReason | None = None, agent: str | None = None,
+        **limits: float,
     ) -> operations.ResumeReport:  # fmt: skip
         """Resume every stopped run that needs no decision, as `Run.resume` would: after a crash or a bug fix.
 
@@ -380,9 +381,8 @@ class Book(Batches, Forking):
         """
         self.check_open()
         refuse_in_fork("resume other runs")
-        if unknown := limits.keys() - operations.LIMITS:
-            raise ConfigError(f"Invalid limit {min(unknown)!r}: expected one of {', '.join(operations.LIMITS)}.")
-        return self.service.call(operations.resume_all, self, status, reason, agent, limits)
+        filters = ResumeFilters.parse({"status": status, "reason": reason, "agent": agent, **limits})
+        return self.service.call(operations.resume_all, self, filters)
 
     def purge(self, run_id: str) -> None:
         """Permanently delete an ended run and all its data.

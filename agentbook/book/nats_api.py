@@ -47,6 +47,7 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.book import operations
 from agentbook.book.base import BookBase
+from agentbook.book.options import MalformedOptions, Options, ResumeFilters
 from agentbook.errors import (
     AgentbookError,
     ConfigError,
@@ -75,11 +76,23 @@ _HEADERS_ROOM = 1024
 """Bytes of a reply that its headers and subject may take."""
 
 _CODES: tuple[tuple[type[AgentbookError], int], ...] = (
-    (UsageError, 404), (RunEnded, 409), (PayloadTooLarge, 413), (OperationRejected, 429),
+    (MalformedOptions, 400), (UsageError, 404), (RunEnded, 409), (PayloadTooLarge, 413), (OperationRejected, 429),
     (ConfigError, 422), (ValueNotJournalable, 422), (JournalError, 503),
 )  # fmt: skip
 
 Fields = dict[str, object]
+
+
+class _InputId(Options, extra="ignore"):
+    run: str
+    request_id: str
+    step: str | None = None
+
+
+class _NewInput(_InputId):
+    mode: str
+    content: object
+    by: str | None = None
 
 
 class _Refused(Exception):
@@ -151,34 +164,27 @@ class NatsApi:
         await self._connection.respond(message, data, headers or None)
 
     async def _submit(self, request: Fields) -> Fields:
-        by = _optional(request, "by")
-        if "content" not in request:
-            raise _Refused(400, "Missing field: content.")
-        sent = await operations.send(
-            self._book, _text(request, "run"), _text(request, "mode"), request["content"],
-            _text(request, "request_id"), f"nats:{by}" if by else "nats", _optional(request, "step"),
-        )  # fmt: skip
+        new = _NewInput.parse(request)
+        by = f"nats:{new.by}" if new.by else "nats"
+        sent = await operations.send(self._book, new.run, new.mode, new.content, new.request_id, by, new.step)
         warning = {"warning": sent.warning} if sent.warning else {}
         return {**await self._describe(sent.stored), "created": sent.created, **warning}
 
     async def _get(self, request: Fields) -> Fields:
-        run, request_id = _text(request, "run"), _text(request, "request_id")
-        if (found := await inputs.find(self._connection, run, _optional(request, "step"), request_id)) is None:
-            raise _Refused(404, f"Run {run} has no input {request_id!r}.")
+        wanted = _InputId.parse(request)
+        if (found := await inputs.find(self._connection, wanted.run, wanted.step, wanted.request_id)) is None:
+            raise _Refused(404, f"Run {wanted.run} has no input {wanted.request_id!r}.")
         return await self._describe(await inputs.outcome(self._connection, found, _seconds(request.get("wait", 0))))
 
     async def _withdraw(self, request: Fields) -> Fields:
-        run, request_id = _text(request, "run"), _text(request, "request_id")
-        result = await operations.withdraw(self._book, run, request_id, _optional(request, "step"))
+        wanted = _InputId.parse(request)
+        result = await operations.withdraw(self._book, wanted.run, wanted.request_id, wanted.step)
         if not result.ok:
             raise _Refused(409, result.text, await self._describe(result.value))
         return await self._describe(result.value)
 
     async def _resume_all(self, request: Fields) -> Fields:
-        if unknown := request.keys() - {"status", "reason", "agent", *operations.LIMITS}:
-            raise _Refused(400, f"Unknown field {min(unknown)!r:.40}.")  # a mistyped filter must not select every run
-        status, reason, agent = (_optional(request, name) for name in ("status", "reason", "agent"))
-        return asdict(await operations.resume_all(self._book, status, reason, agent, request, remote=True))
+        return asdict(await operations.resume_all(self._book, ResumeFilters.parse(request), remote=True))
 
     async def _describe(self, found: StoredInput) -> Fields:
         stored = await inputs.content_of(self._connection, found)
@@ -187,23 +193,11 @@ class NatsApi:
 
 
 def _fields(data: bytes) -> Fields:
+    """Parse a request. Its endpoint's `Options` reject any JSON but an object."""
     try:
-        request = json.loads(data)
+        return json.loads(data)
     except (ValueError, RecursionError) as error:
         raise _Refused(400, f"The request is not JSON: {error}") from None
-    if not isinstance(request, dict):
-        raise _Refused(400, "The request is not a JSON object.")
-    return cast("Fields", request)
-
-
-def _text(request: Fields, name: str) -> str:
-    if not isinstance(value := request.get(name), str):
-        raise _Refused(400, f"Missing field: {name}." if value is None else f"Invalid {name}: expected a string.")
-    return value
-
-
-def _optional(request: Fields, name: str) -> str | None:
-    return None if request.get(name) is None else _text(request, name)
 
 
 def _seconds(wait: object) -> float:

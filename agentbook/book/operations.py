@@ -4,7 +4,8 @@ A command is a coroutine function that takes the book and a run id, runs on the 
 with a text for the user. The front ends only parse arguments and print: `Run` and `Book`, the CLI, the magics, the
 chat, HTTP and NATS. The public methods of `Run` document the arguments and errors.
 
-To add a command, write one function here and call it through `execute`, or await it on the service loop.
+To add a command, write one function here, and declare its options in `options.py`
+(docs/contributing/architecture.md, Adding a command).
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Concatenate, Generic, Literal, NamedTuple, ParamSpec, TypeVar, cast, get_args
+from typing import Any, Concatenate, Generic, Literal, NamedTuple, ParamSpec, TypeVar, cast
 
 from agentbook import codec
 from agentbook.book.answers import NOT_GIVEN, Input, TypedText, current_user, json_or_text, read
 from agentbook.book.base import BookBase
+from agentbook.book.options import ResumeFilters, ResumeReason
 from agentbook.durable.step_functions import in_thread
 from agentbook.errors import AgentbookError, ConfigError, JournalError, OperationRejected, UsageError
 from agentbook.experiments.forks import ForkChange
@@ -33,9 +35,9 @@ from agentbook.proofs import seals
 from agentbook.proofs.verification import Proof
 from agentbook.runs import answers, control, inputs, retention, storage
 from agentbook.runs.inputs import StoredInput
-from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, STEP_BOUNDS, Budget, bounds_in
+from agentbook.runs.limits_and_retries import bounds_in
 from agentbook.runs.liveness import holding_of, needs_caller
-from agentbook.runs.pending import Waiting, WaitingKind, waiting_in
+from agentbook.runs.pending import Waiting, waiting_in
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views.untrusted_text import gist
 from agentbook.views.words import LEFT_TO_CALLER, input_status, plural
@@ -45,13 +47,6 @@ T = TypeVar("T")
 P = ParamSpec("P")
 
 Command = Callable[Concatenate[BookBase, str, P], Coroutine[Any, Any, T]]
-
-ResumableStatus = Literal["running", "waiting", "halted", "rolling_back"]
-ResumeReason = Literal[WaitingKind, "interrupted"]
-"""Why a run has stopped: its kind in `Book.pending`, or ``interrupted`` if its process is gone."""
-
-RESUME_FILTERS: dict[str, tuple[str, ...]] = {"status": get_args(ResumableStatus), "reason": get_args(ResumeReason)}
-LIMITS = (*STEP_BOUNDS, *BUDGET_BOUNDS)
 
 _RESUMED = {
     "dispatched": "dispatched: it continues in the next worker, script or notebook that has its code",
@@ -82,6 +77,9 @@ class Result(Generic[T]):
     value: T
     text: str
     ok: bool = True
+
+    def __str__(self) -> str:
+        return self.text
 
 
 async def cancel(
@@ -134,17 +132,6 @@ async def prove(
     create = book.embedded and not remote
     proof = await seals.prove(book.connection, check_any_run_id(run), call, may_create_key=create)
     return Result(proof, repr(proof))
-
-
-def typed_change(options: Mapping[str, Any], code: object = None) -> ForkChange:
-    """Read the options of ``agentbook fork`` and ``%fork``. Values are JSON or plain strings."""
-    if invalid := [item for item in options["pretend"] or () if "=" not in item]:
-        raise UsageError(f"Invalid --pretend {invalid[0]!r}: expected NAME=VALUE.")
-    pretend = {name: json_or_text(text) for name, _, text in (item.partition("=") for item in options["pretend"] or ())}
-    given = {name: json_or_text(options[name]) for name in ("value", "input") if options[name] is not None}
-    at = None if options["at"] is None else TypedText(options["at"]).call
-    budget = None if options["max_cost"] is None else Budget(max_cost=float(options["max_cost"]))
-    return ForkChange(options["id"], at, code=code, live=options["live"] or (), pretend=pretend, budget=budget, **given)
 
 
 async def fork(book: BookBase, run: object, change: ForkChange, *, elsewhere: bool = False) -> Result[tuple[str, bool]]:
@@ -326,8 +313,7 @@ async def decide(
     book: BookBase, run: str, call: str, approved: bool, *, by: str | None = None, reason: str | None = None,
     arguments: object = None, value: object = NOT_GIVEN,
 ) -> Result[Input]:  # fmt: skip
-    """Approve or deny a call. An approval may change `arguments`, or supply the `value`. Each may be a `TypedText`."""
-    arguments, value = (json_or_text(each.text) if isinstance(each, TypedText) else each for each in (arguments, value))
+    """Approve or deny a call. An approval may change `arguments`, or supply the `value`."""
     if [not approved, arguments is not None, value is not NOT_GIVEN].count(True) > 1:
         raise UsageError("Specify only one of: other arguments (the call runs), a value (it does not), and a denial.")
     decision, text = approved, "approved" if approved else "denied"
@@ -341,11 +327,6 @@ async def decide(
     question = approval_id(subject_of(call, run).removeprefix(APPROVAL_PREFIX))
     result = await answer(book, run, question, decision, by=by, reason=reason)
     return replace(result, text=f"run {run}: {text}")
-
-
-def typed_amendment(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Read ``--arguments`` and ``--value`` of ``agentbook approve`` and ``%approve``."""
-    return {name: TypedText(options[name]) for name in ("arguments", "value") if options[name] is not None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -382,23 +363,12 @@ class ResumeReport:
         ])  # fmt: skip
 
 
-def selects_all(options: Mapping[str, Any], *, has_run: bool) -> bool:
-    if options["all"] and (has_run or options["force"]):
-        raise UsageError("--all cannot be combined with a run or with --force.")
-    if not options["all"] and any(options[name] for name in ("status", "reason", "agent")):
-        raise UsageError("--status, --reason and --agent are filters of --all: add --all.")
-    return options["all"]
-
-
 async def resume_all(
-    book: BookBase, status: str | None = None, reason: str | None = None, agent: str | None = None,
-    limits: Mapping[str, object] | None = None, *, only: Collection[str] | None = None, remote: bool = False,
-) -> ResumeReport:  # fmt: skip
+    book: BookBase, filters: ResumeFilters, *, only: Collection[str] | None = None, remote: bool = False
+) -> ResumeReport:
     """Resume every stopped run that matches the filters and needs no decision. `only` restricts it to some run ids."""
-    for name, value in (("status", status), ("reason", reason)):
-        if value not in (None, *RESUME_FILTERS[name]):
-            raise ConfigError(f"Invalid {name} {value!r:.40}: expected one of {', '.join(RESUME_FILTERS[name])}.")
-    bounds, probes, unreadable = bounds_in(limits or {}), asyncio.Semaphore(_PROBES), dict[str, JournalError]()
+    status, reason, agent = filters.status, filters.reason, filters.agent
+    bounds, probes, unreadable = bounds_in(dict(filters)), asyncio.Semaphore(_PROBES), dict[str, JournalError]()
     runs = [
         run
         async for run in storage.every(book.connection, unreadable=unreadable)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Collection
-from dataclasses import asdict
 from typing import Annotated
 
 import typer
@@ -58,7 +57,7 @@ def check_deploy(
         thread.close()
     counts = Counter(prediction.outlook for prediction in found)
     if json:
-        as_json([asdict(prediction) for prediction in found])
+        as_json(found)
     else:
         for prediction in (prediction for prediction in found if prediction.outlook != "continues"):
             say(f"{prediction.outlook}: run {prediction.run} of {prediction.type}: {prediction.reason}")

@@ -11,14 +11,15 @@ import re
 import sys
 import traceback
 import warnings
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import contextmanager
-from dataclasses import replace
+from dataclasses import asdict, is_dataclass, replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Annotated, Any
 
 import typer
+from pydantic import BaseModel
 from rich.console import Console
 from rich.text import Text
 from typer.core import TyperCommand
@@ -26,6 +27,7 @@ from typer.core import TyperCommand
 from agentbook import system
 from agentbook.book import Book, Run, code_loading
 from agentbook.book import open as open_book
+from agentbook.book.options import Options
 from agentbook.errors import AgentbookError, UsageError
 from agentbook.jetstream.server import Folder as EmbeddedFolder
 from agentbook.notices import ESCAPES, AgentbookWarning, one_message, printable, redacted
@@ -121,7 +123,13 @@ def bad_news(text: object) -> typer.Exit:
 
 
 def as_json(value: object) -> None:
-    typer.echo(printable(json.dumps(value, indent=2, default=str, ensure_ascii=False).translate(_JSON_ESCAPES)))
+    typer.echo(printable(json.dumps(value, indent=2, default=_plain, ensure_ascii=False).translate(_JSON_ESCAPES)))
+
+
+def _plain(value: object) -> object:
+    if isinstance(value, BaseModel):
+        return value.model_dump(mode="json")
+    return asdict(value) if is_dataclass(value) and not isinstance(value, type) else str(value)
 
 
 def short_duration(time: timedelta) -> str:
@@ -160,22 +168,36 @@ def opened(folder: Path | None, url: str | None, *, new: bool = False) -> Genera
 def with_book(command: Callable[..., None]) -> Callable[..., None]:
     """Add ``--dir`` and ``--url`` to a command whose first parameter is a `Book` or a `Run`, and open that for it.
 
-    A `Run` becomes the argument ``RUN``. Any other command is returned as it is.
+    A `Run` becomes the argument ``RUN``. The fields of a parameter ``options`` become the command's options. Any other
+    command is returned as it is.
     """
     first, *rest = inspect.signature(command, eval_str=True).parameters.values()
     if first.annotation not in (Book, Run):
         return command
+    options: type[Options] | None = next((each.annotation for each in rest if each.name == "options"), None)
 
     @functools.wraps(command)
-    def call(folder: Path | None, url: str | None, **options: Any) -> None:
+    def call(folder: Path | None, url: str | None, **values: Any) -> None:
+        if options is not None:
+            values["options"] = options.parse({name: values.pop(name) for name in options.model_fields})
         with opened(folder, url) as book:
-            command(book if first.annotation is Book else book.get(options.pop(first.name)), **options)
+            command(book if first.annotation is Book else book.get(values.pop(first.name)), **values)
 
-    parameters = [first.replace(annotation=RunId), *rest] if first.annotation is Run else rest
-    for name, annotation in (("folder", Folder), ("url", Url)):
-        parameters.append(inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None, annotation=annotation))
-    declare_parameters(call, parameters)
+    parameters = [first.replace(annotation=RunId)] if first.annotation is Run else []
+    for parameter in rest:
+        parameters += _options_of(parameter.annotation) if parameter.name == "options" else [parameter]
+    declare_parameters(call, [*parameters, _keyword("folder", Folder), _keyword("url", Url)])
     return call
+
+
+def _options_of(options: type[Options]) -> Iterator[inspect.Parameter]:
+    for name, field in options.model_fields.items():
+        option = typer.Option(f"--{name.replace('_', '-')}", help=field.description)
+        yield _keyword(name, Annotated[field.annotation, option], field.default)
+
+
+def _keyword(name: str, annotation: object, default: object = None) -> inspect.Parameter:
+    return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=annotation)
 
 
 def declare_parameters(command: Callable[..., None], parameters: Collection[inspect.Parameter]) -> None:

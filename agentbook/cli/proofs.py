@@ -59,15 +59,8 @@ def verify(
             raise
         raise bad_news(error) from None
     if json:
-        as_json(
-            {
-                "valid": True,
-                "statement": proof.statement.model_dump(),
-                "key": proof.key,
-                "origin": proof.origin,
-                "sealed": proof.sealed,
-            }
-        )
+        facts = {name: getattr(proof, name) for name in ("statement", "key", "origin", "sealed")}
+        as_json({"valid": True, **facts})
     else:
         say_lines(f"{proof}{'' if arguments is None else _ARGUMENTS_MATCH}")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shlex
 from contextlib import nullcontext
-from dataclasses import asdict
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Annotated, Literal
@@ -18,8 +17,9 @@ from rich.progress import track
 import agentbook
 from agentbook import codec
 from agentbook.book import Book, Input, Run, RunInfo, operations
-from agentbook.book.answers import NOT_GIVEN, TypedText, json_or_text
+from agentbook.book.answers import TypedText
 from agentbook.book.export import load
+from agentbook.book.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
 from agentbook.book.run import execute, next_steps
 from agentbook.cli.output import (
     BAD_NEWS,
@@ -56,7 +56,6 @@ from agentbook.views.words import FOR_CALLER, LEFT_TO_CALLER, still_waits
 
 Force = Annotated[bool, typer.Option("--force", help="Take the run over from a live holder, and fence it.")]
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
-_FILTERS = {name: ", ".join(values) for name, values in operations.RESUME_FILTERS.items()}
 _MIN_CAUSE_WIDTH = 24
 """The minimum width of the cause column. With less room, the cause gets its own line."""
 GraphFormat = Literal["mermaid", "dot", "svg"]
@@ -90,7 +89,7 @@ def runs(
     """List the runs, newest first."""
     found = book.runs(status, label, limit)
     if json:
-        as_json([asdict(info) for info in found])
+        as_json(found)
     elif not found and (status or label):
         say("No run matches. `agentbook runs` lists all of them.")
     elif not found:
@@ -110,7 +109,7 @@ def show(
     with whole() if full else nullcontext():
         timeline, info = run.timeline, run.info
         if json:
-            as_json({"run": asdict(info), "timeline": timeline.to_json()})
+            as_json({"run": info, "timeline": timeline.to_json()})
         else:
             shown = render(timeline, commands=True)
             say_lines(shown)
@@ -134,8 +133,7 @@ def calls(
         return as_json([_call_fields(each) for each in found]) if json else say_lines(repr(found))
     one = found.find(int(call) if call.isdecimal() else call)
     if json:
-        request = one.request and one.request.model_dump(mode="json")
-        return as_json({**_call_fields(one), "request": request})
+        return as_json({**_call_fields(one), "request": one.request})
     say(f"call {one.number}: {one.kind} {visible(one.name)}, {one.status}", "bold")
     if one.kind == "model":
         say_lines(one.request or "The code that called the model did not report its request.")
@@ -175,32 +173,24 @@ def attach(book: Book, run: RunId, force: Force = False) -> None:
 
 def resume(
     book: Book,
-    context: typer.Context,
     runs: Annotated[list[str] | None, typer.Argument(metavar="RUN…", help="One or more run ids.")] = None,
-    all: Annotated[bool, typer.Option("--all", help="Resume every stopped run that needs no decision.")] = False,  # noqa: A002 - the option's name
-    status: Annotated[str | None, typer.Option(help=f"With --all, only: {_FILTERS['status']}.")] = None,
-    reason: Annotated[str | None, typer.Option(help=f"With --all, only: {_FILTERS['reason']}.")] = None,
-    agent: Annotated[str | None, typer.Option(help="With --all, only runs of this agent or workflow.")] = None,
+    all: Annotated[bool, typer.Option("--all", help="Resume every matching run that needs no decision.")] = False,  # noqa: A002 - the option's name
     force: Force = False,
-    max_iterations: Annotated[float | None, typer.Option(help="New limit of turns per answer.")] = None,
-    timeout: Annotated[float | None, typer.Option(help="New limit of seconds of work without a pause.")] = None,
-    max_duration: Annotated[float | None, typer.Option(help="New limit of seconds in all, including waits.")] = None,
-    max_tokens: Annotated[float | None, typer.Option(help="New limit of tokens.")] = None,
-    max_cost: Annotated[float | None, typer.Option(help="New limit of cost.")] = None,
-    max_model_calls: Annotated[float | None, typer.Option(help="New limit of model calls.")] = None,
+    *,
+    options: ResumeFilters,
     json: Annotated[bool, typer.Option("--json", help="With --all, print the report as JSON.")] = False,
 ) -> None:
     """Resume runs that no live process holds. Exit 1 if one of them is damaged, or fails to resume with --all."""
-    if operations.selects_all(context.params, has_run=bool(runs)):
-        report = book.service.call(operations.resume_all, book, status, reason, agent, context.params)
-        as_json(asdict(report)) if json else say_lines(report)
+    if options.selects_all(all, one_run=bool(runs) or force):
+        report = book.service.call(operations.resume_all, book, options)
+        as_json(report) if json else say_lines(report)
         raise typer.Exit(BAD_NEWS if report.failed else 0)
     if not runs:
         raise UsageError("Specify the runs: `agentbook resume RUN`, or `agentbook resume --all`.")
     damaged = None
     for run in runs:
         try:
-            say(execute(book.get(run), operations.resume, context.params, force=force).text)
+            say(execute(book.get(run), operations.resume, dict(options), force=force).text)
         except JournalTruncated as damage:  # the other runs are still resumed
             damaged = bad_news(damage)
     if damaged is not None:
@@ -214,21 +204,15 @@ def retry(run: Run) -> None:
 
 def fork(
     book: Book,
-    context: typer.Context,
     run: Annotated[str, typer.Argument(metavar="RUN", help="A run id, or the file of an exported run.")],
-    id: Annotated[str | None, typer.Option(help="The fork's id. The same command with it resumes the fork.")] = None,  # noqa: A002 - the option's name
-    at: Annotated[str | None, typer.Option(help="The number, key or name of the call at which to fork.")] = None,
-    value: Annotated[str | None, typer.Option(help="The outcome of that call, as JSON or a string.")] = None,
     code: Annotated[str | None, typer.Option(help="Run the fork here with this code: FILE.py[:NAME].")] = None,
-    input: Annotated[str | None, typer.Option(help="Another input, as JSON or a string.")] = None,  # noqa: A002 - likewise
-    live: Annotated[list[str] | None, typer.Option(help="A tool or step that runs for real.")] = None,
-    pretend: Annotated[list[str] | None, typer.Option(help="NAME=VALUE: what its new calls return.")] = None,
-    max_cost: Annotated[float | None, typer.Option(help="The limit on the cost of new model requests.")] = None,
+    *,
+    options: TypedFork,
 ) -> None:
     """Repeat a run with a change. New tool calls and steps wait for approvals. Without --code, a worker runs it."""
     original = run if re.fullmatch(r"[\w~-]+", run) else load(run)
     name = (book.get(original) if isinstance(original, str) else original).info.type
-    change = operations.typed_change(context.params, code and one_definition(code, name))
+    change = options.change(code and one_definition(code, name))
     result = book.service.call(operations.fork, book, original, change, elsewhere=True)
     say(result.text)
     if code is not None:
@@ -265,22 +249,9 @@ def purge(book: Book, run: RunId, yes: Yes = False) -> None:
         say(book.service.call(operations.purge, book, run).text)
 
 
-def resolve(
-    run: Run,
-    call: Call,
-    value: Annotated[str | None, typer.Option(help="The call succeeded and returned this JSON or string.")] = None,
-    error: Annotated[str | None, typer.Option(help="The call failed with this message.")] = None,
-    did_not_happen: Annotated[bool, typer.Option("--did-not-happen", help="The call runs again.")] = False,
-    evidence: Annotated[str | None, typer.Option(help="How you know; stored with the run.")] = None,
-    by: Decider = None,
-    min_age: Annotated[float | None, typer.Option(help="Refuse if the call is younger than this, in seconds.")] = None,
-) -> None:
+def resolve(run: Run, call: Call, *, options: TypedOutcome) -> None:
     """Record the outcome of a halted call. The run resumes once all such calls are resolved."""
-    result = execute(
-        run, operations.resolve, call, value=NOT_GIVEN if value is None else json_or_text(value), error=error,
-        did_not_happen=did_not_happen, evidence=evidence, by=by, min_age=min_age,
-    )  # fmt: skip
-    say(result.text)
+    say(execute(run, operations.resolve, call, **options.keywords()).text)
 
 
 def graph(
@@ -450,7 +421,7 @@ def pending(book: Book, json: AsJson = False) -> None:
     """List open questions, approvals and halts, oldest first, each with the command that settles it."""
     found = book.pending()
     if json:
-        as_json([asdict(item) | {"mismatch": item.mismatch and item.mismatch.model_dump()} for item in found])
+        as_json(found)
     elif not found:
         say("nothing is waiting for you")
     for item in found if not json else ():
@@ -478,16 +449,9 @@ def answer(
     _answered(run, execute(run, operations.answer, question, TypedText(value), by=by, early=early, request_id=id).text)
 
 
-def approve(
-    run: Run,
-    call: Call,
-    arguments: Annotated[str | None, typer.Option(help="The arguments to change, as a JSON object.")] = None,
-    value: Annotated[str | None, typer.Option(help="Do not run the call: this is its result, JSON or text.")] = None,
-    by: Decider = None,
-) -> None:
+def approve(run: Run, call: Call, *, options: TypedApproval) -> None:
     """Approve a call that is waiting for approval."""
-    amendment = operations.typed_amendment({"arguments": arguments, "value": value})
-    _answered(run, execute(run, operations.decide, call, True, by=by, **amendment).text)
+    _answered(run, execute(run, operations.decide, call, True, **options.keywords()).text)
 
 
 def deny(run: Run, call: Call, by: Decider = None, reason: Reason = None) -> None:
@@ -508,7 +472,7 @@ def list_(
     """List the dead letters, oldest first."""
     found = [letter for letter in book.dead_letters() if run in (None, letter.run)]
     if json:
-        as_json([asdict(letter) for letter in found])
+        as_json(found)
     elif not found:
         say("no dead letters")
     for letter in found if not json else ():

@@ -191,7 +191,7 @@ def _issue(book: Book, grant: Grant, json: bool) -> None:
 
 def _show(grants: list[Grant], state: str, json: bool) -> None:
     if json:
-        as_json([grant.model_dump(mode="json") for grant in grants])
+        as_json(grants)
     elif grants:
         say_lines(f"{state}:\n{views.tables.text(('NAME', 'FOR', 'ON', 'EXPIRES'), [_row(grant) for grant in grants])}")
     else:

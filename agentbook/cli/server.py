@@ -129,7 +129,7 @@ def doctor(folder: Folder = None, url: Url = None, json: AsJson = False) -> None
     """Check the machine, the folder, the server, its streams and the runs. Exit 1 if a check fails."""
     checks = asyncio.run(jetstream_doctor.doctor(settings_for(folder), url_for(folder, url), more=examine_runs))
     if json:
-        as_json([asdict(check) for check in checks])
+        as_json(checks)
     else:
         _say_checks(checks)
     if any(check.verdict == "fail" for check in checks):

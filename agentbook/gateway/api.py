@@ -13,6 +13,7 @@ from fastapi.responses import PlainTextResponse
 from agentbook.book import metrics, operations
 from agentbook.book.answers import TypedText
 from agentbook.book.export import exported
+from agentbook.book.options import ResumeFilters
 from agentbook.errors import MissingExtra, RunEnded
 from agentbook.gateway import bodies, resources, tokens
 from agentbook.gateway.bodies import InputState, RunState, Wait, seconds
@@ -81,11 +82,10 @@ async def list_runs(
 
 
 @router.post("/resume-all", tags=["runs"])
-async def resume_all_runs(body: bodies.ResumeAllRequest, book: TheBook, caller: MayRun) -> operations.ResumeReport:
+async def resume_all_runs(body: ResumeFilters, book: TheBook, caller: MayRun) -> operations.ResumeReport:
     """Resume every stopped run that matches the filters. No unknown outcome, approval or question is settled."""
     require(caller, "run", "*")
-    resuming = operations.resume_all(book, body.status, body.reason, body.agent, dict(body), remote=True)
-    return await book.service.acall(resuming)
+    return await book.service.acall(operations.resume_all(book, body, remote=True))
 
 
 @router.get("/runs/{run}", tags=["runs"])

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from datetime import datetime
-from typing import Annotated, Any, Literal, Self, cast
+from typing import Annotated, Any, Literal, Self
 
 from fastapi import Query, Request, Response
 from fastapi.routing import APIRoute
 from pydantic import BaseModel, ConfigDict, Field, model_validator
-from pydantic_core import PydanticCustomError, from_json
+from pydantic_core import from_json
 from starlette.datastructures import MutableHeaders
 from starlette.exceptions import HTTPException
 from starlette.requests import ClientDisconnect
 
-from agentbook.book.operations import ResumableStatus, ResumeReason
+from agentbook.book.options import NewLimits, Options
 from agentbook.gateway.problems import Refused
 from agentbook.journal.records import Record
 from agentbook.runs import inputs
@@ -107,17 +107,8 @@ def _example(**body: Any) -> ConfigDict:
     return ConfigDict(json_schema_extra={"examples": [body]})
 
 
-class _Request(BaseModel):
-    model_config = ConfigDict(extra="forbid", strict=True, frozen=True, use_attribute_docstrings=True)
-
-    @model_validator(mode="before")
-    @classmethod
-    def _is_object(cls, body: Any) -> Any:
-        if isinstance(body, dict | cls):
-            return cast("object", body)
-        names = [name for name, field in cls.model_fields.items() if field.is_required()] or cls.model_fields
-        fields = ", ".join(f"`{name}`" for name in names)
-        raise PydanticCustomError("object_type", "should be a JSON object with {fields}", {"fields": fields})
+class _Request(Options):
+    model_config = ConfigDict(use_attribute_docstrings=True)
 
 
 class _Response(BaseModel):
@@ -191,32 +182,13 @@ class RetryRequest(_Request):
     """The revision of the run that the caller last read."""
 
 
-class _Limits(BudgetLimits):
-    max_iterations: Annotated[int, Field(gt=0)] | None = None
-    timeout: Limit | None = None
-    """Seconds that the run may work without a pause."""
-    max_duration: Limit | None = None
-    """Seconds from the run's start to its end, including waits."""
-
-
-class ResumeRequest(_Limits, RetryRequest):
+class ResumeRequest(NewLimits, RetryRequest):
     """The revision to resume, and the limits to change."""
 
     model_config = _example(revision=7)
 
     force: bool = False
     """Take the run over even from a live worker."""
-
-
-class ResumeAllRequest(_Limits):
-    """Filters for the runs to resume. A limit applies only to the runs that have reached it."""
-
-    model_config = _example(reason="error", agent="billing")
-
-    status: ResumableStatus | None = None
-    reason: ResumeReason | None = None
-    """The `kind` of a pending item, or `interrupted`. Suspended runs are resumed only with `suspended`."""
-    agent: str | None = None
 
 
 class InputRequest(_Request):

@@ -30,7 +30,7 @@ from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.resources import handle
 from agentbook.gateway.streams import Chunks, EventStream
 from agentbook.gateway.tokens import Right
-from agentbook.live.chat_actions import act, act_on_all, edit_or_fork, sample
+from agentbook.live.chat_actions import act, act_on_book, edit_or_fork, sample
 from agentbook.live.followers import LiveRuns
 from agentbook.live.presenters import (
     CardPresenter,
@@ -272,7 +272,9 @@ async def page_calls(run: str, book: TheBook, _: MayRead) -> list[tuple[str, str
     return [*options, ("", "the end of the run")] if info.ended else options
 
 
-@router.post("/page/resume")
-async def page_act_on_all(message: ViewMessage, book: TheBook, caller: MayRun) -> dict[str, object]:
+@router.post("/page/messages")
+async def page_book_message(message: ViewMessage, book: TheBook, caller: MayRun) -> Response:
     require(caller, "run", "*")
-    return dict(await book.service.acall(act_on_all(book, message.model_dump(), caller.name)))
+    if (reply := await book.service.acall(act_on_book(book, message.model_dump(), caller.name))) is None:
+        raise Refused(422, "invalid_request", f"Invalid message type {message.type!r:.40}.", "Reload the page.")
+    return Response(json.dumps(reply), media_type="application/json")

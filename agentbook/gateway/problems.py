@@ -16,6 +16,7 @@ from starlette.exceptions import HTTPException
 from starlette.types import Scope
 
 from agentbook import errors
+from agentbook.book.options import MalformedOptions
 from agentbook.gateway.tokens import CALLER
 from agentbook.jetstream.refusals import ApiError, ShortRead, Undecided
 from agentbook.notices import one_message, printable, redacted
@@ -37,6 +38,7 @@ _STATUSES: dict[type, int] = {
 _CODES: dict[type, str] = {
     errors.UsageError: "conflict",
     errors.ConfigError: "invalid_request",
+    MalformedOptions: "invalid_request",
 }
 _HINTS = {
     "run_not_found": "GET /runs lists the runs.",

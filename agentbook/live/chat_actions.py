@@ -12,6 +12,7 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.book import Book, Run, operations
 from agentbook.book.answers import current_user, json_or_text
+from agentbook.book.options import ResumeFilters
 from agentbook.codec import schemas
 from agentbook.durable.step_functions import in_thread
 from agentbook.errors import OperationRejected, UsageError
@@ -146,18 +147,22 @@ def _outcome(call: Call) -> JsonValue:
     return {"tool_calls": calls} if calls else reply["text"]
 
 
-async def act_on_all(book: Book, message: Mapping[str, object], by: str | None = None) -> Message:
-    """Execute the dashboard's ``resume_all`` or ``cancel_all`` for the `runs` of a message. Return the reply.
+async def act_on_book(book: Book, message: Mapping[str, object], by: str | None = None) -> Message | None:
+    """Execute a dashboard's command for many runs, and return the reply. Return None for any other message.
 
-    Without `runs`, all runs are resumed, and none is cancelled.
+    Without `runs`, all runs are resumed, and none is cancelled. All other fields are the command's options.
     """
     runs = message.get("runs")
     only = set(map(str, cast("list[object]", runs))) if isinstance(runs, list) else None
-    if message.get("type") == "cancel_all":
-        report = (await operations.cancel_halted(book, only or (), by=by or current_user())).text
-    else:
-        report = str(await operations.resume_all(book, only=only, remote=by is not None))
-    return {"type": "done", "id": str(message.get("id")), "report": report}
+    options = {name: value for name, value in message.items() if name not in ("type", "id", "runs")}
+    match message.get("type"):
+        case "resume_all":
+            result = await operations.resume_all(book, ResumeFilters.parse(options), only=only, remote=by is not None)
+        case "cancel_all":
+            result = await operations.cancel_halted(book, only or (), by=by or current_user())
+        case _:
+            return None
+    return {"type": "done", "id": str(message.get("id")), "report": str(result)}
 
 
 async def _steps(run: Run, subject: str, since: str, change: str) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ from typing import NoReturn
 from IPython.core.error import UsageError
 
 from agentbook import system
+from agentbook.book.options import Options
 
 _QUESTION = re.compile(r"(\s*(?:\w+\s*=\s*)?)%(steer|followup|answer|deny|cancel|fail|resolve) +(\S.*\?)\s*")
 
@@ -59,6 +60,15 @@ class Arguments(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
         usage = " ".join([self.magic, *self.format_usage().split()[2:]])
         raise UsageError(f"{message}. Usage: {usage}{f'. {self.usage_hint}' if self.usage_hint else ''}")
+
+
+def usage_of(options: type[Options]) -> str:
+    """Return a command's options in the usage syntax of `Arguments`."""
+    parts: list[str] = []
+    for name, field in options.model_fields.items():
+        value = "" if field.annotation is bool else f" {field.title or name.upper()}"
+        parts.append(f"[--{name.replace('_', '-')}{value}]")
+    return " ".join(parts)
 
 
 def keep_question_marks(lines: list[str]) -> list[str]:

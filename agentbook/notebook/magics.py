@@ -20,10 +20,11 @@ import agentbook
 from agentbook.authoring import BaseAgent
 from agentbook.authoring.runnables import declared_in
 from agentbook.book import Book, Input, Run, operations
-from agentbook.book.answers import NOT_GIVEN, TypedText, json_or_text
+from agentbook.book.answers import TypedText, json_or_text
 from agentbook.book.book import open_books
 from agentbook.book.loop_thread import detached, interrupted
 from agentbook.book.notebook_origin import here, whose
+from agentbook.book.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
 from agentbook.book.run import execute, next_steps
 from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install, place
@@ -33,7 +34,7 @@ from agentbook.jetstream import embedded
 from agentbook.notebook.example_agent import clerk
 from agentbook.notebook.journal_table import shown_in_short
 from agentbook.notebook.laboratory import LaboratoryWidget, laboratory
-from agentbook.notebook.magic_lines import Arguments
+from agentbook.notebook.magic_lines import Arguments, usage_of
 from agentbook.notebook.tool_output import printed
 from agentbook.notebook.turn_magic import TurnCell, last_run, trail
 from agentbook.notebook.widgets import LivePending, RunCard, settle, show_graph, show_timeline
@@ -50,7 +51,6 @@ _FAILPOINTS = "\n".join(f"        {name:<20} {meaning}" for name, meaning in fai
 
 
 _ACTIONS = ("up", "down", "status", "connect", "record")
-_LIMITS = " ".join(f"[--{limit.replace('_', '-')} {limit.upper()}]" for limit in operations.LIMITS)
 _CRASH_HINT = "For example %crash after_intent:refund. The failpoints: %crash?"
 _WHICH_CALLS = "%pending lists the calls"
 
@@ -286,7 +286,7 @@ class RunMagics(AgentbookMagics):
         run.book.renew(run.id, resumed=True, begin=True, force=args.force)
         return self._shown(agentbook.current().attach(run.id, force=args.force), args)
 
-    @magic(f"[RUN] [--wait] [-o NAME] [--force] [--all] [--status STATUS] [--reason REASON] [--agent AGENT] {_LIMITS}")
+    @magic(f"[RUN] [--wait] [-o NAME] [--force] [--all] {usage_of(ResumeFilters)}")
     def resume(self, args: Namespace) -> object:
         """Resume a run and show it: ``%resume [RUN] [--force] [--wait] [-o NAME]``, ``run.resume()``.
 
@@ -296,12 +296,12 @@ class RunMagics(AgentbookMagics):
         ``%resume --all [--status STATUS] [--reason REASON] [--agent AGENT]`` is ``book.resume_all()``: it resumes
         every stopped run that needs no decision, and reports the others.
         """
-        if operations.selects_all(options := vars(args), has_run=args.run is not None):
-            filters = {name: options[name] for name in ("status", "reason", "agent", *operations.LIMITS)}
-            return self.assign(agentbook.current().resume_all(**filters), args.o)
+        options = ResumeFilters.among(vars(args))
+        if options.selects_all(args.all, one_run=args.run is not None or args.force):
+            return self.assign(agentbook.current().resume_all(**dict(options)), args.o)
         run = self.handle(args.run)
         laboratory.settle(run)
-        result = execute(run, operations.resume, options, force=args.force)
+        result = execute(run, operations.resume, dict(options), force=args.force)
         if result.value != "dispatched":  # the card shows that, and `_shown` reports a missing worker
             echo(result.text)
         return self._shown(run, args)
@@ -312,11 +312,7 @@ class RunMagics(AgentbookMagics):
         echo(execute(run := self.handle(args.run), operations.retry).text)
         return self._shown(run, args)
 
-    @magic(
-        "[RUN] [--at CALL] [--value VALUE] [--code AGENT] [--input VALUE] [--live NAME…] [--pretend NAME=VALUE…] "
-        "[--max-cost COST] [--id ID] [--wait] [-o NAME]",
-        expands=False,
-    )
+    @magic(f"[RUN] [--code AGENT] {usage_of(TypedFork)} [--wait] [-o NAME]", expands=False)
     def fork(self, args: Namespace) -> object:
         """Repeat a run with a change: ``%fork [RUN] [--at CALL] [--value VALUE] [--code AGENT]``, ``run.fork(…)``.
 
@@ -325,7 +321,7 @@ class RunMagics(AgentbookMagics):
         Also: [--input VALUE] [--max-cost COST] [--id ID] [--wait] [-o NAME].
         """
         run, code = self.handle(args.run), args.code and self.user_namespace.get(args.code, args.code)
-        result = execute(run, operations.fork, operations.typed_change(vars(args), code))
+        result = execute(run, operations.fork, TypedFork.among(vars(args)).change(code))
         echo(result.text)
         return self._shown(Run(run.book, result.value[0], is_new=result.value[1], is_fork=True), args)
 
@@ -402,14 +398,14 @@ class DecisionMagics(AgentbookMagics):
         _report_missing_worker(run)
         return answer
 
-    @magic("[RUN] CALL [--arguments JSON] [--value VALUE] [--by NAME]", hint=_WHICH_CALLS, expands=False)
+    @magic(f"[RUN] CALL {usage_of(TypedApproval)}", hint=_WHICH_CALLS, expands=False)
     def approve(self, args: Namespace) -> object:
         """Approve a pending call: ``%approve [RUN] CALL [--by NAME]``, ``run.approve(CALL)``.
 
         ``--arguments '{"cents": 590}'`` changes arguments. ``--value VALUE`` supplies the result instead of running it.
         """
         run = self._run_of_call(args)
-        return self._answered(run, run.approve(args.call, by=args.by, **operations.typed_amendment(vars(args))))
+        return self._answered(run, run.approve(args.call, **TypedApproval.among(vars(args)).keywords()))
 
     @magic("[RUN] CALL [--by NAME] [--reason TEXT]", hint=_WHICH_CALLS, expands=False)
     def deny(self, args: Namespace) -> object:
@@ -420,12 +416,7 @@ class DecisionMagics(AgentbookMagics):
         run = self._run_of_call(args)
         return self._answered(run, run.deny(args.call, by=args.by, reason=args.reason))
 
-    @magic(
-        "[RUN] CALL [--by NAME] [--value VALUE] [--error TEXT] [--did-not-happen] "
-        "[--evidence TEXT] [--min-age SECONDS]",
-        hint=_WHICH_CALLS,
-        expands=False,
-    )
+    @magic(f"[RUN] CALL {usage_of(TypedOutcome)}", hint=_WHICH_CALLS, expands=False)
     def resolve(self, args: Namespace) -> None:
         """Record a call's outcome: ``%resolve [RUN] CALL --value VALUE``, ``--error TEXT`` or ``--did-not-happen``.
 
@@ -433,12 +424,8 @@ class DecisionMagics(AgentbookMagics):
         --value is what the call returned, as JSON or a plain string; --did-not-happen runs the call again. The run
         resumes once all halted calls are resolved.
         """
-        result = execute(
-            self._run_of_call(args), operations.resolve, args.call, error=args.error, by=args.by,
-            value=NOT_GIVEN if args.value is None else json_or_text(args.value),
-            did_not_happen=args.did_not_happen, evidence=args.evidence, min_age=args.min_age,
-        )  # fmt: skip
-        echo(result.text)
+        outcome = TypedOutcome.among(vars(args)).keywords()
+        echo(execute(self._run_of_call(args), operations.resolve, args.call, **outcome).text)
 
 
 _ANSWER = "%answer [--by NAME] [RUN] QUESTION VALUE"

@@ -26,7 +26,7 @@ from agentbook.book.book import WaitingList
 from agentbook.errors import RunNotFound, UsageError
 from agentbook.experiments.compare import compare_named
 from agentbook.journal.records import timestamp
-from agentbook.live.chat_actions import act, act_on_all, edit_or_fork, sample
+from agentbook.live.chat_actions import act, act_on_book, edit_or_fork, sample
 from agentbook.live.followers import LiveRuns, report
 from agentbook.live.presenters import (
     LINES,
@@ -322,8 +322,8 @@ class DashboardWidget(LiveWidget):
         request = str(message.get("id"))
         if message.get("type") == "open":
             self.send({"type": "opened", "id": request, "model": await self._open(str(message.get("run")))})
-        elif message.get("type") in ("resume_all", "cancel_all"):
-            self.send(await act_on_all(self._book, message))
+        elif reply := await act_on_book(self._book, message):
+            self.send(reply)
         elif await act(run := Run(self._book, str(message.get("run"))), message):
             self._live.settled(run.id)
             self.send(chat_display.done(request))

@@ -8,7 +8,7 @@ It contains no ages, which would go stale in a saved notebook. The widget comput
 | ``{type: "more", id}`` to see more runs | none; an update follows |
 | ``{type: "open", id, run}`` when a run is selected | ``{type: "opened", id, model}``: its timeline's model |
 | ``{type: "find", id, text, by, descending}`` to filter and sort | none; an update follows |
-| ``{type: "resume_all", id, runs?}`` for all runs, or those shown | ``{type: "done", id, report}`` |
+| ``{type: "resume_all", id, runs?}``, with any of `ResumeFilters` | ``{type: "done", id, report}`` |
 | ``{type: "cancel_all", id, runs}`` for a group of equal halts | ``{type: "done", id, report}`` |
 | a command of the chat (`chat_display.py`), with ``run`` | ``{type: "done", id}`` |
 | any request that fails | ``{type: "error", id, message}`` |

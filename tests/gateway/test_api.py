@@ -325,9 +325,14 @@ def test_resume_all_needs_the_right_to_run_every_run(http, gateway):
     started(http, "all-bug", "broken")
     started(http, "all-unknown", "wirer")
     for token in (gateway.issue("talker", "talk"), gateway.issue("one", "run", run="all-bug")):
-        for path, body in {"/resume-all": {}, "/page/resume": {"type": "resume_all", "id": "1"}}.items():
+        for path, body in {"/resume-all": {}, "/page/messages": {"type": "resume_all", "id": "1"}}.items():
             assert gateway.client(token).post(path, json=body).status_code == 403
     assert refusal(http.post("/resume-all", json={"agents": "broken"})) == (422, "invalid_request")
+    page = gateway.client(gateway.token)  # its routes are not in the OpenAPI document
+    for invalid in ({"type": "resume_all", "agents": "broken"}, {"type": "resume"}):
+        assert refusal(page.post("/page/messages", json={"id": "1", **invalid})) == (422, "invalid_request")
+    report = page.post("/page/messages", json={"type": "resume_all", "id": "1", "agent": "wirer"}).json()["report"]
+    assert ("all-unknown" in report, "all-bug" in report) == (True, False)
     skipped = http.post("/resume-all", json={"agent": "wirer"}).json()["skipped"]
     assert ("all-unknown", "halt") in [(each["run"], each["reason"]) for each in skipped]
     resumed = http.post("/resume-all", json={"agent": "broken", "reason": "error"}).json()["resumed"]
