@@ -86,7 +86,7 @@ class Forking(Starting):
     def _code_of_fork(self, was: RunSnapshot, change: ForkChange, elsewhere: bool) -> Runnable | None:
         """Return the code that was passed, or else this process's definition of the original's code."""
         if change.code is not None:
-            code = self.service.call(self._by_name, change.code) if isinstance(change.code, str) else change.code
+            code = self.service.call(self.by_name, change.code) if isinstance(change.code, str) else change.code
             if isinstance(what := check_startable(code), Handler) and was.what != "handler":
                 raise UsageError(f"Cannot fork run {was.run} with handler {what.name}, which may have no journal.")
             return what

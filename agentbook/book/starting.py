@@ -89,7 +89,7 @@ class Starting(BookBase):
         remote = await storage.remote_agents(self.connection)
         return {name: RemoteAgent(name) for name in remote} | self._named
 
-    async def _by_name(self, name: str) -> Runnable:
+    async def by_name(self, name: str) -> Runnable:
         found = self._named if name in self._named else await self._by_names()
         if name not in found:
             raise NotFound(
@@ -337,7 +337,7 @@ class Starting(BookBase):
         """
         self.check_open()
         if isinstance(what, str):
-            what = self.service.call(self._by_name, what)
+            what = self.service.call(self.by_name, what)
         modes: dict[str, Any] = {"conversation": conversation, "saga": saga, "budget": budget, "stepping": step}
         what = check_startable(what, **modes)
         with self._first(what, input, run_id, labels, title, modes) as first:
@@ -367,7 +367,7 @@ class Starting(BookBase):
         """
         self.check_open()
         if isinstance(what, str):
-            what = await asyncio.wrap_future(self.service.submit(self._by_name(what)))
+            what = await asyncio.wrap_future(self.service.submit(self.by_name(what)))
         modes: dict[str, Any] = {"conversation": conversation, "saga": saga, "budget": budget, "stepping": step}
         what = check_startable(what, **modes)
         if what not in self._started:

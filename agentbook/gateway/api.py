@@ -298,10 +298,11 @@ async def prove_call(
     return PlainTextResponse(proof.data, headers={"Content-Disposition": f'attachment; filename="{proof.filename}"'})
 
 
-@router.post("/chat-tokens", tags=["gateway"], status_code=201)
+@router.post("/chat-tokens", tags=["gateway"], status_code=201, responses=refusals({404: "No such agent."}))
 async def create_chat_token(body: bodies.ChatTokenRequest, book: TheBook, caller: MayRun) -> bodies.ChatToken:
     """Create a token with which a customer can chat in one AG-UI thread, and do nothing else."""
     require(caller, "run", body.thread)
+    await resources.check_agent(book, body.agent, body.thread)
     expires = book.connection.server_clock.now() + timedelta(seconds=body.expires_in)
     expires = min(expires, caller.expires or expires)
     name = _CUSTOMER + body.customer

@@ -61,6 +61,13 @@ async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False
     return run.is_new
 
 
+async def check_agent(book: Book, agent: str, run: str) -> None:
+    """Raise `NotFound` unless `run` is a run of `agent`, or this gateway could start one."""
+    existing = await book.service.acall(storage.load(book.connection, run))
+    if existing is None or existing.snapshot.shown_type != agent:
+        await book.service.acall(book.by_name(agent))
+
+
 async def fork(book: Book, run: str, request: bodies.ForkRequest) -> bool:
     """Start a fork as `Run.fork` does. Return False if it already existed."""
     given = {name: getattr(request, name) for name in request.model_fields_set - {"agent", "budget"}}

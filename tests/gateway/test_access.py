@@ -12,6 +12,7 @@ from fastapi import APIRouter, FastAPI
 from gateways import serving
 
 import agentbook
+from agentbook import Agent, ScriptedModel
 from agentbook.errors import ConfigError
 from agentbook.gateway import agui, api, app, bridge, docs, mcp, page, streams, tokens
 from agentbook.gateway.dependencies import check_closed
@@ -101,6 +102,7 @@ def test_each_right_opens_its_routes_and_no_others(gateway):
 
 
 def test_a_chat_token_opens_no_route_but_its_thread(gateway):
+    gateway.book.register(Agent("0", model=ScriptedModel([])))
     wanted = {"customer": "ada", "thread": "0", "agent": "0"}
     ada = gateway.client(gateway.http.post("/chat-tokens", json=wanted).json()["token"])
     assert {path for _, path in let_in(ada, 403)} == PUBLIC | {"/agui/{agent}"}
@@ -110,10 +112,19 @@ def test_a_chat_token_opens_no_route_but_its_thread(gateway):
     assert [each.get("/runs").status_code for each in (ada, staff)] == [401, 200]
 
 
+def test_a_chat_token_needs_an_agent_that_is_known_or_already_has_the_thread(gateway):
+    gateway.book.start(Agent("unlisted", model=ScriptedModel(["Hello."])), "Hi.", run_id="started").wait(30)
+    expected = {("new", "unlisted"): 404, ("started", "mistyped"): 404, ("started", "unlisted"): 201}
+    for (thread, agent), status in expected.items():
+        issued = gateway.http.post("/chat-tokens", json={"customer": "ada", "thread": thread, "agent": agent})
+        assert issued.status_code == status
+
+
 def test_a_chat_token_does_not_exceed_the_token_that_creates_it(gateway):
     expires = datetime.now(UTC) + timedelta(seconds=300)
     back_end = gateway.client(gateway.issue("shop", "run", run="hers", expires=expires))
-    wanted = {"customer": "ada", "thread": "hers", "agent": "asking"}
+    gateway.book.register(Agent("support", model=ScriptedModel([])))
+    wanted = {"customer": "ada", "thread": "hers", "agent": "support"}
     assert datetime.fromisoformat(back_end.post("/chat-tokens", json=wanted).json()["expires"]) == expires
     assert back_end.post("/chat-tokens", json=wanted | {"thread": "his"}).status_code == 403
     with pytest.raises(ConfigError):
