@@ -1,6 +1,7 @@
 """The page's backend. The page itself is tested in tests/e2e/test_page.py."""
 
 import asyncio
+import gc
 import json
 import sys
 from contextlib import contextmanager
@@ -13,7 +14,7 @@ from processes import wait_until
 from pydantic_ai.models.test import TestModel
 
 from agentbook import Agent, ScriptedModel, sub_agent, workflow
-from agentbook.gateway import page
+from agentbook.gateway import app, page
 from agentbook.runs import inputs
 
 
@@ -83,17 +84,46 @@ def test_an_answer_is_plain_data(gateway):
     assert "this" not in sys.modules
 
 
-def test_pages_share_one_follower_that_ends_with_the_last(gateway, monkeypatch):
-    async def followers():
-        return sorted(task.get_name().split()[0] for task in asyncio.all_tasks() if task.get_name() in names)
+def followers(run):
+    async def tasks():
+        return [task.get_name() for task in asyncio.all_tasks()]
 
+    return [name.split()[0] for name in run.book.service.call(tasks) if name in (f"view {run.id}", f"graph {run.id}")]
+
+
+def test_pages_share_one_follower_that_ends_with_the_last(gateway, monkeypatch):
     monkeypatch.setattr(page, "_LINGER_SECONDS", 0)
-    run, call = gateway.book.start(asking, None), gateway.book.service.call
-    names = (f"view {run.id}", f"graph {run.id}")
+    run = gateway.book.start(asking, None)
     with watching(gateway.http, run=run.id) as one, watching(gateway.http, run=run.id) as two:
         assert first_ask(one) == first_ask(two)
-        assert call(followers).count("view") == 1
-    wait_until(lambda: not call(followers), 20)
+        assert followers(run).count("view") == 1
+    wait_until(lambda: not followers(run), 20)
+
+
+def test_a_stream_is_closed_when_its_client_disconnects_during_a_send(gateway, monkeypatch, request):
+    monkeypatch.setattr(page, "_LINGER_SECONDS", 0)
+    request.addfinalizer(gc.enable)
+    gc.disable()  # a collection would close an abandoned stream too
+    run, served = gateway.book.start(asking, None), app(gateway.book)
+    run.pending(30)
+
+    async def never_delivering(scope, receive, send):
+        async def stalled(message):
+            await send(message)
+            if message.get("body"):
+                await asyncio.Event().wait()  # as when the socket's buffer is full
+
+        await served(scope, receive, stalled if scope["type"] == "http" else send)
+
+    with serving(gateway.book, never_delivering) as slow:
+        with watching(slow.http, run=run.id) as told:
+            next(told)
+            with watching(gateway.http, run=run.id) as other:  # shows that events pile up behind the stalled one
+                for number in range(8):
+                    run.steer(f"message {number}")
+                    assert any(f"message {number}" in json.dumps(message) for message in other)
+            assert "view" in followers(run)
+        wait_until(lambda: not followers(run), 20)
 
 
 @pytest.mark.parametrize("name", ["package.json", "..%2Fpyproject.toml", "tests%2Fpage.js", "%00.js"])
