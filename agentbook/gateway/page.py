@@ -16,9 +16,7 @@ from typing import Annotated, Generic, Literal, TypeVar
 
 from fastapi import APIRouter, Depends, Query, Response
 from fastapi.concurrency import run_in_threadpool
-from fastapi.encoders import jsonable_encoder
 from fastapi.responses import FileResponse
-from fastapi.sse import format_sse_event
 from pydantic import BaseModel, Field
 
 from agentbook.authoring.agents import BaseAgent, SubAgent
@@ -28,7 +26,7 @@ from agentbook.gateway.bodies import JsonRoute, check_values
 from agentbook.gateway.dependencies import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.resources import handle
-from agentbook.gateway.streams import Chunks, EventStream
+from agentbook.gateway.streams import Chunks, EventStream, encode_event
 from agentbook.gateway.tokens import Right
 from agentbook.live.chat_actions import act, act_on_book, edit_or_fork, sample
 from agentbook.live.followers import LiveRuns
@@ -230,14 +228,14 @@ async def _page_events(book: Book, pages: Pages, watched: Watched) -> Chunks:
     try:
         while not showing.done():
             if unsent:
-                yield format_sse_event(data_str=json.dumps(unsent.popleft()[1:]))
+                yield encode_event(unsent.popleft()[1:])
             else:
                 changed.clear()
                 await changed.wait()
         if not showing.cancelled():
             showing.result()
     except AgentbookError as error:
-        yield format_sse_event(data_str=json.dumps(jsonable_encoder(["page", _without_hint(error).problem])))
+        yield encode_event(["page", _without_hint(error).problem])
     finally:
         showing.cancel()
 

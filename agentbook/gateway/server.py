@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
-import re
 import socket
 import ssl
 import time
@@ -19,13 +18,12 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from agentbook.clock import SystemClock
 from agentbook.errors import ConfigError
 from agentbook.gateway.authentication import host_of, is_loopback, origin_of
-from agentbook.gateway.dependencies import CALLER
+from agentbook.gateway.tokens import CALLER, masked
 from agentbook.journal.records import timestamp
 from agentbook.notices import redacted
 
 _LINGER_SECONDS = 1.0
 _STOP_SECONDS = 2
-_TOKEN = re.compile(r"ab_[0-9a-f]{48}")
 
 
 def check_tls(host: str, public_urls: Sequence[str], certfile: Path | None, keyfile: Path | None) -> None:
@@ -88,7 +86,7 @@ def _logged(app: ASGIApp, write: Callable[[str], None]) -> ASGIApp:
             entry = {
                 "time": timestamp(SystemClock().now()), "client": (scope.get("client") or [None])[0],
                 "caller": scope[CALLER].name if CALLER in scope else None, "method": scope["method"],
-                "path": _TOKEN.sub("ab_…", redacted(scope["path"])), "status": status,
+                "path": masked(redacted(scope["path"])), "status": status,
                 "ms": round((time.monotonic() - started) * 1e3),
             }  # fmt: skip
             write(json.dumps(entry))

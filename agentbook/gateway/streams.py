@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from dataclasses import fields
@@ -12,7 +13,7 @@ from fastapi import APIRouter, Header, Query, Response
 from fastapi.responses import StreamingResponse
 from fastapi.routing import APIRoute
 from fastapi.sse import KEEPALIVE_COMMENT, format_sse_event
-from pydantic_core import to_json
+from pydantic_core import PydanticSerializationError, to_json, to_jsonable_python
 from starlette.datastructures import QueryParams
 from starlette.routing import Match
 from starlette.types import Scope, Send
@@ -127,7 +128,7 @@ async def _records(book: Book, run: str, first: int) -> Chunks:
             for record in batch:
                 if large := references(record):
                     record = await book.service.acall(filled_to_show(book.connection, record))
-                ready.append(_event(record_json(record), str(record.seq)))
+                ready.append(encode_event(record_json(record), str(record.seq)))
                 if large:
                     yield b"".join(ready)
                     ready.clear()
@@ -162,11 +163,11 @@ async def _events(book: Book, run: str, after: tuple[int, int]) -> Chunks:
             ready: list[bytes] = []
             for event in batch:
                 if event.kind == "token":
-                    ready.append(_event(_json(event)))
+                    ready.append(encode_event(_json(event)))
                     continue
                 seq, nth = (seq, nth + 1) if event.seq is None or event.seq == seq else (event.seq, 0)
                 if (seq, nth) > after:
-                    ready.append(_event(_json(event), f"{seq}.{nth}" if nth else str(seq)))
+                    ready.append(encode_event(_json(event), f"{seq}.{nth}" if nth else str(seq)))
             if ready:
                 yield b"".join(ready)
 
@@ -183,11 +184,15 @@ async def _with_end(chunks: Chunks) -> Chunks:
             async for chunk in chunks:
                 yield chunk
     except AgentbookError as error:
-        yield _event(problem_of(error), name="problem")
+        yield encode_event(problem_of(error), name="problem")
     else:
-        yield _event({}, name="end")
+        yield encode_event({}, name="end")
 
 
-def _event(data: object, id_: str | None = None, *, name: str | None = None) -> bytes:
-    # ASCII only: some clients treat characters such as U+2028 as line ends.
-    return format_sse_event(data_str=to_json(data, ensure_ascii=True).decode(), id=id_, event=name)
+def encode_event(data: object, id_: str | None = None, *, name: str | None = None) -> bytes:
+    """Format an event as ASCII, because some clients treat characters such as U+2028 as line ends."""
+    try:
+        text = to_json(data, ensure_ascii=True).decode()
+    except PydanticSerializationError:  # a lone surrogate, which only the slower encoder can escape
+        text = json.dumps(data, default=to_jsonable_python)
+    return format_sse_event(data_str=text, id=id_, event=name)

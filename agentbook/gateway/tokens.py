@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 import secrets
 from contextlib import suppress
 from datetime import datetime
@@ -25,6 +26,8 @@ Right = Literal["chat", "read", "talk", "run", "work"]
 
 CALLER = "agentbook.caller"
 """The ASGI scope key under which the guard stores the caller's `Grant`."""
+
+_PREFIX, _RANDOM_BYTES = "ab_", 24
 
 _INCLUDED: dict[str, set[Right]] = {
     "chat": {"chat"},
@@ -81,12 +84,16 @@ async def issue(connection: Connection, grant: Grant) -> str:
     for agent in grant.agents or ():
         check_name("agent", agent)
     await ensure(connection, ACCESS)
-    token = f"ab_{secrets.token_hex(24)}"
+    token = _PREFIX + secrets.token_hex(_RANDOM_BYTES)
     subject = await _subject(connection, "grant", text_token(token))
     # The server deletes expired grants, which would otherwise accumulate with every customer's visit.
     ttl = grant.expires and f"{max(0, int(_seconds_left(connection, grant))) + 60}s"
     await connection.publish_decided(subject, grant.model_dump_json().encode(), ttl=ttl)
     return token
+
+
+def masked(text: str) -> str:
+    return re.sub(f"{_PREFIX}[0-9a-f]{{{2 * _RANDOM_BYTES}}}", f"{_PREFIX}…", text)
 
 
 async def verify(connection: Connection, token: str) -> Grant | None:

@@ -14,6 +14,7 @@ from gateways import serve_command
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, workflow
+from agentbook.gateway.streams import encode_event
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.records import ungrouped
 from agentbook.live.followers import LiveChat, LiveRun
@@ -148,3 +149,9 @@ def test_invalid_stream_request_is_refused_before_streaming(gateway, kind):
     assert gateway.http.get(path).status_code == 404
     assert gateway.http.get(path, headers={"Last-Event-ID": "x"}).status_code == 422
     assert gateway.client(gateway.issue(kind, "read", run="another")).get(path).status_code == 403
+
+
+def test_an_event_escapes_a_lone_surrogate():
+    event = encode_event({"text": "\ud800\u2028"})
+    assert event.isascii()
+    assert json.loads(event.removeprefix(b"data:")) == {"text": "\ud800\u2028"}
