@@ -9,9 +9,11 @@ import runpy
 import signal
 import subprocess
 import sys
+import threading
 from collections import defaultdict
 from contextlib import ExitStack
 from dataclasses import replace
+from datetime import UTC, datetime
 from pathlib import Path
 
 import hypothesis
@@ -21,9 +23,11 @@ from providers.server import ModelServer
 from repetitions import EXHAUSTIVE
 
 from agentbook.book import open as open_book
+from agentbook.clock import SettableClock
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import layout, stream_name
+from agentbook.journal.fenced_writer import Writer
 from agentbook.settings import Settings
 
 pytest_plugins = ["agentbook.testing"]
@@ -123,8 +127,31 @@ def new_book(agentbook_settings):
     from agentbook.testing import audit  # not before the plugin of that name is loaded
 
     with ExitStack() as books:
-        yield lambda **more: books.enter_context(open_book(settings=replace(agentbook_settings, **more)))
+
+        def opened(clock=None, **more):
+            return books.enter_context(open_book(settings=replace(agentbook_settings, **more), clock=clock))
+
+        yield opened
     audit(agentbook_settings)
+
+
+@pytest.fixture
+def clock():
+    """A clock for `new_book(clock=clock)`. No sleep ends and no time limit expires until the test advances it."""
+    return SettableClock(datetime.now(UTC))
+
+
+@pytest.fixture
+def turn_closing(monkeypatch):
+    """An event that is set once a holder starts no more calls and waits for those in flight, as after a timeout."""
+    event, closing = threading.Event(), Writer.closing
+
+    def announced(writer):
+        event.set()
+        return closing(writer)
+
+    monkeypatch.setattr(Writer, "closing", announced)
+    return event
 
 
 @pytest.fixture

@@ -84,6 +84,13 @@ class Holder:
         return event
 
 
+async def turn_without_engine(holder, wait):
+    """End a turn with a wait, and process only its event. The wait's timer may fire, but no engine handles that."""
+    commit = await holder.commit("continue", wait=wait)
+    holder.iteration += 1
+    await Engine(holder.connection, holder.connection.settings)._advance(event_of(commit))
+
+
 async def reached(connection, run, wanted):
     """The first stored snapshot of a run that `wanted` accepts."""
     async with asyncio.timeout(20), aclosing(connection.follow(RUNS, connection.names.run(run))) as stored:

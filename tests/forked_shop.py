@@ -129,7 +129,17 @@ async def reserve_part(what: str) -> str:
 
 @workflow()
 async def trip(run, _):
-    offers = Task("slow", offer, "slow", 0.2), Task("quick", offer, "quick", 0)
+    heard = asyncio.Event()
+
+    async def quick():
+        heard.set()
+        return await offer("quick", 0)
+
+    async def slow():
+        await heard.wait()
+        return await offer("slow", 0.05)
+
+    offers = Task("slow", slow), Task("quick", quick)
     best = await run.first_completed("best", *offers, Task("never", offer, "never", 60, replay="safe"))
     await run.sleep("cool off", 0.1)
     async with run.saga() as saga:

@@ -78,10 +78,12 @@ def test_a_thousand_inputs_of_twenty_clients_are_each_read_once_though_the_worke
     member("engine")
     workers = [member("worker")]
     run = start(reader, "reader")
-    sent = []
+    sent, killed_twice = [], asyncio.Event()
 
     async def client(number):
         for at in range(50):
+            if at == 49:
+                await killed_twice.wait()
             request_id = f"c{number}-{at}"
             await inputs.submit(
                 reader.connection, "r", None, request_id=request_id, mode="steer", content=request_id,
@@ -99,6 +101,7 @@ def test_a_thousand_inputs_of_twenty_clients_are_each_read_once_though_the_worke
         assert not sending.done(), "the kill fell after the last submission"
         workers[-1].kill()
         workers.append(member("worker"))
+    reader.service.loop.call_soon_threadsafe(killed_twice.set)
     sending.result(100)
     # A slow machine may have begun no turn yet, and the step has as many queued inputs as it may have.
     wait_until(lambda: placed(run), 60)

@@ -75,9 +75,9 @@ def test_two_processes_in_one_folder_share_a_server_which_outlives_both_by_the_g
         one.wait()
         wait_until(lambda: embedded.status(folder).leases == [two.pid])
         assert alive(found.server_pid)
+        killed = time.monotonic()
         two.kill()
         two.wait()
-        killed = time.monotonic()
         wait_until(lambda: not alive(found.server_pid) and not alive(found.supervisor_pid), GRACE + 10)
         assert time.monotonic() - killed > GRACE - 0.5
     assert embedded.status(folder) is None

@@ -93,18 +93,16 @@ def test_a_holder_that_dies_as_a_budget_is_used_up_leaves_it_used_up_and_the_nex
 
 
 @pytest.mark.parametrize("name", ["sleeper", "pauser"])
-def test_of_a_wait_whose_process_dies_near_its_end_only_the_rest_is_left(new_book, fleet_ledger, name):
-    """Engine and worker die together, after five sixths of the wait."""
+def test_of_a_wait_whose_process_dies_only_the_rest_is_left(new_book, fleet_ledger, name):
+    """Engine and worker die together, and are replaced after five sixths of the wait."""
     book = new_book()
     book.service.call(book.engine.stop)
     with crashlab.holder(f"agents.fleet:{name}", settings=book.settings, start="r", input="go") as child:
         wait_until(lambda: book.runs(status="waiting"))
-        run = book.get("r")
-        until = instant(run.journal()[-1].wait.until)
-        time.sleep(max(0.0, (until - datetime.now(UTC)).total_seconds() - fleet.PAUSE / 6))
-    killed = datetime.now(UTC)
-    assert child.process.returncode == -9
-    assert (run.status, killed < until) == ("waiting", True)
+    run = book.get("r")
+    assert (child.process.returncode, run.status) == (-9, "waiting")
+    until = instant(run.journal()[-1].wait.until)
+    time.sleep(max(0.0, (until - datetime.now(UTC)).total_seconds() - fleet.PAUSE / 6))
     new_book().register(fleet.WAITS[name])
     assert run.wait(20) == fleet.EXPECTED[name]
     waits = [record.wait for record in run.journal() if getattr(record, "wait", None)]

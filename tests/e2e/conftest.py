@@ -9,13 +9,16 @@ from pathlib import Path
 
 import pytest
 from jupyter_lab import ARGUMENTS, CHROMIUM, ROOT, Lab, NotebookPage
-from playwright.sync_api import sync_playwright
+from playwright.sync_api import expect, sync_playwright
 from processes import wait_until
 
 from agentbook.jetstream import embedded
 from agentbook.settings import Settings
 
 VIEWPORT = {"width": 1300, "height": 950}
+
+# The default of 5 s is too short for a kernel and a browser on a busy machine.
+expect.set_options(timeout=30_000)
 
 
 @pytest.fixture(scope="module")

@@ -76,9 +76,7 @@ def visit(browser):
         page.goto(link)
         return page
 
-    expect.set_options(timeout=30_000)
     yield opened
-    expect.set_options(timeout=None)
     for context in browser.contexts:
         context.close()
     assert wrong == []

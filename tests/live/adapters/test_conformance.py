@@ -254,7 +254,7 @@ def test_an_unsafe_call_that_raised_is_reported_and_not_started_again(book, host
 
 
 def test_closing_the_book_lets_an_unsafe_call_finish(new_book, host):
-    shop, first = Shop([1]), new_book()
+    shop, first = Shop([1]), new_book(ack_wait=10)
     agent = shop.agent(host)
     shop.may_return.clear()
     first.start(agent, "Pay.", run_id="r")

@@ -179,11 +179,12 @@ async def test_late_tokens_of_a_fenced_holder_are_dropped(book):
 
 
 async def test_a_stream_survives_a_server_restart(own_server):
-    gate = Gate()
+    gate, heard = Gate(), threading.Event()
 
     async def answer(request):
-        yield "It "
-        await asyncio.sleep(0.2)
+        while not heard.is_set():  # text is lost until the stream's connection is back, too
+            yield "It "
+            await asyncio.sleep(0.02)
         yield "is done."
 
     agent = Agent("holder", model=ScriptedModel([ToolCall("hold"), answer]), tools=[gate.tool()])
@@ -196,13 +197,15 @@ async def test_a_stream_survives_a_server_restart(own_server):
                 await asyncio.to_thread(own_server.kill)
                 await asyncio.to_thread(own_server.start)
                 gate.opened.set()
+            elif event.kind == "token":
+                heard.set()
     assert kinds(events) == [
         "turn_started", "model_ended", "tool_started", "tool_ended", "turn_ended",
         "turn_started", "model_ended", "turn_ended", "finished",
     ]  # fmt: skip
     seqs = [event.seq for event in events if event.seq]
     assert seqs == sorted(set(seqs))
-    assert "It " in [event.text for event in events if event.kind == "token"]
+    assert next(event.text for event in events if event.kind == "token").startswith("It ")
 
 
 async def test_a_tool_of_a_sub_agent_names_its_run_which_has_a_stream_too(book):

@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from live.journal_steps import Step, outcome
+from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
 from agentbook.durable.tool_call_types import PreparedCall
@@ -167,8 +168,7 @@ def test_a_handlers_own_tool_call_pauses_for_a_question_too(book):
         await ctx.complete((await journal.tool(ToolCall("ask"), "safe", ask)).value())
 
     run = book.start(asks, run_id="r")
-    with pytest.raises(TimeoutError):
-        run.wait(0.5)
+    wait_until(lambda: run.status == "waiting")
     answered.append("yes")
     run.answer("ok", "yes")
     assert run.wait(20) == "yes"

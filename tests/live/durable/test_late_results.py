@@ -169,9 +169,10 @@ def test_a_result_after_the_grace_period_is_recorded_although_the_book_is_closed
 @pytest.mark.parametrize("function", ["pay", "pay_async"])
 @pytest.mark.parametrize("host", [Bank.as_saga, Bank.as_agent])
 def test_the_rollback_of_a_cancelled_saga_waits_for_unsafe_calls_in_flight(new_book, host, function):
-    bank = Bank(seconds=0.4)
+    bank = Bank()
     run = new_book(ack_wait=10).start(host(bank, function), "go", saga=host is Bank.as_agent)
     assert bank.started.wait(20)
     run.cancel()
+    threading.Timer(0.3, bank.release.set).start()  # time for a rollback that does not wait to show
     wait_until(lambda: run.status == "cancelled")
     assert (bank.refunded, resolutions(run)) == (["receipt"], [])

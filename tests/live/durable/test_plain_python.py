@@ -9,6 +9,7 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
 from typing import ClassVar
 
 import pytest
@@ -17,7 +18,7 @@ from processes import environment, python, wait_until
 from agentbook import Agent, RetryPolicy, RunWaiting, ScriptedModel, ToolCall, handler, tool, workflow
 from agentbook.book.starting import first_snapshot
 from agentbook.errors import AgentbookError, OutcomeUnknown, Paused, RunCancelledError, RunHalted, SagaAborted
-from agentbook.journal.records import Claim, Pause, Question, StepValue
+from agentbook.journal.records import Claim, Pause, Question, QuestionClosed, StepValue
 from agentbook.settings import Settings
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -126,6 +127,17 @@ async def comes(what, seconds):
     return what
 
 
+def offers_to(bank):
+    """Return a step function for a race that "quick" wins: the others respond only after a payment has started."""
+
+    async def offer(who):
+        if who != "quick":
+            await asyncio.to_thread(wait_until, lambda: bank.asked)
+        return who
+
+    return offer
+
+
 # Replay.
 
 
@@ -150,11 +162,8 @@ def test_a_replay_has_the_same_race_winner_and_pays_only_once(replayed, first_of
     bank = Bank()
 
     async def ship(run, _):
-        offers = {"slow": 0.5, "quick": 0.05}
-        tasks = [
-            asyncio.create_task(run.step(f"ask {who}", comes, who, takes, replay="safe"))
-            for who, takes in offers.items()
-        ]
+        offer = offers_to(bank)
+        tasks = [asyncio.create_task(run.step(f"ask {who}", offer, who, replay="safe")) for who in ("slow", "quick")]
         winner = await first_of(tasks)
         await run.step(f"pay {winner}", bank.charge, winner)
         await asyncio.gather(*tasks)
@@ -469,14 +478,14 @@ def test_another_function_under_the_name_of_a_completed_step_is_rejected(book):
 
 @pytest.mark.parametrize("wait", ["ask", "sleep"])
 @pytest.mark.parametrize("where", ["workflow", "tool"])
-def test_a_finally_block_around_a_wait_runs_once_after_the_wait(book, where, wait):
-    told = []
+def test_a_finally_block_around_a_wait_runs_once_after_the_wait(new_book, clock, where, wait):
+    book, told = new_book(clock=clock), []
 
     async def holds(asks, sleeps):
         code = random.random()  # a replay would draw another one
         told.append(code)
         try:
-            await (asks() if wait == "ask" else sleeps("a while", 0.5))
+            await (asks() if wait == "ask" else sleeps("a while", 60))
         finally:
             told.append(code)
 
@@ -494,6 +503,8 @@ def test_a_finally_block_around_a_wait_runs_once_after_the_wait(book, where, wai
     assert len(told) == 1
     if wait == "ask":
         run.answer(asked(run), True)
+    else:
+        clock.advance(timedelta(seconds=60))
     run.wait(20)
     assert told == [told[0]] * 2
     shown = {chip.state for block in run.timeline.blocks for row in block.rows for chip in row.chips}
@@ -545,17 +556,21 @@ def test_a_run_continues_in_place_in_its_host_although_another_worker_is_availab
     assert len(passes) == 1
 
 
-def test_replay_waits_replays_the_code_after_every_wait(new_book):
+def test_replay_waits_replays_the_code_after_every_wait(new_book, clock):
     passes = []
 
     @workflow()
     async def naps(run, _):
         passes.append(run.attempt)
-        await run.sleep("one", 0.05)
-        await run.sleep("two", 0.05)
+        await run.sleep("one", 60)
+        await run.sleep("two", 60)
 
     assert getattr(Settings.from_environment({"AGENTBOOK_REPLAY_WAITS": "1"}), "replay_waits", None) is True
-    new_book(replay_waits=True).start(naps).wait(20)
+    run = new_book(clock=clock, replay_waits=True).start(naps)
+    for pauses in (1, 2):
+        wait_until(lambda pauses=pauses: len(of(run, Pause)) == pauses)
+        clock.advance(timedelta(seconds=60))
+    run.wait(20)
     assert len(passes) == 3
 
 
@@ -680,9 +695,12 @@ def test_exactly_one_of_a_simultaneous_answer_and_timeout_wins(book):
 
     accepted = []
     for moment in range(6):
-        run, due = book.start(order), time.monotonic() + 0.42 + moment / 8
-        asked(run)
-        time.sleep(max(0.0, due - time.monotonic()))
+        run = book.start(order)
+        wait_until(lambda run=run: of(run, Question))
+        since_asked = datetime.now(UTC) - datetime.fromisoformat(of(run, Question)[0].at)
+        time.sleep(max(0.0, 0.4 + moment / 8 - since_asked.total_seconds()))
+        if moment == 5:
+            wait_until(lambda run=run: of(run, QuestionClosed))
         try:
             run.answer("gift", True)
             accepted.append(True)
@@ -963,20 +981,19 @@ def test_a_model_that_failed_is_asked_again_unless_another_call_took_its_place(b
     assert (passes, answers) == (["looked", "looked"], ["hello"])
 
 
-def test_a_loop_that_ends_by_run_now_replays_the_same_iterations(replayed):
+def test_a_loop_that_ends_by_run_now_replays_the_same_iterations(new_book, clock):
     """`run.now` returns a timezone-aware datetime, which `sleep_until` accepts."""
     passes = []
 
     async def follow(run, _):
         turns, began = 0, run.now()
-        while (run.now() - began).total_seconds() < 0.5:
+        while (run.now() - began).total_seconds() < 50:
             turns += 1
-            await run.step("look", comes, turns, 0.15, replay="safe")
+            await run.step("look", lambda _: clock.advance(timedelta(seconds=15)), turns, replay="safe")
         passes.append(turns)
 
-    replayed(follow)
-    assert passes[0] > 1
-    assert passes == passes[:1] * 2
+    Replayed(functools.partial(new_book, clock=clock))(follow)
+    assert passes == [4, 4]
 
 
 # The same rules in a cell, which is rerun.
@@ -1013,8 +1030,8 @@ async def test_a_race_in_a_cell_has_the_same_winner_in_every_rerun(book, first_o
     bank = Bank()
 
     async def cell(run):
-        offers = {"slow": 0.5, "slower": 0.6, "quick": 0.05}
-        tasks = [asyncio.create_task(run.step("ask", comes, *offer, replay="safe")) for offer in offers.items()]
+        offer = offers_to(bank)
+        tasks = [asyncio.create_task(run.step("ask", offer, who, replay="safe")) for who in ("slow", "slower", "quick")]
         winner = await first_of(tasks)
         await run.step(f"pay {winner}", bank.charge, winner)
         await asyncio.gather(*tasks)

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
 from processes import wait_until
@@ -369,8 +370,8 @@ def test_a_new_attempt_of_a_handler_cannot_repeat_a_call_under_another_name(book
 
 
 @pytest.mark.parametrize("through", ["sub-agent", "step"])
-def test_a_new_attempt_cannot_reword_a_call_that_had_an_effect_further_down(book, through):
-    bank, hang = Bank(lost=0), asyncio.Event()
+def test_a_new_attempt_cannot_reword_a_call_that_had_an_effect_further_down(new_book, clock, through):
+    book, bank, hang = new_book(clock=clock, ack_wait=30), Bank(lost=0), asyncio.Event()
     wordings = iter(["Refund 1.", "Please refund 1."])
 
     @tool(replay="safe", name="delegate")
@@ -379,6 +380,8 @@ def test_a_new_attempt_cannot_reword_a_call_that_had_an_effect_further_down(book
 
     @tool(replay="safe")
     async def wait() -> None:
+        if not hang.is_set():
+            clock.advance(timedelta(seconds=70))
         await hang.wait()
 
     async def model(request):
@@ -386,7 +389,7 @@ def test_a_new_attempt_cannot_reword_a_call_that_had_an_effect_further_down(book
 
     junior = sub_agent("delegate", "Refunds.", clerk([bank.tool()], refund(1), name="junior"))
     tools = [junior if through == "sub-agent" else with_step, wait]
-    run = book.start(Agent("boss", model=model, tools=tools, timeout=2, max_concurrency=1), "Go.")
+    run = book.start(Agent("boss", model=model, tools=tools, timeout=60, max_concurrency=1), "Go.")
     with pytest.raises(RunHalted):
         run.wait(20)
     book.user.loop.call_soon_threadsafe(hang.set)

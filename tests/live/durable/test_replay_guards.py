@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 import pytest
-from live.durable.test_plain_python import Bank, halted, of
+from live.durable.test_plain_python import Bank, asked, halted, of
 from processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, handler, tool, workflow
@@ -165,10 +165,12 @@ def test_a_handler_cannot_repeat_a_tool_call_as_a_step_nor_the_reverse(book, way
             await journal.tool(ToolCall("charge", {}), "unsafe", lambda _: bank.charge("ada"))
         else:
             await run.step("charge", bank.charge, "ada")
-        await run.sleep("replay", 0.2)
+        await run.ask("replay", "Continue?")
         await ctx.complete()
 
-    halted(book.start(pays), "'charge' is recorded")
+    run = book.start(pays)
+    run.answer(asked(run), True)
+    halted(run, "'charge' is recorded")
     assert bank.charged == ["ada"]
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from datetime import timedelta
 
 import pytest
 
@@ -148,8 +149,10 @@ def test_a_failing_compensation_in_a_child_halts_the_root_and_resumes_there(book
 
 
 @pytest.mark.parametrize("unwilling", [False, True])
-def test_a_sub_agent_that_a_later_attempt_does_not_call_again_is_rolled_back_before_the_commit(book, trip, unwilling):
-    tries, inside = [], threading.Event()
+def test_a_sub_agent_that_a_later_attempt_does_not_call_again_is_rolled_back_before_the_commit(
+    new_book, clock, trip, unwilling
+):
+    book, tries, inside = new_book(clock=clock, ack_wait=30), [], threading.Event()
     trip.unwilling = {"flight"} if unwilling else set()
 
     @tool(replay="safe")
@@ -167,10 +170,11 @@ def test_a_sub_agent_that_a_later_attempt_does_not_call_again_is_rolled_back_bef
     clerk = trip.agent("clerk", wants("flight"), [ToolCall("linger")], tools=[linger])
     boss = Agent(
         "boss", model=changes_its_mind, tools=[trip.book, sub_agent("clerk", "-", clerk)],
-        retry=RetryPolicy(max_attempts=2, delay=0), timeout=3.0,
+        retry=RetryPolicy(max_attempts=2, delay=0), timeout=60,
     )  # fmt: skip
     run = book.start(boss, "go", run_id="r", saga=True)
     assert inside.wait(20)
+    clock.advance(timedelta(seconds=70))
     (asked,) = run.pending(30)  # the train may be the sub-agent's booking in other words
     run.approve(asked.subject)
     if unwilling:

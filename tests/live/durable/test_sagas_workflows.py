@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from datetime import timedelta
 
 import pytest
 from handler_runs import snapshot
@@ -142,14 +143,18 @@ def test_a_waiting_run_that_is_cancelled_is_rolled_back_at_once(book, world):
     assert world.undone == ["hotel", "flight"]
 
 
-def test_a_run_that_fails_outside_an_open_saga_rolls_it_back(book, world):
-    @workflow("late", timeout=1)
+def test_a_run_that_fails_outside_an_open_saga_rolls_it_back(new_book, clock, turn_closing, world):
+    def slow():
+        clock.advance(timedelta(seconds=70))
+        assert turn_closing.wait(20)
+
+    @workflow("late", timeout=60)
     async def late(run: WorkflowContext, given):
         async with run.saga() as saga:
             await saga.do("flight", world.does("flight"), undo=world.undo)
-            await run.step("slow", asyncio.sleep, 1.2)
+            await run.step("slow", slow)
 
-    run = book.start(late, run_id="r")
+    run = new_book(clock=clock, ack_wait=30).start(late, run_id="r")
     wait_until(lambda: run.status == "halted")
     assert world.undone == []
     run.fail()

@@ -167,19 +167,20 @@ def test_a_safe_step_is_allowed_in_an_unsafe_tool(book):
     assert outputs(run) == ["seen"]
 
 
-def test_a_sleep_in_a_tool_keeps_no_worker_and_its_instant_is_journaled_once(new_book):
-    book, starts = new_book(concurrency=1), []
+def test_a_sleep_in_a_tool_keeps_no_worker_and_its_instant_is_journaled_once(new_book, clock):
+    book, starts = new_book(clock=clock, concurrency=1), []
 
     @tool(replay="safe")
     async def cool_off(*, call: ToolCall) -> str:
-        starts.append(time.monotonic())
-        await call.sleep("cool off", timedelta(seconds=0.7))
-        assert time.monotonic() - starts[0] >= 0.69
+        starts.append(clock.now())
+        await call.sleep("cool off", timedelta(minutes=1))
+        assert clock.now() - starts[0] == timedelta(minutes=1)
         return "cooled"
 
     run = book.start(agent(cool_off), run_id="r")
     wait_until(lambda: run.status == "waiting" and book.status()["holding"] == [])
     run.resume()
+    clock.advance(timedelta(minutes=1))
     run.wait(20)
     assert len(starts) == 1
     assert not of(run, ToolResult)[0].error

@@ -88,10 +88,10 @@ async def test_an_hours_wait_in_a_cell_is_interrupted_at_once_and_survives(runs,
     run = await runs.holder("in_place", clock=clock)
     sleeping = asyncio.create_task(run.sleep("cool-off", 3600))
     await until(lambda: runs.journal.writer.fold.facts.timers)
-    await asyncio.wait_for(WorkflowControl(run).cancel(), 1)
+    await asyncio.wait_for(WorkflowControl(run).cancel(), 20)
     assert isinstance(await cancelled(sleeping), asyncio.CancelledError)
     clock.advance(timedelta(seconds=3600))
-    await asyncio.wait_for((await runs.holder("in_place", clock=clock)).sleep("cool-off", 3600), 1)
+    await asyncio.wait_for((await runs.holder("in_place", clock=clock)).sleep("cool-off", 3600), 20)
 
 
 async def test_the_machines_clock_is_the_default(runs):

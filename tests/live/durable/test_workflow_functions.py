@@ -2,7 +2,6 @@
 
 import asyncio
 import threading
-import time
 from datetime import timedelta
 
 import pytest
@@ -40,24 +39,25 @@ def test_a_workflow_runs_its_steps_and_returns_its_result(book):
     assert "fetch" in str(run.timeline)
 
 
-def test_a_sleep_occupies_no_worker_and_earlier_steps_are_not_repeated(new_book):
-    book, started = new_book(concurrency=1), []
+def test_a_sleep_occupies_no_worker_and_earlier_steps_are_not_repeated(new_book, clock):
+    book, started = new_book(clock=clock, concurrency=1), []
 
     async def charge():
-        started.append(time.monotonic())
+        started.append(clock.now())
         return "receipt"
 
     @workflow("pays")
     async def pays(run: WorkflowContext, _):
         receipt = await run.step("charge", charge)
-        await run.sleep("cool off", timedelta(seconds=1))
+        await run.sleep("cool off", timedelta(minutes=1))
+        assert clock.now() - started[0] == timedelta(minutes=1)
         return [receipt, await run.step("thank", lambda: "thanks", replay="safe")]
 
     run = book.start(pays, run_id="r")
     wait_until(lambda: run.status == "waiting" and book.status()["holding"] == [])
+    clock.advance(timedelta(minutes=1))
     assert run.wait(20) == ["receipt", "thanks"]
     assert len(started) == 1
-    assert time.monotonic() - started[0] > 1
     assert sum(isinstance(record, Claim) for record in run.journal()) == 2
 
 

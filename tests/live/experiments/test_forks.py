@@ -137,12 +137,20 @@ def test_cancelling_the_fork_of_a_saga_compensates_only_what_the_fork_executed(b
 def test_a_race_of_plain_tasks_keeps_its_winner(book, ledger):
     @workflow()
     async def racing(run, _):
-        async def bid(who, seconds):
-            await run.step(f"ask {who}", shop.offer, who, 0)
-            return await run.step(f"hear {who}", shop.offer, who, seconds)
+        decided = asyncio.Event()
 
-        tasks = [asyncio.create_task(bid("slow", 0.3)), asyncio.create_task(bid("quick", 0))]
+        async def hear(who):
+            if who == "slow":
+                await decided.wait()
+            return await shop.offer(who, 0)
+
+        async def bid(who):
+            await run.step(f"ask {who}", shop.offer, who, 0)
+            return await run.step(f"hear {who}", hear, who)
+
+        tasks = [asyncio.create_task(bid("slow")), asyncio.create_task(bid("quick"))]
         (winner,), _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        decided.set()
         await asyncio.wait(tasks)
         return await run.step("order", str, winner.result())
 

@@ -2,8 +2,10 @@
 
 import asyncio
 import time
+from types import SimpleNamespace
 
 import pytest
+from compose_runs import until
 from nats_servers import NatsServer
 
 from agentbook.errors import JournalUnavailable, ServerError
@@ -243,8 +245,8 @@ async def test_retry_after_a_lost_ack_raises_wrong_last_sequence(connection):
 
 
 async def test_unanswered_read_is_journal_unavailable_at_the_deadline(own_server):
-    settings = Settings(namespace="t", append_deadline=0.3)
-    connection = await connect(own_server.target, settings, provision=True)
+    connection = await connect(own_server.target, own_server.settings, provision=True)
+    connection.api._deadline = 0.3  # only now, because creating the streams may take longer
     own_server.kill()
     with pytest.raises(JournalUnavailable):
         await connection.last(JOURNAL, connection.names.journal("r", "s"))
@@ -278,21 +280,19 @@ async def test_close_fails_in_flight_requests_and_leaves_no_task(own_server):
     assert asyncio.all_tasks() == before
 
 
-async def test_publish_is_retried_immediately_after_a_long_outage(own_server):
-    back = asyncio.Event()
-    connection = await connect(
-        own_server.target,
-        own_server.settings,
-        on_status=lambda status: back.set() if status == "reconnected" else None,
-        provision=True,
-    )
+async def test_publish_is_retried_immediately_after_a_long_outage(own_server, monkeypatch):
+    statuses = []
+    connection = await connect(own_server.target, own_server.settings, on_status=statuses.append, provision=True)
     own_server.kill()
-    publishing = asyncio.create_task(connection.publish_decided(connection.names.journal("r", "s"), b"x"))
-    # Long enough for the backoff to reach its maximum of one second.
-    await asyncio.sleep(2.5)
+    await until(lambda: "disconnected" in statuses)
+    with monkeypatch.context() as outage:
+        # A backoff or a poll that starts during the outage outlasts the test, so only the reconnect can end the wait.
+        outage.setattr("agentbook.jetstream.requests.random", SimpleNamespace(uniform=lambda *_: 10_000))
+        outage.setattr("agentbook.jetstream.requests._RECONNECT_POLL_SECONDS", 60)
+        publishing = asyncio.create_task(connection.publish_decided(connection.names.journal("r", "s"), b"x"))
+        await asyncio.sleep(0)
     own_server.start()
-    await back.wait()
-    async with asyncio.timeout(0.25):
+    async with asyncio.timeout(15):
         await publishing
     await connection.close()
 

@@ -132,8 +132,8 @@ def test_killed_clients_lose_their_leases_and_the_server_stops_after_the_grace(s
         one.wait()
         wait_until(lambda: embedded.status(settings).leases == [two.pid])
         stays(settings, server)
-        two.kill()
         began = time.monotonic()
+        two.kill()
         wait_until(lambda: not alive(supervisor))
         assert 0.9 < time.monotonic() - began < 5
         assert not alive(server)

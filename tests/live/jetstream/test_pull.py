@@ -45,7 +45,7 @@ async def test_consumer_is_created_once_and_its_ack_wait_read_back(connection):
 
 
 async def test_fetch_returns_pending_messages_up_to_the_limit(connection):
-    await durable(connection)
+    await durable(connection, ack_wait=30)
     await dispatch(connection, 1, 2, 3)
     puller = await connection.pull(TASKS, "w-k")
     first = await puller.fetch(2, 1)
@@ -76,24 +76,24 @@ async def test_fetch_returns_as_soon_as_a_message_arrives(connection):
 
 
 async def test_nak_redelivers_and_in_progress_postpones_redelivery(connection):
-    await durable(connection, ack_wait=0.5)
+    await durable(connection, ack_wait=1.5)
     await dispatch(connection, 1)
     puller = await connection.pull(TASKS, "w-k")
     (delivery,) = await puller.fetch(1, 2)
     await delivery.nak()
     (delivery,) = await puller.fetch(1, 2)
     assert delivery.delivered == 2
-    await delivery.nak(0.3)
     began = time.monotonic()
+    await delivery.nak(0.3)
     (delivery,) = await puller.fetch(1, 2)
     assert delivery.delivered == 3
     assert time.monotonic() - began > 0.2
-    for _ in range(4):
-        assert await puller.fetch(1, 0.3) == []
-        await delivery.in_progress()
     assert await puller.fetch(1, 0.2) == []
-    (delivery,) = await puller.fetch(1, 2)
+    postponed = time.monotonic()
+    await delivery.in_progress()
+    (delivery,) = await puller.fetch(1, 20)
     assert delivery.delivered == 4
+    assert time.monotonic() - postponed > 1.45
     await delivery.ack()
     await puller.close()
 

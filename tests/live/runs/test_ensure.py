@@ -4,7 +4,7 @@ import asyncio
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from engine_driver import Holder, a_run, ends, eventually, newest_task, reached, serving, tasks_of
+from engine_driver import Holder, a_run, ends, eventually, newest_task, reached, serving, tasks_of, turn_without_engine
 
 from agentbook import LoopBounds, failpoints
 from agentbook.jetstream.streams import HISTORY, TASKS, TIMERS
@@ -151,12 +151,11 @@ async def test_resolution_is_finished_on_redelivery_after_an_engine_crash(connec
 
 async def test_timer_is_finished_on_redelivery_after_an_engine_crash(connection, crash):
     await start(connection, a_run())
+    await turn_without_engine(Holder(connection, "r"), Wait(until=soon(0.1)))
+    crash()
     async with serving(connection) as engine:
-        await Holder(connection, "r").turn(wait=Wait(until=soon(0.4)))
-        await reached(connection, "r", lambda run: run.status == "waiting")
-        crash()
         await eventually(lambda: connection.last(TASKS, connection.names.task("billing", "r", "agent", 2)))
-        assert (engine.counts["accepted"], engine.counts["refused"]) == (2, 1)
+        assert (engine.counts["accepted"], engine.counts["refused"]) == (1, 1)
     assert await tasks_of(connection, "r") == [1, 2]
 
 

@@ -14,7 +14,15 @@ from processes import wait_until
 from reasons import raises_reason
 
 from agentbook import Agent, OutcomeUnknown, SagaAborted, ScriptedModel, ToolCall, handler, tool
-from agentbook.errors import ConfigError, OperationRejected, RunCancelledError, RunEnded, RunNotFound, UsageError
+from agentbook.errors import (
+    ConfigError,
+    InputsQueued,
+    OperationRejected,
+    RunCancelledError,
+    RunEnded,
+    RunNotFound,
+    UsageError,
+)
 from agentbook.jetstream.streams import INPUTS
 from agentbook.runs import inputs
 from agentbook.runs.inputs import settle_ended
@@ -350,14 +358,18 @@ def test_input_and_timer_wake_the_run_once(book):
         if ctx.iteration:
             woken.append(ctx.woken)
             await ctx.place_inputs("steer")
-        await (ctx.continue_(delay=0.3, until_input=True) if ctx.iteration < 20 else ctx.complete(ctx.woken))
+        try:
+            await (ctx.continue_(delay=0.3, until_input=True) if ctx.iteration < 20 else ctx.complete(ctx.woken))
+        except InputsQueued:  # one arrived during this turn
+            await ctx.continue_()
 
     run = book.start(waits, run_id="r")
     for number in range(20):
         time.sleep(0.3 if number % 2 else 0.1)  # about when the timer fires, and well before
-        if run.status not in ("running", "waiting"):
+        try:
+            run.steer(number)
+        except RunEnded:
             break
-        run.steer(number)
     run.wait(30)
     assert len(woken) == 20
     assert {"input"} <= set(woken) <= {"input", "timer", None}

@@ -34,7 +34,7 @@ CLIENT = textwrap.dedent("""
                 replies = []
                 try:
                     while True:
-                        replies.append(await found.next_msg(timeout=0.5))
+                        replies.append(await found.next_msg(timeout=0.5 if replies else 15))
                 except nats.errors.TimeoutError:
                     await found.unsubscribe()
                 print(json.dumps([json.loads(each.data) for each in replies]), flush=True)

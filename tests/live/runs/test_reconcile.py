@@ -335,19 +335,23 @@ def test_run_sleeping_past_the_retention_keeps_its_journal_and_input(new_book):
         await ctx.journal()
         ctx.checkpoint({"turn": ctx.iteration})
         if ctx.iteration == 0:
-            await ctx.continue_(delay=1.0)
+            await ctx.continue_(delay=3600, until_input="follow_up")
         else:
             said = [each.content for each in await ctx.place_inputs("steer")]
+            await ctx.place_inputs("follow_up")
             await ctx.complete([(await ctx.load_checkpoint())["turn"], said])
 
     run = book.start(sleeps, run_id="r")
     run.steer("before the sleep")
+    wait_until(lambda: run.status == "waiting")
     ended = book.start(Agent("done", model=ScriptedModel(["done"])), 1, run_id="ended")
     ended.wait(20)
     book.service.call(book.engine.reconciler.look, soon(5))
     assert ended.status == "purged", "nothing was past its retention"
+    run.follow_up("wake up")
     assert run.wait(20) == [1, ["before the sleep"]]
-    wait_until(lambda: [each.state for each in run.inputs()] == ["done"])  # the engine publishes this after the end
+    # The engine publishes this after the end.
+    wait_until(lambda: [each.state for each in run.inputs()] == ["done"] * 2)
 
 
 async def test_sub_agent_started_while_its_root_ended_is_cancelled(connection):

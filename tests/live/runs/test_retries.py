@@ -305,13 +305,14 @@ def test_max_duration_halts_an_active_run_and_reports_the_duration(book):
     assert caught.value.reached >= 0.5
 
 
-def clerk(paid, invoices=3, seconds=0, **bounds):
-    """An agent that pays one invoice in each turn; the first payment takes so many seconds."""
+def clerk(paid, invoices=3, until=None, **bounds):
+    """An agent that pays one invoice in each turn; each payment lasts until the event `until` is set."""
 
     @tool(replay="unsafe")
     async def pay(invoice: int):
         paid.append(invoice)
-        await asyncio.sleep(0 if invoice else seconds)
+        if until is not None:
+            await asyncio.to_thread(until.wait, 20)
 
     model = ScriptedModel([*(ToolCall("pay", {"invoice": n}) for n in range(invoices)), "paid"])
     return Agent("clerk", model=model, tools=[pay], **bounds)
@@ -380,15 +381,15 @@ def test_turn_count_resets_after_each_answer_even_with_a_queued_message(book):
 @pytest.mark.parametrize(
     ("bound", "make"),
     [
-        ("timeout", lambda paid: clerk(paid, 2, 1.2, timeout=0.8)),
-        ("max_duration", lambda paid: clerk(paid, 2, 1.2, max_duration=0.8)),
-        ("timeout", lambda paid: chief(clerk(paid, 2, 1.2, timeout=0.8))),
-        ("timeout", lambda paid: chief(clerk(paid, 2, 1.2), timeout=0.8)),
+        ("timeout", lambda paid, until: clerk(paid, 2, until, timeout=0.8)),
+        ("max_duration", lambda paid, until: clerk(paid, 2, until, max_duration=0.8)),
+        ("timeout", lambda paid, until: chief(clerk(paid, 2, until, timeout=0.8))),
+        ("timeout", lambda paid, until: chief(clerk(paid, 2, until), timeout=0.8)),
     ],
 )
-def test_payment_finishes_before_a_timeout_halt_and_no_other_starts(new_book, bound, make):
+def test_payment_finishes_before_a_timeout_halt_and_no_other_starts(new_book, turn_closing, bound, make):
     paid = []
-    run = new_book(ack_wait=30.0).start(make(paid))
+    run = new_book(ack_wait=30.0).start(make(paid, turn_closing))
     assert reached(run).reason == bound
     assert 1 not in paid
     run.resume(**{bound: 60})
@@ -400,12 +401,12 @@ def test_payment_finishes_before_a_timeout_halt_and_no_other_starts(new_book, bo
     assert run.check()
 
 
-def test_timed_out_workflow_resumes_after_its_last_step(new_book):
+def test_timed_out_workflow_resumes_after_its_last_step(new_book, turn_closing):
     paid = []
 
     async def pay(n):
         paid.append(n)
-        await asyncio.sleep(0 if n else 0.8)
+        await asyncio.to_thread(turn_closing.wait, 20)
 
     @workflow(timeout=0.4)
     async def pays(run, _):

@@ -1,10 +1,11 @@
 """Durable timers on a real server: each fires once, a stale one does nothing, and none outlives its run."""
 
 import asyncio
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from engine_driver import Holder, a_run, eventually, reached, serving, tasks_of
+from engine_driver import Holder, a_run, eventually, reached, serving, tasks_of, turn_without_engine
 
 from agentbook import LoopBounds, RetryPolicy
 from agentbook.jetstream.streams import DEAD, TIMERS
@@ -12,7 +13,9 @@ from agentbook.journal.records import ErrorInfo, Wait
 from agentbook.runs import storage
 from agentbook.runs.control import cancel, fail, start
 from agentbook.runs.dispatching import ensure
+from agentbook.runs.engine import Engine
 from agentbook.runs.snapshots import StepSnapshot
+from agentbook.runs.transitions import with_clocks_started
 from agentbook.runs.wake_conditions import Arrival
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -72,12 +75,13 @@ async def test_timer_fires_once_and_on_time_with_any_number_of_engines(connectio
 async def test_racing_timer_and_input_wake_the_run_once(connection):
     names = [f"r{number}" for number in range(20)]
     async with serving(connection, 2) as engines:
-        until = soon(1.0)
         for name in names:
             await begin(connection, name)
+        until = soon(1.0)
+        for name in names:
             await Holder(connection, name).turn(wait=Wait(until=until, modes=["steer"]))
         for name in names:
-            await reached(connection, name, lambda run: run.status == "waiting")
+            await reached(connection, name, lambda run: run.step.iteration == 1)
         await asyncio.sleep(-late(until))
         await asyncio.gather(*(engines[0]._advance(Arrival(name, "agent", "steer", "m")) for name in names))
         await eventually(lambda: none_left(connection))
@@ -100,9 +104,7 @@ async def test_input_that_ends_a_wait_cancels_its_timer(connection):
 
 async def test_timers_that_fire_without_an_engine_are_processed_by_the_next(connection):
     await begin(connection)
-    async with serving(connection):
-        await Holder(connection, "r").turn(wait=Wait(until=soon(0.5)))
-        await eventually(lambda: armed(connection))
+    await turn_without_engine(Holder(connection, "r"), Wait(until=soon(0.5)))
     await eventually(lambda: connection.count(TIMERS, connection.names.wake("r", "agent")))
     assert await tasks_of(connection, "r") == [1]
     async with serving(connection):
@@ -114,14 +116,12 @@ async def test_timers_that_fire_without_an_engine_are_processed_by_the_next(conn
 async def test_timer_armed_by_a_stalled_engine_is_ignored(connection):
     await begin(connection)
     holder = Holder(connection, "r")
-    async with serving(connection) as engine:
-        await holder.turn(wait=Wait(until=soon(0.3), modes=["steer"]))
-        await reached(connection, "r", lambda run: run.status == "waiting")
-        stood_still = await storage.load(connection, "r")
-        await engine._advance(Arrival("r", "agent", "steer", "m"))
-        await holder.turn(wait=Wait(until=(second := soon(1.5))))
-        await reached(connection, "r", lambda run: run.status == "waiting" and at(2)(run))
-        await ensure(connection, stood_still)
+    await turn_without_engine(holder, Wait(until=soon(0.3), modes=["steer"]))
+    stood_still = await storage.load(connection, "r")
+    await Engine(connection, connection.settings)._advance(Arrival("r", "agent", "steer", "m"))
+    await turn_without_engine(holder, Wait(until=(second := soon(1.5))))
+    await ensure(connection, stood_still)
+    async with serving(connection):
         await reached(connection, "r", at(3))
         assert 0 <= late(second) < 5
         await eventually(lambda: none_left(connection))
@@ -129,10 +129,11 @@ async def test_timer_armed_by_a_stalled_engine_is_ignored(connection):
 
 
 async def test_timer_of_an_ended_run_is_ignored_and_not_a_dead_letter(connection):
-    begun = await begin(connection, timeout=0.4)
+    begun = await begin(connection, timeout=3600)
     await cancel(connection, "r")
     assert await armed(connection) == 0
-    await ensure(connection, begun)
+    overdue = with_clocks_started(a_run().model_copy(update={"created": soon(-1), "step": StepSnapshot(timeout=1)}))
+    await ensure(connection, replace(begun, snapshot=overdue))
     async with serving(connection) as engine:
         await eventually(lambda: none_left(connection))
         assert engine.counts["dropped.run_ended"] == 1

@@ -5,6 +5,7 @@ import json
 import threading
 
 import pytest
+from processes import wait_until
 from reasons import raises_reason
 from typer.testing import CliRunner
 
@@ -99,14 +100,17 @@ def test_the_card_of_a_halted_workflow_shows_both_calls_and_settles_them(book, b
 
 @pytest.mark.parametrize("ruling", ["resume", "added"])
 def test_after_a_timeout_the_card_offers_the_result_or_the_fallback(book, bank, ruling):
+    limits = []
+
     def slow_card():
-        threading.Event().wait(1.2)
+        wait_until(limits[0].expired)
         return bank.pay("card")
 
     @workflow()
     async def checkout(run, _):
         try:
-            async with asyncio.timeout(1):
+            async with asyncio.timeout(1) as limit:
+                limits.append(limit)
                 await asyncio.gather(run.step("card", slow_card))
         except TimeoutError:
             await run.step("invoice", bank.pay, "invoice")

@@ -271,15 +271,18 @@ def test_the_end_of_another_run_does_not_end_this_one(book, journaled):
 
 
 def test_a_call_that_a_handler_cancels_has_an_outcome_when_the_turn_ends(book):
-    async def long(call):
-        await asyncio.sleep(20)
-
     @handler("limits")
     async def limits(ctx):
         journal = await ctx.journal()
+
+        async def long(call):
+            limit.reschedule(0)
+            await asyncio.sleep(20)
+
         for replay in ("safe", "unsafe"):
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(journal.tool(ToolCall("long", {}), replay, long), 0.2)
+                async with asyncio.timeout(None) as limit:
+                    await journal.tool(ToolCall("long", {}), replay, long)
         await ctx.complete("went on")
 
     run = book.start(limits, run_id="r")

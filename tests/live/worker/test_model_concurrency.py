@@ -2,7 +2,9 @@
 
 import asyncio
 import threading
+import time
 from contextlib import contextmanager
+from datetime import timedelta
 
 import pydantic_ai
 import pytest
@@ -97,7 +99,9 @@ def test_a_fork_copies_its_replies_without_a_slot(book):
         assert run.fork().wait(20) == "Done."
 
 
-def test_the_wait_counts_toward_the_timeout_of_neither_an_agent_nor_its_caller(book):
+def test_the_wait_counts_toward_the_timeout_of_neither_an_agent_nor_its_caller(new_book, clock):
+    book = new_book(clock=clock, model_concurrency={"scripted": 1})
+
     @workflow(timeout=1)
     async def caller(run, _):
         return await run.agent("ask", Agent("clerk", model=ScriptedModel(["Done."]), timeout=1), "hi")
@@ -105,8 +109,10 @@ def test_the_wait_counts_toward_the_timeout_of_neither_an_agent_nor_its_caller(b
     with slot_taken(book):
         run = book.start(caller)
         queued(2)
+        time.sleep(0.5)  # the wait is measured in real time
+        clock.advance(timedelta(seconds=1.4))
         with pytest.raises(TimeoutError):
-            run.wait(1.3)
+            run.wait(0.5)
     assert run.wait(20) == "Done."
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from datetime import timedelta
 
 import pytest
 from processes import wait_until
@@ -199,18 +200,23 @@ def test_a_halt_deep_in_a_tree_halts_the_root_and_is_resolved_by_the_childs_key(
         run.resolve(f"{deep}.agent.0.9", value=1)
 
 
-def test_a_sub_agent_that_halts_at_the_start_of_a_new_attempt_continues_once_resolved(book):
+def test_a_sub_agent_that_halts_at_the_start_of_a_new_attempt_continues_once_resolved(new_book, clock):
+    book, charged = new_book(clock=clock), asyncio.Event()
+
     @tool(replay="unsafe", on_unknown="halt")
     async def charge() -> str:
+        charged.set()
         raise OutcomeUnknown("no response")
 
     @tool(replay="safe")
     async def stall() -> None:
+        await charged.wait()
+        clock.advance(timedelta(seconds=61))
         await asyncio.sleep(60)
 
     replies = iter([[ToolCall("charge"), ToolCall("stall")]])
     model = ScriptedModel([lambda _: next(replies, "clerk done")])
-    clerk = Agent("clerk", model=model, tools=[charge, stall], retry=RetryPolicy(delay=0), timeout=1)
+    clerk = Agent("clerk", model=model, tools=[charge, stall], retry=RetryPolicy(delay=0), timeout=60)
     run = book.start(boss(ScriptedModel([calls("file", "x"), "done"]), sub_agent("file", "-", clerk)), "go", run_id="r")
     with pytest.raises(RunHalted) as halted:
         run.wait(20)
@@ -245,8 +251,8 @@ def test_cancelling_a_root_ends_every_run_below_it(book):
     assert run.check()
 
 
-def test_an_attempt_that_does_not_call_a_sub_agent_again_ends_it(book):
-    inside, tries = threading.Event(), []
+def test_an_attempt_that_does_not_call_a_sub_agent_again_ends_it(new_book, clock):
+    book, inside, tries = new_book(clock=clock, ack_wait=30), threading.Event(), []
 
     @tool(replay="safe")
     async def slow() -> str:
@@ -268,10 +274,11 @@ def test_an_attempt_that_does_not_call_a_sub_agent_again_ends_it(book):
 
     clerk = Agent("clerk", model=clerk_model, tools=[slow])
     agent = boss(
-        changes_its_mind, sub_agent("file", "-", clerk), retry=RetryPolicy(max_attempts=2, delay=0), timeout=2.5
+        changes_its_mind, sub_agent("file", "-", clerk), retry=RetryPolicy(max_attempts=2, delay=0), timeout=60
     )
     run = book.start(agent, "go", run_id="r")
     assert inside.wait(20)
+    clock.advance(timedelta(seconds=70))
     assert run.wait(20) == "done"
     wait_until(lambda: book.get(CHILD).status == "cancelled")
     assert book.get("r~agent~0~2").wait(5) == "quick"

@@ -107,7 +107,7 @@ def test_a_wrapped_connection_refusal_counts_as_failed():
 
 async def with_httpx2(port):
     async with httpx2.AsyncClient(trust_env=False, verify=False) as client:
-        await client.post(url(port), timeout=0.1)
+        await client.post(url(port), timeout=httpx2.Timeout(20, read=0.1))
 
 
 async def with_aiohttp(port):
