@@ -620,6 +620,8 @@ def test_a_task_is_for_the_token_that_polled_it(gateway, alone):
 
 
 def test_missing_journal_stream_returns_503(settings):
+    with served(settings):
+        pass  # creating the streams may take longer than the deadline below
     with served(replace(settings, ack_wait=30, append_deadline=0.5)) as gateway:
         task, connection = Worker(gateway).start(), gateway.book.connection
         gateway.book.service.call(connection.api.once, f"STREAM.DELETE.{connection.names.stream(JOURNAL)}")
