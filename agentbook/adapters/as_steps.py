@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, cast
 
 from agentbook import codec
-from agentbook.adapters.calls import AdapterCall, AdapterReply, AdapterResult, as_json
+from agentbook.adapters.calls import AdapterCall, AdapterReply, AdapterResult
 from agentbook.durable.gate import Decision, Use
 from agentbook.durable.reconcilers import did_not_happen
 from agentbook.durable.step_functions import StepCall
@@ -20,6 +20,7 @@ from agentbook.journal.approval_requests import approval_prompt, call_in, change
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.records import ADAPTER, Answer, Question, Role
 from agentbook.journal.workflow_records import Editable
+from agentbook.models.plain_values import as_json
 
 YES = Answer(id="", value=True)
 """The decision for a step that only records a denial, so that the gate does not hold it."""

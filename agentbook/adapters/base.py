@@ -33,7 +33,6 @@ from agentbook.adapters.calls import (
     CallerStep,
     RunningCall,
     ToolPolicy,
-    as_json,
     digest,
     running_call,
     stream_proxy,
@@ -45,7 +44,6 @@ from agentbook.book import Book, current
 from agentbook.book import open as open_book
 from agentbook.book.book import open_books
 from agentbook.book.run_blocks import CellRun, _watched, enclosing_run, visit
-from agentbook.codec import encode
 from agentbook.codec.schemas import FOR_STAFF
 from agentbook.durable import gate, step_functions
 from agentbook.durable.approval_edits import schema_of, with_changes
@@ -80,6 +78,7 @@ from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import keys
 from agentbook.models.messages import UNKNOWN_CALL
 from agentbook.models.model import RECORDED, ToolOrigin, answering, ask, current_answering, report_reply, requesting_for
+from agentbook.models.plain_values import as_json
 from agentbook.worker.event_loops import within_run
 from agentbook.wrappers import reduce_state, reducers, register_wrapper
 
@@ -87,7 +86,7 @@ __all__ = [
     "RECORDED", "AdapterCall", "AdapterReply", "AdapterResult", "AgentSession", "AnswerStopped", "CallerStep",
     "ConversationTurn", "DeferredCalls", "DepsSnapshot", "InvocationCheck", "MissingExtra", "OnUnknown", "Replay",
     "RequestLimitReached", "RunningCall", "Sent", "ServerSessions", "SessionAgent", "ToolPolicy", "as_json",
-    "check_run_id", "digest", "encode", "is_serializable", "reduce_state", "reducers", "register_wrapper",
+    "check_run_id", "digest", "is_serializable", "reduce_state", "reducers", "register_wrapper",
     "running_call", "schema_of", "stream_proxy", "typed_fields", "variable_name", "warn", "with_changes",
 ]  # fmt: skip
 

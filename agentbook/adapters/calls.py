@@ -13,12 +13,12 @@ from types import MappingProxyType
 from typing import Any, Generic, NamedTuple, Self, TypeVar, cast, get_args
 
 from pydantic import JsonValue
-from pydantic_core import to_jsonable_python
 
 from agentbook import codec
 from agentbook.durable.step_functions import Reconcile
 from agentbook.errors import ConfigError, NotStarted, OutcomeUnknown, ToolError, UsageError
 from agentbook.journal.records import OnUnknown, Replay
+from agentbook.models.plain_values import as_json
 
 T = TypeVar("T")
 
@@ -280,13 +280,6 @@ def stream_proxy(stream: T, events: AsyncIterator[object], **overrides: object) 
     proxy = _StreamProxy()
     vars(proxy).update(overrides, _stream=stream, _events=events)
     return cast("T", proxy)
-
-
-def as_json(value: object) -> JsonValue:
-    """Return any value as JSON. An object without a JSON form becomes the name of its class."""
-    return to_jsonable_python(
-        value, bytes_mode="base64", inf_nan_mode="strings", fallback=lambda each: f"<{type(each).__name__}>"
-    )
 
 
 def digest(value: object) -> str:

@@ -13,12 +13,14 @@ from agentbook import codec
 from agentbook.authoring.agents import WrappedAgent
 from agentbook.authoring.workflows import check_timeout, check_version
 from agentbook.codec.annotations import output_type_error
+from agentbook.durable.step_identity import is_serializable
 from agentbook.durable.workflow_control import WorkflowControl
 from agentbook.errors import AgentbookError, AnswerStopped, ConfigError, HaltSignal, InputsQueued
 from agentbook.ids import check_name
 from agentbook.journal.records import Overrun, Stopped
 from agentbook.journal.redaction import Redactor
 from agentbook.models.api_keys import keys
+from agentbook.models.plain_values import as_json
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
 from agentbook.worker.stopping import end_stopped, original_stop, record_stop
 from agentbook.worker.turn import Turn
@@ -64,7 +66,7 @@ class SessionAgent(WrappedAgent):
         return f"{type(self).__name__}({self.name})"
 
     async def answer(self, turn: ConversationTurn) -> tuple[object, JsonValue]:
-        """Run the agent in an `AgentSession`. Return its serializable answer, and the history for the next turn.
+        """Run the agent in an `AgentSession`. Return its answer, and the history for the next turn.
 
         If the user stops the answer, the session raises `AnswerStopped`. Catch it, and return it as the answer, with a
         history that has a result for each tool call and ends with `turn.stopped.text` and the exception's `note`.
@@ -111,6 +113,7 @@ class SessionAgent(WrappedAgent):
             cause = f"Run {ctx.run} has reached max_iterations={limit} without a final answer"
             raise await (await ctx.journal()).block([HaltSignal(ctx.run, cause, over=over)]) from None
         stopped = isinstance(answer, AnswerStopped)
+        answer = answer if stopped or is_serializable(answer) else as_json(answer)
         ctx.checkpoint({"history": history, "answer": None if stopped else codec.encode(answer, "answer")})
         await (end_stopped(ctx) if stopped else _end_turn(ctx, answer))
 

@@ -7,10 +7,19 @@ from agentbook.models.context_window import MAX_RESULT_CHARACTERS, truncated
 from agentbook.models.messages import arguments_of
 from agentbook.models.plain_values import readable
 from agentbook.models.provider_client import maker_of, on_this_loop, own_key
-from agentbook.models.provider_messages import check_complete, content_of, message_of, response_of
+from agentbook.models.provider_messages import (
+    check_complete,
+    content_of,
+    recordable_message,
+    recordable_request,
+    response_of,
+    sent_of,
+    text_of,
+)
 from agentbook.usage import usage_of
 
 __all__ = [
-    "MAX_RESULT_CHARACTERS", "arguments_of", "check_complete", "content_of", "maker_of", "message_of", "on_this_loop",
-    "own_key", "readable", "response_of", "truncated", "usage_of",
+    "MAX_RESULT_CHARACTERS", "arguments_of", "check_complete", "content_of", "maker_of", "on_this_loop", "own_key",
+    "readable", "recordable_message", "recordable_request", "response_of", "sent_of", "text_of", "truncated",
+    "usage_of",
 ]  # fmt: skip

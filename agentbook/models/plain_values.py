@@ -17,6 +17,7 @@ from enum import Enum
 from types import SimpleNamespace
 from typing import Any, cast
 
+from pydantic import JsonValue
 from pydantic_core import to_json, to_jsonable_python
 
 from agentbook import codec
@@ -111,6 +112,13 @@ def of_stored(stored: Any) -> object:
         return readable(codec.decode(stored))
     except JournalError:
         return readable(codec.plain(stored))  # the class is missing or has changed, but the fields are still valid
+
+
+def as_json(value: object) -> JsonValue:
+    """Return any value as JSON. An object without a JSON form becomes the name of its class."""
+    return to_jsonable_python(
+        value, bytes_mode="base64", inf_nan_mode="strings", fallback=lambda each: f"<{type(each).__name__}>"
+    )
 
 
 def readable(value: Any) -> object:

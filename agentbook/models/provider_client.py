@@ -16,7 +16,6 @@ from weakref import WeakKeyDictionary, finalize
 from pydantic_ai import direct
 from pydantic_ai import exceptions as ai_errors
 from pydantic_ai.exceptions import UserError
-from pydantic_ai.messages import PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 from pydantic_ai.models import Model, infer_model
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.providers import Provider, infer_provider
@@ -25,7 +24,7 @@ from pydantic_ai.settings import ModelSettings
 from agentbook.errors import ConfigError, MissingExtra, ModelError
 from agentbook.models.api_keys import MIN_KEY_LENGTH, bare, keys, without_keys
 from agentbook.models.messages import ModelReply, ModelRequest
-from agentbook.models.provider_messages import messages_of, parameters_of, reply_of
+from agentbook.models.provider_messages import messages_of, parameters_of, reply_of, text_of
 
 _RENAMED = {"google-gla": "google", "google-vertex": "google-cloud"}  # provider names from before pydantic-ai 2
 _IN_THE_EXTRA = ("[anthropic]", "[google]", "[openai]")
@@ -114,13 +113,8 @@ class Client:
                 ) as answer,
             ):  # fmt: skip
                 async for event in answer:
-                    match event:
-                        case PartStartEvent(part=TextPart(content=text)) if text:
-                            yield text
-                        case PartDeltaEvent(delta=TextPartDelta(content_delta=text)) if text:
-                            yield text
-                        case _:
-                            pass
+                    if text := text_of(event):
+                        yield text
                 response = answer.get()
             yield reply_of(response, self.name)
 

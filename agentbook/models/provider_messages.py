@@ -1,10 +1,12 @@
 """Converts between agentbook's messages and Pydantic AI's.
 
 `messages_of` and `parameters_of` build a request. `reply_of` converts the response, and rejects an incomplete one.
+`recordable_request` and `sent_of` go the other way, for the requests that a Pydantic AI agent builds.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
@@ -17,33 +19,43 @@ from pydantic_ai.messages import (
     ModelRequestPart,
     ModelResponse,
     ModelResponsePart,
+    ModelResponseStreamEvent,
+    PartDeltaEvent,
+    PartStartEvent,
+    RetryFeedbackPart,
+    SystemPromptPart,
     TextPart,
+    TextPartDelta,
     ToolCallPart,
     ToolReturnPart,
     UserPromptPart,
 )
 from pydantic_ai.messages import ModelRequest as ProviderRequest
-from pydantic_ai.models import ModelRequestParameters
+from pydantic_ai.models import Model, ModelRequestParameters
+from pydantic_ai.settings import ModelSettings
 from pydantic_ai.tools import ToolDefinition
 from pydantic_core import to_json
 
+from agentbook.codec import encode
 from agentbook.errors import ModelError
 from agentbook.models.messages import (
     PYDANTIC_AI,
     UNKNOWN_CALL,
     AssistantMessage,
     Image,
+    Message,
     ModelReply,
     ModelRequest,
     ProviderData,
     ToolMessage,
     ToolRequest,
+    ToolSpec,
     UserMessage,
     arguments_of,
     reject_truncated,
     well_formed,
 )
-from agentbook.models.plain_values import as_text, readable, without_images
+from agentbook.models.plain_values import Sent, as_json, as_text, readable, without_images
 from agentbook.usage import usage_of
 
 CALL = "call"
@@ -166,6 +178,15 @@ def message_of(response: ModelResponse) -> AssistantMessage:
     return AssistantMessage(text=response.text, tool_calls=calls, provider=_provider_data(response))
 
 
+def text_of(event: ModelResponseStreamEvent) -> str:
+    """Return the piece of the reply's text that a stream event carries; empty if it carries something else."""
+    match event:
+        case PartStartEvent(part=TextPart(content=text)) | PartDeltaEvent(delta=TextPartDelta(content_delta=text)):
+            return text
+        case _:
+            return ""
+
+
 def _text_fields(part: ModelResponsePart) -> dict[str, Any]:
     return {name: getattr(part, name) for name in ("content", "args") if hasattr(part, name)}
 
@@ -200,3 +221,65 @@ def _provider_data(response: ModelResponse) -> ProviderData | None:
         parts.append(cast("JsonValue", kept))
     fields = {name: dumped[name] for name in _KEPT if dumped.get(name) is not None}
     return ProviderData(adapter=PYDANTIC_AI, response={**fields, "parts": parts})
+
+
+def recordable_request(history: Sequence[ModelMessage], given: ModelRequestParameters) -> ModelRequest:
+    """Convert a request for a recording. An output schema counts as a tool, in every output mode."""
+    request = _request_of(history, given)
+    if given.output_object is not None and not given.output_tools:
+        request.tools.append(ToolSpec("output", "", given.output_object.json_schema))
+    return request
+
+
+def recordable_message(response: ModelResponse) -> AssistantMessage:
+    message = message_of(response)
+    assert message.provider is not None, "it comes from a provider"
+    del message.provider.response["timestamp"]  # it differs each time in a history that the caller builds
+    return message
+
+
+def sent_of(
+    model: Model, history: Sequence[ModelMessage], given: ModelSettings | None, parameters: ModelRequestParameters
+) -> Sent:
+    """Return a request as `model` sends it: with its own settings, its dialect of schemas and its output mode."""
+    merged, prepared = model.prepare_request(given, parameters)
+    settings: dict[str, object] = {**(merged or {})}
+    if prepared.thinking is not None:
+        settings["thinking"] = prepared.thinking
+    if prepared.native_tools:  # only their kinds, because an MCP server's entry holds its token
+        settings["native_tools"] = [tool.kind for tool in prepared.native_tools]
+    if prepared.output_mode == "native" and prepared.output_object is not None:
+        settings["output_schema"] = prepared.output_object.json_schema
+    return Sent(_request_of(history, prepared), settings)
+
+
+def _request_of(history: Sequence[ModelMessage], given: ModelRequestParameters) -> ModelRequest:
+    parts = history[0].parts if history else ()
+    system = [*(each for each in parts if isinstance(each, SystemPromptPart)), *(given.instruction_parts or ())]
+    tools = [
+        ToolSpec(each.name, each.description or "", each.parameters_json_schema)
+        for each in (*given.function_tools, *given.output_tools)
+    ]
+    messages = [each for n, message in enumerate(history) for each in _our_messages(message, is_first=not n)]
+    return ModelRequest(system="\n\n".join(each.content for each in system), messages=messages, tools=tools)
+
+
+def _our_messages(message: ModelMessage, *, is_first: bool) -> Iterator[Message]:
+    if isinstance(message, ModelResponse):
+        yield recordable_message(message)
+        return
+    for part in message.parts:
+        match part:
+            case ToolReturnPart(outcome="success"):
+                output = encode(as_json(part.content), "result")
+                yield ToolMessage(call_id=part.tool_call_id, name=part.tool_name, output=output)
+            case ToolReturnPart():
+                kind = "ModelRetry" if part.outcome == "retried" else "ToolFailed"
+                error = cast("Any", {"type": kind, "message": part.model_response_str(wrap_if_error=False)})
+                yield ToolMessage(call_id=part.tool_call_id, name=part.tool_name, error=error)
+            case UserPromptPart() | RetryFeedbackPart():
+                yield UserMessage(content=encode(as_json(part.content), "prompt"))
+            case SystemPromptPart() if not is_first:
+                yield UserMessage(content=encode(part.content, "prompt"), source="note")
+            case _:
+                pass  # the first system prompts are part of the instructions

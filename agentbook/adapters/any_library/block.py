@@ -249,8 +249,7 @@ class FunctionAgent(SessionAgent):
             await _finish(block, error)
             if error is not None:
                 raise error
-        history = [*history, _message("user", message), _message("assistant", answer)]
-        return answer if base.is_serializable(answer) else base.as_json(answer), history
+        return answer, [*history, _message("user", message), _message("assistant", answer)]
 
 
 def _message(role: str, content: object) -> JsonValue:

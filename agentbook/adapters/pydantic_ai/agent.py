@@ -5,40 +5,24 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
 from typing import Any, cast
 from weakref import WeakValueDictionary
 
 from pydantic import PydanticUserError, TypeAdapter
-from pydantic_ai import (
-    FunctionToolset,
-    RunContext,
-    RunUsage,
-    ToolReturn,
-    UsageLimitExceeded,
-    UsageLimits,
-    capture_run_messages,
-)
+from pydantic_ai import RunContext, RunUsage, ToolReturn, UsageLimitExceeded, UsageLimits, capture_run_messages
 from pydantic_ai.agent import AbstractAgent, WrapperAgent
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
-from pydantic_ai.messages import (
-    ModelMessage,
-    ModelMessagesTypeAdapter,
-    ModelRequest,
-    ModelResponse,
-    TextPart,
-    UserContent,
-    repair_messages,
-)
+from pydantic_ai.messages import ModelMessagesTypeAdapter
 from pydantic_ai.models import Model
 from pydantic_ai.models.function import FunctionModel
-from pydantic_ai.toolsets import AbstractToolset
+from pydantic_ai.toolsets import AbstractToolset, FunctionToolset
 
 from agentbook import Budget, ConfigError, LoopBounds, ProviderModel, RetryPolicy
 from agentbook.adapters import base
 from agentbook.adapters.base import OnUnknown, Replay, SessionAgent
-from agentbook.adapters.pydantic_ai.durable import Durable, function_tools
-from agentbook.adapters.pydantic_ai.serialization import messages_as_json
+from agentbook.adapters.pydantic_ai.durable import Durable
+from agentbook.adapters.pydantic_ai.messages import has_library_content, history_of, history_of_stopped, prompt_of
+from agentbook.adapters.pydantic_ai.tools import function_tools
 from agentbook.models.interop import MAX_RESULT_CHARACTERS, content_of, maker_of, own_key, readable, truncated
 
 _OPTIONS = (
@@ -101,15 +85,11 @@ class PydanticAgent(SessionAgent):
         self._policy: dict[str, Any] = {"replay": replay, "on_unknown": on_unknown}
         if base.ToolPolicy(replay, on_unknown) != base.ToolPolicy() and Durable.from_agent(agent) is not None:
             raise ConfigError(f"Agent {self.name} has a Durable capability: pass replay= and on_unknown= to that.")
-        self.parts = _parts_of(agent)
+        self.parts, self._output_type = _parts_of(agent), options.get("output_type") or agent.output_type
 
     @property
     def _model(self) -> Model | str | None:
         return self._options.get("model") or self.agent.model
-
-    @property
-    def _output_type(self) -> object:
-        return self._options.get("output_type") or self.agent.output_type
 
     @property
     def model_name(self) -> str:
@@ -174,7 +154,6 @@ class PydanticAgent(SessionAgent):
 
     async def answer(self, turn: base.ConversationTurn) -> tuple[object, Any]:
         options, messages, usage = dict(self._options), turn.messages, RunUsage()
-        so_far: list[ModelMessage] = []
         if turn.history is None:
             messages = [turn.input if self._prompt is None else self._prompt(turn.input)]
         else:
@@ -186,17 +165,16 @@ class PydanticAgent(SessionAgent):
         options["capabilities"] = [*options.get("capabilities", ()), *self._result_limit]
         if Durable.from_agent(self.agent) is None:
             options["capabilities"].append(Durable(name=self.name, ask=True, stream=self._stream, **self._policy))
-        try:
-            with capture_run_messages() as so_far:
-                result = await self.agent.run(_prompt_of(messages), usage=usage, infer_name=False, **options)
-        except base.AnswerStopped as stopped:
-            return stopped, _history_of_stopped(so_far, turn)
-        except UsageLimitExceeded as error:
-            if turn.max_requests is not None and usage.requests >= turn.max_requests:
-                raise base.RequestLimitReached from error
-            raise
-        output = result.output
-        return output if base.is_serializable(output) else base.as_json(output), _history(result.all_messages())
+        with capture_run_messages() as so_far:
+            try:
+                result = await self.agent.run(prompt_of(messages), usage=usage, infer_name=False, **options)
+            except base.AnswerStopped as stopped:
+                return stopped, history_of_stopped(so_far, turn)
+            except UsageLimitExceeded as error:
+                if turn.max_requests is not None and usage.requests >= turn.max_requests:
+                    raise base.RequestLimitReached from error
+                raise
+        return result.output, history_of(result.all_messages())
 
 
 @dataclass
@@ -212,50 +190,10 @@ class _ResultLimit(AbstractCapability[Any]):
         if isinstance(result, ToolReturn):
             returned = cast("ToolReturn[Any]", result)
             return replace(returned, return_value=await self.after_tool_execute(ctx, result=returned.return_value))
-        if _has_library_content(result):  # a document or a recording cannot be truncated
+        if has_library_content(result):  # a document or a recording cannot be truncated
             return result
         short = truncated(full := readable(result), self.characters)
         return result if short is full else content_of(short)
-
-
-def _has_library_content(value: object) -> bool:
-    items = cast("list[object]", value) if isinstance(value, list) else [value]
-    return any(type(item).__module__.startswith("pydantic_ai.") for item in items)
-
-
-def _prompt_of(messages: Sequence[object]) -> str | list[UserContent] | None:
-    """Merge messages into one prompt. Pydantic AI content is kept; other values are converted as `Agent` does."""
-    parts: list[UserContent] = []
-    for each in messages:
-        items = cast("list[Any]", each if isinstance(each, list) else [each])
-        if _has_library_content(items):
-            parts += items
-        elif each is not None:
-            content = content_of(cast("object", each))
-            parts += [content] if isinstance(content, str) else content
-    return parts[0] if len(parts) == 1 and isinstance(parts[0], str) else parts or None
-
-
-def _history_of_stopped(messages: list[ModelMessage], turn: base.ConversationTurn) -> list[dict[str, Any]]:
-    assert turn.stopped is not None, "only a stop raises AnswerStopped"
-    text, at = turn.stopped.text, turn.stopped.at
-    if text.strip() and messages[-1].kind == "request":
-        messages = [*messages, ModelResponse([TextPart(text)], timestamp=datetime.fromisoformat(at))]
-    return _history(repair_messages([*messages, ModelRequest.user_text_prompt(base.AnswerStopped.note)]), at)
-
-
-def _history(messages: list[ModelMessage], default_time: str | None = None) -> list[dict[str, Any]]:
-    """Return messages as JSON. Requests get the timestamp of their reply, because their own changes in each replay."""
-    stored: list[dict[str, Any]] = messages_as_json(messages)
-    at = next((each["timestamp"] for each in reversed(stored) if each["kind"] == "response"), default_time)
-    for message in reversed(stored):
-        if message["kind"] == "response":
-            at = message["timestamp"]
-        elif at is not None:
-            for each in (message, *message["parts"]):
-                if "timestamp" in each:
-                    each["timestamp"] = at
-    return stored
 
 
 _wrappers: WeakValueDictionary[int, PydanticAgent] = WeakValueDictionary()
@@ -312,16 +250,12 @@ def _comparable(value: object) -> object:
     return None if str(getattr(value, "__module__", "")).startswith("pydantic_ai.") else value
 
 
-def _outputs(spec: object) -> Iterator[object]:
-    """Yield the types and functions of an `output_type`, without the markers of their output modes."""
-    marked = (getattr(spec, name) for name in ("output", "outputs", "output_function") if hasattr(spec, name))
+def _outputs(spec: object) -> list[object]:
+    """Return the types and functions of an `output_type`, without the markers of their output modes."""
     if isinstance(spec, list | tuple):
-        for each in cast("Sequence[object]", spec):
-            yield from _outputs(each)
-    elif type(spec).__module__ == "pydantic_ai.output":
-        yield from _outputs(next(marked, str))
-    else:
-        yield spec
+        return [found for each in cast("Sequence[object]", spec) for found in _outputs(each)]
+    marked = (getattr(spec, name) for name in ("output", "outputs", "output_function") if hasattr(spec, name))
+    return _outputs(next(marked, str)) if type(spec).__module__ == "pydantic_ai.output" else [spec]
 
 
 def _form_of(output: object) -> object:

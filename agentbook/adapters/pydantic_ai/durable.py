@@ -6,10 +6,10 @@ import asyncio
 import copy
 import json
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial, wraps
 from typing import Any, cast, get_args
@@ -17,29 +17,27 @@ from typing import Any, cast, get_args
 import anyio
 import pydantic_ai
 from pydantic import JsonValue, ValidationError
-from pydantic_ai import DeferredToolRequests, ModelRetry, RunContext, Tool, ToolCallPart, ToolFailed, durable_exec
+from pydantic_ai import DeferredToolRequests, ModelRetry, RunContext, ToolCallPart, ToolFailed, durable_exec
 from pydantic_ai.agent import AbstractAgent, AgentRunResult, WrapperAgent
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering, CombinedCapability
 from pydantic_ai.durable_exec import BaseDurabilityCapability, ModelRequestId, ToolsetCallToolId, ToolsetGetToolsId
 from pydantic_ai.exceptions import RunCancelled, SkipToolExecution, ToolFailedError, ToolRetryError, UserError
 from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.output import OutputContext
-from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset
+from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset, ToolsetTool, WrapperToolset
 from pydantic_graph import End
 
-from agentbook import AgentbookError, Book, OutcomeUnknown, UsageError
+from agentbook import AgentbookError, Book, UsageError
 from agentbook.adapters import base
-from agentbook.adapters.base import AdapterCall, AgentSession, OnUnknown, Replay, ToolPolicy, digest
-from agentbook.adapters.pydantic_ai.serialization import LibraryCodec, ResultNotSerializable, deferred_result_of
-from agentbook.adapters.pydantic_ai.steps import AgentSteps, Work, identity_of, latest_calls
+from agentbook.adapters.base import AgentSession, OnUnknown, Replay, ToolPolicy, digest
+from agentbook.adapters.pydantic_ai import tools
+from agentbook.adapters.pydantic_ai.messages import identity_of
+from agentbook.adapters.pydantic_ai.steps import AgentSteps, Operation, Work
 from agentbook.adapters.pydantic_ai.streaming import Relayed, Tapped
-from agentbook.adapters.pydantic_ai.toolsets import WithId, WithRecordedTools, approved_args, watched
-from agentbook.models.interop import arguments_of, own_key
-
-Operation = durable_exec.DurableOperation[Any, Any, Any]
+from agentbook.adapters.pydantic_ai.tools import ResultNotSerializable, leaves_of
+from agentbook.models.interop import own_key
 
 _UNNAMED = "unnamed"
-_UNNAMED_SERVER = "mcp-server"
 
 _WITHOUT_EFFECTS = (
     ToolsetGetToolsId, durable_exec.ToolsetGetInstructionsId, durable_exec.ModelCountTokensId,
@@ -55,7 +53,7 @@ _NOT_FROM_A_REPLY = (AgentbookError, RunCancelled, pydantic_ai.UsageLimitExceede
 _running: ContextVar[tuple[tuple[_Backend, str | None, AgentSteps], ...]] = ContextVar("running_agents", default=())
 """The calls of ``agent.run`` that enclose the current code, outermost first, each with its `ctx.run_id`."""
 
-_requesting: ContextVar[tuple[_Backend, AgentSteps] | None] = ContextVar("requesting", default=None)
+_requesting: ContextVar[tuple[_Backend, AgentSession] | None] = ContextVar("requesting", default=None)
 """Set within the step of a model request."""
 
 _adopter: ContextVar[Sequence[Durable]] = ContextVar("adopter", default=())
@@ -97,7 +95,7 @@ class Durable(BaseDurabilityCapability[Any]):
         engine_name="agentbook",
         durable_unit_noun="step",
         durable_container_noun="run",
-        codec=LibraryCodec(),
+        codec=tools.LibraryCodec(),
         serialization_failure=lambda error: ResultNotSerializable(f"The result cannot be stored: {error}"),
         # A server is connected only when a step needs it, so a replay works while the server is down.
         toolset_lifecycles={"function": "enter-always", "mcp": "enter-in-durable-unit", "dynamic": "enter-never"},
@@ -130,8 +128,8 @@ class Durable(BaseDurabilityCapability[Any]):
         new = copy.copy(self)
         super(Durable, new).__init__(name=self.name or agent.name or "agent")
         new._backend = _Backend(new._execute, new.policy)
-        bound = super(Durable, new).for_agent(_WithToolsets(agent, []))
-        return CombinedCapability([Outermost(*_engines_in(bound)), bound])
+        bound = super(Durable, new).for_agent(_WithToolsets(agent))
+        return CombinedCapability([Outermost(*leaves_of([bound], Durable)), bound])
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any] | None:
         """Wrap the toolsets of each run: the base class skips those that were added after binding."""
@@ -143,7 +141,7 @@ class Durable(BaseDurabilityCapability[Any]):
                     return wrapped  # the library's other toolsets run no user code
             transport = getattr(getattr(leaf, "client", None), "transport", None)
             is_server = transport is not None and type(leaf).__name__ == "MCPToolset"
-            id_ = f"{_UNNAMED_SERVER}-{digest(repr(transport))[:8]}" if is_server else _UNNAMED
+            id_ = f"{tools.UNNAMED_SERVER}-{digest(repr(transport))[:8]}" if is_server else _UNNAMED
             numbers[id_] += 1
             return self.wrap_leaf(leaf, f"{id_}-{numbers[id_]}")
 
@@ -152,11 +150,11 @@ class Durable(BaseDurabilityCapability[Any]):
     def wrap_leaf(self, leaf: AbstractToolset[Any], id_: str | None = None) -> AbstractToolset[Any]:
         """Wrap a toolset so that its calls become steps. Pass `id_` for a toolset that has no id of its own."""
         assert self.agent is not None, "it is bound"
-        if id_ is not None and id_.startswith(_UNNAMED_SERVER):  # connected only when a step needs it
+        if id_ is not None and id_.startswith(tools.UNNAMED_SERVER):  # connected only when a step needs it
             leaf = DynamicToolset(lambda _, server=leaf: server, per_run_step=False, id=id_)
         elif id_ is not None:
-            leaf = WithId(leaf, id_)
-        own: Durable = _engines_in(super().for_agent(_WithToolsets(self.agent, [leaf])))[0]
+            leaf = tools.WithId(leaf, id_)
+        own: Durable = leaves_of([super().for_agent(_WithToolsets(self.agent, [leaf]))], Durable)[0]
         return super(Durable, own).get_wrapper_toolset(leaf) or leaf
 
     def get_durable_operation_backend(self) -> durable_exec.DurableOperationBackend[Any]:
@@ -187,14 +185,14 @@ class Durable(BaseDurabilityCapability[Any]):
                 return await handler()
         outer = _running.get()
         async with AgentSession.open(self.name, self.run_id, book=self._book) as session:
-            steps = AgentSteps(session, ctx, check_deps=self._check_deps)
+            steps = AgentSteps(session, ctx, self.policy, check_deps=self._check_deps)
             try:
                 if (recorded := await steps.begin(ctx)) is not None:
                     return recorded
                 _running.set((*outer, (self._backend, ctx.run_id, steps)))
                 self._register(ctx, cast("Model", ctx.model))
                 with durable_exec.replay_scope():
-                    return await _finish(steps, ctx, await handler())
+                    return await steps.finish(ctx, await handler())
             except Exception as error:
                 if not isinstance(error, _NOT_FROM_A_REPLY):
                     await session.reject_reply(error)
@@ -215,17 +213,17 @@ class Durable(BaseDurabilityCapability[Any]):
         ctx: RunContext[Any] = params.ctx if hasattr(params, "ctx") else params.run_context
         steps, executed = self.steps_of(ctx), False
 
-        async def run(params: Any) -> Any:
+        async def run(params: Any, handler: Callable[[Any], Awaitable[Any]] = operation.handler) -> Any:
             nonlocal executed
             executed = True
-            _requesting.set((self._backend, steps) if steps is not None and isinstance(id_, ModelRequestId) else None)
+            _requesting.set((self._backend, steps.session) if steps and isinstance(id_, ModelRequestId) else None)
             with durable_exec.durable_unit_scope():
-                results.append(await operation.handler(params))
+                results.append(await handler(params))
             return results[-1]
 
-        async def dump(params: Any = params) -> object:
+        async def dump(*arguments: Any) -> object:
             try:
-                return codec.dump(await run(params))
+                return codec.dump(await run(*arguments))
             except ResultNotSerializable:
                 if isinstance(id_, ToolsetGetToolsId):
                     return None  # for example, a tool's metadata holds a reconciler: the tools are listed live
@@ -235,10 +233,10 @@ class Durable(BaseDurabilityCapability[Any]):
             raise UsageError("A durable agent must be driven by the task that started it, or by a child of that task.")
         try:
             if steps is not None and isinstance(id_, ModelRequestId):
-                return codec.load(await steps.model(params, self.policy, dump))
+                return codec.load(await steps.model(params, dump))
             if steps is not None and isinstance(id_, ToolsetCallToolId):
-                return await _call_tool(steps, operation, params, cast("ToolPolicy", config), run)
-            stored = await self._other_step(operation, params, ctx, dump)
+                return await steps.tool(operation, params, cast("ToolPolicy", config), run)
+            stored = await self._other_step(operation, params, ctx, partial(dump, params))
             if stored is None and isinstance(id_, ToolsetGetToolsId):
                 return results[-1] if results else await run(params)
             return codec.load(stored)
@@ -252,8 +250,8 @@ class Durable(BaseDurabilityCapability[Any]):
             # Several may run at once. Other arguments, such as messages, hold times that differ in each replay.
             name += f"-{digest({k: each for k, each in params.arguments.items() if isinstance(each, str | int)})[:8]}"
         if (steps := self.steps_of(ctx)) is not None:
-            call = ctx.tool_call_id and steps.call_of(ctx, ctx.tool_call_id, "", None, self.policy)
-            place = steps.session.place(ctx.run_step, call.position if call else None)
+            position = steps.placed(ctx, ctx.tool_call_id).position if ctx.tool_call_id else None
+            place = steps.session.place(ctx.run_step, position)
             if isinstance(operation.operation_id, durable_exec.ToolsetValidateToolArgumentsId):
                 return await steps.session.decision(f"{name}-{place}", work)
             return await steps.session.step(f"{name}-{place}", work, operation=held_as)
@@ -276,19 +274,19 @@ class Durable(BaseDurabilityCapability[Any]):
     async def before_model_request(
         self, ctx: RunContext[Any], request_context: ModelRequestContext
     ) -> ModelRequestContext:
-        if (steps := self.steps_of(ctx)) is not None and steps.settle_history(ctx):
-            request_context.messages = list(ctx.messages)
+        if (steps := self.steps_of(ctx)) is not None:
+            steps.settle_history(ctx, request_context)
         return await self._with_any_model(super().before_model_request, ctx, request_context)
 
     async def prepare_model_request(
         self, ctx: RunContext[Any], request_context: ModelRequestContext
     ) -> ModelRequestContext:
         request = await self._with_any_model(super().prepare_model_request, ctx, request_context)
-        root, model = ctx.root_capability, request.model
-        if request.streaming and (steps := self.steps_of(ctx)) is not None:
-            steps.streamed = True
+        if (steps := self.steps_of(ctx)) is not None:
+            root, model = ctx.root_capability, request.model
+            steps.requested, steps.streamed = model, steps.streamed or request.streaming
             # Another capability's wrapper would be applied around ours, and again within the step.
-            if not isinstance(model, Relayed) and root is not None and root.get_wrapper_model(model) is None:
+            if request.streaming and not isinstance(model, Relayed) and root and root.get_wrapper_model(model) is None:
                 request.model = Relayed(model)
         return request
 
@@ -301,10 +299,8 @@ class Durable(BaseDurabilityCapability[Any]):
         return await hook(ctx, request)
 
     def get_wrapper_model(self, model: Model) -> Model | None:
-        backend, steps = _requesting.get() or (None, None)
-        if backend is not self._backend or steps is None or steps.request is None:
-            return None
-        return Tapped(steps.request.model(model), steps.session, always=self._stream)
+        backend, session = _requesting.get() or (None, None)
+        return Tapped(model, session, always=self._stream) if session and backend is self._backend else None
 
     async def wrap_output_process(
         self, ctx: RunContext[Any], *, output_context: OutputContext, output: Any, handler: Any
@@ -313,7 +309,7 @@ class Durable(BaseDurabilityCapability[Any]):
             return await handler(output)
         function = (output_context.function_name or "output") if output_context.has_function else None
         with _adopting(self):
-            return await steps.output(ctx, function, output, self.policy, lambda: handler(output))
+            return await steps.output(ctx, function, output, partial(handler, output))
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         if (steps := self.steps_of(ctx)) is not None:
@@ -344,7 +340,7 @@ class Durable(BaseDurabilityCapability[Any]):
             return None
 
         async def ask(part: ToolCallPart) -> Any:
-            call, metadata = self.call_of(steps, ctx, part), requests.metadata.get(part.tool_call_id)
+            call, metadata = steps.call_of(ctx, part), requests.metadata.get(part.tool_call_id)
             details = json.dumps(base.as_json(metadata), ensure_ascii=False) if metadata else ""
             if part in requests.approvals:
                 validated = replace(call, input=requests.validated_args.get(part.tool_call_id, call.input))
@@ -357,12 +353,6 @@ class Durable(BaseDurabilityCapability[Any]):
         approvals = {part.tool_call_id: next(answers) for part in requests.approvals}
         calls = {part.tool_call_id: next(answers) for part in requests.calls}
         return requests.build_results(approvals=approvals, calls=calls)
-
-    def call_of(self, steps: AgentSteps, ctx: RunContext[Any], part: ToolCallPart) -> AdapterCall:
-        tool = ctx.tools.get(part.tool_name)
-        policy = self.policy.for_tool(part.tool_name, tool and tool.metadata)
-        call = steps.call_of(ctx, part.tool_call_id, part.tool_name, arguments_of(part.args), policy)
-        return replace(call, is_journaled=tool is not None and tool.durable is not False)
 
     def external_event_waiter(self) -> durable_exec.ExternalEventWaiter | None:
         return _Waiter()
@@ -403,35 +393,14 @@ class Outermost(AbstractCapability[Any]):
         added: list[object] = []
 
         def durable(leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
-            tools = leaf.tools.values() if isinstance(leaf, FunctionToolset) else ()
-            if all(str(each.function.__module__).startswith("pydantic_ai.") for each in tools):
+            declared = leaf.tools.values() if isinstance(leaf, FunctionToolset) else ()
+            if all(str(each.function.__module__).startswith("pydantic_ai.") for each in declared):
                 return leaf
             added.append(leaf)
             return self.durable.wrap_leaf(leaf, f"{_UNNAMED}-added-{len(added)}")
 
-        if not self.durable.in_durable_context:
-            return None
-        return WithRecordedTools(toolset.visit_and_replace(durable), self._hidden_tools, self._is_overruled)
-
-    def _is_overruled(self, ctx: RunContext[Any]) -> bool:
-        return (steps := self.durable.steps_of(ctx)) is not None and ctx.tool_call_id in steps.overruled
-
-    def _hidden_tools(self, ctx: RunContext[Any], offered: dict[str, Any]) -> AbstractToolset[Any] | None:
-        if (steps := self.durable.steps_of(ctx)) is None:
-            return None
-        reply, steps.offered = steps.session.recorded_reply(ctx.run_step), sorted(offered)
-        earlier = [] if ctx.run_step else [(part.tool_name, None) for part in latest_calls(ctx.messages)]
-        calls = enumerate([(call["name"], call["id"]) for call in reply.tool_calls] if reply else earlier, 1)
-        hidden = [AdapterCall(name, None, ctx.run_step, n, id_) for n, (name, id_) in calls if name not in offered]
-        unapproved = {call.name for call in hidden if steps.deferred.returned_for_approval(call)}
-        names = unapproved | {call.name for call in hidden if steps.session.started_step(call)}
-        if reply:  # otherwise the library would announce a later stand-in as a new tool
-            names |= {*reply.payload["tools"]} - {*offered} - {call.name for call in hidden}
-        return self.durable.wrap_leaf(_stand_ins(ctx, names, unapproved)) if names else None
-
-    def _started_step(self, ctx: RunContext[Any], part: ToolCallPart) -> str | None:
-        steps = self.durable.steps_of(ctx)
-        return steps and steps.session.started_step(self.durable.call_of(steps, ctx, part))
+        is_durable = self.durable.in_durable_context
+        return _WithRecordedTools(toolset.visit_and_replace(durable), self.durable) if is_durable else None
 
     async def wrap_tool_validate(
         self, ctx: RunContext[Any], *, call: ToolCallPart, args: Any, handler: Any, **_: Any
@@ -440,7 +409,8 @@ class Outermost(AbstractCapability[Any]):
             with _adopting(self.durable):
                 return await handler(args)
         except (ModelRetry, ToolFailed, ValidationError):
-            if (steps := self.durable.steps_of(ctx)) is None or (step := self._started_step(ctx, call)) is None:
+            steps = self.durable.steps_of(ctx)
+            if steps is None or (step := steps.session.started_step(steps.call_of(ctx, call))) is None:
                 raise
             steps.now_invalid.add(step)
             return call.args_as_dict()
@@ -451,39 +421,38 @@ class Outermost(AbstractCapability[Any]):
         if (steps := self.durable.steps_of(ctx)) is None:
             return await handler(args)
         try:
-            with steps.session.within_call(self.durable.call_of(steps, ctx, call)), _adopting(self.durable):
+            with steps.session.within_call(steps.call_of(ctx, call)), _adopting(self.durable):
                 return await self._execute(steps, ctx, call, tool_def, args, handler)
-        except _CONTROL_FLOW:
-            raise
-        except Exception:
-            if call.tool_call_id not in steps.failures:
+        except Exception as error:
+            if isinstance(error, _CONTROL_FLOW) or call.tool_call_id not in steps.failures:
                 raise
             raise ToolFailed(steps.failures.pop(call.tool_call_id)) from None  # no hook has handled the recorded error
 
     async def _execute(
         self, steps: AgentSteps, ctx: RunContext[Any], call: ToolCallPart, tool_def: Any, args: Any, handler: Any
     ) -> Any:
-        if (step := self._started_step(ctx, call)) is None:
+        session, own = steps.session, steps.call_of(ctx, call)
+        if (step := session.started_step(own)) is None:
             if tool_def.durable is False:
-                await steps.session.check_unjournaled(self.durable.call_of(steps, ctx, call))
+                await session.check_unjournaled(own)
             return await handler(args)
         if tool_def.durable is not False and step not in steps.now_invalid:
             try:
                 result = await handler(args)
-                if self._started_step(ctx, call) != step:
+                if session.started_step(own) != step:
                     return result
             except _CONTROL_FLOW as error:
-                if self._started_step(ctx, call) != step:
+                if session.started_step(own) != step:
                     raise
                 if isinstance(error, pydantic_ai.ApprovalRequired) and not ctx.tool_call_approved:
-                    if steps.session.was_approved(self.durable.call_of(steps, ctx, call)):
+                    if session.was_approved(own):
                         raise
                     # Deferring it only now would put it behind the reply's other calls. Toolsets get another context.
                     ctx.tool_call_approved = True
                     steps.overruled.add(call.tool_call_id)
                     return await self._execute(steps, ctx, call, tool_def, args, handler)
         # Something has kept the call from its step. Hooks may mask a result, so they still see the recorded one.
-        stand_in = self.durable.wrap_leaf(_stand_ins(ctx, {call.tool_name}))
+        stand_in = self.durable.wrap_leaf(tools.stand_ins(ctx, {call.tool_name}))
         tool = (await stand_in.get_tools(ctx))[call.tool_name]
         root = cast("AbstractCapability[Any]", ctx.root_capability)
         try:
@@ -507,13 +476,37 @@ class Outermost(AbstractCapability[Any]):
         results = pydantic_ai.DeferredToolResults()
         for part in (*requests.approvals, *requests.calls):
             steps.deferred_ids.add(id_ := part.tool_call_id)
-            read = steps.as_read(self.durable.call_of(steps, ctx, part))
-            if part in requests.approvals and (read or self._started_step(ctx, part)):
+            read = steps.as_read(call := steps.call_of(ctx, part))
+            if part in requests.approvals and (read or steps.session.started_step(call)):
                 denial = read and read.outcome == "denied" and pydantic_ai.ToolDenied(str(read.content))
                 results.approvals[id_] = denial or True
             elif read is not None:
-                results.calls[id_] = deferred_result_of(read)
+                results.calls[id_] = tools.deferred_result_of(read)
         return results
+
+
+@dataclass
+class _WithRecordedTools(WrapperToolset[Any]):
+    """Adds a stand-in for each tool that a recorded call needs, but that a filter or `prepare` now hides.
+
+    An overruled call passes any approval rule: it is recorded, and needed no approval when it started.
+    """
+
+    durable: Durable
+    added: dict[str, AbstractToolset[Any]] = field(default_factory=dict[str, AbstractToolset[Any]], init=False)
+
+    async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
+        offered = await self.wrapped.get_tools(ctx)
+        missing = (steps := self.durable.steps_of(ctx)) and steps.missing_tools(ctx, offered)
+        toolset = missing and self.durable.wrap_leaf(missing)
+        hidden = await toolset.get_tools(ctx) if toolset else {}
+        self.added = dict.fromkeys(hidden, toolset or self)
+        return offered | hidden
+
+    async def call_tool(self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: Any) -> Any:
+        if (steps := self.durable.steps_of(ctx)) is not None and ctx.tool_call_id in steps.overruled:
+            ctx = replace(ctx, tool_call_approved=True)
+        return await self.added.get(name, self.wrapped).call_tool(name, tool_args, ctx, tool)
 
 
 @contextmanager
@@ -531,75 +524,13 @@ def _adopting(durable: Durable) -> Generator[None]:
 def _iter(self: pydantic_ai.Agent[Any, Any], *args: Any, **kwargs: Any) -> Any:
     if (outer := _adopter.get()) and AgentSession.location() == "enclosing":
         given: list[Any] = [*(kwargs.get("capabilities") or ())]
-        if not _engines_in(self.root_capability, *given):
+        if not leaves_of([self.root_capability, *given], BaseDurabilityCapability):
             kwargs["capabilities"] = [*given, Durable(on_unknown=outer[0].policy.on_unknown, ask=False)]
     return _plain_iter(self, *args, **kwargs)
 
 
 # Every run passes through `iter`, and the library has no hook through which one run sees another start.
 pydantic_ai.Agent.iter = _iter  # pyright: ignore[reportAttributeAccessIssue]
-
-
-def _stand_ins(ctx: RunContext[Any], names: set[str], unapproved: Collection[str] = ()) -> FunctionToolset[Any]:
-    """Return placeholder tools through which recorded calls replay. Each has the policy of the real tool, if any."""
-
-    async def unavailable(**_: object) -> None:
-        raise ToolFailed("The call did not take effect, and the tool is no longer available.")
-
-    declared = {tool.name: tool.metadata for tool in function_tools(ctx.agent.toolsets if ctx.agent else ())}
-    tools = [Tool[Any].from_schema(unavailable, name, None, {"type": "object"}) for name in sorted(names)]
-    for tool in tools:
-        tool.metadata, tool.requires_approval = declared.get(tool.name), tool.name in unapproved
-    return FunctionToolset(tools, id="stand-ins")
-
-
-def function_tools(toolsets: Sequence[AbstractToolset[Any]]) -> list[Tool[Any]]:
-    leaves: list[AbstractToolset[Any]] = []
-    for toolset in toolsets:
-        toolset.apply(leaves.append)
-    return [tool for each in leaves if isinstance(each, FunctionToolset) for tool in each.tools.values()]
-
-
-async def _call_tool(
-    steps: AgentSteps, operation: Operation, params: Any, policy: ToolPolicy, run: Callable[[Any], Awaitable[Any]]
-) -> object:
-    id_ = cast("ToolsetCallToolId", operation.operation_id)
-    call = steps.call_of(params.ctx, params.ctx.tool_call_id, params.name, params.tool_args, policy)
-
-    async def work(ctx: RunContext[Any]) -> object:
-        is_watched = policy.replay == "unsafe" and hasattr(params, "tool")
-        fields: dict[str, object] = {"tool": watched(params.tool, steps.session)} if is_watched else {}
-        if (running := base.running_call.get()) and running.changes:
-            fields["tool_args"] = await approved_args(ctx, params, running.changes)
-        try:
-            result = await run(replace(params, ctx=ctx, **fields))
-        except UserError as error:
-            if "DeferredToolRequests" not in str(error):
-                raise
-            raise UserError(
-                f"An agent inside tool {call.name} needs an approval or an external result, but a step cannot wait. "
-                "Declare the tool with durable=False, and pass capabilities=[Durable()] to the inner agent's run."
-            ) from error
-        # The library would let the model try again. A dynamic toolset reports invalid arguments in the same way.
-        halts = (policy.replay, policy.on_unknown) == ("unsafe", "halt") and id_.toolset_kind != "dynamic"
-        if halts and result.kind == "validation_error":
-            raise OutcomeUnknown(f"the tool raised a ValidationError for {result.title}")
-        return result
-
-    is_server = id_.toolset_kind == "mcp" or id_.toolset_id.startswith(_UNNAMED_SERVER)
-    return await steps.tool(params.ctx, call, id_.toolset_id if is_server else None, operation.result_codec, work)
-
-
-async def _finish(steps: AgentSteps, ctx: RunContext[Any], result: AgentRunResult[Any]) -> AgentRunResult[Any]:
-    """Complete the run, or leave it open for the ``agent.run`` that brings the results of deferred calls."""
-    if not isinstance(result.output, DeferredToolRequests):
-        return await steps.finish(ctx, result)
-    if result.new_messages():  # otherwise the caller continues within these same steps
-        ids = ([part.tool_call_id for part in parts] for parts in (result.output.approvals, result.output.calls))
-        await steps.deferred.hand_back(*ids)
-    for message in result.new_messages() if ctx.run_id == steps.session.run_id else ():
-        message.run_id = f"{ctx.run_id}:{len(result.all_messages())}"  # a history must not hold the next run's id
-    return result
 
 
 class _Waiter(durable_exec.ExternalEventWaiter):
@@ -618,13 +549,6 @@ class _Waiter(durable_exec.ExternalEventWaiter):
             raise durable_exec.ExternalEventError(f"No answer to {name!r} arrived in time.") from None
 
 
-def _engines_in(*capabilities: Any) -> list[Any]:
-    parts: list[AbstractCapability[Any]] = []
-    for capability in (each for each in capabilities if hasattr(each, "apply")):  # others are functions
-        capability.apply(parts.append)
-    return [each for each in parts if isinstance(each, BaseDurabilityCapability)]
-
-
 def _caller_settles(ctx: RunContext[Any]) -> bool:
     """Return True if the caller handles deferred calls: it declares `DeferredToolRequests`, or has external tools."""
 
@@ -636,16 +560,12 @@ def _caller_settles(ctx: RunContext[Any]) -> bool:
     return is_declared or any(tool.kind == "external" for tool in ctx.tools.values())
 
 
+@dataclass(eq=False)
 class _WithToolsets(WrapperAgent[Any, Any]):
     """A view of an agent for the base class of `Durable`: only the given toolsets, and a placeholder for no model."""
 
-    def __init__(self, wrapped: AbstractAgent[Any, Any], toolsets: list[AbstractToolset[Any]]) -> None:
-        super().__init__(wrapped)
-        self._shown = toolsets
-
-    @property
-    def toolsets(self) -> Sequence[AbstractToolset[Any]]:
-        return self._shown
+    wrapped: AbstractAgent[Any, Any]
+    toolsets: Any = ()
 
     @property
     def model(self) -> Any:

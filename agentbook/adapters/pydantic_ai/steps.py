@@ -3,42 +3,35 @@
 from __future__ import annotations
 
 import copy
-import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any, cast
 
 from pydantic import TypeAdapter, ValidationError
-from pydantic_ai import DeferredToolResults, InstructionPart, ModelMessage, ModelRetry, RunContext, RunUsage
+from pydantic_ai import FunctionToolset, InstructionPart, ModelMessage, ModelRetry, RunContext, RunUsage
 from pydantic_ai.agent import AgentRunResult
-from pydantic_ai.durable_exec import ModelRequestParams
+from pydantic_ai.durable_exec import DurableOperation, ModelRequestParams, ToolsetCallToolId
 from pydantic_ai.exceptions import ToolRetryError
-from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, ToolCallPart, ToolReturnPart, UserPromptPart
-from pydantic_ai.models import Model
-from pydantic_ai.tools import ToolApproved
+from pydantic_ai.messages import ModelRequest, ModelResponse, ToolCallPart, ToolReturnPart
+from pydantic_ai.models import Model, ModelRequestContext
+from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, ToolApproved
 
 from agentbook import OutcomeUnknown, ToolError, ValueNotJournalable
 from agentbook.adapters import base
 from agentbook.adapters.base import AdapterCall, AdapterResult, AgentSession, ToolPolicy, as_json, digest
-from agentbook.adapters.pydantic_ai import serialization
-from agentbook.adapters.pydantic_ai.recording import RecordableRequest, as_sent
-from agentbook.adapters.pydantic_ai.serialization import RETRY, ResultNotSerializable
-from agentbook.adapters.pydantic_ai.toolsets import EditRejected
-from agentbook.models.interop import content_of
+from agentbook.adapters.pydantic_ai import messages, tools
+from agentbook.adapters.pydantic_ai.messages import identity_of, latest_calls
+from agentbook.adapters.pydantic_ai.tools import RETRY, ResultNotSerializable
+from agentbook.models.interop import arguments_of, content_of, recordable_request, sent_of
 
+Operation = DurableOperation[Any, Any, Any]
 Work = Callable[[], Awaitable[Any]]
 
 _RESULT = "final/result"
 _SPENT = "_agentbook_usage"
 _USAGE = TypeAdapter(RunUsage)
-
-_INTERRUPTED = re.compile(
-    r"Timed out after [\d.]+( seconds|s waiting for )|Request '[\w/]+' timed out|Connection closed$"
-    r"|SSE stream (ended|failed)|HTTP request failed: \w+$"
-)
-"""Matches the retry prompt into which Pydantic AI turns a tool's timeout or a lost MCP connection."""
 
 _OTHER_WORK = (
     'If this is other work, give each call a name of its own: Durable(name=f"clerk-{customer}"). If only something '
@@ -50,9 +43,8 @@ class AgentSteps:
     """The durable state of one ``agent.run``. It lives on the caller's event loop.
 
     Attributes:
-        request: the latest model request.
+        requested: the model of the current request, which a hook may have chosen.
         unprocessed: the history before the hooks of the current request changed it.
-        offered: the names of the tools of the current turn, without stand-ins.
         deferred_ids: the calls that have needed an approval or an external result.
         failures: by call id, what the model reads about an error of an earlier try, unless a hook handles that error.
         now_invalid: the steps of recorded calls whose arguments a validator now refuses.
@@ -60,19 +52,20 @@ class AgentSteps:
         streamed: True once the caller has asked for a stream.
     """
 
-    def __init__(self, session: AgentSession, ctx: RunContext[Any], *, check_deps: bool) -> None:
-        calls = [self.call_of(ctx, part.tool_call_id, "", None, ToolPolicy()) for part in latest_calls(ctx.messages)]
+    def __init__(self, session: AgentSession, ctx: RunContext[Any], policy: ToolPolicy, *, check_deps: bool) -> None:
+        self.session, self._policy = session, policy
+        calls = [self.placed(ctx, part.tool_call_id) for part in latest_calls(ctx.messages)]
         settled = {part.tool_call_id for each in ctx.messages for part in each.parts if type(part) is ToolReturnPart}
-        self.session, self.deferred = session, base.DeferredCalls(session, calls, settled)
-        self.request: RecordableRequest | None = None
+        self.deferred = base.DeferredCalls(session, calls, settled)
+        self.requested = cast("Model", ctx.model)
         self.unprocessed: list[ModelMessage] = []
-        self.offered: list[str] = []
         self.deferred_ids: set[str] = set()
         self.failures: dict[str | None, str] = {}
         self.now_invalid: set[str] = set()
         self.overruled: set[str] = set()
         self.streamed = False
         self._check = base.InvocationCheck(session, _OTHER_WORK, enabled=check_deps)
+        self._offered: list[str] = []
         self._history: dict[str, Any] | None = None
         self._recorded_ids: set[str | None] = set()
         self._outputs: dict[str, Any] = {}
@@ -81,7 +74,7 @@ class AgentSteps:
 
     async def begin(self, ctx: RunContext[Any]) -> AgentRunResult[Any] | None:
         """Match this ``agent.run`` with the journal. Return its result if the loop need not run again."""
-        await self.session.begin(_prompt_text(ctx), identity_of(ctx), continues=self.deferred.continues)
+        await self.session.begin(messages.prompt_text(ctx), identity_of(ctx), continues=self.deferred.continues)
         await self._check.check_deps(identity_of(ctx), ctx.deps)
         if any(not stored["needs_replay"] for _, stored in self.session.values(_RESULT)):
             await self.session.skip()
@@ -89,7 +82,14 @@ class AgentSteps:
         return None
 
     async def finish(self, ctx: RunContext[Any], result: AgentRunResult[Any]) -> AgentRunResult[Any]:
-        """Record the result of an agent that owns its run, and complete that run."""
+        """Complete the run, or leave it open for the ``agent.run`` that brings the results of deferred calls."""
+        if isinstance(requests := result.output, DeferredToolRequests):
+            if result.new_messages():  # otherwise the caller continues within these same steps
+                ids = ([part.tool_call_id for part in parts] for parts in (requests.approvals, requests.calls))
+                await self.deferred.hand_back(*ids)
+            for message in result.new_messages() if ctx.run_id == self.session.run_id else ():
+                message.run_id = f"{ctx.run_id}:{len(result.all_messages())}"  # a history must not hold the next id
+            return result
         await self.session.check_replayed()
         if self.session.owns_run and base.is_serializable(result.output):
             with suppress(ValueNotJournalable):  # then each call replays the loop
@@ -103,35 +103,28 @@ class AgentSteps:
         async def dump() -> dict[str, Any]:
             # Only the loop can emit events, and compare the caller's decisions with the recorded ones.
             needs_replay = self.streamed or self.deferred.brought
-            return {**serialization.dump_run_result(cast("Any", live)), "needs_replay": needs_replay}
+            return {**messages.dump_run_result(cast("Any", live)), "needs_replay": needs_replay}
 
         self.session.describe(ctx.agent, ctx.model.model_id)
         stored = await self.session.step(_RESULT, dump, labelled=True, operation="")
-        result = live if is_new and live is not None else serialization.load_run_result(stored)
+        result = live if is_new and live is not None else messages.load_run_result(stored)
         await self.session.complete(result.output)
         return result
 
-    def settle_history(self, ctx: RunContext[Any]) -> bool:
-        """Save the changes that history processors made to the messages. In a replay, restore the saved changes.
-
-        Returns:
-            True if `ctx.messages` was replaced.
-        """
+    def settle_history(self, ctx: RunContext[Any], request: ModelRequestContext) -> None:
+        """Save the changes that history processors made to the messages. In a replay, restore the saved changes."""
         before, recorded = self.unprocessed, self.session.recorded_reply(ctx.run_step)
         if recorded is None:
-            messages = serialization.dump_messages(ctx.messages, before)
-            changed = messages != [*range(len(before))]
-            self._history = {"messages": messages, "length": len(before), "run_id": ctx.run_id} if changed else None
-            return False
-        if (history := recorded.payload["history"]) is None or history["length"] != len(before):
-            return False
-        ctx.messages[:] = serialization.load_messages(history["messages"], before)
-        for message in ctx.messages:
-            message.run_id = ctx.run_id if message.run_id == history["run_id"] else message.run_id
-        return True
+            stored = messages.dump_messages(ctx.messages, before)
+            changed = stored != [*range(len(before))]
+            self._history = {"messages": stored, "length": len(before), "run_id": ctx.run_id} if changed else None
+        elif (history := recorded.payload["history"]) is not None and history["length"] == len(before):
+            ctx.messages[:] = request.messages = messages.load_messages(history["messages"], before)
+            for message in ctx.messages:
+                message.run_id = ctx.run_id if message.run_id == history["run_id"] else message.run_id
 
-    async def model(self, params: ModelRequestParams, policy: ToolPolicy, work: Callable[[Any], Awaitable[Any]]) -> Any:
-        """Return the serialized response of this turn. `work` sends a request."""
+    async def model(self, params: ModelRequestParams, work: Callable[..., Awaitable[Any]]) -> Any:
+        """Return the serialized response of this turn. `work` sends a request, or passes it to another handler."""
         ctx, parameters = params.run_context, params.model_request_parameters
         options, recorded = None, self.session.recorded_reply(ctx.run_step)
         if recorded is not None:  # a hook need not call the agents that it called before
@@ -140,30 +133,34 @@ class AgentSteps:
             options = self._check.check_options(recorded, *_options_of(ctx, parameters.instruction_parts or ()))
             self.session.describe(ctx.agent, ctx.model.model_id, ctx.model_settings)
             await self.deferred.act_on()
-        recordable = self.request = RecordableRequest(self.session, params.messages, parameters)
+        recordable = cache(partial(recordable_request, list(params.messages), parameters))
         if self._servers.reconnected:
             parts = [*(parameters.instruction_parts or ()), InstructionPart(self._servers.NOTICE, dynamic=True)]
             params = replace(params, model_request_parameters=replace(parameters, instruction_parts=parts))
 
         def payload(dumped: object) -> object:
-            context = {"history": self._history, "read": self._unrecorded(), "options": options, "tools": self.offered}
+            context = {"history": self._history, "read": self._unrecorded(), "options": options, "tools": self._offered}
             return {"result": dumped, **context}
 
         def adopt(reply: base.AdapterReply) -> object:
-            return payload(reply.payload["result"] if reply.payload else serialization.dump_reply(reply))
+            return payload(reply.payload["result"] if reply.payload else messages.dump_reply(reply))
 
         async def request() -> base.AdapterReply:
-            dumped = await work(params)
-            return serialization.reply_of(serialization.response_in(dumped), payload(dumped))
+            if (replies := self.session.recording_for(messages.recordable_model(self.requested))) is not None:
+                dumped = await work(recordable(), partial(messages.response_from, replies))
+            else:
+                dumped = await work(params)
+            return messages.reply_of(messages.response_in(dumped), payload(dumped))
 
         # The provider calls the tools of such a server itself, so the request has their effects.
-        replay = policy.replay if any(tool.kind == "mcp_server" for tool in parameters.native_tools) else "safe"
-        sent = partial(as_sent, cast("Model", ctx.model), params)
-        reply = await self.session.model(
-            ctx.run_step, ctx.model.model_id, request, replay=replay, sent=sent, adopt=adopt
-        )
+        replay = self._policy.replay if any(tool.kind == "mcp_server" for tool in parameters.native_tools) else "safe"
+        model = cast("Model", ctx.model)
+        sent = partial(sent_of, model, params.messages, params.model_settings, params.model_request_parameters)
+        reply = await self.session.model(ctx.run_step, model.model_id, request, replay=replay, sent=sent, adopt=adopt)
         dumped = reply.payload["result"]
-        recordable.answered(cast("Model", ctx.model), dumped)
+        self.session.add_to_recording(
+            partial(messages.recordable_model, model), recordable, partial(messages.recordable_reply, dumped)
+        )
         self._recorded_ids.clear()
         self.deferred_ids.clear()
         self.overruled.clear()
@@ -173,7 +170,7 @@ class AgentSteps:
         """Return the tool results in the next request that have no step, because a rule or handler supplied them."""
         last = max((n for n, each in enumerate(self.unprocessed) if isinstance(each, ModelResponse)), default=0)
         return {
-            part.tool_call_id: serialization.dump_messages([ModelRequest([part])])
+            part.tool_call_id: messages.dump_messages([ModelRequest([part])])
             for message in self.unprocessed[last:]
             for part in message.parts
             if isinstance(part, ToolReturnPart) and part.tool_call_id not in self._recorded_ids
@@ -184,28 +181,43 @@ class AgentSteps:
         """Return the recorded result that the model received for a tool call that has no step, or None."""
         following = self.session.recorded_reply(call.turn + 1)
         stored = following and following.payload["read"].get(call.id)
-        return cast("ToolReturnPart", serialization.load_messages(stored)[0].parts[0]) if stored else None
+        return cast("ToolReturnPart", messages.load_messages(stored)[0].parts[0]) if stored else None
 
-    def call_of(
-        self, ctx: RunContext[Any], id_: str | None, name: str, args: object, policy: ToolPolicy
-    ) -> AdapterCall:
-        """Build an `AdapterCall` from the tool name that the model used and the call's position in the reply."""
+    def missing_tools(self, ctx: RunContext[Any], offered: Collection[str]) -> FunctionToolset[Any] | None:
+        """Note which tools this turn offers. Return stand-ins for those that only its recorded reply was offered."""
+        reply, self._offered = self.session.recorded_reply(ctx.run_step), sorted(offered)
+        earlier = [] if ctx.run_step else [(part.tool_name, None) for part in latest_calls(ctx.messages)]
+        calls = enumerate([(call["name"], call["id"]) for call in reply.tool_calls] if reply else earlier, 1)
+        hidden = [AdapterCall(name, None, ctx.run_step, n, id_) for n, (name, id_) in calls if name not in offered]
+        unapproved = {call.name for call in hidden if self.deferred.returned_for_approval(call)}
+        names = unapproved | {call.name for call in hidden if self.session.started_step(call)}
+        if reply:  # otherwise the library would announce a later stand-in as a new tool
+            names |= {*reply.payload["tools"]} - {*offered} - {call.name for call in hidden}
+        return tools.stand_ins(ctx, names, unapproved) if names else None
+
+    def placed(self, ctx: RunContext[Any], id_: str | None, name: str = "") -> AdapterCall:
+        """Identify a call by the tool name that the model used, and by its position in the reply."""
         calls = enumerate(latest_calls(ctx.messages), 1)
         found = ((position, call.tool_name) for position, call in calls if call.tool_call_id == id_)
         position, name = next(found, (str(id_)[-40:], name))
         schema = tool.parameters_json_schema if (tool := ctx.tools.get(name)) else None
-        return AdapterCall(name, args, ctx.run_step, position, id_, policy, parameters=schema)
+        return AdapterCall(name, None, ctx.run_step, position, id_, parameters=schema)
 
-    async def tool(self, ctx: RunContext[Any], call: AdapterCall, server: str | None, codec: Any, work: Any) -> Any:
-        """Return the `CallToolResult` of a call.
+    def call_of(self, ctx: RunContext[Any], part: ToolCallPart) -> AdapterCall:
+        call, tool = self.placed(ctx, part.tool_call_id, part.tool_name), ctx.tools.get(part.tool_name)
+        policy = self._policy.for_tool(part.tool_name, tool and tool.metadata)
+        is_journaled = tool is not None and tool.durable is not False
+        return replace(call, input=arguments_of(part.args), policy=policy, is_journaled=is_journaled)
 
-        Args:
-            server: the id of the tool's MCP server, if it has one.
-            work: runs the tool with a context.
-        """
+    async def tool(self, operation: Operation, params: Any, policy: ToolPolicy, handler: Callable[[Any], Any]) -> Any:
+        """Return the `CallToolResult` of a call. `handler` takes the operation's `params`, and runs the tool."""
+        ctx, codec, id_ = params.ctx, operation.result_codec, cast("ToolsetCallToolId", operation.operation_id)
+        call = replace(self.placed(ctx, ctx.tool_call_id, params.name), input=params.tool_args, policy=policy)
+        is_server = id_.toolset_kind == "mcp" or id_.toolset_id.startswith(tools.UNNAMED_SERVER)
+        server = id_.toolset_id if is_server else None
         if self.session.started_step(call) is None:
             if (read := self.as_read(call)) is not None:
-                return serialization.tool_result_of(read, codec)
+                return tools.tool_result_of(read, codec)
             self.deferred.refuse_returned(call)
             self._servers.before_call(call.name, server)
             if ctx.tool_call_approved:
@@ -220,9 +232,9 @@ class AgentSteps:
             # Parallel calls must not count each other's usage.
             own = replace(ctx, usage=copy.deepcopy(before), tool_call_approved=is_approved)
             try:
-                live.append(await work(own))
-                result = serialization.dump_tool_result(live[0], codec)
-            except EditRejected as error:
+                live.append(await tools.run_call(self.session, call, replace(params, ctx=own), handler))
+                result = tools.dump_tool_result(live[0], codec)
+            except tools.EditRejected as error:
                 return AdapterResult(error=ToolError("InvalidInput", str(error)))
             except ResultNotSerializable as error:
                 raise (error if call.policy.replay == "safe" else OutcomeUnknown(str(error))) from error.__cause__
@@ -232,36 +244,29 @@ class AgentSteps:
                 raise
             finally:
                 ctx.usage.incr(used := own.usage - before)
-            retry = result.error.message if result.error and result.error.type == RETRY else ""
-            if call.policy.replay == "unsafe" and _INTERRUPTED.match(retry):
-                raise OutcomeUnknown(retry)
             changed_deps = base.DepsSnapshot(ctx.deps).outline != deps.outline
             result.payload.update(usage=_dump_usage(used), changed_deps=changed_deps)
             return result
 
-        def restore_usage(error: BaseException) -> BaseException:
-            if (usage := vars(error).pop(_SPENT, None)) and not executed:
-                ctx.usage.incr(_USAGE.validate_python(usage))
-            return error
-
         try:
             result = await self.session.tool(call, run)
+            payload: dict[str, Any] = result.payload or {}
+            if payload.get("call", {}).get("kind") not in ("approval_required", "call_deferred"):
+                self._recorded_ids.add(call.id)
+            if result.error is not None and result.error.__cause__ is not None:
+                self.failures[call.id] = result.error.message
+                raise result.error.__cause__
         except Exception as error:
-            restore_usage(error)
+            if (usage := vars(error).pop(_SPENT, None)) and not executed:
+                ctx.usage.incr(_USAGE.validate_python(usage))
             raise
-        payload: dict[str, Any] = result.payload or {}
-        if payload.get("call", {}).get("kind") not in ("approval_required", "call_deferred"):
-            self._recorded_ids.add(call.id)
-        if result.error is not None and result.error.__cause__ is not None:
-            self.failures[call.id] = result.error.message
-            raise restore_usage(result.error.__cause__)
         if payload.get("lost"):
             base.warn(
                 f"The result of tool {call.name} cannot be stored with its type, so after a crash hooks and front ends "
                 "receive JSON. Return data, dataclasses or models whose classes are defined at the top of a module."
             )
         if live:
-            return live[0] if payload.get("lost") else serialization.load_tool_result(result, codec)
+            return live[0] if payload.get("lost") else tools.load_tool_result(result, codec)
         if payload.get("changed_deps"):
             base.warn(
                 f"Tool {call.name} changed the agent's deps when it ran. It is not run again, so the new deps lack "
@@ -270,14 +275,12 @@ class AgentSteps:
         if server is not None and payload:
             self._servers.replayed.add(server)
         ctx.usage.incr(_USAGE.validate_python(payload.get("usage") or {}))
-        return serialization.load_tool_result(result, codec)
+        return tools.load_tool_result(result, codec)
 
-    async def output(
-        self, ctx: RunContext[Any], function: str | None, output: Any, policy: ToolPolicy, work: Work
-    ) -> Any:
+    async def output(self, ctx: RunContext[Any], function: str | None, output: Any, work: Work) -> Any:
         """Return the final output. An output `function` is journaled as a tool call, and validators as a `decision`."""
         position = f"output-{digest(ctx.tool_call_id)[:8]}"  # the reply of a stream is not among the messages yet
-        name, errors = self.session.place(ctx.run_step, position), list[Exception]()
+        name, policy, errors = self.session.place(ctx.run_step, position), self._policy, list[Exception]()
         if name in self._outputs:  # the reader of a stream may ask more than once
             return self._outputs[name]
 
@@ -335,23 +338,6 @@ class AgentSteps:
                 ctx.enqueue(*([content] if isinstance(content, str) else content))
 
 
-def latest_calls(history: Sequence[ModelMessage]) -> list[ToolCallPart]:
-    reply = next((each for each in reversed(history) if isinstance(each, ModelResponse)), None)
-    return [] if reply is None else reply.tool_calls
-
-
-def identity_of(ctx: RunContext[Any]) -> object:
-    """Return the parts of the messages that identify a run. Times, ids and system prompts may vary, so are omitted."""
-    history = [
-        [part.tool_name, part.args] if isinstance(part, ToolCallPart) else part.content
-        for message in ctx.messages
-        for part in message.parts
-        if isinstance(part, UserPromptPart | TextPart | ToolCallPart)
-        or (isinstance(part, ToolReturnPart) and part.outcome == "success")
-    ]
-    return [history, ctx.prompt]
-
-
 def _options_of(ctx: RunContext[Any], instructions: Sequence[InstructionPart]) -> tuple[dict[str, object], object]:
     """Return what may tell equal prompts apart: the options of ``agent.run``, and the computed instructions."""
     own_model = ctx.agent and ctx.agent.model
@@ -362,14 +348,6 @@ def _options_of(ctx: RunContext[Any], instructions: Sequence[InstructionPart]) -
     }
     system = (part for each in ctx.messages for part in each.parts if part.part_kind == "system-prompt")
     return options, [part.content for part in (*system, *instructions) if getattr(part, "dynamic", True)]
-
-
-def _prompt_text(ctx: RunContext[Any]) -> str:
-    """Return the prompt for views. A web front end sends it as the end of the history."""
-    last = (part.content for each in ctx.messages[-1:] for part in each.parts if isinstance(part, UserPromptPart))
-    prompt = ctx.prompt or next(last, "")
-    parts = [prompt] if isinstance(prompt, str) else prompt
-    return "\n".join(each if isinstance(each, str) else f"({each.kind})" for each in parts)
 
 
 def _dump_usage(usage: RunUsage) -> object:

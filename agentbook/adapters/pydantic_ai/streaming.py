@@ -15,8 +15,7 @@ from dataclasses import replace
 from typing import Any
 
 import anyio
-from pydantic_ai import ModelHTTPError, ModelResponse
-from pydantic_ai.messages import ModelResponseStreamEvent, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
+from pydantic_ai import ModelHTTPError, ModelResponse, ModelResponseStreamEvent
 from pydantic_ai.models import Model, StreamedResponse
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
@@ -24,7 +23,7 @@ from pydantic_ai.models.wrapper import WrapperModel
 
 from agentbook import ModelError
 from agentbook.adapters.base import AgentSession, stream_proxy
-from agentbook.models.interop import check_complete, on_this_loop
+from agentbook.models.interop import check_complete, on_this_loop, text_of
 
 Events = AsyncIterator[ModelResponseStreamEvent]
 
@@ -73,14 +72,8 @@ class Tapped(WrapperModel):
 
     async def _events(self, stream: StreamedResponse, relay: _Relay | None) -> Events:
         async for event in stream:
-            match event:
-                case (
-                    PartStartEvent(part=TextPart(content=text))
-                    | PartDeltaEvent(delta=TextPartDelta(content_delta=text))
-                ):
-                    self._session.stream(text)
-                case _:
-                    pass
+            if text := text_of(event):
+                self._session.stream(text)
             if relay is not None:
                 await relay.send(stream, event)
             yield event

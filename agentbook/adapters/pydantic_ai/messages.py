@@ -1,0 +1,164 @@
+"""Pydantic AI's messages and run results as journal values, as prompts, and as the replies of a recording.
+
+The journal stores the library's own JSON. Values that JSON would change are also stored with their types.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import fields, replace
+from datetime import datetime
+from typing import Any, cast
+
+from pydantic import TypeAdapter
+from pydantic_ai import AgentRunResult, ModelMessage, ModelMessagesTypeAdapter, ModelResponse, RequestUsage, RunContext
+from pydantic_ai import messages as theirs
+from pydantic_ai.models import Model
+
+from agentbook import models
+from agentbook.adapters import base
+from agentbook.adapters.base import RECORDED, AdapterReply, as_json, typed_fields
+from agentbook.models.interop import arguments_of, content_of, recordable_message, response_of, usage_of
+
+_RUN_RESULT = TypeAdapter(AgentRunResult[Any])
+
+
+def response_in(dumped: Any) -> ModelResponse:
+    """Extract the `ModelResponse` from a model step's stored value, which may also hold the output mode."""
+    return cast("ModelResponse", ModelMessagesTypeAdapter.validate_python([dumped.get("response", dumped)])[0])
+
+
+def reply_of(response: ModelResponse, payload: object) -> AdapterReply:
+    calls = [
+        {"id": call.tool_call_id, "name": call.tool_name, "input": as_json(arguments_of(call.args))}
+        for call in response.tool_calls
+    ]
+    model = ":".join(filter(None, (response.provider_name, response.model_name)))
+    model += RECORDED if (response.metadata or {}).get("agentbook") == "recorded" else ""
+    return AdapterReply(response.text, calls, payload, usage_of(response), model)
+
+
+def dump_reply(reply: AdapterReply) -> object:
+    """Serialize the reply that a user has written for a fork, as the library stores a model's response."""
+    message = models.AssistantMessage(text=reply.text, tool_calls=cast("Any", reply.tool_calls))
+    return messages_as_json([response_of(message)])[0]
+
+
+def messages_as_json(messages: Sequence[ModelMessage]) -> list[dict[str, Any]]:
+    return ModelMessagesTypeAdapter.dump_python([*messages], mode="json", by_alias=True, fallback=as_json)
+
+
+def dump_messages(messages: Sequence[ModelMessage], known: Sequence[ModelMessage] = ()) -> list[Any]:
+    """Serialize messages. A message that is also in `known` is stored as its index in that list."""
+    indexes = {id(message): index for index, message in enumerate(known)}
+
+    def dump(index: int, message: ModelMessage) -> object:
+        if id(message) in indexes or [message] == known[index : index + 1]:
+            return indexes.get(id(message), index)
+        results = ((n, part) for n, part in enumerate(message.parts) if type(part) is theirs.ToolReturnPart)
+        typed = [[n, typed_fields(part, "content", "metadata", library="pydantic_ai")[0]] for n, part in results]
+        return {**messages_as_json([message])[0], "typed": typed}
+
+    return [dump(*each) for each in enumerate(messages)]
+
+
+def load_messages(stored: Sequence[Any], known: Sequence[ModelMessage] = ()) -> list[ModelMessage]:
+    def load(dumped: dict[str, Any]) -> ModelMessage:
+        (message,) = ModelMessagesTypeAdapter.validate_python([dumped])
+        for index, typed in dumped["typed"]:
+            cast("Any", message).parts[index].__dict__.update(typed)
+        return message
+
+    return [known[each] if isinstance(each, int) else load(each) for each in stored]
+
+
+def dump_run_result(result: AgentRunResult[Any]) -> dict[str, object]:
+    rest = _RUN_RESULT.dump_python(replace(result, output=None), mode="json", exclude={"messages"}, fallback=as_json)
+    return {**rest, "output": result.output, "messages": dump_messages(result.all_messages())}
+
+
+def load_run_result(stored: dict[str, Any]) -> AgentRunResult[Any]:
+    return _RUN_RESULT.validate_python({**stored, "messages": load_messages(stored["messages"])})
+
+
+def latest_calls(history: Sequence[ModelMessage]) -> list[theirs.ToolCallPart]:
+    reply = next((each for each in reversed(history) if isinstance(each, ModelResponse)), None)
+    return [] if reply is None else reply.tool_calls
+
+
+def identity_of(ctx: RunContext[Any]) -> object:
+    """Return the parts of the messages that identify a run. Times, ids and system prompts may vary, so are omitted."""
+    history = [
+        [part.tool_name, part.args] if isinstance(part, theirs.ToolCallPart) else part.content
+        for message in ctx.messages
+        for part in message.parts
+        if isinstance(part, theirs.UserPromptPart | theirs.TextPart | theirs.ToolCallPart)
+        or (isinstance(part, theirs.ToolReturnPart) and part.outcome == "success")
+    ]
+    return [history, ctx.prompt]
+
+
+def prompt_text(ctx: RunContext[Any]) -> str:
+    """Return the prompt for views. A web front end sends it as the end of the history."""
+    last = (part.content for each in ctx.messages[-1:] for part in each.parts if part.part_kind == "user-prompt")
+    prompt = ctx.prompt or next(last, "")
+    parts = [prompt] if isinstance(prompt, str) else prompt
+    return "\n".join(each if isinstance(each, str) else f"({each.kind})" for each in parts)
+
+
+def has_library_content(value: object) -> bool:
+    items = cast("list[object]", value) if isinstance(value, list) else [value]
+    return any(type(item).__module__.startswith("pydantic_ai.") for item in items)
+
+
+def prompt_of(messages: Sequence[object]) -> str | list[theirs.UserContent] | None:
+    """Merge messages into one prompt. Pydantic AI content is kept; other values are converted as `Agent` does."""
+    parts: list[theirs.UserContent] = []
+    for each in messages:
+        items = cast("list[Any]", each if isinstance(each, list) else [each])
+        if has_library_content(items):
+            parts += items
+        elif each is not None:
+            content = content_of(cast("object", each))
+            parts += [content] if isinstance(content, str) else content
+    return parts[0] if len(parts) == 1 and isinstance(parts[0], str) else parts or None
+
+
+def history_of_stopped(messages: list[ModelMessage], turn: base.ConversationTurn) -> list[dict[str, Any]]:
+    assert turn.stopped is not None, "only a stop raises AnswerStopped"
+    text, at = turn.stopped.text, turn.stopped.at
+    if text.strip() and messages[-1].kind == "request":
+        messages = [*messages, ModelResponse([theirs.TextPart(text)], timestamp=datetime.fromisoformat(at))]
+    note = theirs.ModelRequest.user_text_prompt(base.AnswerStopped.note)
+    return history_of(theirs.repair_messages([*messages, note]), at)
+
+
+def history_of(messages: list[ModelMessage], default_time: str | None = None) -> list[dict[str, Any]]:
+    """Return messages as JSON. Requests get the timestamp of their reply, because their own changes in each replay."""
+    stored: list[dict[str, Any]] = messages_as_json(messages)
+    at = next((each["timestamp"] for each in reversed(stored) if each["kind"] == "response"), default_time)
+    for message in reversed(stored):
+        if message["kind"] == "response":
+            at = message["timestamp"]
+        elif at is not None:
+            for each in (message, *message["parts"]):
+                if "timestamp" in each:
+                    each["timestamp"] = at
+    return stored
+
+
+def recordable_model(model: Model) -> models.Model:
+    """Return an agentbook model that only tells the recorder whether `model` is scripted, and so is not recorded."""
+    return models.ScriptedModel(["-"]) if model.system in ("function", "test") else models.ProviderModel(model)
+
+
+def recordable_reply(dumped: object) -> models.ModelReply:
+    response = response_in(dumped)
+    return models.ModelReply(**recordable_message(response).model_dump(exclude={"role"}), usage=usage_of(response))
+
+
+async def response_from(recording: Callable[..., Awaitable[models.ModelReply]], request: object) -> ModelResponse:
+    reply = await recording(request)
+    counted = {each.name for each in fields(RequestUsage) if each.name.endswith("_tokens")}
+    usage: dict[str, Any] = {name: amount for name, amount in (reply.usage or {}).items() if name in counted}
+    return replace(response_of(reply.message()), usage=RequestUsage(**usage), metadata={"agentbook": "recorded"})

@@ -1,0 +1,265 @@
+"""An agent's tools: how a call runs within its step, how its result is stored, and what stands in for a hidden tool.
+
+A result is stored as the library's own JSON. Values that JSON would change are also stored with their types.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import inspect
+import re
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+from functools import lru_cache
+from typing import Any, Self, cast
+
+from pydantic import TypeAdapter, ValidationError
+from pydantic_ai import BinaryContent, ModelRetry, RunContext, Tool, ToolFailed, ToolReturn, UserError
+from pydantic_ai.durable_exec import JSON_CODEC, CallToolResult
+from pydantic_ai.messages import CapabilityEvent, CustomEvent, ToolReturnPart
+from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, WrapperToolset
+
+from agentbook import Image, OutcomeUnknown, ToolCall, ToolError
+from agentbook.adapters import base
+from agentbook.adapters.base import AdapterCall, AdapterResult, AgentSession, RunningCall, as_json, is_serializable
+from agentbook.models.interop import content_of
+
+RETRY = "ModelRetry"
+"""The error type of a result that asks the model to try again."""
+
+UNNAMED_SERVER = "mcp-server"
+"""The start of the id that the adapter gives to an MCP server without one."""
+
+_TABLES = ("pandas", "polars", "pyarrow")
+
+_INTERRUPTED = re.compile(
+    r"Timed out after [\d.]+( seconds|s waiting for )|Request '[\w/]+' timed out|Connection closed$"
+    r"|SSE stream (ended|failed)|HTTP request failed: \w+$"
+)
+"""Matches the retry prompt into which Pydantic AI turns a tool's timeout or a lost MCP connection."""
+
+
+class EditRejected(Exception):
+    """A tool's own validators reject the arguments of its approval, so the tool does not start."""
+
+
+async def run_call(session: AgentSession, call: AdapterCall, params: Any, run: Callable[[Any], Awaitable[Any]]) -> Any:
+    """Run a tool within its step, with the arguments of its approval. Return its `CallToolResult`."""
+    running, tool = cast("RunningCall", base.running_call.get()), getattr(params, "tool", None)
+    if running.changes:
+        params = replace(params, tool_args=await _approved_args(params, tool, running.changes))
+    if (is_unsafe := call.policy.replay == "unsafe") and hasattr(tool, "call_func"):
+        params = replace(params, tool=_watched(tool, session, running))
+    try:
+        result = await run(params)
+    except UserError as error:
+        if "DeferredToolRequests" not in str(error):
+            raise
+        raise UserError(
+            f"An agent inside tool {call.name} needs an approval or an external result, but a step cannot wait. "
+            "Declare the tool with durable=False, and pass capabilities=[Durable()] to the inner agent's run."
+        ) from error
+    if is_unsafe and result.kind == "model_retry" and _INTERRUPTED.match(result.message):
+        raise OutcomeUnknown(result.message)
+    # The library would let the model try again. A dynamic toolset, without `tool`, reports invalid arguments this way.
+    if is_unsafe and call.policy.on_unknown == "halt" and result.kind == "validation_error" and tool is not None:
+        raise OutcomeUnknown(f"the tool raised a ValidationError for {result.title}")
+    return result
+
+
+async def _approved_args(params: Any, tool: Any, changes: Mapping[str, object]) -> dict[str, Any]:
+    """Return a call's arguments with the changes of its approval, validated as the model's were."""
+    ctx, arguments = params.ctx, {**params.tool_args, **changes}
+    if tool is None:
+        return arguments  # a dynamic toolset validates them within the call
+    try:
+        validated = tool.args_validator.validate_python(arguments, context=ctx.validation_context)
+        arguments |= {name: validated[name] for name in changes}
+        if tool.args_validator_func and inspect.isawaitable(checked := tool.args_validator_func(ctx, **arguments)):
+            await checked
+    except Exception as error:
+        raise EditRejected(f"The approved arguments are invalid, so the call did not start: {error}") from error
+    return arguments
+
+
+def _watched(tool: Any, session: AgentSession, running: RunningCall) -> Any:
+    """Wrap a function tool to report a timeout hidden in a `ModelRetry`, and a result that arrives after cancelling."""
+    call, returned = tool.call_func, Future[Any]()
+    if not tool.is_async and hasattr(schema := copy.copy(getattr(call, "__self__", None)), "function"):
+        function = cast("Any", schema).function
+
+        def in_thread(*args: object, **kwargs: object) -> object:
+            if not inspect.isawaitable(value := function(*args, **kwargs)):
+                returned.set_result(cast("Any", value).return_value if isinstance(value, ToolReturn) else value)
+            return cast("object", value)
+
+        cast("Any", schema).function, call = in_thread, cast("Any", schema).call
+
+    async def call_func(*args: object) -> object:
+        try:
+            with session.revealing_unknown(ModelRetry, ToolFailed):
+                return await call(*args)
+        except asyncio.CancelledError:
+            returned.add_done_callback(lambda _: running.report_late(as_json(returned.result())))
+            raise
+
+    return replace(tool, call_func=call_func)
+
+
+class WithId(WrapperToolset[Any], FunctionToolset[Any]):  # pyright: ignore[reportIncompatibleMethodOverride]
+    """Presents any toolset as a function toolset with an id, so that only its tool calls become steps."""
+
+    apply, visit_and_replace = AbstractToolset[Any].apply, AbstractToolset[Any].visit_and_replace
+    id: Any = None  # in place of a read-only property
+
+    def __init__(self, wrapped: AbstractToolset[Any], id_: str) -> None:
+        self.wrapped, self.id, self.tools = wrapped, id_, {}
+
+    async def for_run(self, ctx: RunContext[Any]) -> Self:
+        self.wrapped = await self.wrapped.for_run(ctx)  # in place: the steps are bound to this object
+        return self
+
+    async def for_run_step(self, ctx: RunContext[Any]) -> Self:
+        self.wrapped = await self.wrapped.for_run_step(ctx)
+        return self
+
+
+def stand_ins(ctx: RunContext[Any], names: set[str], unapproved: Collection[str] = ()) -> FunctionToolset[Any]:
+    """Return placeholder tools through which recorded calls replay. Each has the policy of the real tool, if any."""
+
+    async def unavailable(**_: object) -> None:
+        raise ToolFailed("The call did not take effect, and the tool is no longer available.")
+
+    declared = {tool.name: tool.metadata for tool in function_tools(ctx.agent.toolsets if ctx.agent else ())}
+    tools = [Tool[Any].from_schema(unavailable, name, None, {"type": "object"}) for name in sorted(names)]
+    for tool in tools:
+        tool.metadata, tool.requires_approval = declared.get(tool.name), tool.name in unapproved
+    return FunctionToolset(tools, id="stand-ins")
+
+
+def leaves_of(trees: Iterable[Any], kind: type) -> list[Any]:
+    """Return the leaves of one class in toolsets or capabilities."""
+    leaves: list[object] = []
+    for tree in (each for each in trees if hasattr(each, "apply")):  # others are functions
+        tree.apply(leaves.append)
+    return [each for each in leaves if isinstance(each, kind)]
+
+
+def function_tools(toolsets: Iterable[object]) -> list[Tool[Any]]:
+    return [tool for each in leaves_of(toolsets, FunctionToolset) for tool in each.tools.values()]
+
+
+class ResultNotSerializable(UserError):
+    """A function has done its work, and returned a value that has no JSON form."""
+
+
+class LibraryCodec:
+    """The library's JSON codec, but tool results keep their aliases, as the model reads them without `Durable`."""
+
+    def dump(self, tp: Any, value: Any) -> Any:
+        if tp is CallToolResult:
+            # Bytes that are not text would cause a warning. `load` reports real mismatches.
+            return _tool_results(_event_classes()).dump_python(value, mode="json", by_alias=True, warnings=False)
+        return JSON_CODEC.dump(tp, value)
+
+    def load(self, tp: Any, payload: Any) -> Any:
+        if tp is not CallToolResult:
+            return JSON_CODEC.load(tp, payload)
+        try:
+            return _tool_results(_event_classes()).validate_python(payload)
+        except ValidationError as error:
+            # The library would blame the arguments, and let the model call the tool again.
+            raise UserError(
+                "A tool has run, but what it returned or emitted does not match its class. It is not run again: make "
+                f"the class accept the value, and resume. {error}"
+            ) from error
+
+
+@lru_cache(maxsize=1)
+def _tool_results(_events: frozenset[type]) -> TypeAdapter[Any]:
+    """Return the validator of tool results. It is cached per set of event classes, because a cell may define more."""
+    return TypeAdapter(CallToolResult)
+
+
+def _event_classes(classes: Sequence[type] = (CustomEvent, CapabilityEvent)) -> frozenset[type]:
+    return frozenset(classes).union(*(_event_classes(each.__subclasses__()) for each in classes))
+
+
+def dump_tool_result(result: Any, codec: Any) -> AdapterResult:
+    """Convert a `CallToolResult`. The payload's ``lost`` lists the fields whose types a replay cannot restore."""
+    value = getattr(result, "result", None)
+    if (readable := _for_model(value)) is not value:  # the views get the table or picture, and the library its content
+        converted = dump_tool_result(replace(result, result=readable), codec)
+        converted.payload["call"]["result"] = converted.output
+        return replace(converted, output=value)
+    if isinstance(value, ToolReturn):
+        if _for_model(value.metadata) is not value.metadata:
+            ToolCall.show(value.metadata)
+        typed, lost = base.typed_fields(cast("Any", value), "return_value", "metadata", library="pydantic_ai")
+        result = replace(result, result=replace(cast("Any", value), metadata=as_json(value.metadata)))
+    else:
+        typed, lost = base.typed_fields(result, "result", library="pydantic_ai")
+    dumped = codec.dump(result)
+    payload = {"call": dumped, "typed": typed, "lost": lost}
+    if plain := [n for n, each in enumerate(_binaries(value)) if type(each) is BinaryContent and each.is_image]:
+        payload["plain_images"] = plain  # the library's JSON would turn them into `BinaryImage`
+    match dumped:
+        case {"kind": "tool_return", "result": {"kind": "tool-return", "return_value": output}}:
+            return AdapterResult(output, payload=payload)
+        case {"result": _}:
+            return AdapterResult(dumped.pop("result"), payload=payload)
+        case {"kind": "validation_error", "errors": errors}:
+            return AdapterResult(None, ToolError("ValidationError", "; ".join(each["msg"] for each in errors)), payload)
+        case {"message": message}:
+            return AdapterResult(None, ToolError(dumped["kind"].title().replace("_", ""), message), payload)
+        case _:
+            return AdapterResult(f"({dumped['kind'].replace('_', ' ')})", payload=payload)
+
+
+def _for_model(value: Any) -> Any:
+    """Convert a table or a picture, which the library cannot send to a model. Return any other value unchanged."""
+    library = type(value).__module__.partition(".")[0]
+    is_rich = library in ("PIL", "matplotlib") or (library in _TABLES and hasattr(value, "__len__"))
+    is_rich |= isinstance(value, Image)
+    return content_of(value) if is_rich and is_serializable(value) else value
+
+
+def load_tool_result(stored: AdapterResult, codec: Any) -> Any:
+    """Return the `CallToolResult` of a recorded or resolved call."""
+    if stored.payload is None and stored.error is not None:
+        kind = "model_retry" if stored.error.type == RETRY else "tool_failed"
+        return codec.load({"kind": kind, "message": stored.error.message})
+    if stored.payload is None:
+        return codec.load({"kind": "tool_return", "result": as_json(_for_model(stored.output))})
+    result = codec.load({"result": stored.output, **stored.payload["call"]})
+    holder = result if "result" in stored.payload["typed"] else getattr(result, "result", None)
+    for field, value in stored.payload["typed"].items():
+        setattr(holder, field, value)
+    for n, each in enumerate(_binaries(getattr(result, "result", None))):
+        if n in stored.payload.get("plain_images", ()):
+            each.__class__ = BinaryContent
+    return result
+
+
+def _binaries(value: Any) -> list[BinaryContent]:
+    if isinstance(value, ToolReturn | dict):
+        value = [*cast("Any", value).values()] if isinstance(value, dict) else [value.return_value, value.content]
+    if isinstance(value, list | tuple):
+        return [found for each in cast("Sequence[object]", value) for found in _binaries(each)]
+    return [value] if isinstance(value, BinaryContent) else []
+
+
+def deferred_result_of(part: ToolReturnPart) -> object:
+    """Return the result of a deferred call from which the library builds `part` again."""
+    if part.outcome != "success":
+        return (ModelRetry if part.outcome == "retried" else ToolFailed)(str(as_json(part.content)))
+    return part.content if part.metadata is None else ToolReturn(part.content, metadata=part.metadata)
+
+
+def tool_result_of(part: ToolReturnPart, codec: Any) -> Any:
+    """Return the `CallToolResult` from which the library builds `part` again."""
+    if isinstance(result := deferred_result_of(part), ModelRetry | ToolFailed):
+        return load_tool_result(AdapterResult(None, ToolError(type(result).__name__, result.message)), codec)
+    return replace(codec.load({"kind": "tool_return", "result": None}), result=result)
