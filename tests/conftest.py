@@ -26,7 +26,7 @@ from agentbook.book import open as open_book
 from agentbook.clock import SettableClock
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
-from agentbook.jetstream.streams import layout, stream_name
+from agentbook.jetstream.streams import layout
 from agentbook.journal.fenced_writer import Writer
 from agentbook.settings import Settings
 
@@ -160,7 +160,7 @@ async def connection(server, settings):
     connection = await connect(server.target, settings, provision=True)
     yield connection
     for base in layout(connection.names):
-        await connection.api.once(f"STREAM.DELETE.{stream_name(connection.names, base)}")
+        await connection.api.once(f"STREAM.DELETE.{connection.names.stream(base)}")
     await connection.close()
 
 

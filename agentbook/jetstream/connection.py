@@ -19,9 +19,10 @@ import os
 import socket
 import ssl
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Mapping
 from contextlib import asynccontextmanager
 from datetime import datetime
+from functools import partial
 from importlib.util import find_spec
 from typing import cast
 from urllib.parse import SplitResult, unquote, urlsplit
@@ -31,7 +32,7 @@ from agentbook.errors import ConfigError, JournalUnavailable, ServerError
 from agentbook.jetstream import reading
 from agentbook.jetstream.messages import Message, Target
 from agentbook.jetstream.outages import Outages, is_patient
-from agentbook.jetstream.reading import Delivery, Puller, follow
+from agentbook.jetstream.reading import Delivery, Puller
 from agentbook.jetstream.refusals import (
     CONSUMER_NOT_FOUND,
     NO_MESSAGE,
@@ -48,7 +49,7 @@ from agentbook.jetstream.refusals import (
     Undecided,
 )
 from agentbook.jetstream.requests import Api, Requests
-from agentbook.jetstream.streams import MEMO, TIMERS, Blobs, Names, layout, read_book_id, stream_name
+from agentbook.jetstream.streams import MEMO, TIMERS, Blobs, Names, layout, read_book_id
 from agentbook.jetstream.streams import provision as provision_streams
 from agentbook.jetstream.transport import ConnectFailed, Inbox, Subscription, Transport
 from agentbook.settings import Settings
@@ -86,18 +87,16 @@ class Connection:
         server_clock: An estimate of the server's time, shared by all connections of a book.
     """
 
-    def __init__(
-        self, transport: Transport, requests: Requests, target: Target, settings: Settings, outages: Outages
-    ) -> None:
-        self._transport = transport
-        self._requests = requests
-        self.api = Api(transport, requests, settings.append_deadline, outages)
+    def __init__(self, api: Api, target: Target, settings: Settings) -> None:
+        self._transport = api.transport
+        self.api = api
+        self.outages = api.outages
         self.names = Names(settings.namespace)
         self.settings = settings
         self.target = target
         self.url = target.url
-        self.server_clock = outages.clock
-        self.clock: Clock = outages.clock
+        self.server_clock = api.outages.clock
+        self.clock: Clock = api.outages.clock
         self._book_id = ""
 
     async def book_id(self) -> str:
@@ -141,7 +140,7 @@ class Connection:
                     self.outages.failing(answered, error)
 
     async def _ask_leaders(self) -> None:
-        for stream in (stream_name(self.names, base) for base in layout(self.names)):
+        for stream in map(self.names.stream, layout(self.names)):
             info = await self.api.once(f"STREAM.INFO.{stream}")  # without a leader, any replica answers
             if not cast("Json", info.get("cluster", {})).get("leader"):
                 raise Undecided(f"stream {stream} has no leader")
@@ -168,10 +167,6 @@ class Connection:
     def healthy(self) -> bool:
         """True if the server can serve, or if a cluster is only replacing a lost server."""
         return (self.connected and not self.trouble) or self.outages.failing_over
-
-    @property
-    def outages(self) -> Outages:
-        return self.api.outages
 
     @property
     def server_instance(self) -> str:
@@ -210,7 +205,14 @@ class Connection:
             Undecided: The message may or may not have been stored.
             PublishError: The server rejected the message for another reason.
         """
-        return self.api.publish(subject, data, _headers(expect, msg_id, ttl, headers), timeout)
+        merged = dict(headers) if headers else {}
+        if expect is not None:
+            merged["Nats-Expected-Last-Subject-Sequence"] = str(expect)
+        if msg_id is not None:
+            merged["Nats-Msg-Id"] = msg_id
+        if ttl is not None:
+            merged["Nats-TTL"] = ttl
+        return self.api.publish(subject, data, merged, timeout)
 
     async def publish_decided(
         self,
@@ -232,11 +234,11 @@ class Connection:
             Undecided: The outcome is still unknown after `deadline` seconds (default: `append_deadline`).
         """
         deadline = self.settings.append_deadline if deadline is None else deadline
-        merged = _headers(expect, msg_id, ttl, headers)
+        publish = partial(self.publish, subject, data, expect=expect, msg_id=msg_id, ttl=ttl, headers=headers)
         last = Undecided("the connection is closed")
         async for left in (tries := self.api.tries(deadline)):
             try:
-                return await self.api.publish(subject, data, merged, min(5.0, left))
+                return await publish(timeout=min(5.0, left))
             except Undecided as undecided:
                 last = tries.error = undecided
             except StreamFull as full:
@@ -247,10 +249,10 @@ class Connection:
                 )
         raise Undecided(self.outages.explain(last), last.code) from last
 
-    async def send(self, subject: str, data: bytes) -> None:
+    async def send(self, subject: str, data: bytes, headers: Mapping[str, str] | None = None) -> None:
         """Publish on core NATS. The message is not stored, and is dropped while disconnected."""
         try:
-            await self._transport.publish(subject, data)
+            await self._transport.publish(subject, data, headers=headers)
         except NotConnected:
             log.debug("Not connected: dropped a message on %s", subject)
 
@@ -260,7 +262,7 @@ class Connection:
         Raises `TimeoutError` if none arrives.
         """
         try:
-            return (await self._requests.call(subject, data, timeout)).data
+            return (await self.api.requests.call(subject, data, timeout)).data
         except NoResponders:
             return None
         except Undecided as undecided:
@@ -277,12 +279,8 @@ class Connection:
         return [answer.data for answer in answers if answer.status is None]
 
     async def respond(self, message: Message, data: bytes, headers: Mapping[str, str] | None = None) -> None:
-        if message.reply is None:
-            return
-        try:
-            await self._transport.publish(message.reply, data, headers=headers)
-        except NotConnected:
-            log.debug("Not connected: dropped a reply")
+        if message.reply is not None:
+            await self.send(message.reply, data, headers)
 
     def decode_delivery(self, data: bytes) -> Delivery:
         return Delivery.decode(data, self._transport)
@@ -321,21 +319,17 @@ class Connection:
 
     async def last(self, stream: str, subject: str, *, rare: bool = False) -> Stored | None:
         """Read a subject's latest message from the stream's leader. Pass `rare` if there is usually no message."""
-        return await self.one(self.names.stream(stream), {"last_by_subj": subject}, rare=rare)
+        return await self._one(stream, {"last_by_subj": subject}, rare=rare)
 
     async def at(self, stream: str, seq: int) -> Stored | None:
-        return await self.one(self.names.stream(stream), {"seq": seq})
+        return await self._one(stream, {"seq": seq})
 
     async def next(self, stream: str, subject: str, seq: int) -> Stored | None:
         """Read a subject's first message at or after `seq` from the stream's leader."""
-        return await self.one(self.names.stream(stream), {"next_by_subj": subject, "seq": seq})
+        return await self._one(stream, {"next_by_subj": subject, "seq": seq})
 
-    async def one(self, stream: str, which: Json, *, rare: bool = False) -> Stored | None:
-        server = self._transport.info
-        standalone = bool(server.get("jetstream")) and "cluster" not in server
-        return await reading.one(
-            self._requests, self.api, stream, which, standalone=standalone, await_disk=self._await_disk, rare=rare
-        )
+    async def _one(self, stream: str, which: Json, *, rare: bool = False) -> Stored | None:
+        return await reading.one(self.api, self.names.stream(stream), which, self._await_disk, rare=rare)
 
     async def _await_disk(self) -> None:
         """Wait until the server can write, by storing and purging a probe message on a subject that no run can have."""
@@ -358,11 +352,7 @@ class Connection:
         Raises:
             ShortRead: The message at `upto` was not found after several retries.
         """
-        return reading.pages(self._requests, self.api, self.names.stream(stream), subject, start, upto, size)
-
-    def pages(self, stream: str, subject: str) -> AsyncIterator[Stored]:
-        """Yield the current messages of a subject. `stream` is the full stream name."""
-        return reading.pages(self._requests, self.api, stream, subject, 1, None)
+        return reading.pages(self.api, self.names.stream(stream), subject, start, upto, size)
 
     @property
     def blobs(self) -> Blobs:
@@ -373,7 +363,7 @@ class Connection:
 
         Close the iterator (`contextlib.aclosing`) to delete its consumer immediately.
         """
-        return follow(self._transport, self.api, self.names.stream(stream), subject, start)
+        return reading.follow(self.api, self.names.stream(stream), subject, start)
 
     async def ensure_consumer(self, stream: str, durable: str, *, filters: list[str], ack_wait: float) -> float:
         """Create a durable pull consumer if it is missing or corrupt, and return its ack wait in seconds.
@@ -385,7 +375,7 @@ class Connection:
         )
 
     async def pull(self, stream: str, durable: str) -> Puller:
-        return await Puller(self._transport, self.api, self.names.stream(stream), self.names.stream(durable)).open()
+        return await Puller(self.api, self.names.stream(stream), self.names.stream(durable)).open()
 
     async def fetching(self, stream: str, durable: str) -> int:
         """Return the number of pull requests waiting on a durable consumer, or 0 if the consumer does not exist."""
@@ -398,12 +388,8 @@ class Connection:
         return 0 if info is None else cast("dict[str, int]", info["ack_floor"])["stream_seq"]
 
     async def _consumer(self, stream: str, durable: str) -> Json | None:
-        try:
-            return await self.api.call(f"CONSUMER.INFO.{self.names.stream(stream)}.{self.names.stream(durable)}")
-        except ApiError as error:
-            if error.code != CONSUMER_NOT_FOUND:
-                raise
-            return None
+        operation = f"CONSUMER.INFO.{self.names.stream(stream)}.{self.names.stream(durable)}"
+        return await self.api.find(operation, missing=CONSUMER_NOT_FOUND)
 
     async def purge(self, stream: str, subject: str, *, keep: int = 0) -> int:
         """Remove all but the newest `keep` messages of a subject, and return the number removed."""
@@ -412,11 +398,7 @@ class Connection:
         return cast("int", answer["purged"])
 
     async def delete(self, stream: str, seq: int) -> None:
-        try:
-            await self.api.call(f"STREAM.MSG.DELETE.{self.names.stream(stream)}", {"seq": seq})
-        except ApiError as error:
-            if error.code != NO_MESSAGE:
-                raise
+        await self.api.find(f"STREAM.MSG.DELETE.{self.names.stream(stream)}", {"seq": seq}, missing=NO_MESSAGE)
 
     async def subjects(self, stream: str, subject: str) -> dict[str, int]:
         """Return the number of messages on each subject that matches, according to the stream's leader."""
@@ -471,7 +453,7 @@ async def connect(
         await transport.open(target, name=f"agentbook {os.getpid()}", timeout=_CONNECT_SECONDS)
     except ConnectFailed as failed:
         raise connect_error(target, failed.causes, _CONNECT_SECONDS) from None
-    connection = Connection(transport, requests, target, settings, outages)
+    connection = Connection(Api(transport, requests, settings.append_deadline, outages), target, settings)
     try:
         await requests.open()
         await check_server(transport.info, connection.api, target.url)
@@ -487,19 +469,6 @@ async def connect(
 
 def _log_status(status: str) -> None:
     log.debug("Connection status: %s", status)
-
-
-def _headers(
-    expect: int | None, msg_id: str | None, ttl: str | None, headers: Mapping[str, str] | None
-) -> dict[str, str] | None:
-    merged = dict(headers) if headers else {}
-    if expect is not None:
-        merged["Nats-Expected-Last-Subject-Sequence"] = str(expect)
-    if msg_id is not None:
-        merged["Nats-Msg-Id"] = msg_id
-    if ttl is not None:
-        merged["Nats-TTL"] = ttl
-    return merged or None
 
 
 async def check_server(info: Mapping[str, object], api: Api, url: str) -> None:
@@ -591,13 +560,8 @@ def _describe_failure(target: Target, address: str, cause: Exception, timeout: f
     if isinstance(cause, ssl.SSLError):
         return "server_error", f"TLS with {address} failed: {getattr(cause, 'reason', None) or text}"
     if "authorization" in text.lower() or "authentication" in text.lower():
-        login = (
-            f"user {target.user!r}"
-            if target.user
-            else "this token"
-            if target.token
-            else ("connections without credentials")
-        )
+        anonymous = "this token" if target.token else "connections without credentials"
+        login = f"user {target.user!r}" if target.user else anonymous
         return "server_error", f"the server at {address} rejects {login}: check nats://user:password@host:port"
     if isinstance(cause, socket.gaierror):
         return "server_not_found", f"cannot resolve the host of {address}: check the host name"
@@ -636,8 +600,7 @@ def parse(url: str) -> Target:
     Raises:
         ConfigError: The URL is invalid or needs a missing package. The message never includes the password.
     """
-    shown = _without_login(url)
-    parts = [_split(text.strip(), shown, shown != url) for text in url.split(",") if text.strip()]
+    parts = [_split(text.strip(), url) for text in url.split(",") if text.strip()]
     if not parts:
         raise ConfigError(f"The server URL is empty. {_URL_FORMAT}")
     schemes = {part.scheme for part in parts}
@@ -651,38 +614,38 @@ def parse(url: str) -> Target:
         raise ConfigError("All addresses in a server URL must use the same user and password.")
     user, password = next(iter(logins), (None, None))
     addresses = ",".join(_address(part) for part in parts)
-    if user is not None and password is None:
+    if user is None:
+        return Target(addresses)
+    if password is None:
         return Target(addresses, token=unquote(user))
-    return Target(
-        addresses,
-        user=unquote(user) if user is not None else None,
-        password=unquote(password) if password is not None else None,
-    )
+    return Target(addresses, unquote(user), unquote(password))
 
 
-def _split(text: str, shown: str, hidden: bool) -> SplitResult:
-    written = text if "://" in text else f"nats://{text}"
-    problem = ""
-    try:
-        part = urlsplit(written)
-        port = part.port
-    except ValueError:
-        # The ValueError's message may quote part of a password.
-        port, part = 0, urlsplit("nats://")
-        problem = "has an invalid port"
-    if not problem and part.scheme not in _PORTS:
-        problem = f"has the unknown scheme {part.scheme!r}"
-    elif not problem and (not part.hostname or port == 0 or any(character.isspace() for character in written)):
-        problem = "has no valid host and port"
-    elif not problem and (part.query or part.fragment or (part.path not in ("", "/") and part.scheme[:2] != "ws")):
-        problem = "has a path, query or fragment after the port"
-    if not problem:
-        return part
-    if hidden:
+def _split(text: str, url: str) -> SplitResult:
+    """Parse one address of `url`."""
+    written, shown = text if "://" in text else f"nats://{text}", _without_login(url)
+    if not (problem := _address_problem(written)):
+        return urlsplit(written)
+    if shown != url:
         problem += ". Percent-encode ',', '/', '?', '#', '@' and ':' in a password"
     elif written.count(":") > 2:
         problem += ". An IPv6 address needs brackets: nats://[::1]:4222"
     raise ConfigError(f"URL {shown!r} {problem}. {_URL_FORMAT}")
+
+
+def _address_problem(address: str) -> str:
+    try:
+        part = urlsplit(address)
+        port = part.port
+    except ValueError:  # its message may quote part of a password
+        return "has an invalid port"
+    if part.scheme not in _PORTS:
+        return f"has the unknown scheme {part.scheme!r}"
+    if not part.hostname or port == 0 or any(character.isspace() for character in address):
+        return "has no valid host and port"
+    if part.query or part.fragment or (part.path not in ("", "/") and part.scheme[:2] != "ws"):
+        return "has a path, query or fragment after the port"
+    return ""
 
 
 def _address(part: SplitResult) -> str:

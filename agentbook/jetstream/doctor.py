@@ -42,7 +42,6 @@ from agentbook.jetstream.streams import (
     layout,
     mismatches,
     not_served,
-    stream_name,
 )
 from agentbook.settings import Settings
 
@@ -250,7 +249,7 @@ async def _streams(connection: Connection) -> tuple[list[Check], bool]:
     bad: list[str] = []
     clock: Check | None = None
     for base, config in required.items():
-        stream = stream_name(connection.names, base)
+        stream = connection.names.stream(base)
         try:
             answer = await connection.api.once(f"STREAM.INFO.{stream}")
             if base == JOURNAL:
@@ -281,7 +280,7 @@ async def _replicas(connection: Connection) -> Check:
     offline: set[str] = set()
     compressed: list[str] = []
     for base in (*layout(connection.names), ACCESS):
-        stream = stream_name(connection.names, base)
+        stream = connection.names.stream(base)
         with suppress(ApiError):  # ACCESS is created with the first token
             info = cast("dict[str, Json]", await connection.api.once(f"STREAM.INFO.{stream}"))
             if "name" not in info.get("cluster", {}):

@@ -17,17 +17,16 @@ import time
 import weakref
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import cast
+from typing import Any
 
 import agentbook
-from agentbook import errors, system
+from agentbook import system
 from agentbook.errors import ConfigError, ServerError, UsageError
 from agentbook.jetstream.messages import Target
 from agentbook.jetstream.server import Folder, end_orphan, explain, find_server
-from agentbook.jetstream.supervisor import LOST_RACE
 from agentbook.settings import Settings
 
-Answer = dict[str, object]
+Answer = dict[str, Any]
 
 _START_SECONDS = 75.0
 _REPLY_SECONDS = 10.0
@@ -95,8 +94,8 @@ class Lease:
 
     def _update(self, answer: Answer) -> None:
         self.target = replace(_target(answer), lease=self)
-        self.trouble = cast("str", answer["trouble"])
-        self.supervisor_pid = cast("int", answer["keeper"])
+        self.trouble = answer["trouble"]
+        self.supervisor_pid = answer["keeper"]
 
     def _watch(self) -> None:
         while True:
@@ -231,7 +230,7 @@ def down(settings: Settings, *, force: bool = False) -> bool:
         time.sleep(0.02)
     held, answer = found
     with held:
-        if users := cast("list[int] | None", answer.get("in_use")):
+        if users := answer.get("in_use"):
             names = ", ".join(str(pid) for pid in users)
             raise UsageError(
                 f"The server in {folder.path} is in use by process {names}. Close the book there, or run `agentbook "
@@ -306,12 +305,12 @@ def _spawn(settings: Settings, folder: Folder) -> None:
     except (OSError, subprocess.TimeoutExpired) as error:
         raise ServerError(f"The supervisor failed to start: {error}") from None
     try:
-        outcome = cast("Answer", json.loads(started.stdout))
+        outcome = json.loads(started.stdout)
     except ValueError:
         output = started.stderr.decode("utf-8", "replace").strip().splitlines()
         raise ServerError(f"The supervisor failed to start: {output[-1] if output else 'no output'}") from None
-    if "error" in outcome and outcome["error"] != LOST_RACE:
-        raise ServerError(str(outcome["text"]), cast("errors.ServerReason", outcome["error"]))
+    if "error" in outcome:
+        raise ServerError(str(outcome["text"]), outcome["error"])
 
 
 def _request(folder: Folder, request: Answer, timeout: float = _REPLY_SECONDS) -> tuple[socket.socket, Answer] | None:
@@ -325,12 +324,9 @@ def _request(folder: Folder, request: Answer, timeout: float = _REPLY_SECONDS) -
         sock.connect(("127.0.0.1", state["lease_port"]))
         sock.sendall(json.dumps({**request, "key": state["key"]}).encode() + b"\n")
         line = b""
-        while not line.endswith(b"\n"):
-            data = sock.recv(65536)
-            if not data:
-                break
+        while not line.endswith(b"\n") and (data := sock.recv(65536)):
             line += data
-        answer = cast("Answer", json.loads(line))
+        answer = json.loads(line)
     except (OSError, ValueError):
         sock.close()
         return None
@@ -352,24 +348,19 @@ def _to_status(folder: Folder, sock: socket.socket, answer: Answer) -> Status:
     return Status(
         dir=folder.path,
         url=_target(answer).url,
-        durability=cast("str", answer["durability"]),
-        supervisor_pid=cast("int", answer["keeper"]),
-        server_pid=cast("int | None", answer["server"]),
-        leases=cast("list[int]", answer["leases"]),
-        restarts=cast("int", answer["restarts"]),
-        since=cast("float", answer["since"]),
-        grace=cast("float", answer["grace"]),
-        trouble=cast("str", answer["trouble"]),
+        durability=answer["durability"],
+        supervisor_pid=answer["keeper"],
+        server_pid=answer["server"],
+        leases=answer["leases"],
+        restarts=answer["restarts"],
+        since=answer["since"],
+        grace=answer["grace"],
+        trouble=answer["trouble"],
     )
 
 
 def _target(answer: Answer) -> Target:
-    return Target(
-        url=f"nats://{answer['host']}:{answer['port']}",
-        user=cast("str", answer["user"]),
-        password=cast("str", answer["password"]),
-        embedded=True,
-    )
+    return Target(f"nats://127.0.0.1:{answer['port']}", answer["user"], answer["password"], embedded=True)
 
 
 def _close(held: socket.socket) -> None:

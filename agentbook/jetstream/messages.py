@@ -10,16 +10,14 @@ _STATUS = b"NATS/1.0 "
 _NEWLINES = str.maketrans("", "", "\r\n")
 
 
+@dataclass(slots=True)
 class Message:
     """A core NATS message. `block` holds the raw headers, and is empty if there are none."""
 
-    __slots__ = ("block", "data", "reply", "subject")
-
-    def __init__(self, subject: str, data: bytes, reply: str | None = None, block: bytes = b"") -> None:
-        self.subject = subject
-        self.data = data
-        self.reply = reply
-        self.block = block
+    subject: str
+    data: bytes
+    reply: str | None = None
+    block: bytes = b""
 
     @property
     def headers(self) -> dict[str, str]:

@@ -56,9 +56,8 @@ _MIN_FETCH_SECONDS = 0.01
 
 
 async def one(
-    requests: Requests, api: Api, stream: str, which: Json, *, standalone: bool,
-    await_disk: Callable[[], Awaitable[None]], rare: bool = False,
-) -> Stored | None:  # fmt: skip
+    api: Api, stream: str, which: Json, await_disk: Callable[[], Awaitable[None]], *, rare: bool = False
+) -> Stored | None:
     """Read one message as the stream's leader has it, or return None if it does not exist.
 
     A server that cannot read its disk also answers "no message", while its in-memory index still counts the subject's
@@ -66,14 +65,14 @@ async def one(
 
     Args:
         which: The query: ``last_by_subj``, ``seq``, or ``next_by_subj`` with ``seq``.
-        standalone: The server is not clustered. A direct get, which is twice as fast but is answered by any replica,
-            is then authoritative.
         await_disk: Waits until the server has completed a write.
         rare: The message usually does not exist. This skips the direct get, which cannot prove absence.
     """
+    # A direct get is twice as fast, but any replica answers it, so it is authoritative only without a cluster.
+    standalone = bool(api.transport.info.get("jetstream")) and "cluster" not in api.transport.info
     if standalone and not rare:
         with suppress(Undecided, PermissionDenied):
-            found = await requests.call(f"$JS.API.DIRECT.GET.{stream}", to_json(which), _DIRECT_GET_SECONDS)
+            found = await api.requests.call(f"$JS.API.DIRECT.GET.{stream}", to_json(which), _DIRECT_GET_SECONDS)
             # A mirror of the stream may answer too, and may be stale.
             if found.block.startswith(f"Nats-Stream: {stream}\r\n".encode(), _metadata_offset(found)):
                 return _stored(found)
@@ -89,12 +88,8 @@ async def one(
 
 
 async def _from_leader(api: Api, stream: str, which: Json) -> Stored | None:
-    try:
-        answer = await api.call(f"STREAM.MSG.GET.{stream}", which)
-    except ApiError as error:
-        if error.code == NO_MESSAGE:
-            return None
-        raise
+    if (answer := await api.find(f"STREAM.MSG.GET.{stream}", which, missing=NO_MESSAGE)) is None:
+        return None
     message = cast("Json", answer["message"])
     return Stored(
         seq=cast("int", message["seq"]),
@@ -106,7 +101,7 @@ async def _from_leader(api: Api, stream: str, which: Json) -> Stored | None:
 
 
 async def pages(
-    requests: Requests, api: Api, stream: str, subject: str, start: int, upto: int | None, size: int | None = None
+    api: Api, stream: str, subject: str, start: int, upto: int | None, size: int | None
 ) -> AsyncGenerator[Stored, None]:
     """Yield a subject's messages in order, using batched direct gets.
 
@@ -119,7 +114,7 @@ async def pages(
     reached = start - 1
     short = 0
     while upto is None or reached < upto:
-        ask = partial(_page, requests, stream, subject, reached + 1, size or _BATCH_BYTES)
+        ask = partial(_page, api.requests, stream, subject, reached + 1, size or _BATCH_BYTES)
         batch, more = await api.decided(ask, f"a read of {stream}")
         for stored in batch:
             if upto is not None and stored.seq > upto:
@@ -149,7 +144,11 @@ async def _page(
         return [_stored(message) for message in page], int(end.headers.get("Nats-Num-Pending", "0")) > 0
     elif end.status == "404":
         return [], False
-    raise Undecided(f"{end.status} {end.headers.get('Description', '')}")
+    raise Undecided(_status_of(end))
+
+
+def _status_of(message: Message) -> str:
+    return f"{message.status} {message.headers.get('Description', '')}"
 
 
 def _metadata_offset(message: Message) -> int:
@@ -169,7 +168,7 @@ def _stored(message: Message) -> Stored:
     return Stored(int(seq), subject.decode(), message.data, own, time.decode())
 
 
-async def follow(transport: Transport, api: Api, stream: str, subject: str, start: int) -> AsyncGenerator[Stored, None]:
+async def follow(api: Api, stream: str, subject: str, start: int) -> AsyncGenerator[Stored, None]:
     """Yield a subject's messages from sequence `start` as they arrive.
 
     This uses an ephemeral ordered consumer in the server's memory. After a disconnect, a sequence gap or a missed
@@ -180,7 +179,7 @@ async def follow(transport: Transport, api: Api, stream: str, subject: str, star
         ApiError: The stream does not exist.
         NotConnected: The connection was closed.
     """
-    reached = start - 1
+    transport, reached = api.transport, start - 1
     while True:
         await transport.up.wait()
         inbox = await Inbox(transport).open()
@@ -333,12 +332,12 @@ class Delivery:
 class Puller:
     """Fetches from a durable consumer. No pull request stays open on the server between fetches."""
 
-    def __init__(self, transport: Transport, api: Api, stream: str, durable: str) -> None:
-        self._transport = transport
+    def __init__(self, api: Api, stream: str, durable: str) -> None:
+        self._transport = api.transport
         self._api = api
         self._stream = stream
         self._durable = durable
-        self._inbox = Inbox(transport)
+        self._inbox = Inbox(api.transport)
         self._requests = 0
         self._closed = False
 
@@ -365,7 +364,10 @@ class Puller:
                 await self._check(undecided)
             # The request ended early: another worker got the message, or the server is down.
             if (left := end - loop.time()) > _MIN_FETCH_SECONDS:
-                await self._pause(min(0.1, left), left)
+                if self._transport.up.is_set():
+                    await asyncio.sleep(min(0.1, left))
+                else:
+                    await self._transport.wait_until_up(left)
         return []
 
     async def close(self) -> None:
@@ -390,7 +392,9 @@ class Puller:
                         # A reply to an earlier, cancelled fetch is still a valid delivery.
                         found.append(self._delivery(message))
                     elif message.subject == inbox:
-                        return self._ended(message, found)
+                        if found or message.status in ("404", "408"):
+                            break
+                        raise Undecided(_status_of(message))
         except TimeoutError:
             if not found:
                 raise Undecided("the pull request timed out") from None
@@ -399,19 +403,6 @@ class Puller:
                 await delivery.nak()
             raise
         return found
-
-    async def _pause(self, pause: float, left: float) -> None:
-        if self._transport.up.is_set():
-            await asyncio.sleep(pause)
-            return
-        with suppress(TimeoutError):
-            async with asyncio.timeout(left):
-                await self._transport.up.wait()
-
-    def _ended(self, message: Message, found: list[Delivery]) -> list[Delivery]:
-        if found or message.status in ("404", "408"):
-            return found
-        raise Undecided(f"{message.status} {message.headers.get('Description', '')}")
 
     async def _check(self, undecided: Undecided) -> None:
         if isinstance(undecided, NotConnected):

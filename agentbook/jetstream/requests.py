@@ -7,7 +7,6 @@ requests with backoff until a deadline; tasks that execute or await a run have n
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import math
 import random
@@ -185,16 +184,18 @@ class Requests:
 
 
 class Api:
+    """The JetStream API. `deadline` is the number of seconds for which an undecided request is retried."""
+
     def __init__(self, transport: Transport, requests: Requests, deadline: float, outages: Outages) -> None:
-        self._transport = transport
+        self.transport = transport
         self.outages = outages
-        self._requests = requests
+        self.requests = requests
         self._deadline = deadline
 
     async def once(self, operation: str, body: Json | None = None, timeout: float = 5.0) -> Json:
         """Send one API request. Raises `ApiError` on rejection, and `Undecided` if the failure may be temporary."""
         data = b"" if body is None else to_json(body)
-        reply = await self._requests.call(f"$JS.API.{operation}", data, timeout)
+        reply = await self.requests.call(f"$JS.API.{operation}", data, timeout)
         answer = json_object(reply.data)
         if "error" in answer:
             code, error, text = error_in(answer)
@@ -208,6 +209,15 @@ class Api:
     async def call(self, operation: str, body: Json | None = None, timeout: float = 5.0) -> Json:
         """Like `once`, but retry undecided requests. Raises `JournalUnavailable` at the deadline."""
         return await self.decided(lambda left: self.once(operation, body, min(timeout, left)), operation)
+
+    async def find(self, operation: str, body: Json | None = None, *, missing: int) -> Json | None:
+        """Like `call`, but return None if the server answers with the error code `missing`."""
+        try:
+            return await self.call(operation, body)
+        except ApiError as error:
+            if error.code != missing:
+                raise
+            return None
 
     async def decided(self, attempt: Callable[[float], Awaitable[T]], description: str) -> T:
         """Retry an idempotent request with backoff while it raises `Undecided`.
@@ -223,16 +233,16 @@ class Api:
         raise JournalUnavailable(f"JetStream did not answer {description} within {self._deadline:g} s: {reason}")
 
     async def publish(self, subject: str, data: bytes, headers: Mapping[str, str] | None, timeout: float) -> Ack:
-        reply = await self._requests.call(subject, data, timeout, headers)
+        reply = await self.requests.call(subject, data, timeout, headers)
         answer = json_object(reply.data)
         if "error" in answer:
             code, error, text = error_in(answer)
-            raise refusal(code, error, text, len(data), self._transport.max_payload)
+            raise refusal(code, error, text, len(data), self.transport.max_payload)
         return Ack(cast("int", answer["seq"]), bool(answer.get("duplicate")))
 
     def tries(self, deadline: float) -> Tries:
         """Yield the seconds remaining before each attempt, with backoff. While disconnected, wait for the reconnect."""
-        return Tries(self, self._transport, deadline)
+        return Tries(self, deadline)
 
 
 class Tries:
@@ -241,10 +251,9 @@ class Tries:
     This is not an async generator, because leaving one early costs a task and an event loop wake-up.
     """
 
-    def __init__(self, api: Api, transport: Transport, deadline: float) -> None:
+    def __init__(self, api: Api, deadline: float) -> None:
         self.error: Exception | None = None
         self._api = api
-        self._transport = transport
         self._deadline = deadline
         self._started = 0.0
         self._pause = 0.02
@@ -256,14 +265,13 @@ class Tries:
         if not self._started:
             self._started = time.monotonic()
             return self._deadline
-        if (left := self._left()) > 0 and not self._transport.closed:
-            if self._transport.up.is_set():
+        transport = self._api.transport
+        if (left := self._left()) > 0 and not transport.closed:
+            if transport.up.is_set():
                 await asyncio.sleep(min(self._pause * random.uniform(0.7, 1.3), left))  # noqa: S311 - jitter, not a secret
                 self._pause = min(self._pause * 2, 1.0)
             else:
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(min(left, _RECONNECT_POLL_SECONDS)):
-                        await self._transport.up.wait()
+                await transport.wait_until_up(min(left, _RECONNECT_POLL_SECONDS))
             self._api.outages.failing(self._started, self.error)
             if (left := self._left()) > 0:
                 return left

@@ -66,7 +66,13 @@ class Names:
     namespace: str | None = None
 
     def stream(self, base: str) -> str:
-        return base if self.namespace is None else f"{self.namespace}_{base}"
+        """Return the name of a stream or consumer. The stream of an object store has a prefix."""
+        name = base if self.namespace is None else f"{self.namespace}_{base}"
+        return f"OBJ_{name}" if base == PAYLOADS else name
+
+    @property
+    def bucket(self) -> str:
+        return self.stream(PAYLOADS).removeprefix("OBJ_")
 
     def subject(self, *tokens: str | int) -> str:
         path = ".".join(map(str, tokens))
@@ -138,8 +144,10 @@ class StreamClient(Protocol):
     @property
     def server_info(self) -> Mapping[str, object]: ...
     async def info(self, stream: str) -> Json: ...
-    async def one(self, stream: str, which: Json) -> Stored | None: ...
-    def pages(self, stream: str, subject: str) -> AsyncIterator[Stored]: ...
+    async def last(self, stream: str, subject: str) -> Stored | None: ...
+    def read(self, stream: str, subject: str) -> AsyncIterator[Stored]: ...
+    async def subjects(self, stream: str, subject: str) -> dict[str, int]: ...
+    async def purge(self, stream: str, subject: str) -> int: ...
     async def publish_decided(
         self, subject: str, data: bytes, *, msg_id: str | None = None, headers: Mapping[str, str] | None = None
     ) -> object: ...
@@ -147,7 +155,6 @@ class StreamClient(Protocol):
 
 def layout(book: Names) -> dict[str, Json]:
     """Return the configuration that agentbook requires of each stream, by base name."""
-    payloads = book.stream(PAYLOADS)
     return {
         JOURNAL: {
             "subjects": [book.subject("journal", "*", "*")],
@@ -207,7 +214,7 @@ def layout(book: Names) -> dict[str, Json]:
         },
         # The standard object store layout, which any NATS client can read.
         PAYLOADS: {
-            "subjects": [f"$O.{payloads}.C.>", f"$O.{payloads}.M.>"],
+            "subjects": [f"$O.{book.bucket}.C.>", f"$O.{book.bucket}.M.>"],
             **_KEPT,
             "allow_direct": True,
             "allow_rollup_hdrs": True,
@@ -221,10 +228,6 @@ def _properties(book: Names, base: str) -> Json:
     return access | {"allow_msg_ttl": True} if base == ACCESS else layout(book)[base]
 
 
-def stream_name(book: Names, base: str) -> str:
-    return f"OBJ_{book.stream(base)}" if base == PAYLOADS else book.stream(base)
-
-
 async def provision(connection: StreamClient) -> None:
     """Create any missing streams. Several books may call this concurrently.
 
@@ -236,7 +239,7 @@ async def provision(connection: StreamClient) -> None:
         ServerError: The cluster still had fewer servers than replicas at the append deadline.
         JournalUnavailable: JetStream did not respond before the append deadline.
     """
-    journal = await _info(connection, connection.names.stream(JOURNAL))
+    journal = await _info(connection, JOURNAL)
     if journal is not None:
         await check_format(connection, journal)
     else:
@@ -253,7 +256,7 @@ async def check_format(connection: StreamClient, journal: Json) -> None:
     """Raise `FormatVersion` if the book uses another storage format. `journal` is the journal stream's info."""
     found = _notes_in(cast("Json", journal["config"])).get(_FORMAT)
     if found is None:
-        infos = (journal, await _info(connection, connection.names.stream(RUNS)))
+        infos = (journal, await _info(connection, RUNS))
         if any(info is not None and cast("Json", info["state"])["messages"] for info in infos):
             found = "2 or earlier"
     if found not in (None, FORMAT_NOTE[_FORMAT]):
@@ -263,7 +266,7 @@ async def check_format(connection: StreamClient, journal: Json) -> None:
 
 def configuration(connection: StreamClient, base: str) -> Json:
     return {
-        "name": stream_name(connection.names, base),
+        "name": connection.names.stream(base),
         "retention": "limits",
         "storage": "file",
         # With `sync_interval: always`, a replica truncates its stream after a crash. nats-server 2.15.1 may then append
@@ -283,7 +286,7 @@ async def read_book_id(connection: StreamClient) -> str:
 
 
 async def notes(connection: StreamClient) -> dict[str, str]:
-    return _notes_in(await _config(connection, connection.names.stream(JOURNAL)) or {})
+    return _notes_in(await _config(connection, JOURNAL) or {})
 
 
 def _notes_in(config: Json) -> dict[str, str]:
@@ -298,20 +301,19 @@ async def note(connection: StreamClient, more: dict[str, str]) -> None:
 
 
 async def ensure(connection: StreamClient, base: str) -> None:
-    stream, required = stream_name(connection.names, base), _properties(connection.names, base)
-    existing = await _config(connection, stream) or await _create(connection, base)
-    if existing is not None:
-        if _notes_in(existing).get(RESTORING):
-            raise ConfigError(
-                "This book is only partly restored. Wait for `agentbook restore` or `agentbook move` to finish, or "
-                "run the command again."
-            )
-        differences = mismatches(existing, required)
-        if differences:
-            raise ConfigError(
-                f"Stream {stream} has an incompatible configuration: {'; '.join(differences)}. Change it with `nats "
-                "stream edit`, or choose another namespace."
-            )
+    existing = await _config(connection, base) or await _create(connection, base)
+    if existing is None:
+        return
+    if _notes_in(existing).get(RESTORING):
+        raise ConfigError(
+            "This book is only partly restored. Wait for `agentbook restore` or `agentbook move` to finish, or run "
+            "the command again."
+        )
+    if differences := mismatches(existing, _properties(connection.names, base)):
+        raise ConfigError(
+            f"Stream {connection.names.stream(base)} has an incompatible configuration: {'; '.join(differences)}. "
+            "Change it with `nats stream edit`, or choose another namespace."
+        )
 
 
 async def _create(connection: StreamClient, base: str) -> Json | None:
@@ -322,7 +324,7 @@ async def _create(connection: StreamClient, base: str) -> Json | None:
     """
     if replicas := connection.settings.replicas:
         return await _create_with(connection, base, replicas)
-    if journal := await _config(connection, connection.names.stream(JOURNAL)):
+    if journal := await _config(connection, JOURNAL):
         return await _create_with(connection, base, cast("int", journal["num_replicas"]))
     try:
         return await _create_with(connection, base, REPLICAS)
@@ -336,13 +338,13 @@ async def _create(connection: StreamClient, base: str) -> Json | None:
 async def _create_with(connection: StreamClient, base: str, replicas: int) -> Json | None:
     """Retry "no peers" errors, because a starting cluster elects a leader before all servers have joined."""
     config = configuration(connection, base) | {"num_replicas": replicas}
-    stream = stream_name(connection.names, base)
+    stream = connection.names.stream(base)
     async for _ in (tries := connection.api.tries(connection.settings.append_deadline)):
         try:
             await connection.api.call(f"STREAM.CREATE.{stream}", config, timeout=30.0)
         except ApiError as error:
             if error.code == STREAM_EXISTS:
-                return await _config(connection, stream)
+                return await _config(connection, base)
             if error.code != NO_PEERS:
                 raise ConfigError(f"Cannot create stream {stream}: {error}") from None
             tries.error = error
@@ -352,20 +354,19 @@ async def _create_with(connection: StreamClient, base: str, replicas: int) -> Js
 
 
 async def exists(connection: StreamClient, base: str) -> bool:
-    return await _config(connection, stream_name(connection.names, base)) is not None
+    return await _info(connection, base) is not None
 
 
-async def _config(connection: StreamClient, stream: str) -> Json | None:
-    info = await _info(connection, stream)
+async def _config(connection: StreamClient, base: str) -> Json | None:
+    info = await _info(connection, base)
     return None if info is None else cast("Json", info["config"])
 
 
-async def _info(connection: StreamClient, stream: str) -> Json | None:
+async def _info(connection: StreamClient, base: str) -> Json | None:
+    stream = connection.names.stream(base)
     try:
-        return await connection.api.call(f"STREAM.INFO.{stream}")
+        return await connection.api.find(f"STREAM.INFO.{stream}", missing=STREAM_NOT_FOUND)
     except ApiError as error:
-        if error.code == STREAM_NOT_FOUND:
-            return None
         raise not_served(stream, error) from None
 
 
@@ -390,8 +391,7 @@ def mismatches(existing: Json, required: Json) -> list[str]:
 class Blobs:
     def __init__(self, connection: StreamClient) -> None:
         self._connection = connection
-        self._bucket = connection.names.stream(PAYLOADS)
-        self._stream = stream_name(connection.names, PAYLOADS)
+        self._bucket = connection.names.bucket
 
     async def put(self, name: str, data: bytes) -> None:
         """Store an object, replacing any object of the same name.
@@ -415,21 +415,20 @@ class Blobs:
             self._metadata_subject(name), json.dumps(description).encode(), headers={"Nats-Rollup": "sub"}
         )
         if old is not None:
-            await self._purge(f"$O.{self._bucket}.C.{old['nuid']}")
+            await self._connection.purge(PAYLOADS, self._chunks_subject(old["nuid"]))
 
     async def _put_chunks(self, data: bytes) -> str:
         starts = range(0, len(data), _CHUNK)
         while True:
-            chunks = f"$O.{self._bucket}.C.{(identity := secrets.token_hex(11))}"
+            chunks = self._chunks_subject(identity := secrets.token_hex(11))
             for start in starts:
                 await self._connection.publish_decided(
                     chunks, data[start : start + _CHUNK], msg_id=f"{identity}.{start}"
                 )
             # The server deduplicates for only two minutes, so a longer outage can leave a chunk stored twice.
-            answer = await self._connection.api.call(f"STREAM.INFO.{self._stream}", {"subjects_filter": chunks})
-            if not data or cast("Json", answer["state"]).get("subjects") == {chunks: len(starts)}:
+            if not data or await self._connection.subjects(PAYLOADS, chunks) == {chunks: len(starts)}:
                 return identity
-            await self._purge(chunks)
+            await self._connection.purge(PAYLOADS, chunks)
 
     async def size(self, name: str) -> int | None:
         metadata = await self._read_metadata(name)
@@ -440,32 +439,29 @@ class Blobs:
         metadata = await self._read_metadata(name)
         if metadata is None:
             return None
-        chunks = self._connection.pages(self._stream, f"$O.{self._bucket}.C.{metadata['nuid']}")
+        chunks = self._connection.read(PAYLOADS, self._chunks_subject(metadata["nuid"]))
         data = b"".join([chunk.data async for chunk in chunks])
         return data if len(data) == metadata["size"] else None
 
-    async def remove(self, prefix: str) -> int:
-        removed = 0
-        async for stored in self._connection.pages(self._stream, f"$O.{self._bucket}.M.>"):
+    async def remove(self, prefix: str) -> None:
+        async for stored in self._connection.read(PAYLOADS, f"$O.{self._bucket}.M.>"):
             metadata = cast("Json", json.loads(stored.data))
             if str(metadata.get("name", "")).startswith(prefix):
-                await self._purge(f"$O.{self._bucket}.C.{metadata['nuid']}")
-                await self._purge(stored.subject)
-                removed += 1
-        return removed
+                await self._connection.purge(PAYLOADS, self._chunks_subject(metadata["nuid"]))
+                await self._connection.purge(PAYLOADS, stored.subject)
 
     async def stored(self) -> AsyncIterator[tuple[str, str]]:
         """Yield the name and timestamp (RFC 3339, UTC) of each object."""
-        async for metadata in self._connection.pages(self._stream, f"$O.{self._bucket}.M.>"):
+        async for metadata in self._connection.read(PAYLOADS, f"$O.{self._bucket}.M.>"):
             yield str(cast("Json", json.loads(metadata.data)).get("name", "")), metadata.time
+
+    def _chunks_subject(self, identity: object) -> str:
+        return f"$O.{self._bucket}.C.{identity}"
 
     def _metadata_subject(self, name: str) -> str:
         return f"$O.{self._bucket}.M.{base64.urlsafe_b64encode(name.encode()).decode()}"
 
     async def _read_metadata(self, name: str) -> Json | None:
-        found = await self._connection.one(self._stream, {"last_by_subj": self._metadata_subject(name)})
+        found = await self._connection.last(PAYLOADS, self._metadata_subject(name))
         metadata = cast("Json", json.loads(found.data)) if found is not None else None
         return None if metadata is None or metadata.get("deleted") else metadata
-
-    async def _purge(self, subject: str) -> None:
-        await self._connection.api.call(f"STREAM.PURGE.{self._stream}", {"filter": subject}, timeout=30.0)

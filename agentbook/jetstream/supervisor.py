@@ -34,8 +34,6 @@ from agentbook.errors import ServerError
 from agentbook.jetstream import copy_detection
 from agentbook.jetstream.server import Folder, NatsServer, explain
 
-LOST_RACE = "another supervisor has the folder"
-
 _CHECK = 0.2  # Seconds between checks that the store still exists. The server itself does not notice.
 # Extra seconds of grace for the first lease, because the starting process may be slow on a busy machine.
 _FIRST_LEASE = 5.0
@@ -261,7 +259,6 @@ class Supervisor:
         return {
             "keeper": os.getpid(),
             "server": self._server.pid,
-            "host": "127.0.0.1",
             "port": login.port,
             "user": login.user,
             "password": login.password,
@@ -283,22 +280,18 @@ def main() -> None:
     system.detach()
     system.collect_garbage_rarely()
     folder = Folder(Path(path))
-    try:
-        if (lock := copy_detection.take(folder)) is None:
-            _report({"error": LOST_RACE, "text": ""})
-            return
-        supervisor = Supervisor(folder, lock, binary, durability, float(grace))
-    except (ServerError, OSError) as error:
-        _report({"error": error.reason if isinstance(error, ServerError) else "server_error", "text": str(error)})
-        return
-    try:
-        supervisor.start()
-        _report({})
-        supervisor.run()
-    except (ServerError, OSError) as error:
-        _report({"error": error.reason if isinstance(error, ServerError) else "server_error", "text": str(error)})
-    finally:
-        supervisor.close()
+    with contextlib.ExitStack() as cleanup:
+        try:
+            if (lock := copy_detection.take(folder)) is None:
+                _report({})  # another supervisor has the folder
+                return
+            supervisor = Supervisor(folder, lock, binary, durability, float(grace))
+            cleanup.callback(supervisor.close)
+            supervisor.start()
+            _report({})
+            supervisor.run()
+        except (ServerError, OSError) as error:
+            _report({"error": error.reason if isinstance(error, ServerError) else "server_error", "text": str(error)})
 
 
 def _report(outcome: dict[str, object]) -> None:

@@ -15,7 +15,6 @@ import asyncio
 import contextlib
 import logging
 import os
-import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -150,14 +149,11 @@ class Transport:
                 reconnected_cb=self._reconnected,
                 closed_cb=self._closed,
             )
-        except (_GiveUp, errors.Error, OSError, ssl.SSLError, TimeoutError) as error:
-            causes = self._connecting or [error]
-            self._connecting = None
-            await self._shut(0.2)
-            raise ConnectFailed(list(causes)) from None
-        except BaseException:
-            self._connecting = None
-            await self._shut(0.2)
+        except BaseException as error:
+            causes, self._connecting = self._connecting, None
+            await self.close(0.2)
+            if isinstance(error, _GiveUp | errors.Error | OSError):
+                raise ConnectFailed(causes or [error]) from None
             raise
         self._connecting = None
         self.up.set()
@@ -177,6 +173,11 @@ class Transport:
     @property
     def closed(self) -> bool:
         return self._client.is_closed
+
+    async def wait_until_up(self, timeout: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout):
+                await self.up.wait()
 
     def inbox(self) -> str:
         return self._client.new_inbox()
@@ -245,10 +246,7 @@ class Transport:
             self.on_drop.discard(dropped)
         return pong.done() and not pong.cancelled() and pong.exception() is None and pong.result()
 
-    async def close(self) -> None:
-        await self._shut(2.0)
-
-    async def _shut(self, timeout: float) -> None:
+    async def close(self, timeout: float = 2.0) -> None:
         client = self._client
         if client.is_connected:
             # Send the last acks and notifications.

@@ -32,7 +32,7 @@ from agentbook.ids import FORMAT_VERSION, SEAL_OBJECT, other_format, root_of
 from agentbook.jetstream import stream_backups, streams
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import MORE_SERVERS, NO_PEERS, STREAM_NOT_FOUND, ApiError, Json, PublishError, Stored
-from agentbook.jetstream.streams import BOOK_ID, DEAD, INPUTS, JOURNAL, MEMO, PAYLOADS, RESTORING, RUNS, stream_name
+from agentbook.jetstream.streams import BOOK_ID, DEAD, INPUTS, JOURNAL, MEMO, PAYLOADS, RESTORING, RUNS
 from agentbook.notices import notify
 from agentbook.runs import control, storage
 from agentbook.runs.copied_books import in_a_copy, suspended, warning_of
@@ -132,7 +132,7 @@ async def _write(connection: Connection, file: IO[bytes], place: str) -> Content
         states: dict[str, Json] = {}
         for base in (JOURNAL, PAYLOADS):  # order matters: a value is stored before the record that refers to it
             with archive.open(base, mode="w", force_zip64=True) as member:
-                states[base] = await stream_backups.download(connection, stream_name(connection.names, base), member)
+                states[base] = await stream_backups.download(connection, connection.names.stream(base), member)
         await changes.read()
         for root, tree in trees.items():
             if _is_purged(latest := changes.trees[root]):  # if it was purged during the backup, its records are gone
@@ -276,7 +276,7 @@ async def _clear_destination(connection: Connection, replace: bool) -> None:
 
 async def _delete(connection: Connection, base: str) -> None:
     if await _state(connection, base):
-        await connection.api.call(f"STREAM.DELETE.{stream_name(connection.names, base)}", timeout=30.0)
+        await connection.api.call(f"STREAM.DELETE.{connection.names.stream(base)}", timeout=30.0)
 
 
 async def _put_tree(connection: Connection, tree: _Tree, contents: Contents) -> None:
@@ -356,7 +356,7 @@ async def _refuse_if_open(connection: Connection, which: str) -> None:
 
 async def _state(connection: Connection, base: str) -> dict[str, int]:
     try:
-        info = await connection.api.call(f"STREAM.INFO.{stream_name(connection.names, base)}")
+        info = await connection.api.call(f"STREAM.INFO.{connection.names.stream(base)}")
     except ApiError as error:
         if error.code != STREAM_NOT_FOUND:
             raise

@@ -20,7 +20,7 @@ from nats_servers import NatsServer
 
 from agentbook import Agent, ToolCall, tool
 from agentbook import open as open_book
-from agentbook.jetstream.streams import layout, stream_name
+from agentbook.jetstream.streams import layout
 from agentbook.settings import Settings
 
 PARTS = 5
@@ -77,7 +77,7 @@ def measure(book, server: NatsServer, runs: int) -> Left:
     told = server.listening["monitoring"][0]
     with urllib.request.urlopen(f"{told}/varz") as answer:
         subscriptions = json.load(answer)["subscriptions"]
-    streams = [stream_name(book.connection.names, base) for base in layout(book.connection.names)]
+    streams = [book.connection.names.stream(base) for base in layout(book.connection.names)]
     found = [book.service.call(book.connection.api.call, f"STREAM.INFO.{stream}") for stream in streams]
     pages = int(Path("/proc/self/statm").read_text().split()[1])
     return Left(

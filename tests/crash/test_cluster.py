@@ -15,7 +15,7 @@ from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook import open as open_book
 from agentbook.errors import ServerError
 from agentbook.jetstream.doctor import doctor
-from agentbook.jetstream.streams import ACCESS, JOURNAL, ensure, layout, stream_name
+from agentbook.jetstream.streams import ACCESS, JOURNAL, ensure, layout
 from agentbook.settings import Settings
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
@@ -52,7 +52,7 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
     with open_book(cluster.url(), settings=Settings(append_deadline=60.0)) as book:
         api, names = book.connection.api, book.connection.names
         bases = [*layout(names), ACCESS]
-        found = [book.service.call(api.call, f"STREAM.INFO.{stream_name(names, base)}") for base in bases]
+        found = [book.service.call(api.call, f"STREAM.INFO.{names.stream(base)}") for base in bases]
         assert {stream["config"]["num_replicas"] for stream in found} == {3}
         assert {stream["config"]["compression"] for stream in found} == {"none"}
         run = book.start(agent, "go", run_id="r")

@@ -15,7 +15,7 @@ import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.durable.tool_call_types import PreparedCall
 from agentbook.jetstream.connection import connect
-from agentbook.jetstream.streams import HISTORY, JOURNAL, PAYLOADS, TASKS, stream_name
+from agentbook.jetstream.streams import HISTORY, JOURNAL, PAYLOADS, TASKS
 from agentbook.runs.engine import DURABLE, MAX_DELIVERED
 
 pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.anyio]
@@ -130,7 +130,7 @@ async def test_results_wait_for_room(books, caplog):
     runs = [book.start(order, 1), book.start(order, LARGE)]
     cancelled = book.start(clerk, "go")
     await until(lambda: len(bank.paid) == 3)
-    streams = [ask(book, f"STREAM.INFO.{stream_name(book.connection.names, base)}") for base in (JOURNAL, PAYLOADS)]
+    streams = [ask(book, f"STREAM.INFO.{book.connection.names.stream(base)}") for base in (JOURNAL, PAYLOADS)]
     for each in streams:
         ask(book, f"STREAM.UPDATE.{each['config']['name']}", each["config"] | {"max_bytes": each["state"]["bytes"] + 9})
     bank.open.set()
@@ -258,7 +258,7 @@ async def test_results_whose_caller_is_cancelled_are_stored_all_the_same(server,
 
 
 async def test_a_large_value_is_whole_though_the_server_has_forgotten_a_chunks_id(server, settings, connection):
-    stream = stream_name(connection.names, PAYLOADS)
+    stream = connection.names.stream(PAYLOADS)
     config = (await connection.api.call(f"STREAM.INFO.{stream}"))["config"]
     await connection.api.call(f"STREAM.UPDATE.{stream}", config | {"duplicate_window": 10**8})
     async with Line(server.target) as line:

@@ -962,8 +962,8 @@ _OUTAGES = (
     Guard(
         "the chunks of a large value are counted",
         "jetstream/streams.py",
-        "if not data or cast(",
-        "if True or cast(",
+        "if not data or await",
+        "if True or await",
         "crash/test_outages.py::test_a_large_value_is_whole_though_the_server_has_forgotten_a_chunks_id",
     ),
     Guard(

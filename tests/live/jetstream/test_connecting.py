@@ -18,7 +18,7 @@ from agentbook.errors import (
 )
 from agentbook.jetstream import streams
 from agentbook.jetstream.connection import connect, parse
-from agentbook.jetstream.streams import JOURNAL, MEMO, PAYLOADS, TIMERS, layout, provision, stream_name
+from agentbook.jetstream.streams import JOURNAL, MEMO, TIMERS, layout, provision
 from agentbook.settings import Settings
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -248,7 +248,7 @@ async def test_two_books_provision_at_once(own_server):
 
 async def test_streams_are_created_with_the_required_configuration(connection):
     for base, wanted in layout(connection.names).items():
-        stream = stream_name(connection.names, base)
+        stream = connection.names.stream(base)
         config = (await connection.api.call(f"STREAM.INFO.{stream}"))["config"]
         for name, value in {"storage": "file", "compression": "s2", "num_replicas": 1, **wanted}.items():
             assert config.get(name, type(value)()) == value, (stream, name)
@@ -313,7 +313,7 @@ async def test_payload_bucket_is_an_object_store_for_every_client(own_server):
 
     connection = await connect(own_server.target, own_server.settings, provision=True)
     client = await nats.connect(own_server.target.url)
-    bucket = await client.jetstream().object_store(connection.names.stream(PAYLOADS))
+    bucket = await client.jetstream().object_store(connection.names.bucket)
     await bucket.put("r/abc", b"x" * 300_000)
     assert (await bucket.get("r/abc")).data == b"x" * 300_000
     await client.close()

@@ -13,7 +13,7 @@ from agentbook import Agent, ScriptedModel, ToolCall, load, tool
 from agentbook.book import open as open_book
 from agentbook.errors import Failure, FormatVersion, JournalError, RunFailed, RunHalted
 from agentbook.jetstream.connection import connect
-from agentbook.jetstream.streams import JOURNAL, TASKS, layout, stream_name
+from agentbook.jetstream.streams import JOURNAL, TASKS, layout
 from agentbook.journal.fenced_writer import TailMoved
 from agentbook.journal.records import Claim, StepValue, ToolIntent
 
@@ -26,11 +26,11 @@ async def everything(connection):
     """The bytes of every message that this book's streams hold."""
     found = {}
     for base in layout(connection.names):
-        name = stream_name(connection.names, base)
+        name = connection.names.stream(base)
         config = (await connection.api.call(f"STREAM.INFO.{name}"))["config"]
         if config.get("allow_direct"):
             for subject in config["subjects"]:
-                found.setdefault(base, []).extend([each.data async for each in connection.pages(name, subject)])
+                found.setdefault(base, []).extend([each.data async for each in connection.read(base, subject)])
     return found
 
 

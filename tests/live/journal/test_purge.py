@@ -16,7 +16,7 @@ from agentbook.durable.claiming import Limits
 from agentbook.errors import Fenced, OperationRejected, RunEnded, RunNotFound, UsageError
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import WrongLastSequence
-from agentbook.jetstream.streams import HISTORY, INPUTS, JOURNAL, MEMO, PAYLOADS, RUNS, TASKS, stream_name
+from agentbook.jetstream.streams import HISTORY, INPUTS, JOURNAL, MEMO, PAYLOADS, RUNS, TASKS
 from agentbook.journal.records import Purged
 from agentbook.notebook.turn_magic import TurnCell
 from agentbook.runs.retention import purge_journal
@@ -50,7 +50,7 @@ def left(book, run="r"):
                 (INPUTS, names.subject("input", run, ">")),
             )
         }
-        bucket = stream_name(names, PAYLOADS)
+        bucket = names.stream(PAYLOADS)
         state = (await connection.api.call(f"STREAM.INFO.{bucket}"))["state"]
         return {**found, PAYLOADS: state["messages"]}
 

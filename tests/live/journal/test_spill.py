@@ -9,7 +9,7 @@ from pydantic_core import to_json
 
 from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
 from agentbook.errors import JournalTruncated, PayloadTooLarge
-from agentbook.jetstream.streams import JOURNAL, PAYLOADS, stream_name
+from agentbook.jetstream.streams import JOURNAL, PAYLOADS
 from agentbook.journal.payloads import filled, references
 from agentbook.journal.reader import FoldCache, audit, read_fold
 
@@ -44,12 +44,12 @@ def step(connection):
 
 async def stored_bytes(connection):
     """Bytes in the object store, and its stream's name."""
-    name = stream_name(connection.names, PAYLOADS)
+    name = connection.names.stream(PAYLOADS)
     return (await connection.api.call(f"STREAM.INFO.{name}"))["state"]["bytes"], name
 
 
 async def limit_store(connection, limit):
-    name = stream_name(connection.names, PAYLOADS)
+    name = connection.names.stream(PAYLOADS)
     config = (await connection.api.call(f"STREAM.INFO.{name}"))["config"]
     await connection.api.call(f"STREAM.UPDATE.{name}", {**config, "max_bytes": limit})
 
@@ -185,8 +185,8 @@ async def damage(step, how):
     elif how == "another":
         await connection.blobs.put(f"{step.run}/{digest}", b'"%s"' % (b"x" * (len(to_json(LARGE)) - 2)))
     else:
-        chunks = {"filter": f"$O.{names.stream(PAYLOADS)}.C.>", "keep": 1}
-        await connection.api.call(f"STREAM.PURGE.{stream_name(names, PAYLOADS)}", chunks)
+        chunks = {"filter": f"$O.{names.bucket}.C.>", "keep": 1}
+        await connection.api.call(f"STREAM.PURGE.{names.stream(PAYLOADS)}", chunks)
     return digest
 
 
