@@ -4,6 +4,9 @@ Each rule is a function that yields violations, and `_RULES` lists them all. The
 record types with the code that writes and replays journals, so that one bug cannot hide another.
 """
 
+# Each rule reads only some kinds of record.
+# pyright: reportMatchNotExhaustive=false
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -41,8 +44,6 @@ from agentbook.journal.records import (
 from agentbook.notices import one_message
 
 __all__ = ["CheckReport", "Violation", "check"]
-
-_RULE = "no call runs without its approval"
 
 _UNSTORED = ("PayloadTooLarge", "ValueNotJournalable")
 
@@ -100,31 +101,32 @@ def check(records: Sequence[Record], *, turns: int | None = None, settled: bool 
     return CheckReport(len(records), tuple(sorted(found, key=lambda violation: violation.seq)))
 
 
+def _violation(rule: str, text: str, *records: Record | None) -> Violation:
+    """Report that the last of `records` breaks a rule. The others, unless None, are the evidence."""
+    involved = tuple(record for record in records if record is not None)
+    return Violation(rule, involved[-1].seq, text, involved)
+
+
 def _head(records: Sequence[Record]) -> Iterator[Violation]:
     rule = "head present"
-    if not records:
-        return
-    first = records[0]
-    if isinstance(first, Purged):
+    if not records or isinstance(first := records[0], Purged):
         return  # a purged journal has only its tombstone
     if not isinstance(first, Claim) or first.head is not None:
         named = first.head if isinstance(first, Claim) else "unknown"
-        yield Violation(rule, first.seq, f"the journal's first record ({named}) is missing", (first,))
+        yield _violation(rule, f"the journal's first record ({named}) is missing", first)
         return
     for record in records[1:]:
         if isinstance(record, Claim | Commit | Pause) and record.head != first.seq:
-            yield Violation(
-                rule, record.seq, f"its head is {record.head}, but the first record is {first.seq}", (first, record)
-            )
+            yield _violation(rule, f"its head is {record.head}, but the first record is {first.seq}", first, record)
 
 
 def _order(records: Sequence[Record]) -> Iterator[Violation]:
     for before, after in pairwise(records):
         if after.seq <= before.seq:
-            yield Violation("ascending sequences", after.seq, f"it follows record {before.seq}", (before, after))
+            yield _violation("ascending sequences", f"it follows record {before.seq}", before, after)
         if after.iteration < before.iteration:
             text = f"turn {after.iteration + 1} follows turn {before.iteration + 1}"
-            yield Violation("turns in order", after.seq, text, (before, after))
+            yield _violation("turns in order", text, before, after)
 
 
 def _fence(records: Sequence[Record]) -> Iterator[Violation]:
@@ -136,11 +138,10 @@ def _fence(records: Sequence[Record]) -> Iterator[Violation]:
             fence, ended = record, None
         elif fence is None or record.claim != fence.claim:
             by = f"fenced by claim {fence.claim[:8]} at record {fence.seq}" if fence else "no claim precedes it"
-            records_ = (fence, record) if fence else (record,)
-            yield Violation("no record after the fence", record.seq, f"claim {record.claim[:8]}: {by}", records_)
+            yield _violation("no record after the fence", f"claim {record.claim[:8]}: {by}", fence, record)
         elif ended is not None:
             text = f"its writer ended with the {ended.kind} at record {ended.seq}"
-            yield Violation(f"no record after its own {ended.kind}", record.seq, text, (ended, record))
+            yield _violation(f"no record after its own {ended.kind}", text, ended, record)
         if isinstance(record, Pause | Commit):
             ended = record
 
@@ -153,7 +154,7 @@ def _dispatches(records: Sequence[Record]) -> Iterator[Violation]:
         if isinstance(record, Claim):
             if claim is not None and paused is not None and record.dispatch <= claim.dispatch:
                 text = f"dispatch {record.dispatch} was paused at record {paused.seq}"
-                yield Violation("a pause ends its dispatch", record.seq, text, (paused, record))
+                yield _violation("a pause ends its dispatch", text, paused, record)
             claim, paused = record, None
         elif isinstance(record, Pause):
             paused = record
@@ -166,7 +167,7 @@ def _numbers(records: Sequence[Record]) -> Iterator[Violation]:
         expected = 0 if before is None else before.n + 1
         if record.n != expected:
             text = f"n is {record.n}, expected {expected} for claim {record.claim[:8]}"
-            yield Violation("n contiguous per claim", record.seq, text, (before, record) if before else (record,))
+            yield _violation("n contiguous per claim", text, before, record)
         last[record.claim] = record
 
 
@@ -180,13 +181,13 @@ def _commits(records: Sequence[Record]) -> Iterator[Violation]:
             text = f"turn {record.iteration + 1} already ended with the commit at record {ended.seq}"
             again = isinstance(record, Commit) and record.advancing
             rule = "one advancing commit per turn" if again else "no record in a committed turn"
-            yield Violation(rule, record.seq, text, (ended, record))
+            yield _violation(rule, text, ended, record)
         if not isinstance(record, Commit):
             continue
         attempt = (record.iteration, record.attempt)
         if attempt in of_attempt:
             text = f"turn {attempt[0] + 1}, attempt {attempt[1]} was committed at record {of_attempt[attempt].seq}"
-            yield Violation("one commit per attempt", record.seq, text, (of_attempt[attempt], record))
+            yield _violation("one commit per attempt", text, of_attempt[attempt], record)
         of_attempt[attempt] = record
         if record.advancing:
             advancing[record.iteration] = record
@@ -200,11 +201,11 @@ def _iterations(records: Sequence[Record]) -> Iterator[Violation]:
             named, actual = record.prev, last.seq if last else None
             if named != actual:
                 text = f"the claim's last commit is {named}, but the journal's is {actual}"
-                yield Violation("claims name the last commit", record.seq, text, (last, record) if last else (record,))
+                yield _violation("claims name the last commit", text, last, record)
             expected = 0 if last is None else last.iteration + 1
             if record.iteration != expected:
                 text = f"turn {record.iteration + 1}, expected {expected + 1}"
-                yield Violation("consecutive turns", record.seq, text, (record,))
+                yield _violation("consecutive turns", text, record)
         if isinstance(record, Commit) and record.advancing:
             last = record
 
@@ -220,13 +221,13 @@ def _answers(records: Sequence[Record]) -> Iterator[Violation]:
         intent, before = intents.get(record.intent), results.setdefault(record.intent, record)
         if intent is None:
             text = f"it refers to record {record.intent}, which is not an intent"
-            yield Violation("every result has an intent", record.seq, text, (record,))
+            yield _violation("every result has an intent", text, record)
         elif before is not record:
             text = f"the intent at record {record.intent} already has a result at record {before.seq}"
-            yield Violation("one result per intent", record.seq, text, (before, record))
+            yield _violation("one result per intent", text, before, record)
         elif (intent.iteration, intent.position) != (record.iteration, record.position):
             text = f"the result is at position {record.position}, but its intent is at {intent.position}"
-            yield Violation("every result has an intent", record.seq, text, (intent, record))
+            yield _violation("every result has an intent", text, intent, record)
 
 
 def _open_intents(records: Sequence[Record]) -> Iterator[Violation]:
@@ -243,7 +244,9 @@ def _open_intents(records: Sequence[Record]) -> Iterator[Violation]:
             case Pause():
                 named = set(record.subjects)
                 unanswered = {seq: intent for seq, intent in unanswered.items() if intent.key not in named}
-            case Commit() | ModelResponse() if not _is_restart_limit(record):
+            case Commit(reason="restart_limit"):
+                pass  # an attempt that restarted too often may leave calls open
+            case Commit() | ModelResponse():
                 # An advancing commit ends the turn. A new attempt closes the open calls of earlier attempts before it
                 # runs anything.
                 ends = isinstance(record, Commit) and record.advancing
@@ -252,13 +255,6 @@ def _open_intents(records: Sequence[Record]) -> Iterator[Violation]:
                         del unanswered[seq]
                         text = f"{intent.name} has no result by record {record.seq}"
                         yield Violation("every intent has a result", seq, text, (intent, record))
-            case _:
-                pass
-
-
-def _is_restart_limit(record: Commit | ModelResponse) -> bool:
-    """Return whether this commit ends an attempt that restarted too often. Such a commit may leave calls open."""
-    return isinstance(record, Commit) and record.reason == "restart_limit"
 
 
 def _inputs(records: Sequence[Record]) -> Iterator[Violation]:
@@ -268,7 +264,7 @@ def _inputs(records: Sequence[Record]) -> Iterator[Violation]:
             before = placed.setdefault(record.request_id, record)
             if before is not record:
                 text = f"input {record.request_id!r} was already placed at record {before.seq}"
-                yield Violation("each input placed once", record.seq, text, (before, record))
+                yield _violation("each input placed once", text, before, record)
 
 
 def _keys(records: Sequence[Record]) -> Iterator[Violation]:
@@ -282,7 +278,7 @@ def _keys(records: Sequence[Record]) -> Iterator[Violation]:
             before = by_key.setdefault(key, record)
             if before.name != record.name or not codec.equal(before.input, record.input):
                 text = f"key {key} belongs to another call at record {before.seq}"
-                yield Violation("one call per key", record.seq, text, (before, record))
+                yield _violation("one call per key", text, before, record)
         elif isinstance(record, ToolResult) and record.reused is not None and record.intent in intents:
             key = intents[record.intent].key
         else:
@@ -290,7 +286,7 @@ def _keys(records: Sequence[Record]) -> Iterator[Violation]:
         same = places.setdefault((record.iteration, record.attempt, key), record)
         if same.position != record.position:
             text = f"it shares key {key} with record {same.seq} at another position"
-            yield Violation("one position per key and attempt", record.seq, text, (same, record))
+            yield _violation("one position per key and attempt", text, same, record)
 
 
 def _reuse(records: Sequence[Record]) -> Iterator[Violation]:
@@ -308,14 +304,14 @@ def _reuse(records: Sequence[Record]) -> Iterator[Violation]:
         original, intent = results.get(record.reused), intents.get(record.intent)
         if original is None or intent is None or original.intent != record.intent:
             text = f"it reuses record {record.reused}, which is not a result of that call"
-            yield Violation("a reused result exists in an earlier attempt", record.seq, text, (record,))
+            yield _violation("a reused result exists in an earlier attempt", text, record)
         elif intent.iteration != record.iteration or intent.attempt >= record.attempt:
             text = f"it reuses a call of turn {intent.iteration + 1}, attempt {intent.attempt}"
-            yield Violation("a reused result exists in an earlier attempt", record.seq, text, (intent, record))
+            yield _violation("a reused result exists in an earlier attempt", text, intent, record)
         before = taken.setdefault((record.iteration, record.attempt, record.reused), record)
         if before is not record:
             text = f"record {record.reused} was already reused in this attempt, at record {before.seq}"
-            yield Violation("each result reused once per attempt", record.seq, text, (before, record))
+            yield _violation("each result reused once per attempt", text, before, record)
 
 
 def _states(records: Sequence[Record]) -> Iterator[Violation]:
@@ -332,9 +328,7 @@ def _states(records: Sequence[Record]) -> Iterator[Violation]:
             if last is None or base != last.seq or record.snapshot != full:
                 actual = f"the last commit is {last and last.seq}, the last full state {full}"
                 text = f"it builds on record {base} and the full state {record.snapshot}; {actual}"
-                yield Violation(
-                    "state builds on the last commit", record.seq, text, (last, record) if last else (record,)
-                )
+                yield _violation("state builds on the last commit", text, last, record)
         last = record
 
 
@@ -345,9 +339,6 @@ def _turns(records: Sequence[Record], turns: int, settled: bool) -> Iterator[Vio
         seq = commits[-1].seq if commits else 0
         text = f"the journal has {len(commits)} advancing commits, the engine counted {turns}"
         yield Violation("commits agree with the engine", seq, text, tuple(commits[-1:]))
-
-
-Rule = Callable[[Sequence[Record]], Iterable[Violation]]
 
 
 def steps(records: Sequence[Record]) -> Iterator[Violation]:
@@ -378,14 +369,10 @@ def steps(records: Sequence[Record]) -> Iterator[Violation]:
                 if marker.ended is not None and not unknown:
                     yield _conflict("a resolution closes an open intent", record, marker.ended)
                 marker.ended = record
-            case _:
-                pass
 
 
 def _conflict(rule: str, record: Record, before: Record) -> Violation:
-    return Violation(
-        rule, record.seq, f"it conflicts with the earlier record {before.seq} ({before.kind})", (before, record)
-    )
+    return _violation(rule, f"it conflicts with the earlier record {before.seq} ({before.kind})", before, record)
 
 
 @dataclass(slots=True)
@@ -398,13 +385,9 @@ class _Marker:
     @property
     def runs_again(self) -> bool:
         """True if the step ended with a definite error or was resolved as ``did_not_happen``, so it may rerun."""
-        match self.ended:
-            case StepError():
-                return self.ended.outcome != "unknown"
-            case Resolution():
-                return self.ended.outcome == "did_not_happen"
-            case _:
-                return False
+        if isinstance(self.ended, StepError):
+            return self.ended.outcome != "unknown"
+        return isinstance(self.ended, Resolution) and self.ended.outcome == "did_not_happen"
 
 
 def _value(record: StepValue, values: dict[str, StepValue], marker: _Marker | None) -> Iterator[Violation]:
@@ -420,9 +403,9 @@ def _value(record: StepValue, values: dict[str, StepValue], marker: _Marker | No
 def _no_marker(record: StepValue | StepError, marker: _Marker | None) -> Violation:
     rule = "an outcome closes an open intent"
     if marker is None or marker.ended is None:
-        return Violation(rule, record.seq, f"step {record.name!r} has no intent", (record,))
+        return _violation(rule, f"step {record.name!r} has no intent", record)
     text = f"the intent at record {marker.record.seq} was already closed at record {marker.ended.seq}"
-    return Violation(rule, record.seq, text, (marker.record, marker.ended, record))
+    return _violation(rule, text, marker.record, marker.ended, record)
 
 
 def facts(records: Sequence[Record]) -> Iterator[Violation]:
@@ -454,7 +437,7 @@ def facts(records: Sequence[Record]) -> Iterator[Violation]:
                 continue
         if needs is not None and needs not in first:
             rule = f"every {'answer' if isinstance(record, Answer) else 'end'} has its {needs[0]}"
-            yield Violation(rule, record.seq, f"there is no {needs[0]} {needs[1]!r} before it", (record,))
+            yield _violation(rule, f"there is no {needs[0]} {needs[1]!r} before it", record)
         before = first.setdefault(place, record)
         if before is not record:
             yield _conflict(rule, record, before)
@@ -478,8 +461,6 @@ def closed_questions(records: Sequence[Record]) -> Iterator[Violation]:
                 for question in record.wait.questions or ():
                     if question in closed:
                         yield _conflict("no pause waits for a closed question", record, closed[question])
-            case _:
-                pass
 
 
 def pinned_errors(records: Sequence[Record]) -> Iterator[Violation]:
@@ -502,14 +483,12 @@ def pinned_errors(records: Sequence[Record]) -> Iterator[Violation]:
             case StepAttempt() | StepValue() if (error := newest.get(record.name)) is not None:
                 if error.seq in pinned_by and error.seq not in retried:
                     text = f"its error at record {error.seq} is pinned by record {pinned_by[error.seq].seq}"
-                    yield Violation("a step with a pinned error does not run again", record.seq, text, (error, record))
-            case _:
-                pass
+                    yield _violation("a step with a pinned error does not run again", text, error, record)
         for seq in record.after if isinstance(record, StepAttempt | Question | StepRuling) else ():
             pinned_by.setdefault(seq, record)
             if seq not in errors:
                 text = f"it pins record {seq}, which is not an earlier error"
-                yield Violation("only earlier errors are pinned", record.seq, text, (record,))
+                yield _violation("only earlier errors are pinned", text, record)
 
 
 def rulings(records: Sequence[Record]) -> Iterator[Violation]:
@@ -527,9 +506,7 @@ def rulings(records: Sequence[Record]) -> Iterator[Violation]:
                 target = record.name if retried else record.was or record.name
                 if target not in (failed if retried else known):
                     text = f"no step {target!r} {'has failed' if retried else 'is recorded'} before it"
-                    yield Violation("an override refers to a recorded step", record.seq, text, (record,))
-            case _:
-                pass
+                    yield _violation("an override refers to a recorded step", text, record)
 
 
 def replay_caught_up(records: Sequence[Record]) -> Iterator[Violation]:
@@ -543,8 +520,9 @@ def replay_caught_up(records: Sequence[Record]) -> Iterator[Violation]:
             markers[record.seq] = record
             if record.unmatched is not None and added.get(record.asked or record.name, 0) < record.unmatched:
                 text = f"step {record.name!r} started while the step at record {record.unmatched} was unmatched"
-                concerned = (markers.get(record.unmatched, record), record)
-                yield Violation("no unsafe call starts before the replay has caught up", record.seq, text, concerned)
+                yield _violation(
+                    "no unsafe call starts before the replay has caught up", text, markers.get(record.unmatched), record
+                )
 
 
 def undos(records: Sequence[Record]) -> Iterator[Violation]:
@@ -561,19 +539,15 @@ def undos(records: Sequence[Record]) -> Iterator[Violation]:
             case SagaCompensated():
                 if record.of not in starts:
                     text = f"it compensates record {record.of}, which does not start a call"
-                    yield Violation("a compensation belongs to a call", record.seq, text, (record,))
+                    yield _violation("a compensation belongs to a call", text, record)
                 if not failed:
-                    yield Violation(
-                        "a compensation follows a failure", record.seq, "no saga has failed before it", (record,)
-                    )
+                    yield _violation("a compensation follows a failure", "no saga has failed before it", record)
                 before = undone.get(record.of)
                 if before is not None:
                     text = f"record {record.of} was already compensated at record {before.seq}"
-                    yield Violation("a call is compensated once", record.seq, text, (before, record))
+                    yield _violation("a call is compensated once", text, before, record)
                 elif record.error is None:
                     undone[record.of] = record
-            case _:
-                pass
 
 
 def resolutions(records: Sequence[Record]) -> Iterator[Violation]:
@@ -590,9 +564,7 @@ def resolutions(records: Sequence[Record]) -> Iterator[Violation]:
                 result = results.get(record.of)
                 if result is not None and result.interrupted is None and not _unstored(result):
                     text = f"the intent at record {record.of} already has a result at record {result.seq}"
-                    yield Violation("only unknown outcomes are resolved", record.seq, text, (result, record))
-            case _:
-                pass
+                    yield _violation("only unknown outcomes are resolved", text, result, record)
 
 
 def _unstored(result: ToolResult) -> bool:
@@ -601,6 +573,7 @@ def _unstored(result: ToolResult) -> bool:
 
 def approvals(records: Sequence[Record]) -> Iterator[Violation]:
     """Check that a call that needs approval starts only after the answer, and that a denial becomes its result."""
+    rule = "no call runs without its approval"
     questions: dict[str, Question] = {}
     answers: dict[str, Answer] = {}
     denied: dict[int, ToolIntent] = {}
@@ -613,20 +586,16 @@ def approvals(records: Sequence[Record]) -> Iterator[Violation]:
             case ToolIntent() if (question := questions.get(f"approve:{record.key}")) is not None:
                 answer = answers.get(question.id)
                 if not _is_call_of(question, answer, record):
-                    yield Violation(
-                        _RULE, record.seq, "the approval was requested for a different call", (question, record)
-                    )
+                    yield _violation(rule, "the approval was requested for a different call", question, record)
                 elif answer is None:
-                    yield Violation(_RULE, record.seq, "the approval is unanswered", (question, record))
+                    yield _violation(rule, "the approval is unanswered", question, record)
                 elif verdict(answer.value) == "supplied" and record.source is None:
-                    yield Violation(_RULE, record.seq, "its result was supplied", (answer, record))
+                    yield _violation(rule, "its result was supplied", answer, record)
                 elif verdict(answer.value) == "denied" and not is_blob(answer.value):
                     denied[record.seq] = record
             case ToolResult(reused=None) if record.intent in denied:
                 if record.error is None or record.error.type not in ("Denied", "PayloadTooLarge"):
-                    yield Violation(_RULE, record.seq, "it was denied", (denied[record.intent], record))
-            case _:
-                pass
+                    yield _violation(rule, "it was denied", denied[record.intent], record)
 
 
 def repetitions(records: Sequence[Record]) -> Iterator[Violation]:
@@ -655,10 +624,8 @@ def repetitions(records: Sequence[Record]) -> Iterator[Violation]:
                     later = reply_of[seq] != reply if result.run == record.run else result.seq < reply[-1]
                     if later and intents[seq].name == record.name and (seq, reply) not in reuses:
                         text = f"{record.name} was started, but the outcome of its call at record {seq} is unknown"
-                        yield Violation("no repetition without an approval", record.seq, text, (intents[seq], record))
+                        yield _violation("no repetition without an approval", text, intents[seq], record)
                 allowed.add(record.key)
-            case _:
-                pass
 
 
 def _replies(records: Sequence[Record]) -> dict[int, tuple[int, int, int]]:
@@ -685,7 +652,7 @@ def _is_call_of(question: Question, answer: Answer | None, intent: ToolIntent) -
 _OF_MESSAGES = (_head, _order, _fence, _numbers)
 """Rules that check a batch of step values (`StepValues`) as one record. Other rules check each step separately."""
 
-_RULES: tuple[Rule, ...] = (
+_RULES: tuple[Callable[[Sequence[Record]], Iterable[Violation]], ...] = (
     _head, _order, _fence, _dispatches, _numbers, _commits, _iterations, _answers, _open_intents, _inputs, _keys,
     _reuse, _states, steps, facts, closed_questions, pinned_errors, rulings, replay_caught_up, undos, resolutions,
     approvals, repetitions,

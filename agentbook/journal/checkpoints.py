@@ -40,15 +40,11 @@ def store(
         snapshot: sequence of the last full state, or None.
         values: references to the values in the turn's records, by key.
     """
-    if base is None or snapshot is None:
-        return StoredState(new, None)
-    grown = _find_append(old, new)
-    if grown is None:
+    if base is None or snapshot is None or (grown := _find_append(old, new)) is None:
         return StoredState(new, None)
     at, appended = grown
-    return StoredState(
-        {"base": base, "at": at, "append": [with_references(item, values) for item in appended]}, snapshot
-    )
+    items = [with_references(item, values) for item in appended]
+    return StoredState({"base": base, "at": at, "append": items}, snapshot)
 
 
 def restore(old: JsonValue, commit: Commit, records: Mapping[int, Record] = _NONE) -> JsonValue:
@@ -89,25 +85,17 @@ def copied(value: JsonValue) -> JsonValue:
 
 def _find_append(old: JsonValue, new: JsonValue) -> tuple[str, list[JsonValue]] | None:
     """Return the path and new items if the only change is an append to one list, otherwise None."""
-    if isinstance(old, list) and isinstance(new, list):
-        appended = _appended_items(old, new)
-        return None if appended is None else ("", appended)
-    if not isinstance(old, dict) or not isinstance(new, dict) or old.keys() != new.keys():
-        return None
-    changed = [key for key in new if not _is_same(old[key], new[key])]
-    # Represent an unchanged state as an empty append.
-    changed = changed or [key for key in new if isinstance(new[key], list)][:1]
-    if len(changed) != 1:
-        return None
-    before, after = old[changed[0]], new[changed[0]]
-    if not isinstance(before, list) or not isinstance(after, list):
-        return None
-    appended = _appended_items(before, after)
-    return None if appended is None else (f"/{changed[0]}", appended)
-
-
-def _appended_items(before: list[JsonValue], after: list[JsonValue]) -> list[JsonValue] | None:
-    return after[len(before) :] if _is_same(before, after[: len(before)]) else None
+    at = ""
+    if isinstance(old, dict) and isinstance(new, dict) and old.keys() == new.keys():
+        changed = [key for key in new if not _is_same(old[key], new[key])]
+        # Represent an unchanged state as an empty append.
+        changed = changed or [key for key in new if isinstance(new[key], list)][:1]
+        if len(changed) != 1:
+            return None
+        at, old, new = f"/{changed[0]}", old[changed[0]], new[changed[0]]
+    if isinstance(old, list) and isinstance(new, list) and _is_same(old, new[: len(old)]):
+        return at, new[len(old) :]
+    return None
 
 
 def _is_same(old: JsonValue, new: JsonValue) -> bool:

@@ -24,19 +24,9 @@ from typing import Literal
 
 from pydantic import JsonValue
 
-from agentbook.journal.fold import Facts, NamedStep, PastCall
-from agentbook.journal.records import (
-    ErrorInfo,
-    Record,
-    Resolution,
-    SagaCompensated,
-    StepAttempt,
-    StepValue,
-    ToolIntent,
-    ToolPartial,
-    ToolResult,
-)
-from agentbook.journal.unknown_outcomes import key_of
+from agentbook.journal.fold import Facts, NamedStep, PastCall, tool_calls_in
+from agentbook.journal.records import ErrorInfo, Record, SagaCompensated, StepAttempt, StepValue, ToolIntent
+from agentbook.journal.unknown_outcomes import start_of
 
 UndoStatus = Literal["skip", "unknown", "undo", "done", "uncompensated", "missed", "child"]
 
@@ -53,14 +43,11 @@ class CallToUndo:
 
     @property
     def start(self) -> ToolIntent | StepAttempt | StepValue:
-        if isinstance(self.call, NamedStep):
-            return self.call.start_record
-        assert self.call.intent is not None, "a started call has an intent"
-        return self.call.intent
+        return self.call.start_record if isinstance(self.call, NamedStep) else start_of(self.call)
 
     @property
     def key(self) -> str:
-        return key_of(self.call)
+        return self.call.key
 
     @property
     def subject(self) -> str:
@@ -113,7 +100,7 @@ class RollbackSummary:
 def plan_run(records: Sequence[Record], undoable: Undoable) -> list[CallToUndo]:
     """Plan the rollback of an agent's whole run, latest call first."""
     facts = Facts.of(records)
-    calls = _tool_calls(records)
+    calls = tool_calls_in(records)
     steps = [step for step in facts.steps.values() if step.has_effect and not _is_end(step)]
     plan: dict[int, CallToUndo] = {}
     decided: set[str] = set()
@@ -227,21 +214,3 @@ def _ending(call: PastCall) -> Ending:
 def _is_end(step: NamedStep) -> bool:
     """Return whether this is the record of a saga's exit, which is a step named after the saga."""
     return step.value is not None and step.value.saga == step.value.name
-
-
-def _tool_calls(records: Sequence[Record]) -> dict[int, PastCall]:
-    """Return every started tool call, by the sequence of its intent. Omit calls that only reused an earlier result."""
-    calls: dict[int, PastCall] = {}
-    for record in records:
-        match record:
-            case ToolIntent():
-                calls[record.seq] = PastCall(record.position, record)
-            case ToolPartial() if record.intent in calls:
-                calls[record.intent].partial.append(record.output)
-            case ToolResult(reused=None) if record.intent in calls:
-                calls[record.intent].result = record
-            case Resolution() if record.of in calls:
-                calls[record.of].resolution = record
-            case _:
-                pass
-    return calls

@@ -150,18 +150,18 @@ class Fold:
             if number < attempt:
                 yield from self.attempts[number].tool_calls()
 
-    def key_at(self, call: PastCall) -> str:
-        """Return the idempotency key of a tool call of the current turn, even if the call reused a result."""
+    def intent_of(self, call: PastCall) -> ToolIntent:
+        """Return the intent of a tool call of the current turn, or that of the call whose result it reused."""
         intent = call.intent or (call.result and self.intents[call.result.intent].intent)
         assert intent is not None, "a call has an intent, or reuses the result of one"
-        return intent.key
+        return intent
 
     def unmatched_calls(self) -> list[PastCall]:
         """Return the calls of earlier attempts that may have had an effect and that no later attempt made again."""
         attempt = 1 if self.holder is None else self.holder.attempt
         if attempt == 1 or attempt not in self.attempts:
             return self.left_unmatched
-        matched = {self.key_at(call) for call in self.attempts[attempt].tool_calls()}
+        matched = {self.intent_of(call).key for call in self.attempts[attempt].tool_calls()}
         return self.left_unmatched + [
             call
             for call in self.earlier_calls(attempt)
@@ -395,6 +395,11 @@ class PastCall:
     abandoned: bool = field(default=False, compare=False)
 
     @property
+    def key(self) -> str:
+        assert self.intent is not None, "a started call has an intent"
+        return self.intent.key
+
+    @property
     def open(self) -> bool:
         return self.result is None and self.resolution is None
 
@@ -416,6 +421,24 @@ class PastCall:
         if self.result is not None and self.result.interrupted is not None:
             return self.result.interrupted.cause
         return self.result.error.message if self.result is not None and self.result.error is not None else DIED
+
+
+def tool_calls_in(records: Iterable[Record]) -> dict[int, PastCall]:
+    """Return every started tool call, by the sequence of its intent. Omit calls that only reused an earlier result."""
+    calls: dict[int, PastCall] = {}
+    for record in records:
+        match record:
+            case ToolIntent():
+                calls[record.seq] = PastCall(record.position, record)
+            case ToolPartial() if record.intent in calls:
+                calls[record.intent].partial.append(record.output)
+            case ToolResult(reused=None) if record.intent in calls:
+                calls[record.intent].result = record
+            case Resolution() if record.of in calls:
+                calls[record.of].resolution = record
+            case _:
+                pass
+    return calls
 
 
 def leaves_unknown(result: ToolResult) -> bool:
@@ -599,9 +622,11 @@ class Facts:
                 self._step(record.name).error = record
             case Resolution():
                 for step in self.steps.values():
-                    if step.marker is not None and step.marker.seq == record.of and record.outcome == "unknown":
+                    if step.marker is None or step.marker.seq != record.of:
+                        continue
+                    if record.outcome == "unknown":
                         step.interruption, self.has_interruption = record, True
-                    elif step.marker is not None and step.marker.seq == record.of:
+                    else:
                         step.resolution = step.resolution or record
             case Timer():
                 self.timers.setdefault(record.name, record)

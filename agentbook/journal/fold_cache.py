@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, cast
 
@@ -16,26 +16,14 @@ from pydantic_core import from_json, to_json
 
 from agentbook.errors import JournalError
 from agentbook.journal.fold import Facts, Fold, PastAttempt, PastCall
-from agentbook.journal.records import (
-    Claim,
-    Commit,
-    FailedRequest,
-    InputPlaced,
-    ModelResponse,
-    Pause,
-    Record,
-    Resolution,
-    ToolIntent,
-    ToolResult,
-    from_fields,
-)
+from agentbook.journal.records import ModelResponse, Record, from_fields
 from agentbook.usage import Spent
 
 VERSION = 2
 
 _SMALLEST_COMPRESSED = 64 * 1024
 
-Json = dict[str, object]
+Json = dict[str, Any]
 
 _PLAIN = (
     "upto", "head", "began", "book", "fence", "claims_in_row", "iteration", "state", "snapshot",
@@ -91,9 +79,8 @@ def parse(data: bytes) -> Json | None:
 
 def build(stored: Json) -> Memo | None:
     try:
-        fold = _load(cast("Json", stored["fold"]))
-        return Memo(cast("int", stored["upto"]), cast("str", stored["claim"]), cast("int", stored["n"]), fold)
-    except (JournalError, KeyError, TypeError, AttributeError):
+        return Memo(stored["upto"], stored["claim"], stored["n"], _load(stored["fold"]))
+    except (JournalError, LookupError, TypeError, AttributeError):
         return None
 
 
@@ -121,38 +108,35 @@ def _dump(fold: Fold) -> Json:
 
 
 def _load(stored: Json) -> Fold:
-    intents = [_as_call(cast("Json", call)) for call in cast("list[object]", stored["intents"])]
-    by_seq = {call.intent.seq: call for call in intents if call.intent is not None}
-    attempts = cast("dict[str, Json]", stored["attempts"])
-    facts = Facts.of(cast("Record", _as_record(record)) for record in cast("list[object]", stored["facts"]))
+    intents = _by_intent(map(_as_call, stored["intents"]))
+    unknown = _by_intent(intents[call] if isinstance(call, int) else _as_call(call) for call in stored["uncertain"])
+    unmatched = [_as_call(call) for call in stored["unmatched"]]
+    facts = Facts.of(map(_as_record, stored["facts"]))
     # These are stored separately, because the records that they derive from may have been replaced in the facts.
-    facts.pinned_errors, facts.retried = (set(cast("list[int]", stored[name])) for name in ("stood_on", "retried"))
-    facts.refused_fallbacks = cast("dict[str, str]", stored["refused_fallbacks"])
-    facts.tried, facts.tried_at = cast("int", stored["tried"]), cast("str", stored["tried_at"])
-    uncertain = [
-        by_seq[entry] if isinstance(entry, int) else _as_call(cast("Json", entry))
-        for entry in cast("list[object]", stored["uncertain"])
-    ]
-    unknown = {call.intent.seq: call for call in uncertain if call.intent is not None}
-    unmatched = [_as_call(call) for call in cast("list[Json]", stored["unmatched"])]
-    owners = [cast("ToolIntent", _as_record(intent)) for intent in cast("list[object]", stored["step_owners"])]
+    facts.pinned_errors, facts.retried = set(stored["stood_on"]), set(stored["retried"])
+    facts.refused_fallbacks = stored["refused_fallbacks"]
+    facts.tried, facts.tried_at = stored["tried"], stored["tried_at"]
     return Fold(
-        **{name: cast("Any", stored[name]) for name in _PLAIN},
-        holder=cast("Claim | None", _as_record(stored["holder"])),
-        closed_by=cast("Pause | Commit | None", _as_record(stored["closed_by"])),
-        attempts={int(number): _as_attempt(attempt, by_seq) for number, attempt in attempts.items()},
-        last_commit=cast("Commit | None", _as_record(stored["advancing"])),
-        intents=by_seq,
+        **{name: stored[name] for name in _PLAIN},
+        holder=_as_record(stored["holder"]),
+        closed_by=_as_record(stored["closed_by"]),
+        attempts={int(number): _as_attempt(attempt, intents) for number, attempt in stored["attempts"].items()},
+        last_commit=_as_record(stored["advancing"]),
+        intents=intents,
         unknown_calls=unknown,
         # A call in both collections must be one object, so that a later resolution updates both.
         left_unmatched=[unknown.get(call.intent.seq, call) for call in unmatched if call.intent is not None],
-        step_owners={intent.key: intent for intent in owners},
-        failed_calls=set(cast("list[str]", stored["failed_calls"])),
-        children=set(cast("list[str]", stored["children"])),
+        step_owners={intent.key: intent for intent in map(_as_record, stored["step_owners"])},
+        failed_calls=set(stored["failed_calls"]),
+        children=set(stored["children"]),
         spent=Spent.model_validate(stored["spent"]),
         below=Spent.model_validate(stored["below"]),
         facts=facts,
     )
+
+
+def _by_intent(calls: Iterable[PastCall]) -> dict[int, PastCall]:
+    return {call.intent.seq: call for call in calls if call.intent is not None}
 
 
 def _record(record: Record | None) -> list[object] | None:
@@ -161,11 +145,8 @@ def _record(record: Record | None) -> list[object] | None:
     return [record.seq, record.model_dump(mode="json", exclude_unset=True, by_alias=True, exclude={"seq"})]
 
 
-def _as_record(stored: object) -> Record | None:
-    if stored is None:
-        return None
-    seq, fields = cast("tuple[int, Json]", stored)
-    return from_fields(fields, seq)
+def _as_record(stored: tuple[int, Json] | None) -> Any:
+    return None if stored is None else from_fields(stored[1], seq=stored[0])
 
 
 def _call(call: PastCall) -> Json:
@@ -179,25 +160,18 @@ def _call(call: PastCall) -> Json:
 
 
 def _as_call(stored: Json) -> PastCall:
-    return PastCall(
-        position=cast("int", stored["position"]),
-        intent=cast("ToolIntent | None", _as_record(stored["intent"])),
-        result=cast("ToolResult | None", _as_record(stored["result"])),
-        resolution=cast("Resolution | None", _as_record(stored["resolution"])),
-        partial=stored["partial"],  # pyright: ignore[reportArgumentType] - JSON as it was stored
-    )
+    intent, result, resolution = (_as_record(stored[name]) for name in ("intent", "result", "resolution"))
+    return PastCall(stored["position"], intent, result, resolution, stored["partial"])
 
 
 def _attempt(attempt: PastAttempt) -> Json:
+    def entry(call: ModelResponse | PastCall) -> object:
+        if isinstance(call, ModelResponse):
+            return _record(call)
+        return _call(call) if call.intent is None else call.intent.seq
+
     return {
-        "calls": [
-            _record(call)
-            if isinstance(call, ModelResponse)
-            else call.intent.seq
-            if call.intent is not None
-            else _call(call)
-            for call in attempt.calls.values()
-        ],
+        "calls": [entry(call) for call in attempt.calls.values()],
         "placed": [_record(placed) for placed in attempt.placed],
         "failed": [_record(failed) for failed in attempt.failed],
         "commit": _record(attempt.commit),
@@ -205,19 +179,14 @@ def _attempt(attempt: PastAttempt) -> Json:
 
 
 def _as_attempt(stored: Json, intents: Mapping[int, PastCall]) -> PastAttempt:
-    calls: dict[int, ModelResponse | PastCall] = {}
-    for entry in cast("list[object]", stored["calls"]):
-        match entry:
-            case int():
-                call: ModelResponse | PastCall = intents[entry]
-            case list():
-                call = cast("ModelResponse", _as_record(cast("object", entry)))
-            case _:
-                call = _as_call(cast("Json", entry))
-        calls[call.position] = call
+    def call_of(entry: Any) -> ModelResponse | PastCall:
+        if isinstance(entry, int):
+            return intents[entry]
+        return _as_call(entry) if "position" in entry else _as_record(entry)
+
     return PastAttempt(
-        calls=calls,
-        placed=[cast("InputPlaced", _as_record(placed)) for placed in cast("list[object]", stored["placed"])],
-        failed=[cast("FailedRequest", _as_record(failed)) for failed in cast("list[object]", stored["failed"])],
-        commit=cast("Commit | None", _as_record(stored["commit"])),
+        calls={call.position: call for call in map(call_of, stored["calls"])},
+        placed=[_as_record(placed) for placed in stored["placed"]],
+        failed=[_as_record(failed) for failed in stored["failed"]],
+        commit=_as_record(stored["commit"]),
     )

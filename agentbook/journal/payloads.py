@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, TypeVar, cast
 
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
@@ -32,6 +32,7 @@ FIELDS = ("response", "sent", "output", "input", "state", "content", "value", "r
 _INTERRUPTED = "interrupted"
 
 Json = dict[str, object]
+R = TypeVar("R", bound=Record)
 
 
 def is_blob(value: object) -> bool:
@@ -130,7 +131,7 @@ def reference(record: Record, name: str) -> object:
     return value
 
 
-async def filled(connection: Connection, record: Record) -> Record:
+async def filled(connection: Connection, record: R) -> R:
     """Return the record with its large values loaded from the object store. Raises as `fetch_value` does."""
     values = {
         digest: await fetch_value(connection, record.run, reference(record, name))
@@ -150,7 +151,7 @@ async def filled_to_show(connection: Connection, record: Record) -> Record:
         return record
 
 
-def filled_from(values: Mapping[str, bytes], record: Record) -> Record:
+def filled_from(values: Mapping[str, bytes], record: R) -> R:
     digests = _digests(record)
     if not digests:
         return record
@@ -162,4 +163,4 @@ def filled_from(values: Mapping[str, bytes], record: Record) -> Record:
             fields[name] = from_json(values[digest])
     if record.kind == "question":
         fields["prompt"] = fields.pop("content")
-    return from_fields(fields, record.seq)
+    return cast("R", from_fields(fields, record.seq))

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from typing import Generic, TypeVar, cast
+from typing import Generic, TypeVar
 from weakref import WeakKeyDictionary
 
 from pydantic_core import from_json
@@ -257,7 +257,7 @@ async def _add(connection: Connection, fold: Fold, stored: list[Stored], before:
     full = (last.snapshot or last.seq) if last is not None else 0
     done = last.iteration if last is not None else -1
     # A later full state replaces the earlier ones, so only the newer commits are loaded.
-    current = {each.seq: cast("Commit", await filled(connection, each)) for each in commits if each.seq >= full}
+    current = {each.seq: await filled(connection, each) for each in commits if each.seq >= full}
     needed = {seq for commit in current.values() for seq in records_used_by(commit)}
     needed |= {record.seq for record in records if record.iteration > done or isinstance(record, _KEPT)}
     for record, message in zip(records, stored, strict=True):

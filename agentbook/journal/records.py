@@ -1,6 +1,6 @@
 """Journal records: one frozen model per kind (journal/README.md, Envelope).
 
-Callers set only the fields of a record's kind, and `writer.Writer` fills in the envelope. Field names are part of the
+Callers set only the fields of a record's kind, and `Writer` fills in the envelope. Field names are part of the
 stored format and never change.
 """
 

@@ -13,10 +13,10 @@ from agentbook.errors import ResumeHalt
 from agentbook.ids import AGENT_STEP
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.approval_requests import verdict
-from agentbook.journal.fold import Fold, NamedStep, PastCall
+from agentbook.journal.fold import Fold, NamedStep, PastCall, tool_calls_in
 from agentbook.journal.reader import FoldCache, read_fold, read_journal
-from agentbook.journal.records import Commit, ToolIntent
-from agentbook.journal.unknown_outcomes import Call, Halted, key_of, start_of, started_calls, unpaused_halt
+from agentbook.journal.records import ToolIntent
+from agentbook.journal.unknown_outcomes import Call, Halted, start_of, started_calls, unpaused_halt
 
 
 class EarlierCall(NamedTuple):
@@ -36,7 +36,7 @@ class EarlierCall(NamedTuple):
 
     @property
     def key(self) -> str:
-        return key_of(self.call)
+        return self.call.key
 
     @property
     def names(self) -> set[str | None]:
@@ -92,10 +92,10 @@ async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, F
 def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool) -> Iterator[EarlierCall]:
     """Yield the unsafe calls in one journal that a new call could repeat. Omit calls that are still executing."""
     running = fold.fence if is_live else None
-    replaced = {key_of(call): call for call in unmatched}
+    replaced = {call.key: call for call in unmatched}
     is_settled = not (replaced or fold.unknown_calls) and all(call.result for call in fold.intents.values())
     # A key has several intents if a call ran again after `did_not_happen`. Only the newest counts.
-    for key, call in () if is_settled else (replaced | {key_of(call): call for call in started_calls(fold)}).items():
+    for key, call in () if is_settled else (replaced | {call.key: call for call in started_calls(fold)}).items():
         intent = call.intent
         if intent is None or intent.replay == "safe" or intent.seq in fold.facts.compensated:
             continue
@@ -156,9 +156,4 @@ def _approved_in(fold: Fold) -> Iterator[tuple[str, int]]:
 
 async def _all_calls(connection: Connection, run: str) -> list[PastCall]:
     """Read a sub-agent's tool calls of all turns from its journal, because a `Fold` keeps only the current turn's."""
-    fold, calls = Fold(), dict[int, PastCall]()
-    for record in await read_journal(connection, run, AGENT_STEP):
-        if not isinstance(record, Commit):
-            fold.add(record)
-            calls |= fold.intents
-    return list(calls.values())
+    return list(tool_calls_in(await read_journal(connection, run, AGENT_STEP)).values())

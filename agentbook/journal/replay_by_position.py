@@ -22,7 +22,7 @@ All functions are pure.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from pydantic import JsonValue
@@ -33,6 +33,11 @@ from agentbook.ids import call_key
 from agentbook.journal.approval_requests import approval_digest, approval_id, approvals_under, denial, denial_of
 from agentbook.journal.fold import Fold, PastCall
 from agentbook.journal.records import Answer, FailedRequest, ModelResponse, OnUnknown, Replay, ToolIntent, ToolResult
+
+_CAUSE = (
+    "Likely cause: the code of the agent, handler or tools changed after the turn started, or it is not "
+    "deterministic (it depends on time, random numbers or a global)."
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +125,7 @@ def decide_model_call(past: Fold, attempt: int, position: int) -> ModelDecision:
             ]
             if failed:
                 return FailedBefore(failed[-1])
-            raise ReplayMismatch(position, _describe(recorded), "a model call", _cause(past))
+            raise ReplayMismatch(position, _describe(recorded), "a model call", _CAUSE)
 
 
 def decide_tool_call(
@@ -143,8 +148,8 @@ def decide_tool_call(
     recorded = past.attempt(attempt).calls.get(position)
     if recorded is None:
         return _decide_unrecorded(past, attempt, position, name, value, batch)
-    if isinstance(recorded, ModelResponse) or not _same(recorded, name, value, past):
-        raise ReplayMismatch(position, _describe(recorded), _rendered(name, value), _cause(past))
+    if isinstance(recorded, ModelResponse) or not _matches(past.intent_of(recorded), name, value):
+        raise ReplayMismatch(position, _describe(recorded), _rendered(name, value), _CAUSE)
     if recorded.result is not None:
         return Recorded(recorded.result)
     assert recorded.intent is not None, "a call without an intent has a result"
@@ -167,7 +172,7 @@ def refuse_missing_calls(past: Fold, attempt: int, made: int) -> None:
     missing = [position for position in past.attempt(attempt).calls if position >= made]
     if missing:
         recorded = past.attempt(attempt).calls[min(missing)]
-        raise ReplayMismatch(min(missing), _describe(recorded), "the end of the turn", _cause(past))
+        raise ReplayMismatch(min(missing), _describe(recorded), "the end of the turn", _CAUSE)
 
 
 def open_before(past: Fold, attempt: int) -> list[PastCall]:
@@ -187,7 +192,7 @@ def resolved_before(past: Fold, attempt: int) -> list[PastCall]:
 def same_reply(past: Fold, attempt: int, positions: Sequence[int], batch: Sequence[ToolDecision]) -> frozenset[str]:
     """Return the keys of the tool calls that one model reply requested. They never count as repeats of each other."""
     calls = (call for call in map(past.attempt(attempt).calls.get, positions) if isinstance(call, PastCall))
-    return frozenset((*map(past.key_at, calls), *_keys(past, batch)))
+    return frozenset(_keys(past, calls, batch))
 
 
 def siblings_by_id(past: Fold, attempt: int, position: int, call_id: str | None) -> Iterator[str]:
@@ -225,7 +230,7 @@ def _decide_unrecorded(
     question = past.facts.questions.get(approval_id(key))
     if question is not None and question.digest != approval_digest(name, value):
         recorded = f"an approval request: {question.prompt}, record {question.seq}"
-        raise ReplayMismatch(position, recorded, _rendered(name, value), _cause(past))
+        raise ReplayMismatch(position, recorded, _rendered(name, value), _CAUSE)
     denied = denial(past.facts, key, name, value)
     return RunNow(key) if denied is None else DeniedCall(key, denied, None)
 
@@ -239,7 +244,7 @@ def _key(past: Fold, attempt: int, position: int, name: str, value: JsonValue, b
     run, step, iteration = past.holder.run, past.holder.step, past.iteration
     if attempt == 1:
         return call_key(run, step, iteration, position)
-    taken = {intent.key for intent in _intents(past, attempt)} | set(_keys(past, batch))
+    taken = set(_keys(past, past.attempt(attempt).tool_calls(), batch))
     earlier = [call.intent for call in past.earlier_calls(attempt) if call.intent is not None]
     for intent in sorted(earlier, key=lambda intent: _number(intent.key)):
         if intent.key not in taken and _matches(intent, name, value):
@@ -256,14 +261,8 @@ def _key(past: Fold, attempt: int, position: int, name: str, value: JsonValue, b
     return call_key(run, step, iteration, max(used, default=-1) + 1)
 
 
-def _intents(past: Fold, attempt: int) -> Iterator[ToolIntent]:
-    for call in past.attempt(attempt).tool_calls():
-        intent = call.intent or _reused_intent(call, past)
-        if intent is not None:
-            yield intent
-
-
-def _keys(past: Fold, batch: Sequence[ToolDecision]) -> Iterator[str]:
+def _keys(past: Fold, recorded: Iterable[PastCall], batch: Sequence[ToolDecision]) -> Iterator[str]:
+    yield from (past.intent_of(call).key for call in recorded)
     for decision in batch:
         if isinstance(decision, RunNow | RunAgain | DeniedCall):
             yield decision.key
@@ -284,17 +283,6 @@ def was_requested(intent: ToolIntent, value: JsonValue) -> bool:
     return codec.equal(intent.input, value) if intent.requested is None else intent.requested == codec.digest(value)
 
 
-def _same(recorded: PastCall, name: str, value: JsonValue, past: Fold) -> bool:
-    intent = recorded.intent or _reused_intent(recorded, past)
-    return intent is not None and _matches(intent, name, value)
-
-
-def _reused_intent(recorded: PastCall, past: Fold) -> ToolIntent | None:
-    assert recorded.result is not None, "a call without an intent has a result"
-    original = past.intents.get(recorded.result.intent)
-    return None if original is None else original.intent
-
-
 def _describe(recorded: ModelResponse | PastCall) -> str:
     if isinstance(recorded, ModelResponse):
         return f"a model call ({recorded.model}), record {recorded.seq}"
@@ -306,12 +294,3 @@ def _describe(recorded: ModelResponse | PastCall) -> str:
 def _rendered(name: str, value: JsonValue) -> str:
     text = codec.canonical(value).decode("utf-8", "backslashreplace")
     return f"tool {name}({text if len(text) <= 200 else text[:197] + '…'})"
-
-
-def _cause(past: Fold) -> str:
-    return (
-        "Likely cause: the code of the agent, handler or tools changed after the turn started, or it is not "
-        "deterministic (it depends on time, random numbers or a global)."
-        if past.holder is not None
-        else ""
-    )

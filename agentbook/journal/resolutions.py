@@ -193,7 +193,7 @@ async def resolve_as_holder(
 
 
 def _calls(fold: Fold, subject: str) -> list[Call]:
-    calls: list[Call] = [call for call in started_calls(fold) if call.intent is not None and call.intent.key == subject]
+    calls: list[Call] = [call for call in started_calls(fold) if call.key == subject]
     step = fold.facts.by_key(subject)
     return calls if step is None else [*calls, step]
 
@@ -286,11 +286,7 @@ async def _older_resolution(
             starts.add(record.seq)
         elif isinstance(record, Resolution) and record.of in starts:
             found = record
-    if found is None:
-        return None
-    whole = await filled(connection, found)
-    assert isinstance(whole, Resolution)
-    return whole
+    return found and await filled(connection, found)
 
 
 def _starts(record: Record, subject: str) -> bool:

@@ -92,15 +92,12 @@ def errors_in(error: BaseException) -> list[BaseException]:
 
 
 def resolved_result(past: PastCall) -> ToolResult:
-    resolution, intent = past.resolution, past.intent
+    resolution = past.resolution
     assert resolution is not None
-    assert intent is not None
-    fields: dict[str, object] = {"position": past.position, "intent": intent.seq}
-    if resolution.outcome == "failed":
-        fields["error"] = resolution.error or ErrorInfo(type="Failed", message=f"resolved as failed by {resolution.by}")
-    else:
-        fields["output"] = resolution.value
-    return ToolResult.model_validate(fields)
+    if resolution.outcome != "failed":
+        return ToolResult(position=past.position, intent=resolution.of, output=resolution.value)
+    error = resolution.error or ErrorInfo(type="Failed", message=f"resolved as failed by {resolution.by}")
+    return ToolResult(position=past.position, intent=resolution.of, error=error)
 
 
 def denied_result(position: int, intent: int, answer: Answer) -> ToolResult:
@@ -125,7 +122,7 @@ async def append_result(writer: Writer, result: ToolResult, name: str) -> ToolRe
     The substitute must still end the call, so that it does not run again, and must keep an unknown outcome unknown.
     """
     try:
-        record = await writer.append(result, what=f"the result of {name}")
+        return await writer.append(result, what=f"the result of {name}")
     except (PayloadTooLarge, ValueNotJournalable) as error:
         fields: dict[str, object] = {"position": result.position, "intent": result.intent, "ms": result.ms}
         if result.interrupted is not None:
@@ -134,8 +131,7 @@ async def append_result(writer: Writer, result: ToolResult, name: str) -> ToolRe
             )
         else:
             fields["error"] = error_info(error)
-        record = await writer.append(ToolResult.model_validate(fields))
-    return record
+        return await writer.append(ToolResult.model_validate(fields))
 
 
 def shortened(text: str) -> str:

@@ -39,7 +39,7 @@ class Halted:
 
     @property
     def subject(self) -> str:
-        return key_of(self.call)
+        return self.call.key
 
 
 def start_of(call: Call) -> Start:
@@ -50,13 +50,6 @@ def start_of(call: Call) -> Start:
 
 def started_calls(fold: Fold) -> list[PastCall]:
     return [call for _, call in sorted((fold.unknown_calls | fold.intents).items())]
-
-
-def key_of(call: Call) -> str:
-    if isinstance(call, NamedStep):
-        return call.key
-    assert call.intent is not None, "a started call has an intent"
-    return call.intent.key
 
 
 def unsettled_starts(records: Iterable[Record]) -> list[Start]:
@@ -125,7 +118,7 @@ def open_halts(fold: Fold, pause: Pause | None = None) -> list[ResumeHalt]:
 
 def halt_signal(pause: Pause, call: Call, book: str) -> ResumeHalt:
     """Return the `ResumeHalt` exception for a call listed in a pause record. `book` is the idempotency key prefix."""
-    prefix = _line_prefix(_name(call), key_of(call))
+    prefix = _line_prefix(_name(call), call.key)
     lines = (pause.cause or "").splitlines()
     why = next((line.removeprefix(prefix) for line in lines if line.startswith(prefix)), "")
     return _signal(pause.run, Halted(call, why), pause.seq, book)
@@ -143,7 +136,6 @@ def unpaused_halt(halted: Halted, *, brief: bool = False, book: str = "") -> Res
 
 def _signal(run: str, halted: Halted, seq: int, book: str) -> ResumeHalt:
     call, start = halted.call, start_of(halted.call)
-    tool = isinstance(call, PastCall)
     return ResumeHalt(
         run,
         halted.subject,
@@ -151,7 +143,7 @@ def _signal(run: str, halted: Halted, seq: int, book: str) -> ResumeHalt:
         halted.why,
         input=start.input if isinstance(start, ToolIntent) or start.role is not None else halted.input,
         attempted_at=start.at,
-        partial=tuple(call.partial) if tool else (),
+        partial=tuple(call.partial) if isinstance(call, PastCall) else (),
         seq=seq,
         key=outside_key(book, halted.subject),
     )
@@ -166,11 +158,10 @@ def _name(call: Call) -> str:
 def _open(fold: Fold, pause: Pause) -> Iterator[Call]:
     calls: dict[str, PastCall] = {}
     for call in started_calls(fold):
-        assert call.intent is not None, "a started call has an intent"
         if call.outcome_unknown:
-            calls[call.intent.key] = call
+            calls[call.key] = call
         elif call.resolution is not None:
-            calls.pop(call.intent.key, None)  # a resolution also covers the call's earlier intents
+            calls.pop(call.key, None)  # a resolution also covers the call's earlier intents
     yield from (call for key, call in calls.items() if key in pause.subjects)
     for step in fold.facts.steps.values():
         if step.outcome_unknown and step.key in pause.subjects:

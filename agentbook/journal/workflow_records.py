@@ -74,7 +74,7 @@ class NamedRecords:
     async def mark_started(self, name: str, asked: Asked, saga: str | None = None) -> StepAttempt:
         """Write the intent of an unsafe step, before its function starts."""
         record = await self.writer.append(
-            step_record("step.attempt", {"name": name, "replay": "unsafe", **asked, **_of(saga)})
+            step_record("step.attempt", {"name": name, "replay": "unsafe", **asked, **_present(saga=saga)})
         )
         assert isinstance(record, StepAttempt)
         failpoint("after_step_attempt", record.iteration, name)
@@ -89,7 +89,7 @@ class NamedRecords:
     ) -> StepValue:
         """Record a step's return value. Pass `asked` if the step has no intent; `behind` allows a deferred write."""
         record = await (self.writer.append_behind if behind else self.writer.append)(
-            step_record("step.value", {"name": name, "value": value, **(asked or {}), **_of(saga)}),
+            step_record("step.value", {"name": name, "value": value, **(asked or {}), **_present(saga=saga)}),
             what=f"the value of step {name}",
         )
         assert isinstance(record, StepValue)
@@ -117,19 +117,16 @@ class NamedRecords:
             raised: the serialized exception, if the code receives it.
             asked: the call's description, if the step has no intent that holds it.
         """
-        fields: dict[str, object] = {"name": name, "error": error_info(error), "outcome": outcome, **(asked or {})}
-        if raised is not None:
-            fields["raised"] = raised
+        fields = _present(name=name, error=error_info(error), outcome=outcome, raised=raised) | {**(asked or {})}
         return await self.writer.append(StepError.model_validate(fields))
 
     async def store_resolution(self, of: int, *, happened: bool, value: JsonValue, by: str) -> Resolution:
         """Record a reconciler's resolution of the call whose intent has the sequence `of`."""
-        outcome: dict[str, object] = (
-            {"outcome": "happened", "value": value} if happened else {"outcome": "did_not_happen"}
-        )
-        return await self.writer.append(
-            Resolution.model_validate({"of": of, "by": by, **outcome}), what=f"the resolution of record {of} by {by}"
-        )
+        if happened:
+            resolution = Resolution(of=of, by=by, outcome="happened", value=value)
+        else:
+            resolution = Resolution(of=of, by=by, outcome="did_not_happen")
+        return await self.writer.append(resolution, what=f"the resolution of record {of} by {by}")
 
     async def store_unknown(self, of: int, reason: str) -> Resolution:
         """Record that the code continues without knowing a step's outcome. `of` is the sequence of its intent."""
@@ -152,9 +149,7 @@ class NamedRecords:
         async with self._exclusive():
             if name is not None and (existing := self.facts.slept.get(name)) is not None:
                 return existing
-            fields = {"name": name, "code": code, "waited": waited}
-            present = {field: value for field, value in fields.items() if value is not None}
-            record = await self.writer.append(TimerFired.model_validate(present))
+            record = await self.writer.append(TimerFired.model_validate(_present(name=name, code=code, waited=waited)))
         failpoint("after_timer_fired", record.iteration, name or code or "")
         return record
 
@@ -175,10 +170,7 @@ class NamedRecords:
             if (existing := self.facts.questions.get(id)) is not None:
                 return existing
             fields: dict[str, object] = {"id": id, "prompt": prompt, "schema": schema, **(asked or {})}
-            if digest is not None:
-                fields["digest"] = digest
-            if repeats:
-                fields["repeats"] = list(repeats)
+            fields |= _present(digest=digest, repeats=list(repeats) or None)
             if editable is not None:
                 fields |= editable._asdict()
             return await self.writer.append(Question.model_validate(fields), what=f"the question {id}")
@@ -191,9 +183,7 @@ class NamedRecords:
         async with self._exclusive():
             if (existing := self.facts.answers.get(id)) is not None:
                 return existing
-            fields: dict[str, object] = {"id": id, "value": value}
-            optional = {"by": by, "reason": reason, "source": source}
-            fields |= {name: item for name, item in optional.items() if item is not None}
+            fields = {"id": id, "value": value, **_present(by=by, reason=reason, source=source)}
             return await self.writer.append(Answer.model_validate(fields), what=f"the answer to {id}")
 
     async def fail_saga(self, cause: ErrorInfo, saga: str | None = None) -> SagaFailed:
@@ -204,7 +194,7 @@ class NamedRecords:
         async with self._exclusive():
             if (existing := self.facts.failed.get(saga)) is not None:
                 return existing
-            record = await self.writer.append(SagaFailed.model_validate({"cause": cause, **_of(saga)}))
+            record = await self.writer.append(SagaFailed.model_validate({"cause": cause, **_present(saga=saga)}))
         failpoint("after_saga_failed", record.iteration, saga or "")
         return record
 
@@ -214,8 +204,9 @@ class NamedRecords:
         return await self.writer.append(undo)
 
 
-def _of(saga: str | None) -> dict[str, str]:
-    return {} if saga is None else {"saga": saga}
+def _present(**fields: object) -> dict[str, object]:
+    """Drop the fields that are None, because a record stores every field that is set."""
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 def recorded_error(record: StepError) -> BaseException:

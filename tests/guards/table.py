@@ -172,7 +172,7 @@ _JOURNAL = (
     Guard(
         "another call at a recorded position is a mismatch",
         "journal/replay_by_position.py",
-        "    if isinstance(recorded, ModelResponse) or not _same(recorded, name, value, past):\n",
+        "    if isinstance(recorded, ModelResponse) or not _matches(past.intent_of(recorded), name, value):\n",
         "    if isinstance(recorded, ModelResponse):\n",
         "unit/journal/test_replay.py::test_changed_call_raises_a_mismatch_with_its_position_and_old_calls_still_replay",
     ),
