@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
-from contextlib import aclosing, contextmanager
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
@@ -90,6 +90,7 @@ class FunctionModel:
     def __init__(self, function: ModelFunction, name: str) -> None:
         self.function = function
         self.name = name
+        self.stream = function if is_generator(function) else None
 
     async def respond(self, request: ModelRequest) -> ModelReply:
         answer: object = self.function(request)
@@ -101,13 +102,6 @@ class FunctionModel:
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.name})"
-
-
-class StreamingFunctionModel(FunctionModel):
-    async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
-        answer = cast("AsyncIterator[object]", self.function(request))
-        async for piece in stream_reply(answer, request.replies, self.name):
-            yield piece
 
 
 def as_model(model: object) -> Model:
@@ -124,9 +118,7 @@ def as_model(model: object) -> Model:
             )
         return model
     name = function_name(model)
-    if callable(model) and is_generator(model):
-        return StreamingFunctionModel(cast(ModelFunction, model), name)
-    if callable(model) and (is_async(model) or name == "<lambda>"):
+    if callable(model) and (is_async(model) or is_generator(model) or name == "<lambda>"):
         return FunctionModel(cast(ModelFunction, model), name)
     if callable(model):
         raise ConfigError(
@@ -155,10 +147,10 @@ def as_reply(answer: object, index: int, model_name: str) -> ModelReply:
     return ModelReply(tool_calls=requests)
 
 
-async def stream_reply(
-    answer: AsyncIterator[object], index: int, model_name: str
-) -> AsyncGenerator[str | ModelReply, None]:
-    """Yield the text chunks of a model's stream, then the complete reply.
+async def collect_reply(
+    answer: AsyncIterator[object], index: int, model_name: str, on_text: Callable[[str], None] = lambda _: None
+) -> ModelReply:
+    """Pass the text chunks of a model's stream to `on_text`, and return the complete reply.
 
     The stream may end with a ModelReply, or with tool calls, which are combined with the text. Otherwise the text alone
     is the reply. `index` and `model_name` are passed to `as_reply`.
@@ -176,7 +168,7 @@ async def stream_reply(
                 )
             if isinstance(piece, str):
                 chunks.append(piece)
-                yield piece
+                on_text(well_formed(piece))
             else:
                 reply = as_reply(piece, index, model_name)
                 if not isinstance(piece, ModelReply) and chunks:
@@ -184,18 +176,7 @@ async def stream_reply(
     finally:
         if isinstance(answer, AsyncGenerator):
             await answer.aclose()
-    yield as_reply("".join(chunks), index, model_name) if reply is None else reply
-
-
-async def collect_reply(
-    answer: AsyncIterator[object], index: int, model_name: str, on_text: Callable[[str], None] = lambda _: None
-) -> ModelReply:
-    async with aclosing(stream_reply(answer, index, model_name)) as pieces:
-        async for piece in pieces:
-            if not isinstance(piece, str):
-                return piece
-            on_text(well_formed(piece))
-    raise AssertionError("the stream ended without a reply")
+    return as_reply("".join(chunks), index, model_name) if reply is None else reply
 
 
 async def ask(model: Model, request: ModelRequest, on_text: Callable[[str], None]) -> ModelReply:

@@ -12,7 +12,7 @@ from typing import cast
 from agentbook.durable.tool_call_types import ToolCall
 from agentbook.errors import ConfigError
 from agentbook.models.messages import ModelReply, ModelRequest
-from agentbook.models.model import as_reply, collect_reply, stream_reply
+from agentbook.models.model import Answer, as_reply, collect_reply
 
 Scripted = str | ToolCall | Sequence[ToolCall] | ModelReply | Exception
 Item = Scripted | Callable[[ModelRequest], object]
@@ -89,15 +89,16 @@ class ScriptedModel:
         """
         return await collect_reply(self._generate(request, None), request.replies, self.name)
 
-    async def stream(self, request: ModelRequest) -> AsyncGenerator[str | ModelReply, None]:
+    async def stream(self, request: ModelRequest) -> AsyncGenerator[Answer, None]:
         """Like `respond`, but yield the text word by word before the reply."""
-        async for piece in stream_reply(self._generate(request, self._pace), request.replies, self.name):
-            yield piece
+        async with aclosing(self._generate(request, self._pace)) as pieces:
+            async for piece in pieces:
+                yield piece
 
-    async def _generate(self, request: ModelRequest, pace: float | None) -> AsyncGenerator[object, None]:
+    async def _generate(self, request: ModelRequest, pace: float | None) -> AsyncGenerator[Answer, None]:
         index = request.replies
         self._received.append(request)
-        failure = self._failure(index)
+        failure = self._failures[index].pop(0) if self._failures.get(index) else None
         await asyncio.sleep(self.delay)
         if failure is not None:
             raise failure
@@ -110,7 +111,7 @@ class ScriptedModel:
         if callable(answer):
             answer = answer(request)
             if inspect.isasyncgen(answer):
-                async with aclosing(cast("AsyncGenerator[object, None]", answer)) as pieces:
+                async with aclosing(cast("AsyncGenerator[Answer, None]", answer)) as pieces:
                     async for piece in pieces:
                         yield piece
                 return
@@ -123,12 +124,6 @@ class ScriptedModel:
                 yield word
                 await asyncio.sleep(pace)
         yield reply
-
-    def _failure(self, index: int) -> Exception | None:
-        try:
-            return self._failures[index].pop(0)
-        except (KeyError, IndexError):
-            return None
 
     def __repr__(self) -> str:
         return f"ScriptedModel({len(self._replies)} replies)"
