@@ -224,8 +224,8 @@ class SettableClock:
 
     async def wait_until(self, instant: datetime) -> None:
         """Wait until the clock is set to `instant` or later."""
-        waiter = asyncio.get_running_loop().create_future()
         while True:
+            waiter = asyncio.get_running_loop().create_future()
             with self._lock:
                 if self._now >= instant:
                     return
@@ -235,7 +235,6 @@ class SettableClock:
             finally:
                 with self._lock:
                     del self._waiting[waiter]
-            waiter = asyncio.get_running_loop().create_future()
 
 
 def _wake(waiter: asyncio.Future[None]) -> None:

@@ -18,7 +18,7 @@ from typing import Literal
 
 from agentbook import crashlab, system
 from agentbook.authoring import Agent, tool
-from agentbook.book import Book, Run
+from agentbook.book import Book
 from agentbook.book import open as open_book
 from agentbook.crashlab import Fault, HolderProcess
 from agentbook.durable.tool_call_types import ToolCall
@@ -176,24 +176,21 @@ def play(folder: Path, fault: Fault | None, settings: Settings, report_line: Rep
     settings = replace(settings, dir=folder / "store")
     narrate("Starting nats-server, with an fsync before each acknowledgement …")
     with open_book(settings=settings) as book:
-        if fault is None:
-            run = book.start(agent, REQUEST, run_id=RUN)
-            before: tuple[list[Effect], list[Record]] = ([], [])
-            code = None
-        else:
-            run, code = _run_until_killed(book, fault, settings, narrate)
-            before = (list(effects(ledger)), run.journal())
+        at_crash = None
+        if fault is not None:
+            _run_until_killed(book, fault, settings, narrate)
+            at_crash = list(effects(ledger)), book.get(RUN).journal()
             narrate(f"This process ({os.getpid()}) is resuming the run …")
-            run = book.start(agent, REQUEST, run_id=RUN)
+        run = book.start(agent, REQUEST, run_id=RUN)
         answer = run.wait(timeout=_ANSWER_SECONDS)
         narrate(f"The run has finished: {answer}")
         report = run.check()
         done = list(effects(ledger))
-        guarantees = _check_guarantees(before, done, report, code)
+        guarantees = _check_guarantees(done, report, at_crash)
         return Outcome(answer, run.timeline, run.graph(), report, done, guarantees, story)
 
 
-def _run_until_killed(book: Book, fault: Fault, settings: Settings, report_line: Report) -> tuple[Run, int]:
+def _run_until_killed(book: Book, fault: Fault, settings: Settings, report_line: Report) -> None:
     with crashlab.holder("agentbook.demo:agent", settings=settings, fault=fault, start=RUN, input=REQUEST) as child:
         at = f"{fault.failpoint}{f' of {fault.tool}' if fault.tool else ''}"
         report_line(f"Process {child.pid} is executing run {RUN}; it will be killed (SIGKILL) at failpoint {at} …")
@@ -201,7 +198,6 @@ def _run_until_killed(book: Book, fault: Fault, settings: Settings, report_line:
     if code != system.KILLED:
         raise AgentbookError(f"The demo failed: the first process exited with code {code} instead of being killed.")
     report_line(f"Process {child.pid} is dead.")
-    return book.get(RUN), code
 
 
 def _wait_for_exit(child: HolderProcess, book: Book, at: str) -> int:
@@ -216,39 +212,26 @@ def _wait_for_exit(child: HolderProcess, book: Book, at: str) -> int:
 
 
 def _check_guarantees(
-    before: tuple[list[Effect], list[Record]], done: Sequence[Effect], report: CheckReport, code: int | None
+    done: Sequence[Effect], report: CheckReport, at_crash: tuple[list[Effect], list[Record]] | None
 ) -> list[Guarantee]:
-    seen, records = before
-    starts = Counter((effect.kind, effect.name, effect.key) for effect in done)
     refunds = sum(effect.name == "refund" for effect in done)
-    guarantees = [Guarantee("the refund was started once", refunds == 1, f"{refunds} start{'s'[: refunds != 1]}")]
-    if code is not None:
-        ended = any(record.kind == "commit" and getattr(record, "action", "") == "complete" for record in records)
-        guarantees.insert(
-            0,
-            Guarantee(
-                "the process was killed in mid-run",
-                not ended,
-                f"SIGKILL {_where(records)}, after {len(records)} records and {len(seen)} effects",
-            ),
-        )
-        finished = _finished(records)
-        repeated = [key for key in finished if starts[key] != 1]
-        guarantees.append(
-            Guarantee(
-                "no finished model or tool call ran again",
-                not repeated,
-                f"{len(finished)} had finished" + (f", again: {repeated}" if repeated else ", 0 ran again"),
-            )
-        )
-    guarantees.append(
-        Guarantee(
-            "the journal satisfies all invariants",
-            bool(report),
-            f"{report.records} records, {len(report.violations)} violations",
-        )
-    )
-    return guarantees
+    once = Guarantee("the refund was started once", refunds == 1, f"{refunds} start{'s'[: refunds != 1]}")
+    audited = f"{report.records} records, {len(report.violations)} violations"
+    sound = Guarantee("the journal satisfies all invariants", bool(report), audited)
+    if at_crash is None:
+        return [once, sound]
+    seen, records = at_crash
+    ended = any(record.kind == "commit" and record.action == "complete" for record in records)
+    killed = f"SIGKILL {_where(records)}, after {len(records)} records and {len(seen)} effects"
+    starts, finished = Counter((effect.kind, effect.name, effect.key) for effect in done), _finished(records)
+    repeated = [key for key in finished if starts[key] != 1]
+    again = f"again: {repeated}" if repeated else "0 ran again"
+    return [
+        Guarantee("the process was killed in mid-run", not ended, killed),
+        once,
+        Guarantee("no finished model or tool call ran again", not repeated, f"{len(finished)} had finished, {again}"),
+        sound,
+    ]
 
 
 def _where(records: Sequence[Record]) -> str:

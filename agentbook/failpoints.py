@@ -67,26 +67,22 @@ STEP_FAILPOINTS: dict[str, str] = {
     "after_timer_fired": "the timer's firing is stored, the code has not resumed",
 }
 
-ANY_FAILPOINTS: dict[str, str] = {
-    "after_append": "a record of any kind is stored; the subject is the kind",
-}
-"""The failpoint after every journal write. With `Fault.nth`, a test can crash at each write in turn."""
-
 SAGA_FAILPOINTS: dict[str, str] = {
     "after_saga_failed": "the start of the saga's rollback is stored, no compensation has run",
     "inside_undo": "a compensation's effect has happened, its result is not stored",
     "after_compensated": "the compensation's result is stored",
 }
 
-FAILPOINTS: dict[str, str] = (
-    TURN_FAILPOINTS
-    | MODEL_FAILPOINTS
-    | WAIT_FAILPOINTS
-    | INPUT_FAILPOINTS
-    | STEP_FAILPOINTS
-    | SAGA_FAILPOINTS
-    | ANY_FAILPOINTS
-)
+FAILPOINTS: dict[str, str] = {
+    **TURN_FAILPOINTS,
+    **MODEL_FAILPOINTS,
+    **WAIT_FAILPOINTS,
+    **INPUT_FAILPOINTS,
+    **STEP_FAILPOINTS,
+    **SAGA_FAILPOINTS,
+    # With `Fault.nth`, a test can crash at each write in turn.
+    "after_append": "a record of any kind is stored; the subject is the kind",
+}
 
 _hook: Hook | None = None
 _substitute: Callable[..., Any] | None = None

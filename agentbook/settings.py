@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Literal, get_args
@@ -99,14 +99,7 @@ class Settings:
                 f"heartbeat must be a positive number of seconds below ack_wait ({self.ack_wait:g}), not "
                 f"{self.heartbeat}"
             )
-        for name in (
-            "max_calls",
-            "concurrency",
-            "max_queued_inputs",
-            "max_depth",
-            "max_children",
-            "loop_state_max_bytes",
-        ):
+        for name in (setting.name for setting in fields(self) if setting.type == "int"):
             if getattr(self, name) < 1:
                 raise ConfigError(f"{name} must be at least 1, not {getattr(self, name)}")
         if not all(type(limit) is int and limit >= 1 for limit in self.model_concurrency.values()):
@@ -140,7 +133,7 @@ class Settings:
         for setting in fields(cls):
             variable = _PREFIX + setting.name.upper()
             if text := environ.get(variable, "").strip():
-                overrides[setting.name] = _parse(variable, text, setting.default)
+                overrides[setting.name] = _parse(variable, text, str(setting.type))
         return replace(cls(), **overrides)  # pyright: ignore[reportArgumentType] - parsed by each field's own type
 
 
@@ -158,30 +151,23 @@ def url_from_environment() -> str | None:
     return url
 
 
-def _parse(variable: str, text: str, default: object) -> object:
-    kind = type(default).__name__
+def _parse(variable: str, text: str, annotation: str) -> object:
+    expected, parse = _PARSERS.get(annotation.removesuffix(" | None"), ("string", str))
     try:
-        match default:
-            case bool():
-                return _SWITCH[text.lower()]
-            case int():
-                return int(text)
-            case float():
-                return float(text)
-            case None if variable == f"{_PREFIX}HEARTBEAT":
-                kind = "float"
-                return float(text)
-            case None if variable == f"{_PREFIX}REPLICAS":
-                kind = "int"
-                return int(text)
-            case _ if variable == f"{_PREFIX}MODEL_CONCURRENCY":
-                kind = "list of MODEL=NUMBER"
-                return {name.strip(): int(limit) for name, limit in (part.rsplit("=", 1) for part in text.split(","))}
-            case tuple():
-                return tuple(part.strip() for part in text.split(",") if part.strip())
-            case Path():
-                return Path(text)
-            case _:
-                return text
+        return parse(text)
     except (ValueError, KeyError):
-        raise ConfigError(f"{variable}={text!r} is not a valid {kind}") from None
+        raise ConfigError(f"{variable}={text!r} is not a valid {expected}") from None
+
+
+def _limits(text: str) -> dict[str, int]:
+    return {name.strip(): int(limit) for name, limit in (part.rsplit("=", 1) for part in text.split(","))}
+
+
+_PARSERS: dict[str, tuple[str, Callable[[str], object]]] = {
+    "bool": ("bool", lambda text: _SWITCH[text.lower()]),
+    "int": ("int", int),
+    "float": ("float", float),
+    "tuple[str, ...]": ("list", lambda text: tuple(part.strip() for part in text.split(",") if part.strip())),
+    "Mapping[str, int]": ("list of MODEL=NUMBER", _limits),
+}
+"""The expected format and the parser of a variable, by the annotation of its setting."""
