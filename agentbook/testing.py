@@ -22,7 +22,6 @@ from agentbook.authoring import Runnable
 from agentbook.book import Book, LoadedRun, Run, RunInfo, load
 from agentbook.book import open as open_book
 from agentbook.jetstream import embedded
-from agentbook.jetstream.messages import Target
 from agentbook.models.model import FORCED
 from agentbook.recordings.replayer import differences
 from agentbook.settings import Settings
@@ -39,12 +38,6 @@ def agentbook_server(tmp_path_factory: pytest.TempPathFactory) -> Generator[embe
     lease = embedded.acquire(Settings(dir=folder, durability="process", server_grace=2.0))
     yield lease
     lease.release()
-
-
-@pytest.fixture
-def nats_server(agentbook_server: embedded.Lease) -> Target:
-    """The address and credentials of the session's nats-server."""
-    return agentbook_server.target
 
 
 @pytest.fixture

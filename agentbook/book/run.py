@@ -31,7 +31,7 @@ from agentbook.experiments.forks import NO_VALUE, ending_note, refuse_in_fork, r
 from agentbook.history.calls import Call
 from agentbook.ids import new_run_id, root_of, text_token
 from agentbook.journal.check import CheckReport
-from agentbook.journal.payloads import fetch_value, filled_to_show, reference, references
+from agentbook.journal.payloads import fetch_values, filled_to_show
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Record
 from agentbook.notices import AgentbookWarning
@@ -661,8 +661,7 @@ class Run(Readable):
         records = await self._records(1)
         blobs: dict[str, bytes] = {}
         for record in records:
-            for digest, name in references(record).items():
-                blobs[digest] = await fetch_value(self.book.connection, self.id, reference(record, name))
+            blobs |= await fetch_values(self.book.connection, record)
         return Whole(await storage.with_input(self.book.connection, snapshot), records, blobs)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
@@ -16,7 +16,7 @@ from pydantic_core import from_json, to_json
 from agentbook.errors import JournalTruncated, JournalUnavailable, PayloadTooLarge
 from agentbook.failpoints import failpoint
 from agentbook.jetstream.refusals import StreamFull, Undecided
-from agentbook.journal.records import Interruption, Record, from_fields
+from agentbook.journal.records import Record, from_fields
 
 if TYPE_CHECKING:  # views import `is_blob` without the NATS client
     from agentbook.jetstream.connection import Connection
@@ -112,37 +112,31 @@ async def fetch_value(connection: Connection, run: str, blob: object, *, name: s
 
 def references(record: Record) -> dict[str, str]:
     """Map the digest of each value that a record keeps in the object store to the field that refers to it."""
-    return {digest: name for name, digest in _digests(record).items()}
+    return {blob["$blob"]["sha256"]: name for name, blob in _blobs(record).items()}
 
 
-def _digests(record: Record) -> dict[str, str]:
-    found: dict[str, str] = {}
-    for name in filter(record.model_fields_set.__contains__, (*FIELDS, _INTERRUPTED)):
-        if is_blob(value := reference(record, name)):
-            found[name] = str(cast("dict[str, Json]", value)["$blob"]["sha256"])
-    return found
+def _blobs(record: Record) -> dict[str, Any]:
+    """Return a record's references to the object store, by field."""
+    values = {name: getattr(record, name) for name in FIELDS if name in record.model_fields_set}
+    if record.kind == "tool.result" and record.interrupted is not None and len(record.interrupted.partial) == 1:
+        values[_INTERRUPTED] = record.interrupted.partial[0]
+    return {name: value for name, value in values.items() if is_blob(value)}
 
 
-def reference(record: Record, name: str) -> object:
-    """Return the object store reference in the record's field `name`, for use with `fetch_value`."""
-    value = getattr(record, name, None) if name in record.model_fields_set else None
-    if name == _INTERRUPTED and isinstance(value, Interruption):
-        return value.partial[0] if len(value.partial) == 1 else None
-    return value
+async def fetch_values(connection: Connection, record: Record) -> dict[str, bytes]:
+    """Fetch the values that a record keeps in the object store, by digest. Raises as `fetch_value` does."""
+    blobs = {blob["$blob"]["sha256"]: blob for blob in _blobs(record).values()}
+    return {digest: await fetch_value(connection, record.run, blob) for digest, blob in blobs.items()}
 
 
 async def filled(connection: Connection, record: R) -> R:
     """Return the record with its large values loaded from the object store. Raises as `fetch_value` does."""
-    values = {
-        digest: await fetch_value(connection, record.run, reference(record, name))
-        for digest, name in references(record).items()
-    }
-    return filled_from(values, record)
+    return filled_from(await fetch_values(connection, record), record)
 
 
 async def filled_to_show(connection: Connection, record: Record) -> Record:
     """Load a record's large values for display, unless they are only its state. Log a missing value."""
-    if set(_digests(record)) <= {"state"}:
+    if set(_blobs(record)) <= {"state"}:
         return record
     try:
         return await filled(connection, record)
@@ -152,15 +146,15 @@ async def filled_to_show(connection: Connection, record: Record) -> Record:
 
 
 def filled_from(values: Mapping[str, bytes], record: R) -> R:
-    digests = _digests(record)
-    if not digests:
+    if not (blobs := _blobs(record)):
         return record
     fields = cast("Json", from_json(record.encode()))
-    for name, digest in digests.items():
+    for name, blob in blobs.items():
+        value = from_json(values[blob["$blob"]["sha256"]])
         if name == _INTERRUPTED:
-            cast("Json", fields[name])["partial"] = from_json(values[digest])
+            cast("Json", fields[name])["partial"] = value
         else:
-            fields[name] = from_json(values[digest])
+            fields[name] = value
     if record.kind == "question":
         fields["prompt"] = fields.pop("content")
     return cast("R", from_fields(fields, record.seq))

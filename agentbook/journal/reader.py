@@ -47,7 +47,7 @@ _viewed: WeakKeyDictionary[Connection, dict[str, tuple[Fold, Stored]]] = WeakKey
 
 _DECODE_BATCH = 500
 
-_CACHED_FOLDS = 256
+_CACHED_RUNS = 256
 _CACHED_WAITING = 32
 _KEPT = (Commit, StepValue, StepError, Answer, Resolution)
 """Records whose values are still needed after their turn has ended."""
@@ -59,7 +59,7 @@ class RunCache(Generic[K, V]):
     Waiting runs have a separate, smaller capacity, so that thousands of them cannot evict the active runs.
     """
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int = _CACHED_RUNS) -> None:
         self._size = size
         self._working: dict[K, V] = {}
         self._waiting: dict[K, V] = {}
@@ -80,9 +80,6 @@ class RunCache(Generic[K, V]):
 
 class FoldCache(RunCache[tuple[str, str], Fold]):
     """Caches each run's `Fold` at this worker's last commit or pause. An entry is stale once the journal grows."""
-
-    def __init__(self, size: int = _CACHED_FOLDS) -> None:
-        super().__init__(size)
 
     def keep(self, run: str, step: str, fold: Fold) -> None:
         self.put((run, step), fold, waits=isinstance(fold.closed_by, Pause))

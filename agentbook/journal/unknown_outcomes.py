@@ -10,8 +10,7 @@ from dataclasses import dataclass, replace
 
 from agentbook.errors import ResumeHalt
 from agentbook.ids import outside_key
-from agentbook.journal.fold import DIED as DIED
-from agentbook.journal.fold import Fold, NamedStep, PastCall
+from agentbook.journal.fold import DIED, Fold, NamedStep, PastCall
 from agentbook.journal.records import (
     Pause,
     Record,

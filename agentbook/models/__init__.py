@@ -16,12 +16,12 @@ from agentbook.models.messages import (
     ToolSpec,
     UserMessage,
 )
-from agentbook.models.model import Model, StreamingModel, as_model
+from agentbook.models.model import Model, as_model
 from agentbook.models.plain_values import Sent
 from agentbook.models.provider import ProviderModel
 from agentbook.models.scripted import ScriptedModel
 
 __all__ = [
     "AssistantMessage", "Image", "Message", "Model", "ModelReply", "ModelRequest", "ProviderModel", "ScriptedModel",
-    "Sent", "StreamingModel", "ToolMessage", "ToolRequest", "ToolSpec", "UserMessage", "as_model",
+    "Sent", "ToolMessage", "ToolRequest", "ToolSpec", "UserMessage", "as_model",
 ]  # fmt: skip

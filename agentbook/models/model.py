@@ -50,7 +50,11 @@ _requester: ContextVar[tuple[str, Redactor]] = ContextVar("requester", default=(
 
 @runtime_checkable
 class Model(Protocol):
-    """A language model or a stand-in for one. Implement this protocol to use your own client."""
+    """A language model or a stand-in for one. Implement this protocol to use your own client.
+
+    To stream, add an async generator ``stream(request)`` that yields chunks of text, then the complete reply. If no
+    reply follows, the joined text is the reply. Live viewers see the chunks, and only the reply is journaled.
+    """
 
     @property
     def name(self) -> str:
@@ -59,17 +63,6 @@ class Model(Protocol):
 
     async def respond(self, request: ModelRequest) -> Answer:
         """Answer one request. An exception halts the run, except that a `Failure` fails it."""
-        ...
-
-
-class StreamingModel(Model, Protocol):
-    """A model that streams its reply. `stream` must be an async generator function.
-
-    Streamed text is shown to live viewers. Only the final reply is journaled.
-    """
-
-    def stream(self, request: ModelRequest) -> AsyncIterator[Answer]:
-        """Yield chunks of text, then the complete reply. If no reply follows, the joined text is the reply."""
         ...
 
 
