@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     import pandas as pd
 
     from agentbook.views.call_list import CallList
-    from agentbook.views.chat import Chat
+    from agentbook.views.chat_display import Chat
     from agentbook.views.chat_types import Ask, InputStatus
     from agentbook.views.costs import Costs
     from agentbook.views.gantt import Gantt

@@ -242,7 +242,7 @@ def _pair(left: Call | None, right: Call | None, shared: set[tuple[str, str]]) -
     assert either is not None
     old, new = left and _described(left), right and _described(right)
     # A fork copies a step only if its arguments are equal, apart from idempotency keys.
-    if left and right and old == new and not any("#" in (call.source or "") for call in (left, right)):
+    if left and right and old == new and not (left.is_copied or right.is_copied):
         one, other = _arguments(left), _arguments(right)
         if one[1] and other[1] and not {one, other} <= shared:
             old, new = f"{old} (arguments {one[1]})", f"{new} (arguments {other[1]})"
@@ -254,12 +254,8 @@ def _with_moves(pairs: list[Pair]) -> list[Pair]:
     steps = [pair for pair in pairs if pair.label == "step" and not pair.same]
     left, right = Counter(pair.left for pair in steps), Counter(pair.right for pair in steps)
     moved = {None, *(text for text in left if left[text] == right[text])}
-    return [
-        replace(pair, moved=True)
-        if pair.label == "step" and not pair.same and {pair.left, pair.right} <= moved
-        else pair
-        for pair in pairs
-    ]
+    moves = {pair: replace(pair, moved=True) for pair in steps if {pair.left, pair.right} <= moved}
+    return [moves.get(pair, pair) for pair in pairs]
 
 
 def _divergence(left: Call | None, right: Call | None, *, has_turns: bool) -> str:

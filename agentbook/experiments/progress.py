@@ -20,6 +20,7 @@ from agentbook.experiments.batch import Batch, BatchRow
 from agentbook.notices import redacted
 from agentbook.views import tables
 from agentbook.views.untrusted_text import gist, sentence, visible
+from agentbook.views.words import joined
 
 _REFRESH_SECONDS = 0.5
 _CAUSES = 3
@@ -57,7 +58,7 @@ def bar(batch: Batch) -> Generator[None]:
         task = progress.add_task(_label(batch), total=len(batch.rows), state="")
 
         def update(seconds: float | None) -> None:
-            state = " · ".join(filter(None, (_headline(batch, seconds), _counts(batch, seconds))))
+            state = joined(_headline(batch, seconds), _counts(batch, seconds))
             progress.update(task, completed=batch.counts.total(), state=state)
 
         try:
@@ -102,7 +103,7 @@ def bundle(batch: Batch, seconds: float | None) -> dict[str, str]:
     if seconds is not None:  # afterwards, the caller has the whole table
         body += tables.table(("input", "output", "tokens", "seconds"), list(map(_cells, reversed(batch.recent.copy()))))
     interrupted = "interrupted" if seconds is None and batch.counts.total() < len(batch.rows) else ""
-    text = "\n".join([" · ".join(filter(None, (_label(batch), headline, counts, interrupted))), *causes])
+    text = "\n".join([joined(_label(batch), headline, counts, interrupted), *causes])
     return {"text/html": tables.framed(_label(batch), headline, body, interrupted), "text/plain": text}
 
 

@@ -182,6 +182,11 @@ class Call:
         return _STATUS.get(self.events[-1].kind, "completed" if self.elapsed else "open")
 
     @property
+    def is_copied(self) -> bool:
+        """True if a fork took the outcome from its original. `source` then names the original's call."""
+        return self.source is not None and "#" in self.source
+
+    @property
     def input(self) -> JsonValue:
         """A tool's arguments, a question's prompt or a sleep's deadline, as plain data.
 

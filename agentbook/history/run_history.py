@@ -46,6 +46,7 @@ from agentbook.journal.records import (
     ToolPartial,
     ToolResult,
     ungrouped,
+    usage_in,
 )
 from agentbook.journal.unknown_outcomes import unsettled_starts
 
@@ -165,7 +166,7 @@ class History:
         return claim, min(turn.running, default=turn.free) if turn and turn.renumbered else reported
 
     def _read(self, record: Record) -> Event:
-        event = Event(record, self._continued.get(record.claim, record.claim))
+        event = Event(record, self._continued.get(record.claim, record.claim), usage=usage_in(record))
         turn = self._turns.get(event.turn) or self._turns.setdefault(event.turn, _TurnPositions())
         self._turn_of_claim[event.claim] = turn
         if isinstance(record, Claim):
@@ -228,7 +229,7 @@ class History:
             case StepAttempt() | StepStarted() | StepValue() | StepError():
                 return self._step_call(event, record)
             case ModelResponse() | FailedRequest():
-                event.name, event.ms, event.usage = record.model, record.ms, record.usage
+                event.name, event.ms = record.model, record.ms
                 key = call_key(record.run, record.step, record.iteration, record.position)
                 return self._call("model", record, key, record.attempt)
             case ToolIntent():
@@ -280,7 +281,7 @@ class History:
             if role.agent and isinstance(record, StepAttempt | StepValue):
                 self.agents.append((record.seq, role.agent))
             if role.kind == "model":
-                kind, event.name, event.ms, event.usage = "model", role.name, role.ms, role.usage
+                kind, event.name, event.ms = "model", role.name, role.ms
             elif role.kind == "tool" and (
                 isinstance(record, StepAttempt | StepStarted) or ("tool", key) in self._by_identity
             ):

@@ -17,6 +17,7 @@ from contextlib import AsyncExitStack, aclosing, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from itertools import takewhile
 from typing import cast
 
 from pydantic import JsonValue
@@ -39,7 +40,8 @@ from agentbook.runs import storage
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views import chat_display, markdown
 from agentbook.views import timeline as views_timeline
-from agentbook.views.chat import Chat, Drafts, Transcript, chat_of
+from agentbook.views.chat import Drafts, Transcript, chat_of
+from agentbook.views.chat_display import Chat
 from agentbook.views.chat_types import Ask, Draft, InputStatus
 from agentbook.views.costs import tokens
 from agentbook.views.dashboard import Dashboard, RunLine, RunQuery, dashboard, in_one_line, line_of
@@ -72,8 +74,6 @@ FLUSH_SECONDS = 0.05
 _RUNS_BATCH_SECONDS = 0.1
 _ASKS_SECONDS = 2.0
 _ASKS_SHARE = 20  # rereading pending requests takes at most a twentieth of the time
-
-RunsChanged = Callable[[], None]
 
 
 class LiveRun:
@@ -422,12 +422,8 @@ class LiveTimeline(LiveView):
     def fresh(self) -> int | None:
         """Return the sequence of the oldest record written in the last few seconds, or None if there is none."""
         since = timestamp(self.live.book.connection.clock.now() - _JUST_NOW)
-        found = None
-        for record in reversed(self.live.records.values()):
-            if record.at < since:
-                break
-            found = record.seq
-        return found
+        recent = takewhile(lambda record: record.at >= since, reversed(self.live.records.values()))
+        return min((record.seq for record in recent), default=None)
 
     def troubled(self) -> list[ViewMessage]:
         return self.rebuild(self.timeline)
@@ -563,7 +559,7 @@ class LiveRuns:
         self._shown: dict[str, None] = {}
         self._reached = 0
         self._trouble = ""
-        self._listeners: dict[int, RunsChanged] = {}
+        self._listeners: dict[int, Callable[[], None]] = {}
         self._changed = asyncio.Event()
         self._ready = asyncio.Event()
         self._following: asyncio.Task[None] | None = None
@@ -598,7 +594,7 @@ class LiveRuns:
         await self._ready.wait()
         return run in self._lines
 
-    def listen(self, key: int, changed: RunsChanged) -> None:
+    def listen(self, key: int, changed: Callable[[], None]) -> None:
         """Register `changed` to be called, at a limited rate, whenever a run may have changed."""
         self._listeners[key] = changed
         self._follow()
@@ -694,10 +690,9 @@ class LiveRuns:
 
     async def _read_asks(self) -> None:
         started = time.monotonic()
-        for snapshot in [
-            candidate for run, candidate in self._runs.items() if run not in self._asks_read and self._may_ask(run)
-        ]:
-            if self._runs.get(run := snapshot.run) is not snapshot:
+        unread = {run: each for run, each in self._runs.items() if run not in self._asks_read and self._may_ask(run)}
+        for run, snapshot in unread.items():
+            if self._runs.get(run) is not snapshot:
                 continue
             self._asks_read.add(run)
             try:

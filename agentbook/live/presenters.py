@@ -1,7 +1,8 @@
 """The server side of the views. Each presenter handles the requests of one module in `widgets/`, and sends it updates.
 
-A presenter does not know how its messages travel: through a widget, or over HTTP. It only reads; commands are
-in `chat_actions.py`. Everything here runs on the service loop.
+`answer` handles a message from the view. After a snapshot request, the view gets every change until `close`. A
+presenter does not know how its messages travel: through a widget, or over HTTP. It only reads; commands are in
+`chat_actions.py`. Everything here runs on the service loop.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import Any
 
 from agentbook.book import Run
 from agentbook.book.base import BookBase
@@ -159,17 +160,7 @@ async def read_now(*views: LiveView) -> None:
         raise JournalUnavailable(f"Cannot show run {live.run} yet: the server is not responding.") from None
 
 
-class Presenter(Protocol):
-    """The server side of one view."""
-
-    async def answer(self, message: Mapping[str, object]) -> None:
-        """Handle a message from the view. After a snapshot request, send it every change."""
-
-    def close(self) -> None:
-        """Stop sending changes."""
-
-
-class TimelinePresenter(Presenter):
+class TimelinePresenter:
     """The server side of the timeline view (`timeline.js`)."""
 
     def __init__(self, send: Send, live: LiveTimeline, selection: Selection) -> None:
@@ -202,7 +193,7 @@ class TimelinePresenter(Presenter):
             self._send(change)
 
 
-class CardPresenter(Presenter):
+class CardPresenter:
     """The server side of the chat view (`chat.js`) and of its embedded timeline.
 
     Args:
@@ -244,7 +235,7 @@ class CardPresenter(Presenter):
             self._send({**change, "frame": to_json(self._frame())} if "frame" in change else change)
 
 
-class GraphPresenter(Presenter):
+class GraphPresenter:
     """The server side of the graph view (`graph.js`)."""
 
     def __init__(self, send: Send, live: LiveGraph, selection: Selection) -> None:
@@ -266,7 +257,7 @@ class GraphPresenter(Presenter):
         self._selection.forget(id(self))
 
 
-class DashboardPresenter(Presenter):
+class DashboardPresenter:
     """The server side of the dashboard (`dashboard.js`).
 
     Args:

@@ -28,6 +28,7 @@ from agentbook.models.messages import restored, stored
 
 VERSION = 1
 _HEADER = "agentbook recording"
+_writing = threading.Lock()
 
 Json = dict[str, JsonValue]
 
@@ -46,29 +47,17 @@ class Exchange:
         return [*self.request.messages, self.reply.message()]
 
 
-class Recording:
-    """The exchanges in a file. New ones are written immediately."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        self.exchanges = read(path) if path.exists() else []
-        self._lock = threading.Lock()
-
-    def add(self, exchange: Exchange) -> None:
-        """Store an exchange, replacing any earlier one at the same position in the same run."""
-        with self._lock:
-            # A child process of the crash simulator may have added to the file.
-            self.exchanges = read(self.path) if self.path.exists() else []
-            same = [at for at, other in enumerate(self.exchanges) if _place(other) == _place(exchange)]
-            if not same:
-                self.exchanges.append(exchange)
-            elif self.exchanges[same[0]] == exchange:
-                return  # a replayed turn reports the same exchange again
-            else:
-                self.exchanges[same[0]] = exchange
-            unfinished = self.path.with_name(f"{self.path.name}.{os.getpid()}.part")
-            unfinished.write_bytes(b"".join(to_json(line) + b"\n" for line in _lines(self.exchanges)))
-            system.replace(unfinished, self.path)
+def add(path: Path, exchange: Exchange) -> None:
+    """Store an exchange in a recording, replacing any earlier one at the same position in the same run."""
+    with _writing:
+        exchanges = read(path) if path.exists() else []  # a child process of the crash simulator may have added some
+        at = next((at for at, other in enumerate(exchanges) if _place(other) == _place(exchange)), len(exchanges))
+        if exchanges[at : at + 1] == [exchange]:
+            return  # a replayed turn reports the same exchange again
+        exchanges[at : at + 1] = [exchange]
+        unfinished = path.with_name(f"{path.name}.{os.getpid()}.part")
+        unfinished.write_bytes(b"".join(to_json(line) + b"\n" for line in _lines(exchanges)))
+        system.replace(unfinished, path)
 
 
 def is_recording(path: Path) -> bool:

@@ -28,6 +28,7 @@ from agentbook.models.model import RECORDED, as_recorded, requesting_run
 from agentbook.models.plain_values import as_read
 from agentbook.models.scripted import words
 from agentbook.recordings.exchanges import Exchange, is_recording, read, recorded_in
+from agentbook.views.untrusted_text import clipped
 
 _MAX_PARTS = 4
 _MAX_LINES = 12
@@ -92,22 +93,19 @@ class RecordedModel:
         yield reply
 
     def __repr__(self) -> str:
-        return f"RecordedModel({self.source!r}, {len(self._replies)} replies)"
+        return f"RecordedModel({self.source!r}, {len(self._replies.stored)} replies)"
 
 
 class Replies:
     """Recorded exchanges, indexed by request. `source` and `advice` are used in error messages."""
 
     def __init__(self, exchanges: Sequence[Exchange], source: str, advice: str, *, strict: bool = True) -> None:
-        self._stored = list(exchanges)
+        self.stored = list(exchanges)
         self._source = source
         self._advice = advice
         self._strict = strict
         self._roots = list(dict.fromkeys(exchange.run.partition("~")[0] for exchange in exchanges))
         self._asked: dict[tuple[str, str], list[str]] = {}
-
-    def __len__(self) -> int:
-        return len(self._stored)
 
     @cached_property
     @codec.untrusted()
@@ -115,7 +113,7 @@ class Replies:
         """The exchanges in the form sent to a model. Lazy, because the classes of their values may be defined later."""
         return [
             replace(exchange, request=ModelRequest.model_validate(as_read(exchange.request).model_dump()))
-            for exchange in self._stored
+            for exchange in self.stored
         ]
 
     @cached_property
@@ -131,9 +129,7 @@ class Replies:
         return _renamed(exchange.reply, exchange.run, run, _book_in(request, run))
 
     def result(self, request: ModelRequest | None, call: int | str | None, tool: str) -> ToolMessage:
-        """Return the recorded result of a tool call, or raise `NotRecorded`. `request` and `call` are as in
-        `ToolOrigin`.
-        """
+        """Return the recorded result of the tool call that a `ToolOrigin` describes, or raise `NotRecorded`."""
         for index, result in enumerate(() if request is None else self._results(request)):
             if result.role == "tool" and call in (index, result.call_id):
                 return result
@@ -146,7 +142,7 @@ class Replies:
         request, run = as_recorded(as_read(request)), requesting_run()
         exchange = self._find(request, run)
         calls, start = exchange.reply.tool_calls, len(exchange.after)
-        for later, stored in zip(self._exchanges, self._stored, strict=True):
+        for later, stored in zip(self._exchanges, self.stored, strict=True):
             if later.run == exchange.run and _prefix_length(exchange, later.request):
                 messages = _renamed(stored.request, stored.run, run, _book_in(request, run)).messages
                 return messages[start : start + len(calls)]
@@ -154,18 +150,14 @@ class Replies:
         raise NotRecorded(f"{self._source} ends before the model received the result of {names}. {self._advice}")
 
     def _find(self, request: ModelRequest, run: str) -> Exchange:
-        key = self._match_key_of(request, run)
-        exchange = self._choose(key, run) if key in self._by_key else None
+        # Outside a run, the request may belong to any recorded run.
+        keys = (_match_key(request, root) for root in ([run] if run else self._roots))
+        exchange = next((self._choose(key, run) for key in keys if key in self._by_key), None)
         if exchange is None and not self._strict:
             exchange = self._next(request, run)
         if exchange is None:
             raise self._not_recorded(request, run)
         return exchange
-
-    def _match_key_of(self, request: ModelRequest, run: str) -> str:
-        # Outside a run, the request may belong to any recorded run.
-        keys = [_match_key(request, root) for root in ([run] if run else self._roots)]
-        return next((key for key in keys if key in self._by_key), keys[0])
 
     def _choose(self, key: str, run: str) -> Exchange:
         """Choose among exchanges with identical requests: by run id, then by sub-agent path, then in recorded order."""
@@ -290,14 +282,10 @@ def _text(value: JsonValue) -> str:
 
 def _difference(old: str, new: str) -> str:
     lines = [
-        f"  {line[0]} {_clipped(line[2:])}"
+        f"  {line[0]} {clipped(line[2:], _MAX_WIDTH)}"
         for line in difflib.ndiff(old.splitlines(), new.splitlines())
         if line[:2] in ("- ", "+ ")
     ]
     if len(lines) > _MAX_LINES:
         lines[_MAX_LINES:] = [f"  … {len(lines) - _MAX_LINES} more lines"]
     return "\n".join(lines)
-
-
-def _clipped(line: str) -> str:
-    return line if len(line) <= _MAX_WIDTH else f"{line[: _MAX_WIDTH - 1]}…"

@@ -28,7 +28,7 @@ from agentbook.models.model import (
     requesting_run,
     set_answering,
 )
-from agentbook.recordings.exchanges import Exchange, Recording
+from agentbook.recordings.exchanges import Exchange, add, read
 from agentbook.recordings.recorded_model import RecordedModel, Replies
 from agentbook.views.words import plural
 
@@ -68,7 +68,7 @@ def record(path: str | PathLike[str] | None, *, recorded: bool = False, tools: I
         set_answering(mode := Answering())
         return Models(mode.description)
     file, names = Path(path), frozenset([tools] if isinstance(tools, str) else tools)
-    mode = _recorded(file, names) if recorded or forced else _live(Recording(file.absolute()), names)
+    mode = _recorded(file, names) if recorded or forced else _live(file.absolute(), names)
     set_answering(replace(mode, set_up=partial(record, file.absolute(), recorded=recorded, tools=names)))
     return Models(mode.description)
 
@@ -89,7 +89,7 @@ def _recorded(file: Path, tools: frozenset[str]) -> Answering:
             f"There is no recording {file}. Create it by running once with the live model, without `recorded`."
         )
     advice = f"To record again, run it once with the live model: agentbook.record({file.name!r}) without `recorded`."
-    found = Recording(file).exchanges
+    found = read(file)
     replies = Replies(found, file.name, advice)
     offered = {tool.name for exchange in found for tool in exchange.request.tools}
     if unknown := tools - offered:  # after a typo, the intended tool would run for real
@@ -136,14 +136,15 @@ class _FromRecording:
         return self._replies.reply_to(request, requesting_run())
 
 
-def _live(recording: Recording, tools: frozenset[str]) -> Answering:
+def _live(file: Path, tools: frozenset[str]) -> Answering:
     def on_reply(run: str, model: Model, request: ModelRequest, reply: ModelReply) -> None:
         # Tool results are stored in the following request, so record it whatever the model is.
         if not isinstance(model, ScriptedModel | RecordedModel) or any(spec.name in tools for spec in request.tools):
-            recording.add(Exchange(run, model.name, request, reply))
+            add(file, Exchange(run, model.name, request, reply))
 
-    kept = f", which holds {plural(len(recording.exchanges), 'answer')}" if recording.exchanges else ""
-    return Answering(on_reply=on_reply, description=f"live · each answer is written to {recording.path.name}{kept}")
+    found = read(file) if file.exists() else []
+    kept = f", which holds {plural(len(found), 'answer')}" if found else ""
+    return Answering(on_reply=on_reply, description=f"live · each answer is written to {file.name}{kept}")
 
 
 def _names(tools: Iterable[str]) -> str:

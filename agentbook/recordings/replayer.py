@@ -48,6 +48,7 @@ from agentbook.runs.inputs import Placement, StoredInput
 from agentbook.runs.limits_and_retries import Budget
 from agentbook.runs.snapshots import StopRequest
 from agentbook.settings import Settings
+from agentbook.views.untrusted_text import clipped
 from agentbook.worker.budget import Tally
 from agentbook.worker.registry import Registration, registration_of
 from agentbook.worker.turn import Turn, TurnTask
@@ -154,13 +155,13 @@ async def _drift_of(turn: Replayer, registration: Registration, failure: str) ->
     except Drift as drift:
         return drift
     except ReplayMismatch as error:
-        return Drift(where(place, error.position), both(error.recorded, error.attempted))
+        return Drift.between(place, error.position, error.recorded, error.attempted)
     except JournalError:
         raise
     except Exception as error:  # noqa: BLE001 - the user's code may raise anything
         if type(error).__name__ in failure:
             return None
-        return Drift(where(place, journal.position), both("the turn continued", f"{type(error).__name__}: {error}"))
+        return Drift.between(place, journal.position, "the turn continued", f"{type(error).__name__}: {error}")
     return None
 
 
@@ -184,10 +185,13 @@ def _with_model(agent: Agent, model: Model) -> Agent:
 class Drift(Signal):
     """The code diverged from the recording. This is a signal so that no handler can swallow it."""
 
-    def __init__(self, where: str, what: str) -> None:
-        super().__init__(f"{where}{what}")
-        self.where = where
-        self.what = what
+    def __init__(self, place: Place, position: int, what: str) -> None:
+        self.where, self.what = f"run {place.run}, turn {place.iteration + 1}, position {position}", what
+        super().__init__(f"{self.where}{what}")
+
+    @classmethod
+    def between(cls, place: Place, position: int, recorded: str, attempted: str) -> Drift:
+        return cls(place, position, f":\n  recorded:  {recorded}\n  attempted: {attempted}")
 
 
 class Unrecorded(Signal):
@@ -242,7 +246,7 @@ class ReadOnlyWriter(Writer):
         return codec.canonical(self.fold.state_after(commit))
 
     def _drift(self, recorded: str, attempted: str) -> Signal:
-        return self.end(Drift(where(self.place, self.position()), both(recorded, attempted)))
+        return self.end(Drift.between(self.place, self.position(), recorded, attempted))
 
 
 class ReadOnlyJournal(TurnJournal):
@@ -264,7 +268,7 @@ class ReadOnlyJournal(TurnJournal):
                 await request()
             except NotRecorded as error:
                 changed = f": the model's request has changed (- recorded, + now):\n{error.changed or error}"
-                raise self.writer.end(Drift(where(place, self.position), changed)) from None
+                raise self.writer.end(Drift(place, self.position, changed)) from None
         return await super().model(request, **options)
 
 
@@ -273,14 +277,6 @@ class RecordedPlacement(Placement):
 
     async def _finish_recorded(self) -> list[StoredInput]:
         return []
-
-
-def where(place: Place, position: int) -> str:
-    return f"run {place.run}, turn {place.iteration + 1}, position {position}"
-
-
-def both(recorded: str, attempted: str) -> str:
-    return f":\n  recorded:  {recorded}\n  attempted: {attempted}"
 
 
 def _describe(record: Record) -> str:
@@ -297,5 +293,4 @@ def _describe(record: Record) -> str:
 
 
 def _shown(value: object) -> str:
-    text = codec.canonical(cast("JsonValue", value)).decode("utf-8", "backslashreplace")
-    return text if len(text) <= _SHOWN else f"{text[: _SHOWN - 1]}…"
+    return clipped(codec.canonical(cast("JsonValue", value)).decode("utf-8", "backslashreplace"), _SHOWN)

@@ -107,7 +107,7 @@ def _cells(call: Call) -> Sequence[str]:
     name = words.brief(call.input) if call.kind == "question" else name
     name = f"↳ {name} in #{call.parent.number}" if call.parent else name
     took, tokens = "" if call.ms is None else words.duration(call.ms), read_usage(call.usage).tokens
-    status = " · ".join(filter(None, (call.status, words.source(call.source))))
+    status = words.joined(call.status, words.source(call))
     return str(call.number), call.kind, name, status, took, f"{tokens:,.0f}" if tokens else "", _result(call)
 
 

@@ -109,7 +109,7 @@ def _outcome(end: Event, limits: DisplayLimits) -> str:
         shown = _row("assistant", _reply(reply.get("text"), reply["tool_calls"], limits))
     else:
         shown = values.render(end.value, limits)
-    if source := words.source(end.call and end.call.source):
+    if source := words.source(end.call):
         shown = note(f"Not run: {source}") + shown
     displayed = "".join(values.render(value, limits) for value in end.shown)
     return shown + (displayed and note("Displayed, and not sent to a model") + displayed)

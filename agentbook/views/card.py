@@ -15,7 +15,7 @@ from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
 from agentbook.views.cell_changes import CellFacts
 from agentbook.views.timeline import Timeline
-from agentbook.views.timeline_types import Block, Chip, own
+from agentbook.views.timeline_types import Block, Chip
 
 Found = Literal["new", "taken_up", "finished", "purged"]
 """The state in which an execution of a cell found its run."""
@@ -76,22 +76,17 @@ def frame_of(timeline: Timeline, *, asks: Sequence[str], explained: bool, last: 
     over = head.status in TERMINAL
     short = head.tone == "busy" or (explained and over)
     state = "needs you" if asks else head.headline.partition(" · ")[0] if short else head.headline
-    takeovers = [
-        (block, at)
-        for block in timeline.blocks
-        for at, row in enumerate(block.rows)
-        if row.fence is not None and not row.fence.closed
-    ]
+    takeovers = [(block, at) for block in timeline.blocks for at, row in enumerate(block.rows) if row.takeover]
     lead, news = _after(takeovers, timeline.blocks) if takeovers else ("", "")
     return Frame(
         title=head.title or head.run,
-        state=" · ".join(filter(None, (state, head.check))),
+        state=words.joined(state, head.check),
         tone="you" if asks else head.tone,
         since=None if asks else head.since,
         ended=last if over else None,
         lead=lead,
         news=news,
-        summary=" · ".join(filter(None, (head.detail, head.spent, "taken over" if takeovers else "", "Timeline"))),
+        summary=words.joined(head.detail, head.spent, "taken over" if takeovers else "", "Timeline"),
         eventful=bool(takeovers or head.check) or "halt" in asks or head.status in ("failed", "aborted"),
         cancel=head.status in ("running", "waiting", "halted") and head.tone != "ok",
         halted=head.status == "halted",
@@ -108,32 +103,26 @@ def for_execution(frame: Frame, found: Found | None, at: str, *, timeline: bool,
     """
     if found == "purged":
         return replace(frame, lead="", news=f"{words.PURGED} {words.NEW_RUN_WARNING}", new_run=new_run)
+    frame = replace(frame, unfolded=frame.unfolded or timeline)
     if found == "finished" and frame.ended is not None and frame.ended <= at:
         news = f"{words.RECORDED_RESULT} {words.NEW_RUN_WARNING}" if new_run else words.RECORDED_RESULT
-        return replace(
-            frame, lead="", news=news, recorded=bool(frame.ended), new_run=new_run,
-            unfolded=frame.unfolded or timeline,
-        )  # fmt: skip
+        return replace(frame, lead="", news=news, recorded=bool(frame.ended), new_run=new_run)
     if found == "taken_up" and not frame.lead:
         frame = replace(frame, lead="Resumed.", news="This run was started earlier. Completed calls are not repeated.")
     unsuccessful = frame.halted or (frame.ended is not None and frame.tone != "ok")
     if new_run and unsuccessful:
         frame = replace(frame, news=f"{frame.news} {words.NEW_RUN_WARNING}".lstrip(), new_run=True)
-    return replace(frame, unfolded=frame.unfolded or timeline)
+    return frame
 
 
 def _after(takeovers: Sequence[tuple[Block, int]], blocks: Sequence[Block]) -> tuple[str, str]:
     newest = max((block.rows[at] for block, at in takeovers), key=lambda row: row.seq)
-    calls = [
-        chip for block in blocks for row in block.rows for chip in row.chips if chip.kind in CALLS and own(chip, row)
-    ]
+    calls = [chip for block in blocks for row in block.rows for chip in row.executed if chip.kind in CALLS]
     completed = [chip for chip in calls if chip.state == "ran" and (chip.seq or 0) < newest.seq]
     unknown, repeated, unrecorded = list[Chip](), list[Chip](), list[Chip]()
     for block, at in takeovers:
-        interrupted = {
-            chip.column for row in block.rows[:at] for chip in row.chips if chip.state in ("unknown", "fenced")
-        }
-        since = {chip.column: chip for row in block.rows[at:] for chip in row.chips if own(chip, row)}
+        interrupted = {chip.column for row in block.rows[:at] for chip in row.chips if chip.state == "unknown"}
+        since = {chip.column: chip for row in block.rows[at:] for chip in row.executed}
         revisited = [chip for column, chip in since.items() if column in interrupted]
         unknown += [chip for chip in revisited if chip.state == "interrupted" and chip not in unknown]
         repeated += [chip for chip in revisited if chip.state in ("reran", "running") and chip not in repeated]

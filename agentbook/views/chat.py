@@ -43,15 +43,15 @@ from agentbook.usage import read_usage
 from agentbook.views import values, words
 from agentbook.views.call_panel import Panel
 from agentbook.views.card import frame_of
-from agentbook.views.chat_display import render_html, render_text
-from agentbook.views.chat_types import YOU, Ask, Box, ChatData, Draft, Entry, EntryKind, InputStatus
+from agentbook.views.chat_display import Chat
+from agentbook.views.chat_types import YOU, Ask, Box, Draft, Entry, EntryKind, InputStatus
 from agentbook.views.run_facts import RunFacts
 from agentbook.views.timeline import Timeline
 from agentbook.views.timeline import build as timeline_of
 from agentbook.views.timeline_types import Block, Chip, kept
 from agentbook.views.untrusted_text import prose, sentence, visible
 from agentbook.views.values import has_picture, written
-from agentbook.views.words import State, plural
+from agentbook.views.words import State
 
 _DETAILS = 4_000
 
@@ -68,20 +68,6 @@ SIGNS = {
     "refused": "✗",
 }  # fmt: skip
 """The symbol for each state of an input."""
-
-
-@dataclass(frozen=True, slots=True, repr=False)
-class Chat(ChatData):
-    """A run as a conversation."""
-
-    def __str__(self) -> str:
-        return render_text(self)
-
-    def __repr__(self) -> str:
-        return f"<chat of {self.head.run}: {plural(len(self.entries), 'entry').replace('entrys', 'entries')}>"
-
-    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
-        return {"text/html": render_html(self), "text/plain": str(self)}
 
 
 def build(
@@ -112,12 +98,12 @@ def chat_of(
     frame = frame_of(timeline, asks=[ask.kind for ask in asks], explained=explained, last=last)
     frame = replace(frame, stop=_can_stop(facts, asks))
     if facts.fork is not None:
-        answered = sum("#" in (call.source or "") for call in history.calls)
+        answered = sum(call.is_copied for call in history.calls)
         free = f" The original run answered {words.plural(answered, 'call')}, at no cost." * bool(answered)
         label = words.fork(facts.fork.of, facts.fork.at)
         frame = replace(frame, fork=label, original=facts.fork.of, experiment=f"This is an experiment.{free}")
     entries = _asked_once(_failed_once(entries, asks), asks)
-    return Chat(timeline.head, entries, tuple(inputs), tuple(asks), box(facts, asks), frame)
+    return Chat(timeline.head, entries, tuple(inputs), tuple(asks), _box(facts, asks), frame)
 
 
 def _failed_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry, ...]:
@@ -159,10 +145,10 @@ def _asked_once(entries: tuple[Entry, ...], asks: Sequence[Ask]) -> tuple[Entry,
     return tuple(marked)
 
 
-def box(facts: RunFacts, asks: Sequence[Ask] = ()) -> Box:
+def _box(facts: RunFacts, asks: Sequence[Ask]) -> Box:
     status = facts.status
     if status is None or not facts.listens:
-        return Box(None, "")
+        return Box()
     if status not in TERMINAL and any(ask.kind in ("question", "approval", "halt") for ask in asks):
         return Box("steer", words.BOX_HALTED, second=True, only_if_typed=True)
     if facts.finished and facts.conversation:
@@ -268,9 +254,9 @@ class Transcript:
             del self._chips[at]
             self._dirty.add(at[2])
         for row in block.rows:
-            if row.fence is not None and not row.fence.closed:
-                seq, took = row.fence.seq, words.taken_over([row.holder])
-                entry = Entry(f"{seq}.fence", seq, "note", row.holder, block.title, took, None, row.fence.text)
+            if fence := row.takeover:
+                seq, took = fence.seq, words.taken_over([row.holder])
+                entry = Entry(f"{seq}.fence", seq, "note", row.holder, block.title, took, None, fence.text)
                 if self._takeovers.get(seq) != entry:
                     self._takeovers[seq] = entry
                     self._dirty.add(seq)
@@ -284,10 +270,8 @@ class Transcript:
             if event.of == "model" and event.kind == "failed" and (cut := _spoken(event.value)):
                 yield replace(self._entry(event, "agent", self._agent, cut, how="truncated"), id=f"{seq}.cut")
             if isinstance(event.record, Stopped) and event.record.text:
-                yield replace(
-                    self._entry(event, "agent", self._speaker(event), prose(event.record.text), how="stopped"),
-                    id=f"{seq}.cut",
-                )
+                stopped = self._entry(event, "agent", self._speaker(event), prose(event.record.text), how="stopped")
+                yield replace(stopped, id=f"{seq}.cut")
             if not event.hidden and (entry := self._of(event)) is not None:
                 entry = replace(entry, id=f"{entry.id}.{number}") if number else entry
                 past = event.turn in self._failed and event.record.kind != "commit"
@@ -361,8 +345,8 @@ class Transcript:
         usage = read_usage(event.usage)
         counts = [usage.tokens] if None in (usage.input, usage.output) else [usage.input, usage.output]
         tokens = " → ".join(f"{count:,.0f}" for count in counts if count is not None)
-        note = " · ".join([*words.spent(tokens, usage.cost), *([words.duration(event.ms)] if event.ms else [])])
-        note = words.source(event.call and event.call.source) or note
+        note = words.joined(words.spent(tokens, usage.cost), words.duration(event.ms) if event.ms else "")
+        note = words.source(event.call) or note
         entry = self._entry(event, "model", visible(event.name), note=note)
         where = entry.where
         if event.call and event.call.step is not None:  # one turn holds all the requests that are steps
@@ -383,10 +367,8 @@ class Transcript:
 
     def _tool(self, event: Event, call: Call) -> Entry | None:
         start = event.start or event
-        ends = (
-            other for other in reversed(call.events) if other.start is start and other.is_outcome and not other.reuses
-        )
-        end = event.reuses or next((other for other in ends if other.kind != "unknown"), None)
+        ends = (other for other in reversed(call.events) if other.start is start and other.is_outcome)
+        end = event.reuses or next((other for other in ends if other.kind != "unknown" and not other.reuses), None)
         returned = end is not None and end.kind == "returned"
         if end and returned and event.name == FINAL_ANSWER and not event.reuses:
             return self._answered(event, end.value)
@@ -397,16 +379,14 @@ class Transcript:
         line = words.call(event.name, start.value)
         line += f" → {words.brief(end.value)}" if end and returned else ""
         ms = (end.ms or None) if end and entry.state == "replayed" else entry.ms
-        return _with_panel(
-            replace(entry, arguments=details(start.value), call=line, ms=ms), Panel(self._history, start, end)
-        )
+        return self._with_panel(replace(entry, arguments=details(start.value), call=line, ms=ms), start, end)
 
     def _step(self, event: Event, call: Call) -> Entry:
         end = next((other for other in reversed(call.events) if other.is_outcome and not other.resolution), None)
         name = visible(event.name)
         entry = self._call_entry(event, f"step {name}", "recorded", end and end.error)
         line = f"{name} → {words.brief(end.value)}" if end and not end.error else name
-        return _with_panel(replace(entry, call=line), Panel(self._history, event, end))
+        return self._with_panel(replace(entry, call=line), event, end)
 
     def _call_entry(self, event: Event, who: str, state: State, error: ErrorInfo | None) -> Entry:
         """Build the chat entry of a tool call or step. Its state comes from the timeline, or else from `state`."""
@@ -416,6 +396,14 @@ class Transcript:
         if chip is None:
             return entry
         return replace(entry, state=chip.state, note=chip.note, declared=chip.declared, child=chip.child, ms=chip.ms)
+
+    def _with_panel(self, entry: Entry, start: Event, end: Event | None) -> Entry:
+        """Add a call's outcome and panel. The panel starts open if the call made something for the user to look at."""
+        entry = replace(entry, panel=Panel(self._history, start, end))
+        if end is None:
+            return entry
+        opens = bool(end.shown or has_picture(end.value))
+        return replace(entry, result=_outcome(end), printed=len(end.printed.splitlines()) or None, opens=opens)
 
     def _answered(self, event: Event, output: JsonValue) -> Entry | None:
         previous = self._swap_text(event, answer := written(output))
@@ -448,17 +436,8 @@ class Transcript:
     def _entry(
         self, event: Event, kind: EntryKind, who: str, text: str = "", *, how: str = "", note: str = ""
     ) -> Entry:
-        where = " · ".join(filter(None, (_turn_title(*event.turn), how)))
+        where = words.joined(_turn_title(*event.turn), how)
         return Entry(str(event.seq), event.seq, kind, who, where, text, note=note)
-
-
-def _with_panel(entry: Entry, panel: Panel) -> Entry:
-    """Add a call's outcome and panel. The panel starts open if the call made something for the user to look at."""
-    if (end := panel.end) is None:
-        return replace(entry, panel=panel)
-    printed = len(end.printed.splitlines())
-    opens = bool(end.shown or has_picture(end.value))
-    return replace(entry, result=_outcome(end), printed=printed or None, opens=opens, panel=panel)
 
 
 def _attachments(value: JsonValue) -> str | None:

@@ -1,4 +1,4 @@
-"""Renders a chat as the card of its run: as static HTML, as text, and as messages to its widget.
+"""`Chat`, and its rendering as the card of its run: as static HTML, as text, and as messages to its widget.
 
 The HTML has no scripts and loads nothing. All text from models, tools and users is escaped.
 
@@ -31,18 +31,20 @@ Messages to and from the embedded timeline (`views/timeline.py`) have ``part: "t
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from html import escape
 from os.path import commonprefix
 
 from agentbook.notices import printable
 from agentbook.views import html, markdown, words
+from agentbook.views.card import Frame
 from agentbook.views.cell_changes import CellFacts
-from agentbook.views.chat_types import YOU, Ask, ChatData, Draft, Entry, InputStatus
+from agentbook.views.chat_types import YOU, Ask, Box, Draft, Entry, InputStatus
 from agentbook.views.html import SCOPE, stylesheet
 from agentbook.views.tables import approval
 from agentbook.views.timeline import Message, Timeline, error
-from agentbook.views.timeline_types import kept, to_json
+from agentbook.views.timeline_types import Head, kept, to_json
+from agentbook.views.untrusted_text import clipped
 from agentbook.views.words import STATES, plural, vocabulary
 
 _INLINE = 100
@@ -52,12 +54,41 @@ _NOT_SAVED = '<div class="ab-label">Display the run in a live notebook to see th
 _SAVED_PANELS = 30
 _SAVED_CHARACTERS = 3_000_000
 
-
 SHOWN = 200
 """The number of entries in a snapshot, and in each page of earlier entries."""
 
 
-def render_html(chat: ChatData, timeline: Timeline | None = None) -> str:
+@dataclass(frozen=True, slots=True, repr=False)
+class Chat:
+    """A run as a conversation. `rows` has the `entries`, and one for each model request."""
+
+    head: Head
+    rows: tuple[Entry, ...]
+    queue: tuple[InputStatus, ...] = ()
+    asks: tuple[Ask, ...] = ()
+    box: Box = field(default_factory=Box)
+    frame: Frame = field(default_factory=Frame)
+
+    @property
+    def entries(self) -> tuple[Entry, ...]:
+        """The messages, tool calls and steps."""
+        return tuple(entry for entry in self.rows if entry.kind != "model")
+
+    def to_json(self) -> Message:
+        return {"entries" if name == "rows" else name: part for name, part in to_json(self).items()}
+
+    def __str__(self) -> str:
+        return render_text(self)
+
+    def __repr__(self) -> str:
+        count = len(self.entries)
+        return f"<chat of {self.head.run}: {count:,} {'entry' if count == 1 else 'entries'}>"
+
+    def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
+        return {"text/html": render_html(self), "text/plain": str(self)}
+
+
+def render_html(chat: Chat, timeline: Timeline | None = None) -> str:
     """Render a chat as a self-contained HTML fragment, with `timeline` collapsed below it.
 
     A long chat keeps all its messages, but only the newest calls.
@@ -89,9 +120,8 @@ def render_html(chat: ChatData, timeline: Timeline | None = None) -> str:
         shown += f'<details class="ab-foot"{" open" if frame.unfolded else ""}>{below}</details>'
     # Stop MathJax from reading the text between two dollar amounts as a formula.
     kind = f"{SCOPE} agentbook-chat ab-card tex2jax_ignore mathjax_ignore"
-    return (
-        f'<div class="{kind}" role="group" aria-label="Run: {escape(frame.title)}"><style>{style}</style>{shown}</div>'
-    )
+    label = f"Run: {escape(frame.title)}"
+    return f'<div class="{kind}" role="group" aria-label="{label}"><style>{style}</style>{shown}</div>'
 
 
 def _saved_panels(entries: Sequence[Entry]) -> dict[str, str]:
@@ -179,10 +209,10 @@ def _html_input(message: InputStatus) -> str:
     return f'<div class="ab-entry ab-person ab-said">{_speaker(YOU, message.by)}{_lines(message.text)}{delivery}</div>'
 
 
-def render_text(chat: ChatData) -> str:
+def render_text(chat: Chat) -> str:
     """Render a chat as text: the newest entries, the pending requests, and the unread messages."""
     head, cell = chat.head, chat.frame.cell or CellFacts()
-    lines = [" · ".join(filter(None, (chat.frame.title, head.agent, cell.position, head.headline, head.check)))]
+    lines = [words.joined(chat.frame.title, head.agent, cell.position, head.headline, head.check)]
     lines += cell.lines()
     lines += filter(None, [f"{chat.frame.lead} {chat.frame.news}".strip()])
     hidden = len(chat.entries) - SHOWN
@@ -204,7 +234,7 @@ def render_text(chat: ChatData) -> str:
 
 def _text_entry(entry: Entry) -> Iterator[str]:
     sign = _sign(entry)
-    past = " · from a failed attempt" if entry.past else ""
+    past = f" · {words.FROM_FAILED_ATTEMPT}" if entry.past else ""
     match entry.kind:
         case "call":
             declared = f" {entry.declared}" if entry.declared else ""
@@ -216,7 +246,7 @@ def _text_entry(entry: Entry) -> Iterator[str]:
         case "note":
             yield f"── {sign}{entry.text}{past}".replace("\n", "\n    │ ")
         case _:
-            yield " · ".join(part for part in (entry.who, entry.where) if part) + past
+            yield words.joined(entry.who, entry.where) + past
             yield from (f"    {line}" for line in entry.text.split("\n"))
             if entry.note:
                 yield f"    ✓ {entry.note}"
@@ -231,11 +261,10 @@ def _text_ask(ask: Ask) -> Iterator[str]:
 
 
 def _one_line(text: str) -> str:
-    flat = " ".join(text.split())
-    return flat if len(flat) <= _INLINE else f"{flat[: _INLINE - 1]}…"
+    return clipped(" ".join(text.split()), _INLINE)
 
 
-def snapshot(chat: ChatData, drafts: Sequence[Draft], request: str | None = None) -> Message:
+def snapshot(chat: Chat, drafts: Sequence[Draft], request: str | None = None) -> Message:
     """Return a snapshot with the newest entries, for the view that sent `request` or for all views."""
     newest: Message = {**replace(chat, rows=()).to_json(), "entries": [*map(_sent, chat.rows[-SHOWN:])]}
     asked: Message = {} if request is None else {"id": request}
@@ -255,15 +284,14 @@ def _sent(entry: Entry) -> Message:
     return to_json(entry) | {name: value for name, value in more.items() if value}
 
 
-def earlier(chat: ChatData, before: str, request: str) -> Message:
+def earlier(chat: Chat, before: str, request: str) -> Message:
     ids = [entry.id for entry in chat.rows]
     end = ids.index(before) if before in ids else 0
-    entries = chat.rows[max(0, end - SHOWN) : end]
     hidden = max(0, end - SHOWN)
-    return {"type": "earlier", "id": request, "entries": [_sent(entry) for entry in entries], "hidden": hidden}
+    return {"type": "earlier", "id": request, "entries": [*map(_sent, chat.rows[hidden:end])], "hidden": hidden}
 
 
-def panel(chat: ChatData, entry: str, request: str) -> Message:
+def panel(chat: Chat, entry: str, request: str) -> Message:
     """Return the tabs of a call's panel. Rendering them may take a while, so call this in a thread."""
     found = next((row.panel for row in reversed(chat.rows) if row.id == entry), None)
     if found is None:
@@ -275,7 +303,7 @@ def done(request: str) -> Message:
     return {"type": "done", "id": request}
 
 
-def changes(old: ChatData, new: ChatData) -> list[Message]:
+def changes(old: Chat, new: Chat) -> list[Message]:
     """Return the update messages that turn `old` into `new`."""
     same = kept(old.rows, new.rows)
     known = {entry.id: entry for entry in old.rows[same:]}

@@ -5,25 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Literal
 
-from pydantic import JsonValue
-
 from agentbook.journal.records import Replay
 from agentbook.views.call_panel import Panel
-from agentbook.views.card import Frame
 from agentbook.views.forms import FormField, Pieces
-from agentbook.views.timeline_types import Head, to_json
 from agentbook.views.words import State
 
 EntryKind = Literal["person", "agent", "call", "model", "question", "note"]
-
-
 AskKind = Literal[
     "halt", "question", "approval", "budget", "limit", "error", "mismatch", "rerun", "unreadable", "suspended"
 ]
-
-
 Mode = Literal["steer", "follow_up"]
-
 
 YOU = "you"
 
@@ -139,8 +130,8 @@ class Box:
         only_if_typed: whether to hide the box while it is empty, because a question has its own controls.
     """
 
-    mode: Mode | None
-    hint: str
+    mode: Mode | None = None
+    hint: str = ""
     second: bool = False
     only_if_typed: bool = False
 
@@ -152,23 +143,3 @@ class Draft:
     id: str
     where: str
     text: str
-
-
-@dataclass(frozen=True, slots=True)
-class ChatData:
-    """The fields of a `Chat`, without its display methods. `rows` has the `entries`, and one for each model request."""
-
-    head: Head
-    rows: tuple[Entry, ...]
-    queue: tuple[InputStatus, ...] = ()
-    asks: tuple[Ask, ...] = ()
-    box: Box = Box(None, "")
-    frame: Frame = field(default_factory=Frame)
-
-    @property
-    def entries(self) -> tuple[Entry, ...]:
-        """The messages, tool calls and steps."""
-        return tuple(entry for entry in self.rows if entry.kind != "model")
-
-    def to_json(self) -> dict[str, JsonValue]:
-        return {"entries" if name == "rows" else name: part for name, part in to_json(self).items()}

@@ -12,7 +12,7 @@ from difflib import SequenceMatcher
 from html import escape
 from itertools import groupby, starmap
 
-from agentbook.views.html import SCOPE, stylesheet
+from agentbook.views.html import figure
 from agentbook.views.untrusted_text import prose, visible
 from agentbook.views.words import plural
 
@@ -122,8 +122,7 @@ class SideBySide:
             rows = "".join(map(_cells, pairs))
             shown += f'<details class="ab-same"><summary>{folded}</summary>{rows}</details>' if folded else rows
         shown += _cells(self.result) + _row(*(f'<span class="ab-dim">{escape(total)}</span>' for total in self.totals))
-        style = stylesheet("comparison", of=shown)
-        return f'<div class="{SCOPE}" role="figure" aria-label="Comparison"><style>{style}</style>{shown}</div>'
+        return figure("Comparison", shown, "comparison")
 
     def _groups(self) -> Iterator[tuple[str, Sequence[Pair]]]:
         """Yield stretches of rows. A stretch that is collapsed has a caption."""

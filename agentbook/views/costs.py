@@ -12,7 +12,7 @@ from agentbook.usage import read_usage
 from agentbook.views import tables
 from agentbook.views.card import CALLS
 from agentbook.views.timeline import Child, Timeline
-from agentbook.views.timeline_types import Block, own
+from agentbook.views.timeline_types import Block
 from agentbook.views.untrusted_text import visible
 from agentbook.views.words import plural
 
@@ -77,16 +77,34 @@ class Costs:
     by_run: tuple[RequestCosts, ...] = ()
 
     def __str__(self) -> str:
-        lines = [f"{self.run} · {_in_words(self.total)}"]
-        for title, rows in _tables(self):
-            lines += ["", tables.text(*_table(title, _shortened(rows), self.total), numbers=True)]
-        return "\n".join(lines)
+        shown = (tables.text(*table, numbers=True) for table in self._tables())
+        return "\n\n".join([f"{self.run} · {_in_words(self.total)}", *shown])
 
     def __repr__(self) -> str:
         return f"<costs of {self.run}: {_in_words(self.total)}>"
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
-        return {"text/html": _html(self), "text/plain": str(self)}
+        both = self._tables(self.total) if self.by_run or self.by_turn else ()
+        shown = "".join(tables.table(*table, numbers=True) for table in both)
+        return {"text/html": tables.framed(self.run, _in_words(self.total), shown), "text/plain": str(self)}
+
+    def _tables(self, *footer: RequestCosts) -> Iterator[tuple[list[str], list[list[str]]]]:
+        yield self._table("model", _shortened(self.by_model))
+        yield self._table("run" if self.by_run else "turn", [*_shortened(self.by_run or self.by_turn), *footer])
+
+    def _table(self, title: str, rows: Sequence[RequestCosts]) -> tuple[list[str], list[list[str]]]:
+        """Return the headings and cells of a table. It has a column only for the amounts that the total has."""
+        total = self.total
+        has_tokens = total.input is not None or total.output is not None
+        shown = [True, True, True, total.interrupted, has_tokens, has_tokens, total.cost is not None]
+
+        def cells(row: RequestCosts) -> list[str]:
+            amounts = map(_amount, (row.requests, row.replayed, row.interrupted, row.input, row.output))
+            other = (_amount(row.other.get(name)) for name in total.other)
+            return [*compress((row.name, *amounts, _money(row.cost)), shown), *other]
+
+        headings = (title, "requests", "replayed", "interrupted", "tokens in", "tokens out", "cost")
+        return [*compress(headings, shown), *total.other], list(map(cells, rows))
 
 
 def costs(timeline: Timeline, child: Child = lambda _: None) -> Costs:
@@ -112,16 +130,14 @@ def summed(runs: Sequence[tuple[str, Costs]]) -> Costs:
 
 
 def _entries(timeline: Timeline, child: Child, under: str) -> Iterator[tuple[str, str, RequestCosts]]:
-    failed: dict[tuple[int, int], list[str]] = {}
-    for event in timeline.history.events:
+    history, failed = timeline.history, dict[tuple[int, int], list[str]]()
+    for event in history.events:
         if event.of == "model" and event.kind == "failed" and not _is_reply(event):
             failed.setdefault(event.turn, []).append(visible(event.name))
     for block in timeline.blocks:
         title = f"{under}{block.title}"
         chips = [chip for row in block.rows for chip in row.chips]
-        replies = [
-            (chip, event) for chip in chips if (event := timeline.history.event_at(chip.seq)) and _is_reply(event)
-        ]
+        replies = [(chip, event) for chip in chips if (event := history.event_at(chip.seq)) and _is_reply(event)]
         steps = sorted({event.seq for _, event in replies if event.call and event.call.step})
         numbers = {seq: f" · request {n}" for n, seq in enumerate(steps, 1) if len(steps) > 1}
         for chip, event in replies:
@@ -141,11 +157,11 @@ def _in_flight(block: Block) -> Iterator[str]:
 
     A request writes no intent, so the evidence is that the successor's first call is a request.
     """
-    calls = [[chip for chip in row.chips if own(chip, row) and chip.kind in CALLS] for row in block.rows]
+    calls = [[chip for chip in row.executed if chip.kind in CALLS] for row in block.rows]
     for at, row in enumerate(block.rows):
         first = next(chain(*calls[at:]), None)
-        in_call = at > 0 and any(chip.state in ("unknown", "fenced") for chip in block.rows[at - 1].chips)
-        if row.fence is not None and not row.fence.closed and not in_call and first and first.kind == "model":
+        in_call = at > 0 and any(chip.state == "unknown" for chip in block.rows[at - 1].chips)
+        if row.takeover and not in_call and first and first.kind == "model":
             yield first.name
 
 
@@ -184,20 +200,6 @@ def _in_words(total: RequestCosts) -> str:
     return " · ".join(pieces)
 
 
-def _table(title: str, rows: Sequence[RequestCosts], total: RequestCosts) -> tuple[list[str], list[list[str]]]:
-    """Return the headings and cells of a table. It has a column only for the amounts that `total` has."""
-    has_tokens = total.input is not None or total.output is not None
-    shown = [True, True, True, total.interrupted, has_tokens, has_tokens, total.cost is not None]
-
-    def cells(row: RequestCosts) -> list[str]:
-        amounts = map(_amount, (row.requests, row.replayed, row.interrupted, row.input, row.output))
-        other = (_amount(row.other.get(name)) for name in total.other)
-        return [*compress((row.name, *amounts, _money(row.cost)), shown), *other]
-
-    headings = (title, "requests", "replayed", "interrupted", "tokens in", "tokens out", "cost")
-    return [*compress(headings, shown), *total.other], list(map(cells, rows))
-
-
 def _amount(amount: float | None) -> str:
     return "–" if amount is None else f"{amount:,.0f}" if float(amount).is_integer() else f"{amount:,.2f}"
 
@@ -214,16 +216,3 @@ def _shortened(spent: Sequence[RequestCosts]) -> list[RequestCosts]:
     half = _MOST_ROWS // 2
     middle = sum(spent[half:-half], RequestCosts(f"… {len(spent) - 2 * half:,} more …"))
     return [*spent[:half], middle, *spent[-half:]]
-
-
-def _html(found: Costs) -> str:
-    def table(title: str, spent: Sequence[RequestCosts]) -> str:
-        return tables.table(*_table(title, spent, found.total), numbers=True)
-
-    (_, models), (title, parts) = _tables(found)
-    both = table("model", _shortened(models)) + table(title, [*_shortened(parts), found.total]) if parts else ""
-    return tables.framed(found.run, _in_words(found.total), both)
-
-
-def _tables(found: Costs) -> list[tuple[str, Sequence[RequestCosts]]]:
-    return [("model", found.by_model), ("run", found.by_run) if found.by_run else ("turn", found.by_turn)]

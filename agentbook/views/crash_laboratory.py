@@ -15,12 +15,7 @@ from agentbook.views.timeline_types import to_json
 
 @dataclass(frozen=True, slots=True)
 class Process:
-    """One process of an experiment.
-
-    Attributes:
-        state: ``running``, ``killed``, ``stalled``, ``fenced``, ``done`` or ``none``.
-        description: a description of what happened to the process.
-    """
+    """One process of an experiment. Its `state` is running, killed, stalled, fenced, done or none."""
 
     name: str
     state: str
@@ -51,9 +46,7 @@ class Experiment:
         return to_json(replace(self, timeline=None))
 
     def __str__(self) -> str:
-        lines = [
-            f"  {process.name}: {process.description}" for process in (self.first, self.second) if process is not None
-        ]
+        lines = [f"  {process.name}: {process.description}" for process in (self.first, self.second) if process]
         below = ["", str(self.timeline)] if self.timeline is not None else []
         return "\n".join([f"crash laboratory · {self.headline}", *lines, *filter(None, [self.verdict]), *below])
 

@@ -99,6 +99,10 @@ class RunLine:
         unsure = self.status == "completed" and self.detail
         return "you" if self.person or unsure else words.TONES.get(self.word, "quiet")
 
+    def to_json(self) -> Message:
+        fields = {name: value for name, value in to_jsonable_python(self).items() if value is not None}
+        return {"status_label": self.status_label, "tone": self.tone, **fields}
+
 
 @dataclass(frozen=True, slots=True)
 class RunQuery:
@@ -168,22 +172,22 @@ class Dashboard:
 
     def to_json(self) -> dict[str, JsonValue]:
         return {
-            "lines": [line_to_json(line) for line in self.lines], "more": self.more, "headline": self.headline,
+            "lines": [line.to_json() for line in self.lines], "more": self.more, "headline": self.headline,
             "alarm": self.alarm, "pending": self.pending, "halts": to_jsonable_python(self.halts),
         }  # fmt: skip
 
     def __str__(self) -> str:
-        more = [f"… {plural(self.more, 'run')} more: book.runs(limit=…)"] if self.more else []
-        table = [tables.text(*self._table())] if self.lines else []
-        head = " · ".join(filter(None, ("runs", self.headline, self.alarm)))
-        return "\n".join([head, *table, *more])
+        table = tables.text(*self._table()) if self.lines else ""
+        return "\n".join(filter(None, (words.joined("runs", self.headline, self.alarm), table, self._omitted())))
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
-        more = f"… {plural(self.more, 'run')} more: book.runs(limit=…)" if self.more else ""
         headings, rows = self._table()
         columns = [heading.lower() for heading in headings]
-        shown = tables.html("runs", self.headline, columns, rows, alarm=self.alarm, note=more)
+        shown = tables.html("runs", self.headline, columns, rows, alarm=self.alarm, note=self._omitted())
         return {"text/html": shown, "text/plain": str(self)}
+
+    def _omitted(self) -> str:
+        return f"… {plural(self.more, 'run')} more: book.runs(limit=…)" if self.more else ""
 
     def _table(self) -> tuple[list[str], list[list[str]]]:
         """Return the headings and rows, with a column for tokens only if some are counted."""
@@ -242,16 +246,8 @@ def dashboard(runs: Sequence[RunLine], limit: int, query: RunQuery | None = None
         kept = sorted(others, key=lambda line: line.status in TERMINAL)[: max(limit - len(pending), 0)]
         others = sorted(kept, key=lambda line: line.created, reverse=True)
     counts, people = Counter(line.status for line in runs), sum(line.person for line in runs)
-    return Dashboard(
-        (*pending, *others)[:limit],
-        max(len(found) - limit, 0),
-        dict(counts),
-        people,
-        trouble,
-        query.pending,
-        query.empty,
-        halts,
-    )
+    lines, more = (*pending, *others)[:limit], max(len(found) - limit, 0)
+    return Dashboard(lines, more, dict(counts), people, trouble, query.pending, query.empty, halts)
 
 
 def _equal_halts(lines: Sequence[RunLine]) -> tuple[HaltGroup, ...]:
@@ -261,15 +257,6 @@ def _equal_halts(lines: Sequence[RunLine]) -> tuple[HaltGroup, ...]:
         if line.status == "halted" and line.detail:
             runs.setdefault((line.agent, line.detail), []).append(line.run)
     return tuple(HaltGroup(*key, tuple(members)) for key, members in runs.items() if len(members) > 1)
-
-
-def line_to_json(line: RunLine) -> dict[str, JsonValue]:
-    fields: dict[str, JsonValue] = to_jsonable_python(line)
-    return {
-        "status_label": line.status_label,
-        "tone": line.tone,
-        **{name: value for name, value in fields.items() if value is not None},
-    }
 
 
 def order(shown: Dashboard) -> list[str]:
@@ -295,7 +282,7 @@ def change(old: Dashboard, new: Dashboard) -> Message | None:
     if old == new:
         return None
     before = {line.run: line for line in old.lines}
-    lines = [line_to_json(line) for line in new.lines if before.get(line.run) != line]
+    lines = [line.to_json() for line in new.lines if before.get(line.run) != line]
     return {
         "type": "runs", "lines": [*lines], "order": [*order(new)], "more": new.more, "headline": new.headline,
         "alarm": new.alarm, "halts": to_jsonable_python(new.halts),

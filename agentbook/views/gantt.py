@@ -16,14 +16,13 @@ from html import escape
 from itertools import accumulate, groupby, pairwise
 from typing import NamedTuple
 
-from agentbook.history.run_history import History
 from agentbook.views import tables
 from agentbook.views.card import CALLS
 from agentbook.views.html import SCOPE, legend, stylesheet
 from agentbook.views.timeline import Child, Timeline
 from agentbook.views.timeline_types import Block, Chip, ChipKind, Row, own
-from agentbook.views.untrusted_text import visible
-from agentbook.views.words import KINDS, STATES, State, duration, plural
+from agentbook.views.untrusted_text import clipped, visible
+from agentbook.views.words import KINDS, STATES, State, duration, joined, plural
 
 MOST_LINES = 160
 """In a run with more calls than this, only the first, last, slowest and failed calls get their own chart row."""
@@ -42,6 +41,7 @@ _CUT = 96
 _APART = 8.0
 _LABEL = 28
 _TICK = 72.0
+_STEPS = [base * 10**power for power in range(8) for base in (1, 2, 5)]  # between ticks, in milliseconds
 _NOTE = 6.2  # the approximate width of a character
 
 _COLOURS = {
@@ -154,7 +154,7 @@ class Gantt:
 
     def text(self, *, times: bool = True) -> str:
         """Return the chart as text. With ``times=False`` it omits durations, and so is reproducible for short runs."""
-        lines = [" · ".join([part for part in (self.run, self.agent) if part] + summary(self, times=times))]
+        lines = [joined(self.run, self.agent, _summary(self, times=times))]
         lines += [f"  holder {number}{_held(self, number, times)}" for number in range(1, min(self.holders, _MOST) + 1)]
         if self.holders > _MOST:
             lines.append(f"  … {plural(self.holders - _MOST, 'more holder')}")
@@ -163,14 +163,13 @@ class Gantt:
             if line.turn != turn and not line.depth:
                 turn = line.turn
                 lines.append(turn)
-            lines.append(
-                f"  {'  ' * line.depth}{named(line):<30} {_executions(line, times=times)}{beside(line)}".rstrip()
-            )
+            executions = joined(_executions(line, times=times), _beside(line))
+            lines.append(f"  {'  ' * line.depth}{_named(line):<30} {executions}".rstrip())
         return "\n".join(lines)
 
     def to_svg(self) -> str:
         """Return the chart as an SVG element."""
-        return draw(self)
+        return _draw(self)
 
     def __str__(self) -> str:
         return self.text()
@@ -179,7 +178,7 @@ class Gantt:
         return f"<gantt of {self.run}: {sum(line.calls for line in self.lines)} calls, {self.holders} holders>"
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
-        return {"text/html": render_html(self), "text/plain": self.text(times=False)}
+        return {"text/html": _render_html(self), "text/plain": self.text(times=False)}
 
 
 def gantt(timeline: Timeline, child: Child = lambda _: None, *, now: str | None = None) -> Gantt:
@@ -189,15 +188,13 @@ def gantt(timeline: Timeline, child: Child = lambda _: None, *, now: str | None 
         child: returns the timeline of a sub-agent, or None to omit it.
         now: the end time for calls in flight. Defaults to the time of the run's last record.
     """
-    clock = _Clock(timeline.history, now=now)
-    holdings = _holdings(timeline, clock)
-    calls = list(_lines(timeline, clock, holdings, child, 0))
+    layout = _Layout(timeline, now=now)
+    calls = list(layout.calls(child))
     its_own = [call.line for call in calls if not call.line.depth]
-    held = tuple(holdings.values())
     return Gantt(
-        timeline.head.run, timeline.head.agent, tuple(_shown(calls)), held,
+        timeline.head.run, timeline.head.agent, tuple(_shown(calls)), tuple(layout.holdings.values()),
         calls=len(its_own), worked=sum(line.took for line in its_own),
-        at_once=most_at_once([span for line in its_own for span in line.spans]),
+        at_once=_most_at_once([span for line in its_own for span in line.spans]),
     )  # fmt: skip
 
 
@@ -246,98 +243,80 @@ def _as_one(lines: Sequence[CallLine]) -> CallLine:
     return CallLine(f"{first.name} … {last.name}", first.kind, None, turn, (span,), depth, calls=len(lines))
 
 
-class _Clock:
-    """Converts the timestamps of records to milliseconds since `origin`."""
+class _Layout:
+    """Places the holders and calls of one run on the time axis, in milliseconds since `origin`."""
 
-    def __init__(self, history: History, origin: datetime | None = None, now: str | None = None) -> None:
-        instants = {record.seq: datetime.fromisoformat(record.at) for record in history.records.values() if record.at}
-        self.origin = origin or min(instants.values(), default=None)
-        self.at = {seq: self._since(instant) for seq, instant in instants.items()}
+    def __init__(self, timeline: Timeline, now: str | None, origin: datetime | None = None) -> None:
+        records = [record for record in timeline.history.records.values() if record.at]
+        self._timeline, self._now = timeline, now
+        self._origin = origin or min((datetime.fromisoformat(record.at) for record in records), default=None)
+        self._at: dict[int | None, float] = {record.seq: self._since(record.at) for record in records}
         # A safe step records no start, so it is drawn from the previous event on. The key is its sequence and name.
-        ends = [(event, self._since(datetime.fromisoformat(event.at))) for event in history.events if event.at]
-        self.steps: dict[tuple[int | None, str], tuple[float, float]] = {
+        ends = [(event, self._since(event.at)) for event in timeline.history.events if event.at]
+        self._steps: dict[tuple[int | None, str], tuple[float, float]] = {
             (event.seq, visible(event.name)): (begin, end) for (_, begin), (event, end) in pairwise(ends)
         }
-        self.last = max(self.at.values(), default=0.0)
-        if now is not None and self.origin is not None:
-            self.last = max(self.last, self._since(datetime.fromisoformat(now)))
-        self.now = now
+        self.holdings = dict(self._holdings())
 
-    def _since(self, instant: datetime) -> float:
-        assert self.origin is not None
-        return max(0.0, (instant - self.origin).total_seconds() * 1000)
+    def _since(self, at: str | None) -> float:
+        if at is None or self._origin is None:
+            return 0.0
+        return max(0.0, (datetime.fromisoformat(at) - self._origin).total_seconds() * 1000)
 
-    def of(self, seq: int | None, otherwise: float = 0.0) -> float:
-        return self.at.get(seq, otherwise) if seq is not None else otherwise
+    def _holdings(self) -> Iterator[tuple[str, ClaimSpan]]:
+        rows = [(row, block) for block in self._timeline.blocks for row in block.rows if row.state != "operator"]
+        numbers = self._timeline.holder_numbers()
+        for row, block in sorted(rows, key=lambda pair: pair[0].seq):
+            begin = self._at.get(row.seq, 0.0)
+            if row.mark is not None and row.mark.seq is not None:
+                end, ended = self._at.get(row.mark.seq, begin), "paused" if row.mark.kind == "paused" else "committed"
+            elif row.state == "live":
+                end, ended = max([self._since(self._now), *self._at.values()]), "working"
+            else:
+                end, ended = self._at.get(max([row.seq, *(chip.seq or 0 for chip in row.executed)]), begin), "lost"
+            yield row.claim, ClaimSpan(numbers[row.claim], block.title, row.holder, begin, max(begin, end), ended)
 
+    def calls(self, child: Child, depth: int = 0) -> Iterator[_Call]:
+        """Yield the calls in order, with those of a sub-agent after the call that started it."""
+        for block in self._timeline.blocks:
+            lines = list(self._lines(block, depth))
+            spans = ((span.holder, _first(span), _last(span), line) for line, _ in lines for span in line.spans)
+            lasting = [entry for entry in spans if entry[1] < entry[2]]
+            for line, run in lines:
+                yield _Call(line, lasting)
+                if run is not None and (below := child(run)) is not None:
+                    yield from _Layout(below, self._now, self._origin).calls(child, depth + 1)
 
-def _holdings(timeline: Timeline, clock: _Clock) -> dict[str, ClaimSpan]:
-    rows = [(row, block) for block in timeline.blocks for row in block.rows if row.state != "operator"]
-    rows.sort(key=lambda pair: pair[0].seq)
-    numbers = timeline.holder_numbers()
-    found: dict[str, ClaimSpan] = {}
-    for row, block in rows:
-        begin = clock.of(row.seq)
-        if row.mark is not None and row.mark.seq is not None:
-            end, ended = clock.of(row.mark.seq, begin), "paused" if row.mark.kind == "paused" else "committed"
-        elif row.state == "live":
-            end, ended = clock.last, "working"
+    def _lines(self, block: Block, depth: int) -> Iterator[tuple[CallLine, str | None]]:
+        """Yield the chart row of each call in a turn, with the id of its sub-agent's run."""
+        columns: list[list[tuple[Chip, Row]]] = [[] for _ in block.columns]
+        for row in block.rows:
+            for chip in row.chips:
+                if chip.kind in CALLS:
+                    columns[chip.column].append((chip, row))
+        for visits in columns:
+            if spans := tuple(self._span(chip, row) for chip, row in visits if row.claim in self.holdings):
+                chip = visits[-1][0]
+                run = next((other.child for other, _ in visits if other.child is not None), None)
+                yield CallLine(chip.name, chip.kind, chip.declared, block.title, spans, depth), run
+
+    def _span(self, chip: Chip, row: Row) -> Span:
+        holding = self.holdings[row.claim]
+        if not own(chip, row):
+            return Span(holding.begin, holding.begin, chip.state, chip.note, holding.number, chip.seq)
+        end, estimated = self._at.get(chip.seq, holding.end), False
+        began = chip.began if chip.began is not None and chip.began > row.seq else None
+        if chip.state in ("unknown", "running"):
+            begin, end = end, holding.end
+        elif chip.state == "interrupted":
+            begin = end
+        elif began is not None:
+            begin = self._at.get(began, end)
+        elif estimated := chip.kind == "step" and chip.declared == "safe":
+            begin, end = self._steps.get((chip.seq, chip.name), (end, end))
         else:
-            seen = max((chip.seq or 0 for chip in row.chips if own(chip, row)), default=row.seq)
-            end, ended = clock.of(max(seen, row.seq), begin), "lost"
-        found[row.claim] = ClaimSpan(numbers[row.claim], block.title, row.holder, begin, max(begin, end), ended)
-    return found
-
-
-def _lines(
-    timeline: Timeline, clock: _Clock, holdings: dict[str, ClaimSpan], child: Child, depth: int
-) -> Iterator[_Call]:
-    for block in timeline.blocks:
-        calls = list(_calls(block, clock, holdings, depth))
-        spans = ((span.holder, _first(span), _last(span), line) for line, _ in calls for span in line.spans)
-        lasting = [entry for entry in spans if entry[1] < entry[2]]
-        for line, run in calls:
-            yield _Call(line, lasting)
-            if run is not None and (below := child(run)) is not None:
-                inner = _Clock(below.history, clock.origin, clock.now)
-                yield from _lines(below, inner, _holdings(below, inner), child, depth + 1)
-
-
-def _calls(
-    block: Block, clock: _Clock, holdings: dict[str, ClaimSpan], depth: int
-) -> Iterator[tuple[CallLine, str | None]]:
-    columns: list[list[tuple[Chip, Row]]] = [[] for _ in block.columns]
-    for row in block.rows:
-        for chip in row.chips:
-            if chip.kind in CALLS:
-                columns[chip.column].append((chip, row))
-    for visits in columns:
-        spans = tuple(_span(chip, row, clock, holdings) for chip, row in visits if row.claim in holdings)
-        if not spans:
-            continue
-        chip = visits[-1][0]
-        run = next((other.child for other, _ in visits if other.child is not None), None)
-        yield CallLine(chip.name, chip.kind, chip.declared, block.title, spans, depth), run
-
-
-def _span(chip: Chip, row: Row, clock: _Clock, holdings: dict[str, ClaimSpan]) -> Span:
-    holding = holdings[row.claim]
-    if not own(chip, row):
-        return Span(holding.begin, holding.begin, chip.state, chip.note, holding.number, chip.seq)
-    end = clock.of(chip.seq, holding.end)
-    began = chip.began if chip.began is not None and chip.began > row.seq else None
-    if chip.state in ("unknown", "running"):
-        begin, end = end, holding.end
-    elif chip.state == "interrupted":
-        begin = end
-    elif began is not None:
-        begin = clock.of(began, end)
-    elif chip.kind == "step" and chip.declared == "safe":
-        begin, end = clock.steps.get((chip.seq, chip.name), (end, end))
-        return Span(min(begin, end), end, chip.state, chip.note, holding.number, chip.seq, estimated=True)
-    else:
-        begin = max(holding.begin, end - (chip.ms or 0.0))
-    return Span(min(begin, end), end, chip.state, chip.note, holding.number, chip.seq, began)
+            begin = max(holding.begin, end - (chip.ms or 0.0))
+        return Span(min(begin, end), end, chip.state, chip.note, holding.number, chip.seq, began, estimated)
 
 
 def _first(span: Span) -> int:
@@ -349,25 +328,25 @@ def _last(span: Span) -> int:
     return _OPEN if span.state in ("unknown", "running") else span.seq or 0
 
 
-def most_at_once(spans: Sequence[Span]) -> int:
+def _most_at_once(spans: Sequence[Span]) -> int:
     lasting = [span for span in spans if span.end > span.begin]
     edges = sorted(edge for span in lasting for edge in ((span.begin, 1), (span.end, -1)))
     return max(accumulate(change for _, change in edges), default=0)
 
 
-def render_html(gantt: Gantt) -> str:
+def _render_html(gantt: Gantt) -> str:
     agent = "" if gantt.agent is None else f' <span class="ab-dim"><bdi>{escape(gantt.agent)}</bdi></span>'
     return (
         f'<div class="{SCOPE}" role="figure" aria-label="Gantt chart of run {escape(gantt.run)}">'
         f"<style>{stylesheet('lists')}</style>"
         f'<div class="ab-head"><b><bdi>{escape(gantt.run)}</bdi></b>{agent}<span class="ab-push"></span>'
-        f' <span class="ab-dim">{escape(" · ".join(summary(gantt)))}</span></div>'
+        f' <span class="ab-dim">{escape(_summary(gantt))}</span></div>'
         f"{legend({span.state for line in gantt.lines for span in line.spans})}"
-        f'<div class="ab-turn"><div class="ab-scroll">{draw(gantt)}</div></div>{_table(gantt)}</div>'
+        f'<div class="ab-turn"><div class="ab-scroll">{_draw(gantt)}</div></div>{_table(gantt)}</div>'
     )
 
 
-def draw(gantt: Gantt) -> str:
+def _draw(gantt: Gantt) -> str:
     """Draw the chart as SVG: a row for the holders, then a row for each call."""
     scale = _Scale(gantt)
     y, picture = _TOP, [_band(scale, held, _TOP) for held in _merged(gantt, scale)]
@@ -446,20 +425,13 @@ class _Scale:
                     free = x + _TICK
 
 
-_STEPS = [base * 10**power for power in range(8) for base in (1, 2, 5)]
-
-
 def _merged(gantt: Gantt, scale: _Scale) -> list[ClaimSpan]:
     """Return the periods in which the run was held, merging those of one holder that are too close to draw apart."""
     merged: list[ClaimSpan] = []
     for held in gantt.holdings:
         before = merged[-1] if merged else None
-        if (
-            before is not None
-            and before.number == held.number
-            and before.ended == held.ended != "lost"
-            and scale.x(held.end) - scale.x(before.end) < _APART
-        ):
+        is_alike = before and before.number == held.number and before.ended == held.ended != "lost"
+        if before and is_alike and scale.x(held.end) - scale.x(before.end) < _APART:
             merged[-1] = replace(before, end=held.end, turn=f"{before.turn.partition(' to ')[0]} to {held.turn}")
         else:
             merged.append(held)
@@ -483,9 +455,8 @@ def _band(scale: _Scale, held: ClaimSpan, y: int) -> str:
 
 
 def _line(scale: _Scale, line: CallLine, y: int) -> Iterator[str]:
-    label = named(line)
-    room = _LABEL - 2 * line.depth
-    short = label if len(label) <= room else label[: room - 1] + "…"
+    label = _named(line)
+    short = clipped(label, _LABEL - 2 * line.depth)
     yield f"<g><title>{escape(f'{label} · {line.turn}')}</title>{_words(10 + 12 * line.depth, y + 15, short, 'fg')}</g>"
     for at, span in enumerate(line.spans):
         # A label that would overlap the next bar is shown only in the tooltip.
@@ -506,7 +477,7 @@ def _svg_span(scale: _Scale, span: Span, line: CallLine, y: int, room: float) ->
         note = sign if x + width + 14 < room else ""
     dash = ' stroke-dasharray="3 2"' if span.state in ("unknown", "running", "replayed") else ""
     opacity = 0.25 if dash else 0.8 if line.calls == 1 else 0.4
-    title = f"{line.name}: holder {span.holder} {span_text(span)} · {span.note}{beside(line)}"
+    title = joined(f"{line.name}: {_span_text(span)} · {span.note}", _beside(line))
     return (
         f'<g><title>{escape(title)}</title><rect x="{x:.1f}" y="{y + 4}" width="{width:.1f}" height="{_ROW - 8}" rx="2"'
         f" {_paint(colour, opacity, colour)}{dash}/>{_words(x + width + 4, y + 15, note, colour)}</g>"
@@ -516,8 +487,7 @@ def _svg_span(scale: _Scale, span: Span, line: CallLine, y: int, room: float) ->
 def _table(gantt: Gantt) -> str:
     """Repeat the chart as a table, for screen readers and for front ends that strip SVG."""
     rows = [
-        (line.turn, "\xa0" * 3 * line.depth + named(line), _executions(line), beside(line).removeprefix(" · "))
-        for line in gantt.lines
+        (line.turn, "\xa0" * 3 * line.depth + _named(line), _executions(line), _beside(line)) for line in gantt.lines
     ]
     grouped = sum(line.calls for line in gantt.lines if line.calls > 1)
     more = f"<p>{grouped:,} calls are grouped. See run.frame() for all of them.</p>" if grouped else ""
@@ -526,7 +496,7 @@ def _table(gantt: Gantt) -> str:
 
 
 def _executions(line: CallLine, *, times: bool = True) -> str:
-    notes = (f"holder {span.holder} {span_text(span, times=times)}" for span in line.spans)
+    notes = (_span_text(span, times=times) for span in line.spans)
     return "; ".join(notes) + (f" ({line.spans[0].note})" if line.calls > 1 else "")
 
 
@@ -541,39 +511,34 @@ def _paint(fill: str | None = None, opacity: float = 1.0, stroke: str | None = N
     return f'style="{";".join(parts)}"'
 
 
-def summary(gantt: Gantt, *, times: bool = True) -> list[str]:
-    calls = plural(gantt.calls, "call")
-    holders = plural(gantt.holders, "holder")
+def _summary(gantt: Gantt, *, times: bool = True) -> str:
+    calls, holders = plural(gantt.calls, "call"), plural(gantt.holders, "holder")
     if not times:
-        return [calls, holders]
-    pieces = [calls, f"{duration(gantt.worked)} of work in {duration(gantt.total)}"]
-    if gantt.rested >= 1:
-        pieces.append(f"{duration(gantt.rested)} without a holder")
-    if gantt.at_once > 1:
-        pieces.append(f"up to {gantt.at_once} concurrent")
-    return [*pieces, holders]
+        return joined(calls, holders)
+    worked = f"{duration(gantt.worked)} of work in {duration(gantt.total)}"
+    rested = f"{duration(gantt.rested)} without a holder" if gantt.rested >= 1 else ""
+    return joined(calls, worked, rested, f"up to {gantt.at_once} concurrent" if gantt.at_once > 1 else "", holders)
 
 
-def named(line: CallLine) -> str:
+def _named(line: CallLine) -> str:
     if line.calls > 1:
         return f"{line.calls:,} × {line.name}"
     return KINDS.get(line.kind, "") + line.name + (f" {line.declared}" if line.declared else "")
 
 
-def beside(line: CallLine) -> str:
+def _beside(line: CallLine) -> str:
     if not line.beside:
         return ""
     more = len(line.beside) - _BESIDE
-    return f" · concurrent with {', '.join(line.beside[:_BESIDE])}" + (
-        f" and {plural(more, 'more call')}" if more > 0 else ""
-    )
+    names = ", ".join(line.beside[:_BESIDE])
+    return f"concurrent with {names} and {plural(more, 'more call')}" if more > 0 else f"concurrent with {names}"
 
 
-def span_text(span: Span, *, times: bool = True) -> str:
+def _span_text(span: Span, *, times: bool = True) -> str:
     word = STATES[span.state]
     lasted = span.end - span.begin
     took = f" {'≈ ' * span.estimated}{duration(lasted)}" if times and span.state != "replayed" and lasted else ""
-    return f"{word.sign} {word.word}{took}"
+    return f"holder {span.holder} {word.sign} {word.word}{took}"
 
 
 def _held(gantt: Gantt, number: int, times: bool) -> str:

@@ -1,4 +1,4 @@
-"""The graph of a run as nodes and edges, for `graph_boxes.py`, Mermaid or Graphviz.
+"""The graph of a run as nodes and edges, drawn as HTML, Mermaid or Graphviz.
 
 Turns are clusters, and calls, lost holders and takeovers are nodes. Labels contain no times, process ids or record
 numbers, so the same journal gives the same graph on every machine. For Mermaid, ids are generated and syntax characters
@@ -19,10 +19,11 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sysconfig
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from html import escape
 from itertools import groupby
 from operator import attrgetter
 from typing import Any, Literal, NamedTuple
@@ -30,13 +31,14 @@ from typing import Any, Literal, NamedTuple
 from pydantic import JsonValue
 
 from agentbook.errors import MissingExtra
-from agentbook.views import graph_boxes
-from agentbook.views.graph_types import Cluster, Edge, EdgeKind, GraphData, Node, NodeKind
+from agentbook.views.html import figure
 from agentbook.views.timeline import Message, Timeline
-from agentbook.views.timeline_types import Block, Chip, Mark, Row, own, to_json
+from agentbook.views.timeline_types import Block, Chip, ChipKind, Mark, Row, own, to_json
 from agentbook.views.untrusted_text import visible
-from agentbook.views.words import KINDS, MODEL_SIGN, STATES, State, plural, spans, status
+from agentbook.views.words import KINDS, MODEL_SIGN, STATES, State, counted, joined, plural, spans, status
 
+NodeKind = ChipKind | Literal["start", "end", "lost", "holder", "pause", "fold"]
+EdgeKind = Literal["next", "lost", "fence"]
 Picture = Literal["auto", "mermaid", "svg"]
 
 MERMAID_NODES = 60
@@ -50,10 +52,14 @@ _KINDS_IN_A_FOLD = 4
 _UNSUCCESSFUL = ("failed", "aborted", "cancelled")
 _ENDS = ("completed", "aborted", "failed", "cut", "cancelled")
 
+_INCIDENTS: tuple[State, ...] = ("running", "interrupted", "error", "unknown")
+"""The node states that make a turn's box start expanded and set its colour, in order of precedence."""
+
 _GREY = "#737b85"
 _FONT = "Helvetica,Arial,sans-serif"
 _NODE = {"fontname": _FONT, "fontsize": "11", "margin": "0.2,0.05", "height": "0.35"}
 _EDGE = {"fontname": _FONT, "fontsize": "10", "color": _GREY, "fontcolor": _GREY, "arrowsize": "0.7"}
+_CLUSTER = {"labeljust": "l", "color": _GREY, "fontcolor": _GREY, "style": "rounded"}
 _DOT_SHAPES: dict[NodeKind, str] = {
     "start": "oval", "end": "oval", "wait": "hexagon", "question": "hexagon", "pause": "hexagon",
     "step": "component", "agent": "tab", "input": "cds", "fold": "folder",
@@ -74,18 +80,62 @@ _PLAIN = frozenset(" ,:·×–—…(/'’?!=◆■↺↻⚡⊘⋯◌✗✓‖�
 
 
 @dataclass(frozen=True, slots=True)
-class RunGraph(GraphData):
+class Node:
+    """A call or another event of a run.
+
+    Attributes:
+        id: a generated id. Names that a model chose never become ids.
+        lines: the label, free of control characters but not escaped.
+        seq: the node's record; None if it represents several records or none.
+    """
+
+    id: str
+    kind: NodeKind
+    lines: tuple[str, ...]
+    state: State | None = None
+    seq: int | None = None
+
+    @property
+    def shown_state(self) -> State:
+        """The state that determines the node's colour."""
+        return "error" if self.kind == "lost" else self.state or "next"
+
+
+@dataclass(frozen=True, slots=True)
+class Edge:
+    """An arrow from one node to the node that follows it. `kind` distinguishes the loss of a holder and a takeover."""
+
+    source: str
+    target: str
+    kind: EdgeKind = "next"
+    label: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Cluster:
+    """A turn, or several turns that made the same calls."""
+
+    id: str
+    label: str
+    nodes: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class RunGraph:
     """The graph of a run. Displays as a box for each turn in a notebook, and exports to Mermaid, DOT and SVG.
 
     Example:
         >>> print(run.graph().to_mermaid())  # doctest: +SKIP
     """
 
+    nodes: tuple[Node, ...]
+    edges: tuple[Edge, ...]
+    clusters: tuple[Cluster, ...]
     picture: Picture = "auto"
 
     def to_mermaid(self) -> str:
         """Return a Mermaid flowchart. The same journal always gives the same text."""
-        return to_mermaid(self)
+        return _mermaid(self)
 
     def to_dot(self) -> str:
         """Return Graphviz source.
@@ -115,12 +165,10 @@ class RunGraph(GraphData):
         return replace(self, picture=picture)
 
     def __str__(self) -> str:
-        by_id = {node.id: " ".join(node.lines) for node in self.nodes}
-        inside = {node for cluster in self.clusters for node in cluster.nodes}
-        outside = [node for node in self.nodes if node.id not in inside]
-        lines = [by_id[node.id] for node in outside if node.kind == "start"]
-        lines += [f"  {c.label}: {' → '.join(by_id[node] for node in c.nodes)}" for c in self.clusters]
-        return "\n".join([*lines, *(by_id[node.id] for node in outside if node.kind != "start")])
+        outside, turns = _members(self)
+        lines = [" ".join(node.lines) for node in outside if node.kind == "start"]
+        lines += [f"  {turn.label}: {' → '.join(' '.join(node.lines) for node in nodes)}" for turn, nodes in turns]
+        return "\n".join([*lines, *(" ".join(node.lines) for node in outside if node.kind != "start")])
 
     def __repr__(self) -> str:
         return f"<RunGraph: {len(self.nodes)} nodes, {len(self.edges)} edges>"
@@ -129,7 +177,7 @@ class RunGraph(GraphData):
         """Offer only one picture format: JupyterLab would prefer Mermaid, which freezes on large graphs."""
         bundle = {"text/plain": str(self)}
         if self.picture == "auto":
-            return bundle | {"text/html": graph_boxes.render(self)}
+            return bundle | {"text/html": _html(self)}
         if self.picture == "mermaid":
             return bundle | {"text/vnd.mermaid": self.to_mermaid()}
         with suppress(MissingExtra):
@@ -138,12 +186,23 @@ class RunGraph(GraphData):
         return bundle
 
 
+def _members(graph: RunGraph) -> tuple[list[Node], list[tuple[Cluster, list[Node]]]]:
+    """Return the nodes outside all turns, and each turn with its nodes."""
+    by_id = {node.id: node for node in graph.nodes}
+    turns = [(cluster, [by_id.pop(name) for name in cluster.nodes]) for cluster in graph.clusters]
+    return list(by_id.values()), turns
+
+
 @dataclass(frozen=True, slots=True)
 class Segment:
     """Consecutive turns collapsed in the graph: drawn as the first turn if `alike`, and otherwise as one node."""
 
     blocks: Sequence[Block]
     alike: bool = True
+
+    @property
+    def title(self) -> str:
+        return f"turns {self.blocks[0].iteration + 1}–{self.blocks[-1].iteration + 1} · ×{len(self.blocks)}"
 
 
 def draw(timeline: Timeline) -> RunGraph:
@@ -188,7 +247,7 @@ class _Drawing:
         self.clusters: list[Cluster] = []
         self.tails: list[str] = []
         self.numbers = timeline.holder_numbers()
-        self.add("start", " · ".join(part for part in (head.title or head.run, head.agent) if part) or "run")
+        self.add("start", joined(head.title or head.run, head.agent) or "run")
 
     def finish(self, segments: Sequence[Segment]) -> RunGraph:
         for segment in segments:
@@ -197,7 +256,7 @@ class _Drawing:
             elif segment.alike:
                 self._turn(segment)
             else:
-                self._folded(segment.blocks)
+                self._fold(segment.title, [row for block in segment.blocks for row in block.rows])
         if self.status in _ENDS or (segments and segments[-1].blocks[-1].outcome in _ENDS):
             cause = self.headline.partition(" · ")[2] if self.status in _UNSUCCESSFUL else ""
             error: State | None = "error" if self.status in ("failed", "aborted") else None
@@ -205,12 +264,12 @@ class _Drawing:
         return RunGraph(tuple(self.nodes), tuple(self.edges), tuple(self.clusters))
 
     def add(
-        self, kind: NodeKind, *lines: str, state: State | None = None, seq: int | None = None,
-        edge: EdgeKind = "next", label: str = "",
-    ) -> None:  # fmt: skip
-        self.fan([Node("", kind, tuple(line for line in lines if line), state, seq)], edge, label)
+        self, kind: NodeKind, *lines: str, state: State | None = None, seq: int | None = None, edge: EdgeKind = "next"
+    ) -> None:
+        self.fan([Node("", kind, tuple(line for line in lines if line), state, seq)], edge)
 
-    def fan(self, nodes: Sequence[Node], edge: EdgeKind = "next", label: str = "") -> None:
+    def fan(self, nodes: Sequence[Node], edge: EdgeKind = "next") -> None:
+        label = "fence" if edge == "fence" else ""
         made = [replace(node, id=f"n{number}") for number, node in enumerate(nodes, len(self.nodes))]
         self.nodes += made
         self.edges += [Edge(tail, node.id, edge, label) for node in made for tail in self.tails]
@@ -222,15 +281,14 @@ class _Drawing:
         self.add("fold", block.title, word, state=failed)
 
     def _turn(self, segment: Segment) -> None:
-        block, last, count = segment.blocks[0], segment.blocks[-1], len(segment.blocks)
-        before = len(self.nodes)
+        block, before = segment.blocks[0], len(self.nodes)
         middle = block.rows[_EDGE_ROWS:-_EDGE_ROWS] if len(block.rows) > 4 * _EDGE_ROWS else ()
         for number, row in enumerate(block.rows):
             if not _EDGE_ROWS <= number < _EDGE_ROWS + len(middle):
                 self._row(row, block, number)
             elif number == _EDGE_ROWS:
                 self._fold(f"resumed {len(middle):,} more times", middle)
-        title = block.title if count == 1 else f"turns {block.iteration + 1}–{last.iteration + 1} · ×{count}"
+        title = block.title if len(segment.blocks) == 1 else segment.title
         if before == len(self.nodes):
             self.add("fold", "no call yet" if block.outcome == "running" else "no call")
         inside = tuple(node.id for node in self.nodes[before:])
@@ -241,9 +299,9 @@ class _Drawing:
             self.add("holder", *(chip.note for chip in row.chips), seq=row.seq)
             return
         replayed = [chip for chip in row.chips if not own(chip, row)]
-        if number or (row.fence is not None and not row.fence.closed):
+        if number or row.takeover:
             self._takeover(row, block, number, replayed)
-        for group in _concurrent([chip for chip in row.chips if own(chip, row)], row):
+        for group in _concurrent(row):
             self.fan([self._call(chip, count) for chip, count in group])
         self._mark(row)
 
@@ -251,15 +309,10 @@ class _Drawing:
         positions = [block.columns[chip.column].position for chip in replayed if chip.state == "replayed"]
         numbers = spans(position for position in positions if position is not None)
         where = f"position {numbers}" if numbers.isdecimal() else numbers
-        closed = row.fence is None or row.fence.closed
-        self.add(
-            "holder",
-            f"{self._holder(row)} {'continued' if closed else 'took over'}" if number else "this attempt took over",
-            f"{STATES['replayed'].sign} replayed {where}" if numbers else "",
-            seq=row.seq,
-            edge="next" if closed else "fence",
-            label="" if closed else "fence",
-        )
+        holder = f"{self._holder(row)} {'took over' if row.takeover else 'continued'}"
+        holder = holder if number else "this attempt took over"
+        replay = f"{STATES['replayed'].sign} replayed {where}" if numbers else ""
+        self.add("holder", holder, replay, seq=row.seq, edge="fence" if row.takeover else "next")
 
     def _call(self, chip: Chip, count: int) -> Node:
         name = f"{MODEL_SIGN} model" if chip.kind == "model" else chip.name
@@ -302,13 +355,9 @@ class _Drawing:
             case "commit" | "ended":
                 pass
 
-    def _folded(self, blocks: Sequence[Block]) -> None:
-        title = f"turns {blocks[0].iteration + 1}–{blocks[-1].iteration + 1} · ×{len(blocks)}"
-        self._fold(title, [row for block in blocks for row in block.rows])
-
     def _fold(self, title: str, rows: Sequence[Row]) -> None:
-        calls = Counter(chip.name for row in rows for chip in row.chips if own(chip, row)).most_common(_KINDS_IN_A_FOLD)
-        takeovers = sum(row.fence is not None and not row.fence.closed for row in rows)
+        calls = Counter(chip.name for row in rows for chip in row.executed).most_common(_KINDS_IN_A_FOLD)
+        takeovers = sum(bool(row.takeover) for row in rows)
         named = ", ".join(f"{name} ×{count}" for name, count in calls)
         self.add("fold", title, named, plural(takeovers, "takeover") if takeovers else "")
 
@@ -318,9 +367,9 @@ def _waits(mark: Mark) -> list[str]:
     return (mark.waits or "").replace(", or ", ",\nor ").split("\n")
 
 
-def _concurrent(chips: Sequence[Chip], row: Row) -> Iterator[list[tuple[Chip, int]]]:
+def _concurrent(row: Row) -> Iterator[list[tuple[Chip, int]]]:
     """Group the calls that ran concurrently. In a long turn, collapse consecutive identical calls to ×N instead."""
-    if len(chips) > _CALLS_IN_A_TURN:
+    if len(chips := row.executed) > _CALLS_IN_A_TURN:
         yield from ([pair] for pair in _shortened(chips))
         return
     group: list[Chip] = []
@@ -355,6 +404,74 @@ def _shortened(chips: Sequence[Chip]) -> list[tuple[Chip, int]]:
     return [*merged[:half], (gap, 1), *merged[-half:]]
 
 
+@dataclass(frozen=True, slots=True)
+class GraphBox:
+    """A turn, or a single node outside any turn.
+
+    Attributes:
+        title: the turn's title; empty for a single node.
+        after: the names of the box's predecessors; empty if that is just the previous box.
+        incident: the most notable state of its nodes; None if nothing went wrong.
+        stages: the ids of its nodes in order, with concurrent nodes grouped.
+    """
+
+    title: str
+    calls: str
+    after: str
+    incident: State | None
+    stages: tuple[tuple[str, ...], ...]
+
+
+def _boxes(graph: RunGraph) -> tuple[GraphBox, ...]:
+    turns = {node: cluster for cluster in graph.clusters for node in cluster.nodes}
+    names = {node.id: turns[node.id].label if node.id in turns else node.lines[0] for node in graph.nodes}
+    sources = defaultdict[str, list[str]](list)
+    for edge in graph.edges:
+        sources[edge.target].append(edge.source)
+    found: list[GraphBox] = []
+    before = set[str]()
+    for _, group in groupby(graph.nodes, lambda node: turns.get(node.id, node).id):
+        nodes = list(group)
+        first, states = nodes[0].id, {node.shown_state for node in nodes}
+        after = ", ".join(dict.fromkeys(names[source] for source in sources[first]))
+        found.append(
+            GraphBox(
+                title=names[first] if first in turns else "",
+                calls=counted({node.lines[0]: 1 for node in nodes if node.state and node.kind != "pause"}.keys()),
+                after="" if before.issuperset(sources[first]) else f"from {after}:",
+                incident=next((state for state in _INCIDENTS if state in states), None),
+                stages=tuple(tuple(ids) for _, ids in groupby((node.id for node in nodes), sources.get)),
+            )
+        )
+        before = {node.id for node in nodes}
+    return tuple(found)
+
+
+def _html(graph: RunGraph) -> str:
+    """Draw a box for each turn, which expands to its calls. Unlike an image, HTML wraps and follows the theme."""
+    nodes = {
+        node.id: f'<div class="ab-chip ab-{node.shown_state}"><bdi>{escape(" · ".join(node.lines))}</bdi></div>'
+        for node in graph.nodes
+    }
+    parts: list[str] = []
+    for box in _boxes(graph):
+        inside = "".join(_stage("".join(nodes[node] for node in ids), at) for at, ids in enumerate(box.stages))
+        if box.title:
+            inside = (
+                f'<details class="ab-chip ab-{box.incident or "ran"}"{" open" if box.incident else ""}><summary>'
+                f'<b>{escape(box.title)}</b> {escape(box.calls)}</summary><div class="ab-flow">{inside}</div></details>'
+            )
+        branch = f'<div class="ab-branch">{escape(box.after)}</div>' if box.after else ""
+        parts.append(branch + _stage(inside, len(parts)))
+    return figure(
+        "Graph of the run", f'<div class="ab-turn"><div class="ab-flow">{"".join(parts)}</div></div>', "graph"
+    )
+
+
+def _stage(inside: str, at: int) -> str:
+    return f'<div class="ab-stage">{"→" if at else ""}<div class="ab-beside">{inside}</div></div>'
+
+
 def _dot(graph: RunGraph) -> str:
     try:
         import graphviz
@@ -365,37 +482,19 @@ def _dot(graph: RunGraph) -> str:
         # Graphviz interprets entities and backslashes in labels, and treats <…> as HTML by default.
         return graphviz.nohtml("\\n".join(str(graphviz.escape(line.replace("&", "&amp;"))) for line in lines))
 
-    def canvas(name: str, **attributes: str) -> Any:  # the library's types are incomplete
-        return graphviz.Digraph(name, graph_attr=attributes, node_attr=_NODE, edge_attr=_EDGE)
+    def canvas(name: str, nodes: Sequence[Node], **attributes: str) -> Any:  # the library's types are incomplete
+        drawn: Any = graphviz.Digraph(name, graph_attr=attributes, node_attr=_NODE, edge_attr=_EDGE)
+        for node in nodes:
+            paint, shape = _STATES.get(node.shown_state, _OTHER), _DOT_SHAPES.get(node.kind, "box")
+            style = "filled" + (",rounded" if shape == "box" else "") + (",dashed" if paint.dashed else "")
+            colours = {"fillcolor": paint.fill, "color": paint.line, "fontcolor": paint.text}
+            drawn.node(node.id, label(*node.lines), shape=shape, style=style, **colours)
+        return drawn
 
-    by_id = {node.id: node for node in graph.nodes}
-
-    def draw(into: Any, name: str) -> None:
-        node, colour = by_id[name], _STATES.get(graph_boxes.state_of(by_id[name]), _OTHER)
-        shape = _DOT_SHAPES.get(node.kind, "box")
-        style = "filled" + (",rounded" if shape == "box" else "") + (",dashed" if colour.dashed else "")
-        into.node(
-            node.id, label(*node.lines), shape=shape, style=style,
-            fillcolor=colour.fill, color=colour.line, fontcolor=colour.text,
-        )  # fmt: skip
-
-    inside = {name for cluster in graph.clusters for name in cluster.nodes}
-    whole = canvas("run", rankdir="LR", ranksep="0.35", bgcolor="transparent", fontname=_FONT, fontsize="11")
-    for name in by_id:
-        if name not in inside:
-            draw(whole, name)
-    for cluster in graph.clusters:
-        turn = canvas(
-            f"cluster_{cluster.id}",
-            label=label(cluster.label),
-            labeljust="l",
-            color=_GREY,
-            fontcolor=_GREY,
-            style="rounded",
-        )
-        for name in cluster.nodes:
-            draw(turn, name)
-        whole.subgraph(turn)
+    outside, turns = _members(graph)
+    whole = canvas("run", outside, rankdir="LR", ranksep="0.35", bgcolor="transparent", fontname=_FONT, fontsize="11")
+    for cluster, nodes in turns:
+        whole.subgraph(canvas(f"cluster_{cluster.id}", nodes, label=label(cluster.label), **_CLUSTER))
     for edge in graph.edges:
         whole.edge(edge.source, edge.target, label(f"  {edge.label}") if edge.label else None, **_EDGES[edge.kind])
     return whole.source
@@ -406,13 +505,12 @@ def renderer() -> str | None:
     return shutil.which("dot") or shutil.which("graphviz-pure", path=scripts) or shutil.which("graphviz-pure")
 
 
-def to_mermaid(graph: RunGraph) -> str:
-    by_id = {node.id: node for node in graph.nodes}
-    inside = {node for cluster in graph.clusters for node in cluster.nodes}
-    lines = ["flowchart LR", *(f"  {_node(node)}" for node in graph.nodes if node.id not in inside)]
-    for cluster in graph.clusters:
+def _mermaid(graph: RunGraph) -> str:
+    outside, turns = _members(graph)
+    lines = ["flowchart LR", *(f"  {_node(node)}" for node in outside)]
+    for cluster, nodes in turns:
         lines.append(f'  subgraph {cluster.id}["{escaped(cluster.label)}"]')
-        lines += [f"    {_node(by_id[node])}" for node in cluster.nodes]
+        lines += [f"    {_node(node)}" for node in nodes]
         lines += ["  end", f"  class {cluster.id} turn"]
     for edge in graph.edges:
         label = f'|"{escaped(edge.label)}"|' if edge.label else ""
@@ -420,7 +518,7 @@ def to_mermaid(graph: RunGraph) -> str:
     lines.append(f"  classDef turn fill:none,stroke:{_GREY}")
     painted: dict[Paint, list[str]] = {}
     for node in graph.nodes:
-        painted.setdefault(_STATES.get(graph_boxes.state_of(node), _OTHER), []).append(node.id)
+        painted.setdefault(_STATES.get(node.shown_state, _OTHER), []).append(node.id)
     for (name, fill, line, text, dashed), ids in sorted(painted.items()):
         dash = ",stroke-dasharray:4 3" if dashed else ""
         lines.append(f"  classDef {name} fill:{fill},stroke:{line},color:{text}{dash}")
@@ -513,9 +611,9 @@ def graph(drawn: RunGraph, timeline: Timeline) -> Message:
     for node in drawn.nodes:
         found = () if node.seq is None else (node.seq, began.get(node.seq))
         seqs: list[JsonValue] = [seq for seq in found if seq is not None]
-        label, state = " · ".join(node.lines), graph_boxes.state_of(node)
+        label, state = " · ".join(node.lines), node.shown_state
         nodes.append({"id": node.id, "kind": node.kind, "state": state, "label": label, "seqs": seqs})
-    return {"type": "graph", "head": to_json(timeline.head), "nodes": nodes, "boxes": to_json(graph_boxes.boxes(drawn))}
+    return {"type": "graph", "head": to_json(timeline.head), "nodes": nodes, "boxes": to_json(_boxes(drawn))}
 
 
 def select(seq: int) -> Message:

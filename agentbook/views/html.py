@@ -40,8 +40,13 @@ def render(timeline: TimelineData, *, fold: bool | None = None, head: bool = Tru
     fold = sum(bool(block.rows) for block in timeline.blocks) > _SHOWN_IN_FULL if fold is None else fold
     top = heading(timeline.head) if head else ""
     shown = "".join([top, *_turns(timeline.blocks, fold), _glossary(timeline.blocks)])
-    who = f'<div class="{SCOPE}" role="figure" aria-label="Run {escape(timeline.head.run)}">'
-    return f"{who}<style>{stylesheet(of=shown)}</style>{shown}</div>"
+    return figure(f"Run {timeline.head.run}", shown)
+
+
+def figure(label: str, shown: str, *sheets: str) -> str:
+    """Wrap the HTML `shown` with the rules that it uses, from the base sheet and from `sheets`."""
+    style = stylesheet(*sheets, of=shown)
+    return f'<div class="{SCOPE}" role="figure" aria-label="{escape(label)}"><style>{style}</style>{shown}</div>'
 
 
 def heading(head: Head) -> str:
@@ -195,9 +200,8 @@ def _chip(chip: Chip, place: str | None = None) -> str:
 
 def _fence(fence: Fence, span: int) -> str:
     closed = " ab-closed" if fence.closed else ""
-    return (
-        f'<tr><td class="ab-fence{closed}" colspan="{span}"><span><span>{explained(fence.text)}</span></span></td></tr>'
-    )
+    text = f"<span><span>{explained(fence.text)}</span></span>"
+    return f'<tr><td class="ab-fence{closed}" colspan="{span}">{text}</td></tr>'
 
 
 def explained(text: str) -> str:

@@ -27,24 +27,18 @@ def page(
         claims: whether each guarantee held, and its description.
         ledger: the effects that were counted outside the journal.
     """
-    return "".join(
-        [
-            f'<!doctype html><html lang="en"><head><meta charset="utf-8"><title>{escape(title)}</title>',
-            f'<meta name="viewport" content="width=device-width"><style>{html.css("page")}</style></head><body>',
-            f"<h1>{escape(title)}</h1>",
-            *(f"<p>{escape(text)}</p>" for text in paragraphs),
-            _list(claims),
-            f"<h2>Timeline</h2>{html.render(timeline, fold=False)}",
-            f"<h2>Graph</h2>{_picture(graph)}",
-            f"<h2>Counted outside the journal</h2><pre>{escape(chr(10).join(ledger))}</pre>" if ledger else "",
-            "</body></html>",
-        ]
-    )
-
-
-def _list(claims: Sequence[tuple[bool, str]]) -> str:
-    items = "".join(f'<li class="{"yes" if held else "no"}">{escape(text)}</li>' for held, text in claims)
-    return f"<h2>Guarantees</h2><ul>{items}</ul>" if claims else ""
+    held = "".join(f'<li class="{"yes" if holds else "no"}">{escape(text)}</li>' for holds, text in claims)
+    parts = [
+        f'<!doctype html><html lang="en"><head><meta charset="utf-8"><title>{escape(title)}</title>',
+        f'<meta name="viewport" content="width=device-width"><style>{html.css("page")}</style></head><body>',
+        f"<h1>{escape(title)}</h1>",
+        *(f"<p>{escape(text)}</p>" for text in paragraphs),
+        f"<h2>Guarantees</h2><ul>{held}</ul>" if claims else "",
+        f"<h2>Timeline</h2>{html.render(timeline, fold=False)}",
+        f"<h2>Graph</h2>{_picture(graph)}",
+        f"<h2>Counted outside the journal</h2><pre>{escape(chr(10).join(ledger))}</pre>" if ledger else "",
+    ]
+    return "".join(parts) + "</body></html>"
 
 
 def _picture(graph: RunGraph) -> str:

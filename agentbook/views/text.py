@@ -9,7 +9,7 @@ from rich.cells import cell_len, chop_cells
 from agentbook.notices import printable
 from agentbook.views.timeline_types import Block, Row, TimelineData, outer_rows, signs
 from agentbook.views.untrusted_text import is_whole
-from agentbook.views.words import KINDS, MARKS, STATES, plural
+from agentbook.views.words import KINDS, MARKS, STATES, joined, plural
 
 WIDTH = 100
 _NAME = 26
@@ -18,18 +18,15 @@ _EDGE = 20
 _EDGE_TURNS = 100
 
 
-def render(timeline: TimelineData, *, width: int = WIDTH, fold: bool | None = None, commands: bool = False) -> str:
-    """Render a timeline as text of at most `width` columns.
+def render(timeline: TimelineData, *, width: int = WIDTH, commands: bool = False) -> str:
+    """Render a timeline as text of at most `width` columns. In a long run, an uneventful turn takes one line.
 
-    Args:
-        fold: whether to show uneventful turns as one line. By default, only in runs of more than three turns.
-        commands: whether to show the shell command that answers each open question.
+    With `commands`, show the shell command that answers each open question.
     """
     head = timeline.head
-    names = " · ".join(part for part in (head.run, head.agent, head.headline, head.check) if part)
-    lines = [*_wrapped(names, "", width), " · ".join(filter(None, (head.detail, head.journal)))]
-    if fold is None:
-        fold = not is_whole() and sum(bool(block.rows) for block in timeline.blocks) > 3
+    names = joined(head.run, head.agent, head.headline, head.check)
+    lines = [*_wrapped(names, "", width), joined(head.detail, head.journal)]
+    fold = not is_whole() and sum(bool(block.rows) for block in timeline.blocks) > 3
     hidden = 0 if is_whole() else len(timeline.blocks) - 2 * _EDGE_TURNS
     incidents = {block.id for block in [block for block in timeline.blocks if not block.quiet][-_EDGE_TURNS:]}
     skipped = 0

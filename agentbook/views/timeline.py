@@ -201,9 +201,8 @@ def _head(history: History, blocks: Sequence[Block], work: _Work, facts: RunFact
         label = words.NEEDS_ANSWER
     details += [words.duration(work.ms)] if work.ms and (status != "running" or label == words.NEEDS_ANSWER) else []
     journaled = events or not facts.step.unjournaled
-    journal = [plural(len(history.records), "record") if journaled else "not journaled"]
+    journal = plural(len(history.records), "record") if journaled else "not journaled"
     details += [f"check ✗ {plural(facts.violations, 'violation')}"] if facts.violations else []
-    journal += ["journal checked ✓"] if facts.violations == 0 else []
     agent = facts.agent
     if facts.in_cell and history.agents:
         agent = ", ".join(dict.fromkeys(name for _, name in history.agents))
@@ -211,7 +210,7 @@ def _head(history: History, blocks: Sequence[Block], work: _Work, facts: RunFact
     if label in (words.FINISHED, words.YOUR_TURN):
         names = words.counted(visible(name, 60) for name in work.failed)
         failed = names and f"{plural(len(work.failed), 'tool')} failed: {names}"
-        check = " · ".join(filter(None, (words.calls_to_check(history.unknown_calls()), failed))) or None
+        check = words.joined(words.calls_to_check(history.unknown_calls()), failed) or None
     elif status == "cancelled" or (facts.in_cell and status == "waiting"):
         check = words.calls_to_check(history.unknown_calls())
     left = status == "running" and bool(turns) and (turns[-1].outcome == "lost" or facts.silent)
@@ -227,8 +226,8 @@ def _head(history: History, blocks: Sequence[Block], work: _Work, facts: RunFact
         check=check,
         tone="bad" if facts.violations else "you" if left or check else words.TONES.get(label, "quiet"),
         since=since,
-        journal=" · ".join(journal),
-        spent=" · ".join(words.spent(f"{work.spent.tokens:,.0f}" * bool(work.spent.tokens), work.spent.cost)) or None,
+        journal=f"{journal} · journal checked ✓" if facts.violations == 0 else journal,
+        spent=words.spent(f"{work.spent.tokens:,.0f}" * bool(work.spent.tokens), work.spent.cost) or None,
         title=facts.title and visible(facts.title, 600),
     )
 

@@ -13,7 +13,6 @@ from pydantic import JsonValue
 from pydantic_core import to_json
 
 from agentbook.history.calls import Call, Event
-from agentbook.history.run_history import History
 from agentbook.ids import root_of
 from agentbook.journal.approval_requests import key_of_approval
 from agentbook.journal.error_locations import place_in_user_code
@@ -31,6 +30,7 @@ from agentbook.journal.records import (
 )
 from agentbook.models.model import RECORDED
 from agentbook.views import words
+from agentbook.views.timeline_lanes import Lane
 from agentbook.views.timeline_types import Chip, ChipKind, Column
 from agentbook.views.untrusted_text import sentence, visible
 from agentbook.views.words import State, instant
@@ -44,11 +44,11 @@ Order = tuple[int, ...]
 
 ORDER = attrgetter("order")
 
+_FIRED = "fired: the code continued from here"
 _QUOTED = 60
 """The number of characters of a question that the timeline shows."""
 
 
-@dataclass(frozen=True, slots=True)
 class Visit:
     """One cell of a turn's timeline grid, in which each row is a holder and each column is a call.
 
@@ -56,44 +56,27 @@ class Visit:
         own: the events that this holder recorded in the column.
         before: the events that earlier holders had recorded there.
         reached: whether the holder got as far as this column.
-        halted: whether the holder paused for an unknown outcome.
-        asleep: whether the holder paused for a timer or an answer.
-        over: whether the run has ended.
         cursor: whether the holder's replay cursor is at this column.
         call: the name of the call that the live holder reports here.
         first: whether the cursor is here and the holder has executed nothing yet.
-        in_place: whether the code continued after a wait without a replay.
-        claimed: the time of the holder's claim.
     """
 
-    slot: Slot
-    column: int
-    history: History
-    own: Sequence[Event]
-    before: Sequence[Event]
-    reached: bool
-    live: bool
-    halted: bool
-    asleep: bool
-    over: bool
-    cursor: bool
-    call: str | None
-    first: bool
-    in_place: bool
-    claimed: str
-    in_cell: bool
-
-    @property
-    def events(self) -> Sequence[Event]:
-        return [*self.before, *self.own]
+    def __init__(
+        self, lane: Lane, slot: Slot, column: int, *, reached: bool, cursor: bool, call: str | None, first: bool
+    ) -> None:
+        self.lane, self.slot, self.column = lane, slot, column
+        self.reached, self.cursor, self.call, self.first = reached, cursor, call, first
+        self.own = [event for event in slot.events if event.claim == lane.claim]
+        self.before = [event for event in slot.events if event.seq < lane.seq and event.claim != lane.claim]
+        self.events = [*self.before, *self.own]
 
     def as_replayed(self, replayed: Chip) -> Chip | None:
         """Show an earlier holder's result in this holder's row, as replayed or not reached. Return None to hide it."""
-        if self.in_place:
+        if self.lane.in_place:
             return None
         if self.reached:
             return replayed
-        if not self.live:
+        if not self.lane.live:
             return None
         # Replaying a named step writes no record, so the journal cannot show whether it has happened yet.
         note = "recorded, replayed when called" if self.slot.kind == "step" else "recorded, not reached yet"
@@ -156,9 +139,8 @@ class Slots:
         if is_request and event.call and event.of in ("step", "question", "sleep") and not event.resolution:
             self._overtake(event, event.call)
         # An emitted piece, a resolution or an unknown outcome goes into the column of the call's start.
-        follows = (
-            event.resolution or event.kind == "emitted" or (event.position is None and event.of in ("model", "tool"))
-        )
+        is_unplaced = event.position is None and event.of in ("model", "tool")
+        follows = event.resolution or event.kind == "emitted" or is_unplaced
         slot = self._of_record.get(event.start.seq) if follows and event.start else None
         if slot is None:
             if (follows and not event.resolution) or (slot_id := _slot_id(event)) is None:
@@ -264,8 +246,7 @@ def chip_of(visit: Visit) -> Chip | None:
 
 def _with_source(visit: Visit, chip: Chip) -> Chip:
     """Keep a chip from saying that a call ran if a fork supplied its outcome."""
-    call = visit.own[-1].call
-    if not (source := words.source(call and call.source)):
+    if not (source := words.source(visit.own[-1].call)):
         return chip
     if chip.state in ("ran", "reran"):
         return replace(chip, state="recorded", note=f"{source} · not run", ms=None)
@@ -304,7 +285,7 @@ def _call(visit: Visit, state: State, note: str, seq: int, ms: float | None = No
         cursor=visit.cursor, began=None if start.seq == seq else start.seq, key=visible(call.key, 700),
         child=call.child and visible(call.child, 700), call=words.call(start.name, start.value),
         result=_brief(result), where=_where(result) if state == "error" else None,
-        since=max(start.at, visit.claimed) if state == "running" else None,
+        since=max(start.at, visit.lane.claimed_at) if state == "running" else None,
     )  # fmt: skip
 
 
@@ -331,14 +312,14 @@ def _own_call(visit: Visit) -> Chip:
     if newest.resolution:
         return _call(visit, *_stated(newest.resolution, "says"), newest.seq)
     if newest.kind == "unknown" and newest.error:
-        return _call(visit, "unknown", words.step_failed(newest.error, newest.kind), newest.seq)
+        return _call(visit, "unknown", words.failed(newest.error, newest.kind), newest.seq)
     if newest.is_outcome:
         state, note = _ended(visit, newest)
         return _call(visit, state, note, newest.seq, ms=newest.ms if state in ("ran", "reran", "error") else None)
-    if visit.live:
+    if visit.lane.live:
         note = _running_again(visit, begun) if (begun := _start(visit.before)) else "running"
         return _call(visit, "running", note + _emitted(visit), newest.seq)
-    if visit.asleep and newest.replay == "safe":  # the tool waits for an answer or sleeps
+    if visit.lane.asleep and newest.replay == "safe":  # the tool waits for an answer or sleeps
         return _call(visit, "waiting", "waiting" + _emitted(visit), newest.seq)
     return _call(visit, "unknown", _no_result(visit), newest.seq)
 
@@ -363,7 +344,7 @@ def _ended(visit: Visit, result: Event) -> tuple[State, str]:
         return "error", words.failed(result.error)
     if resolution is not None:
         return "reran", f"ran again: it had not happened · {took}"
-    if by_another and (_child(result) or visit.in_place):
+    if by_another and (_child(result) or visit.lane.in_place):
         return "ran", f"continued · {took}"
     if _start(visit.before):
         return "reran", f"ran again after an error · {took}" if unsafe else f"ran again (safe) · {took}"
@@ -381,10 +362,10 @@ def _foreign_call(visit: Visit) -> Chip | None:
         return None
     resolution = _resolution([event for event in visit.before if event.seq > start.seq])
     if resolution and resolution.outcome != "did_not_happen":
-        return visit.as_replayed(_call(visit, "replayed", words.replayed_resolution(resolution), resolution.seq))
-    if visit.halted:
+        return visit.as_replayed(_call(visit, "replayed", f"replayed: {words.resolved(resolution)}", resolution.seq))
+    if visit.lane.halted:
         return _call(visit, "unknown", _no_result(visit), start.seq)
-    if not visit.live:
+    if not visit.lane.live:
         return None
     if not visit.cursor:
         return _call(visit, "next", "started earlier, no result", start.seq)
@@ -399,11 +380,11 @@ def _child(event: Event | None) -> str | None:
 
 
 def _running_again(visit: Visit, start: Event) -> str:
-    return "continuing" if _child(start) or visit.in_place else words.RUNNING_AGAIN
+    return "continuing" if _child(start) or visit.lane.in_place else "running again"
 
 
 def _no_result(visit: Visit) -> str:
-    return "started, no result" + (": resolve its outcome" if visit.halted else "") + _emitted(visit)
+    return "started, no result" + (": resolve its outcome" if visit.lane.halted else "") + _emitted(visit)
 
 
 def _emitted(visit: Visit) -> str:
@@ -415,34 +396,32 @@ def _own_step(visit: Visit) -> Chip:
     if event.resolution:
         return _step(visit, *_stated(event.resolution, "says"))
     if event.error:
-        return _step(
-            visit, "unknown" if event.kind == "unknown" else "error", words.step_failed(event.error, event.kind)
-        )
+        return _step(visit, "unknown" if event.kind == "unknown" else "error", words.failed(event.error, event.kind))
     if event.kind == "returned":
         tried = any(
             not earlier.resolution and (earlier.error or (earlier.replay and not _child(earlier)))
             for earlier in visit.before
         )
         return _step(visit, "reran" if tried else "ran", f"{'ran again' if tried else 'ran'} · result recorded")
-    if visit.live:
-        return _step(visit, "running", words.RUNNING_AGAIN if visit.before else "running")
+    if visit.lane.live:
+        return _step(visit, "running", "running again" if visit.before else "running")
     if _child(event):
-        return _step(visit, "waiting" if visit.asleep else "recorded", "started · see the sub-agent's run")
+        return _step(visit, "waiting" if visit.lane.asleep else "recorded", "started · see the sub-agent's run")
     return _step(visit, "unknown", _no_result(visit))
 
 
 def _foreign_step(visit: Visit) -> Chip | None:
     event = visit.before[-1]
     if event.resolution:
-        note = words.replayed_resolution(event.resolution)
+        note = f"replayed: {words.resolved(event.resolution)}"
         return visit.as_replayed(_step(visit, "replayed", note)) if event.is_outcome else None
     if event.kind == "returned":
-        if (removed := visit.history.removed.get(event.name)) is not None and removed <= visit.claimed:
+        if (removed := visit.lane.history.removed.get(event.name)) is not None and removed <= visit.lane.claimed_at:
             return None  # the code no longer calls the step, so it is not replayed
         return visit.as_replayed(_step(visit, "replayed", "replayed"))
     if event.kind == "started" and _child(event):
-        return _step(visit, "running", "continuing") if visit.live else None
-    return _step(visit, "unknown", _no_result(visit)) if visit.halted else None
+        return _step(visit, "running", "continuing") if visit.lane.live else None
+    return _step(visit, "unknown", _no_result(visit)) if visit.lane.halted else None
 
 
 def _step(visit: Visit, state: State, note: str) -> Chip:
@@ -461,7 +440,7 @@ def _step(visit: Visit, state: State, note: str) -> Chip:
 
 
 def _fact_chip(visit: Visit) -> Chip | None:
-    if visit.in_cell and visit.live and isinstance(asks := visit.slot.events[-1].record, Question):
+    if visit.lane.facts.in_cell and visit.lane.live and isinstance(asks := visit.slot.events[-1].record, Question):
         name, command = _quoted(asks.prompt), _how_to_answer(asks)
         return Chip(visit.column, "question", name, None, "waiting", words.NEEDS_ANSWER, asks.seq, command=command)
     met = visit.own or (visit.before if visit.slot.kind != "ruling" else ())
@@ -477,7 +456,7 @@ def _fact_chip(visit: Visit) -> Chip | None:
 
 
 def _fact(visit: Visit, event: Event) -> tuple[ChipKind, str, State, str]:
-    waiting: State = "waiting" if visit.asleep else "recorded"
+    waiting: State = "waiting" if visit.lane.asleep else "recorded"
     start = _start(visit.events)
     prompt = _quoted(start.value) if start else visible(event.name)
     match record := event.record:
@@ -486,18 +465,18 @@ def _fact(visit: Visit, event: Event) -> tuple[ChipKind, str, State, str]:
         case Timer():
             return "wait", f"sleep {visible(record.name, 60)}", waiting, f"until {instant(visible(record.wake_at, 40))}"
         case TimerFired(name=str() as name):
-            note = f"ended at {instant(visible(str(start.value), 40))}" if start else words.FIRED
+            note = f"ended at {instant(visible(str(start.value), 40))}" if start else _FIRED
             return "wait", f"sleep {visible(name, 60)}", "recorded", note
         case TimerFired():
-            return "timer", "in user code", "recorded", words.FIRED
+            return "timer", "in user code", "recorded", _FIRED
         case StepRuling():
             return "step", visible(record.name), "recorded", words.override(record)
         case Question():
-            is_open = visit.asleep and not visit.over and visit.slot.events[-1] is event
+            is_open = visit.lane.asleep and not visit.lane.over and visit.slot.events[-1] is event
             return "question", prompt, waiting, words.NEEDS_ANSWER if is_open else "asked"
         case Answer():
             by = f" by {visible(record.by, 30)}" if record.by else ""
-            by = f" ({words.source(record.source)})" if record.source else by
+            by = f" ({words.source(event.call)})" if record.source else by
             decision = words.decision(record)
             note = decision + by if key_of_approval(record.id) else f"answered{by}: {_quoted(record.value)}"
             return "question", prompt, "recorded", note
@@ -506,10 +485,10 @@ def _fact(visit: Visit, event: Event) -> tuple[ChipKind, str, State, str]:
         case SagaFailed():
             return "saga", words.rollback(record.saga), "recorded", f"started after {words.in_short(record.cause)}"
         case SagaCompensated(error=error):
-            name = f"compensate {visible(visit.history.name_at(record.of))}"
+            name = f"compensate {visible(visit.lane.history.name_at(record.of))}"
             return ("saga", name, "error", words.failed(error)) if error else ("saga", name, "ran", "compensated")
         case Resolution():
-            return "saga", visible(visit.history.name_at(record.of)), "recorded", words.resolved(record, "says")
+            return "saga", visible(visit.lane.history.name_at(record.of)), "recorded", words.resolved(record, "says")
         case _:
             return "input", f"{visible(event.name, 20)} {_quoted(event.value)}", "recorded", "read"
 

@@ -128,6 +128,15 @@ class Row:
     fence: Fence | None
     write_behind: bool = False
 
+    @property
+    def takeover(self) -> Fence | None:
+        """The separator above the row, unless the previous holder stopped voluntarily."""
+        return self.fence if self.fence and not self.fence.closed else None
+
+    @property
+    def executed(self) -> list[Chip]:
+        return [chip for chip in self.chips if own(chip, self)]
+
 
 @dataclass(frozen=True, slots=True)
 class Block:

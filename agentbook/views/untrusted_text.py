@@ -40,6 +40,11 @@ def sentence(text: str, limit: int) -> str:
     return visible(f"{text[: limit - 1].rstrip()}…" if len(text) > limit else text, limit)
 
 
+def clipped(text: str, limit: int) -> str:
+    """Truncate text to `limit` characters, with an ellipsis. This escapes nothing, and also applies inside `whole`."""
+    return text if len(text) <= limit else f"{text[: limit - 1]}…"
+
+
 def gist(text: str, limit: int) -> str:
     """Return the first line of a halt's cause. The other lines hold advice and details."""
     return sentence(text if is_whole() else text.partition("\n")[0], limit)

@@ -16,6 +16,7 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.codec.arrow_and_images import outline
+from agentbook.history.calls import Call
 from agentbook.journal.approval_requests import call_text, changed_arguments, verdict
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import Answer, Claim, Commit, ErrorInfo, Pause, Resolution, StepRuling, Wait
@@ -111,17 +112,12 @@ def vocabulary() -> dict[str, JsonValue]:
 
 # The note under a call's name.
 
-RUNNING_AGAIN = "running again"
 NOT_RUN_AGAIN = "may have happened: not run again"
-
-
 REPLAYED_NOT_RUN_AGAIN = "replayed: may have happened, not run again"
-
 NEEDS_ANSWER = "needs your answer"
 NEXT_CALL = "next call"
 
-
-FIRED = "fired: the code continued from here"
+_NAMES = 4
 
 _OUTCOMES = {
     "happened": "it happened",
@@ -154,19 +150,11 @@ def brief(value: JsonValue, limit: int = 60) -> str:
     return sentence(json.dumps(codec.plain(short), ensure_ascii=False), limit)
 
 
-def failed(error: ErrorInfo) -> str:
-    return f"failed · {in_short(error)}"
-
-
-def replayed_resolution(resolution: Resolution) -> str:
-    return f"replayed: {resolved(resolution)}"
-
-
 def emitted(outputs: int) -> str:
     return f" · {plural(outputs, 'partial output')}" if outputs else ""
 
 
-def step_failed(error: ErrorInfo, outcome: str) -> str:
+def failed(error: ErrorInfo, outcome: str = "failed") -> str:
     how = {"unknown": "may have happened", "not_started": "did not start, may run again"}
     return f"{how.get(outcome, 'failed')} · {in_short(error)}"
 
@@ -196,9 +184,8 @@ def in_short(error: ErrorInfo) -> str:
 
 
 def failure(commit: Commit, limit: int = 60) -> str:
-    return "failed: " + (
-        in_short(commit.error) if commit.error else sentence(commit.reason or "no reason given", limit)
-    )
+    why = in_short(commit.error) if commit.error else sentence(commit.reason or "no reason given", limit)
+    return f"failed: {why}"
 
 
 def remark(ending: Commit | Pause) -> str | None:
@@ -212,24 +199,6 @@ def remark(ending: Commit | Pause) -> str | None:
 
 def and_waits(wait: Wait | None) -> str:
     return f" · waiting {waiting}" if (waiting := waits_for(wait)) else ""
-
-
-def paused(pause: Pause, unknown: Sequence[str]) -> str:
-    """Explain why a holder stopped within its turn. `unknown` names the calls whose outcome is unknown."""
-    match pause.reason:
-        case "sleep":
-            return sleeps_until(pause.wait.until if pause.wait is not None else None)
-        case "question":
-            until = pause.wait is not None and pause.wait.until is not None
-            return f"waiting {waits_for(pause.wait)}" if until else WAITS_FOR_ANSWER
-        case "halt":
-            return f"halted: {', '.join(unknown) or 'a call'} may or may not have happened"
-        case "parked":
-            return halted(pause.cause, 120)
-        case "requested":
-            return "paused on request"
-        case "left":
-            return "released by its cell or script"
 
 
 def sleeps_until(instant_or_never: str | None) -> str:
@@ -359,7 +328,13 @@ def input_note(
         case "claimed":
             return "a worker is about to read it"
         case "placed" | "done":
-            return "read" if iteration is None else _read(state, iteration, position or 0)
+            if iteration is None:
+                return "read"
+            if not position:
+                return f"read by the model of turn {iteration + 1}, position 0"
+            # An input that joins after a turn's first call is read by the next turn's model.
+            reads = "read" if state == "done" else "reads"
+            return f"joined after turn {iteration + 1}, position {position - 1}: the next model call {reads} it"
         case "withdrawn":
             return "withdrawn: will not be read"
         case "closed":
@@ -368,14 +343,6 @@ def input_note(
             return f"unanswered: read in turn {iteration + 1}, position {position}, which failed or was interrupted"
         case _:
             return "unanswered: the run ended before it was read"
-
-
-def _read(state: str, iteration: int, position: int) -> str:
-    if position == 0:
-        return f"read by the model of turn {iteration + 1}, position 0"
-    # An input that joins after a turn's first call is read by the next turn's model.
-    reads = "read" if state == "done" else "reads"
-    return f"joined after turn {iteration + 1}, position {position - 1}: the next model call {reads} it"
 
 
 # What a run waits for.
@@ -421,15 +388,12 @@ def after_wait(ended: Commit | Pause | None, claim: Claim) -> str:
         # A non-retriable failure is followed by a rollback, not by a retry.
         then = "rolled back" if ended.retriable is False else "retried"
         return f"{then} after{lasted}" if since >= timedelta(milliseconds=1) else f"{then} immediately"
-    return f"waited{lasted} · woken by {_waker(ended.wait, claim)}" if waits_for(ended.wait) else ""
-
-
-def _waker(wait: Wait | None, claim: Claim) -> str:
-    """Infer what ended a wait. No record states it, but a timer never fires early."""
-    assert wait is not None
-    if wait.until is None or ((wait.modes or wait.questions) and claim.at < wait.until):
-        return "an answer" if wait.questions else "an input"
-    return "the timer"
+    if (wait := ended.wait) is None or not waits_for(wait):
+        return ""
+    # No record states what ended the wait, but a timer never fires early.
+    is_early = wait.until is None or ((wait.modes or wait.questions) and claim.at < wait.until)
+    waker = ("an answer" if wait.questions else "an input") if is_early else "the timer"
+    return f"waited{lasted} · woken by {waker}"
 
 
 # Numbers and times.
@@ -447,10 +411,10 @@ def duration(ms: float) -> str:
     return f"{minutes // 60} h {minutes % 60} min"
 
 
-def spent(tokens: str, cost: float | None) -> list[str]:
-    """Format usage as the parts of a line: ``412 → 19 tokens``, ``$0.0007``. Unreported amounts are left out."""
+def spent(tokens: str, cost: float | None) -> str:
+    """Format usage: ``412 → 19 tokens · $0.0007``. Unreported amounts are left out."""
     money = "" if not cost else "under $0.0001" if cost < 0.0001 else f"${cost:,.4f}"
-    return [part for part in (tokens and f"{tokens} tokens", money) if part]
+    return joined(tokens and f"{tokens} tokens", money)
 
 
 def spans(numbers: Iterable[int]) -> str:
@@ -464,11 +428,13 @@ def spans(numbers: Iterable[int]) -> str:
     return ", ".join(str(first) if first == last else f"{first}–{last}" for first, last in ranges)
 
 
+def joined(*parts: str | None) -> str:
+    """Join the parts of a status line, and skip the empty ones."""
+    return " · ".join(filter(None, parts))
+
+
 def plural(count: int, noun: str) -> str:
     return f"{count:,} {noun}" + ("" if count == 1 else "s")
-
-
-_NAMES = 4
 
 
 def counted(names: Iterable[str]) -> str:
@@ -492,11 +458,13 @@ def decision(answer: Answer) -> str:
     return verdict(answer.value).replace("supplied", "supplied the result, so the call does not run")
 
 
-def source(name: str | None) -> str:
+def source(call: Call | None) -> str:
     """Say where a run got the outcome of a call that it did not execute. Empty for any other `Call.source`."""
-    if name is not None and "#" in name:
-        return f"from {visible(name, 80)}"
-    return {"edited": "edited", "pretend": "pretended", "supplied": "pretended"}.get(name or "", "")
+    if call is None or call.source is None:
+        return ""
+    if call.is_copied:
+        return f"from {visible(call.source, 80)}"
+    return {"edited": "edited", "pretend": "pretended", "supplied": "pretended"}.get(call.source, "")
 
 
 def fork(of: str | None, at: int | None) -> str:

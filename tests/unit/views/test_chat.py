@@ -26,7 +26,8 @@ from agentbook.journal.records import Answer, ErrorInfo, FailedRequest, Question
 from agentbook.runs.snapshots import StepSnapshot
 from agentbook.views import chat_display, markdown
 from agentbook.views.card import for_execution
-from agentbook.views.chat import SIGNS, Chat, build, written
+from agentbook.views.chat import SIGNS, build, written
+from agentbook.views.chat_display import Chat
 from agentbook.views.chat_types import Ask, InputStatus
 from agentbook.views.run_facts import LiveExecution, RunFacts
 from agentbook.views.words import input_note
