@@ -17,7 +17,7 @@ from agentbook.authoring.tools import Tool, decoded, faults
 from agentbook.authoring.workflows import check_timeout, check_version
 from agentbook.codec.annotations import output_type_error
 from agentbook.durable.fingerprints import Declared
-from agentbook.durable.tool_call_types import Reconcile
+from agentbook.durable.tool_call_types import Reconcile, function_name
 from agentbook.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.ids import check_name
 from agentbook.journal.records import Replay
@@ -26,7 +26,7 @@ from agentbook.models import Model, ScriptedModel, ToolSpec, as_model
 from agentbook.models.api_keys import keys
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, HistoryHook, KeepRecent
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.models.model import FunctionModel, ModelLike, RemoteModel, answering, function_name
+from agentbook.models.model import FunctionModel, ModelLike, RemoteModel, answering
 from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
 from agentbook.wrappers import ForeignAgent, wrap_foreign
 

@@ -21,14 +21,13 @@ from agentbook.codec.annotations import result_type_error
 from agentbook.codec.scalars import escape_surrogates
 from agentbook.durable.fingerprints import Declared
 from agentbook.durable.reconcilers import fence_argument
-from agentbook.durable.step_functions import Reconcile, in_thread, name_of, returns
+from agentbook.durable.step_functions import Reconcile, returns, routine_of
 from agentbook.durable.step_functions import call as call_function
-from agentbook.durable.tool_call_types import ToolCall, is_async, without_partial
+from agentbook.durable.tool_call_types import ToolCall, function_name, without_partial
 from agentbook.errors import ConfigError, InvalidInput, OutcomeUnknown
 from agentbook.failpoints import substituted
 from agentbook.ids import check_name
 from agentbook.journal.records import OnUnknown, Replay
-from agentbook.models.model import function_name
 
 P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
@@ -113,7 +112,7 @@ class Tool(Declared, Generic[P, R]):
             )
         arguments = self._signature.arguments
         self._approve = approve
-        self._rule = ApprovalRule(approve, self.name, arguments)
+        self._approve_by = _arguments_of_predicate(approve, self.name, arguments)
         self.compensation = None if compensate is None else Compensation(compensate, self.name, function, arguments)
         functools.update_wrapper(self, function)
 
@@ -174,7 +173,11 @@ class Tool(Declared, Generic[P, R]):
             typed = self.validate(input)
         except ValueError:
             return False
-        return await self._rule.needs(typed, input)
+        if isinstance(self._approve, bool):
+            return self._approve
+        if self._approve_by is None:
+            return await call_function(self._approve, (input,), {})
+        return await call_function(self._approve, (), {name: typed[name] for name in self._approve_by if name in typed})
 
     async def reconciled(self, input: JsonValue, key: str, fencing_token: int = 0) -> object:  # noqa: A002 - as in `run`
         assert self.reconcile is not None, "only a tool that has one is asked"
@@ -203,18 +206,12 @@ class Tool(Declared, Generic[P, R]):
             OutcomeUnknown: An unsafe tool exceeded `timeout`, so its effect may have happened.
         """
         positional, keywords = self._signature.bind(self.validate(input), call)
-        start = cast(Callable[..., object], self.function)
+        on_late = call.binding.on_late if call.binding and call.name == self.name else None
         limit = asyncio.timeout(self.timeout)
         running = running_call.set(call)
         try:
             async with limit:
-                if is_async(start):
-                    result = start(*positional, **keywords)
-                else:
-                    on_late = call.binding.on_late if call.binding and call.name == self.name else None
-                    result = await in_thread(start, positional, keywords, on_late)
-                # A synchronous wrapper of an async function, such as a lambda, also returns an awaitable.
-                return await result if inspect.isawaitable(result) else result
+                return await call_function(self.function, positional, keywords, on_late)
         except TimeoutError as error:
             if not limit.expired():
                 raise
@@ -331,35 +328,23 @@ def _in_class_body(function: object) -> bool:
     return first in ("self", "cls") and bool(owner) and not owner.endswith("<locals>")
 
 
-class ApprovalRule:
-    """Decides which calls of a tool need approval."""
-
-    def __init__(self, approve: Approval, tool: str, arguments: Collection[str]) -> None:
-        self._approve = approve
-        self._named: list[str] | None = None
-        if isinstance(approve, bool):
-            return
-        if not callable(approve):
-            raise ConfigError(f"Tool {tool}: approve must be True, False or a predicate, not {approve!r}.")
-        parameters = list(_parameters_of(approve, f"Tool {tool}: approve=").values())
-        if any(p.kind is p.VAR_KEYWORD for p in parameters):
-            self._named = list(arguments)
-        elif parameters and all(p.name in arguments for p in parameters):
-            self._named = [p.name for p in parameters]
-        elif len([p for p in parameters if p.default is p.empty]) != 1:
-            names = ", ".join(arguments) or "none"
-            raise ConfigError(
-                f"Tool {tool}: approve must take some of the tool's arguments by name ({names}), or the whole input "
-                f"as its only parameter, but {approve!r} takes "
-                f"{', '.join(p.name for p in parameters) or 'nothing'}."
-            )
-
-    async def needs(self, typed: Mapping[str, object], raw: JsonValue) -> object:
-        if isinstance(self._approve, bool):
-            return self._approve
-        if self._named is None:
-            return await call_function(self._approve, (raw,), {})
-        return await call_function(self._approve, (), {name: typed[name] for name in self._named if name in typed})
+def _arguments_of_predicate(approve: Approval, tool: str, arguments: Collection[str]) -> list[str] | None:
+    """Return the arguments that a tool's `approve` takes by name; None if it takes the whole input, or is a bool."""
+    if isinstance(approve, bool):
+        return None
+    if not callable(approve):
+        raise ConfigError(f"Tool {tool}: approve must be True, False or a predicate, not {approve!r}.")
+    parameters = _parameters_of(approve, f"Tool {tool}: approve=")
+    if any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
+        return list(arguments)
+    if parameters and all(name in arguments for name in parameters):
+        return list(parameters)
+    if sum(p.default is p.empty for p in parameters.values()) != 1:
+        raise ConfigError(
+            f"Tool {tool}: approve must take some of the tool's arguments by name ({', '.join(arguments) or 'none'}), "
+            f"or the whole input as its only parameter, but {approve!r} takes {', '.join(parameters) or 'nothing'}."
+        )
+    return None
 
 
 class Compensation:
@@ -377,7 +362,7 @@ class Compensation:
         if wrong:
             raise ConfigError(
                 f"Tool {tool}: the parameters of compensate must be among {', '.join(sorted(known))}, and passable by "
-                f"name. {name_of(undo)} also takes {', '.join(wrong)}."
+                f"name. {function_name(undo)} also takes {', '.join(wrong)}."
             )
         self.undo = undo
         self.wanted = [p.name for p in parameters if p.name in known]
@@ -460,10 +445,8 @@ def _parameters(function: Callable[..., object], name: str) -> dict[str, inspect
 
 
 def _hints(function: object, name: str) -> dict[str, Any]:
-    function = without_partial(function)
-    target: Any = function if inspect.isroutine(function) else type(function).__call__
     try:
-        return typing.get_type_hints(target, include_extras=True)
+        return typing.get_type_hints(routine_of(function), include_extras=True)
     except NameError as error:
         raise ConfigError(
             f"Tool {name}: cannot resolve the annotation {error.name!r}. Import or define it at module level, and not "

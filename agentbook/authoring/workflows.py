@@ -14,10 +14,9 @@ from pydantic import JsonValue, PydanticUserError, TypeAdapter, ValidationError
 from agentbook import codec
 from agentbook.authoring.tools import decoded, faults
 from agentbook.durable.fingerprints import Declared
-from agentbook.durable.tool_call_types import is_async
+from agentbook.durable.tool_call_types import function_name, is_async
 from agentbook.errors import ConfigError, InvalidInput
 from agentbook.ids import check_name
-from agentbook.models.model import function_name
 from agentbook.runs.limits_and_retries import LONGEST_SECONDS, LoopBounds, RetryPolicy
 
 if TYPE_CHECKING:

@@ -8,16 +8,18 @@ not run, and the model is informed. An approval holds a digest of the name and i
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from pydantic import JsonValue
 
+from agentbook import codec
 from agentbook.durable.gate import AskApproval, NewCall, RepeatCheck, Use, supplied
 from agentbook.durable.journal_port import JournalPort
-from agentbook.durable.tool_call_types import Answers, Blocked, PreparedCall, SubmittedAnswer
+from agentbook.durable.tool_call_types import Answers, Blocked, PreparedCall, SubmittedAnswer, ToolCall
 from agentbook.errors import AnswerStopped, JournalError, QuestionPending
 from agentbook.journal import approval_requests, replay_by_position
+from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.records import Answer
 from agentbook.journal.replay_by_position import (
     DeniedCall,
@@ -58,11 +60,9 @@ Settled = Admitted | Recorded | Interrupted | Unresolved | Resolved | Reuse | De
 class Approvals:
     """Passes tool calls through the gate, and records the approvals that they require."""
 
-    def __init__(self, journal: JournalPort, recorded: Callable[[PreparedCall], JsonValue]) -> None:
-        """`recorded` must return a call's input in the form that its intent stores."""
+    def __init__(self, journal: JournalPort) -> None:
         self._journal = journal
         self._named = NamedRecords(journal.writer)
-        self._recorded = recorded
 
     async def settle(
         self, places: Sequence[tuple[int, PreparedCall]], matches: Sequence[replay_by_position.ToolDecision]
@@ -126,16 +126,16 @@ class Approvals:
             return None
         writer = self._named.writer
         siblings = replay_by_position.siblings_by_id(writer.fold, writer.place.attempt, position, prepared.call.id)
-        return RepeatCheck(self._recorded(prepared), batch.union(siblings))
+        return RepeatCheck(recorded_input(self._journal.writer, prepared.call), batch.union(siblings))
 
     def _is_asked(self, prepared: PreparedCall, key: str) -> bool:
         if approval_requests.approval_id(key) not in self._named.facts.questions:
             return False
-        name, value = prepared.call.name, self._recorded(prepared)
+        name, value = prepared.call.name, recorded_input(self._journal.writer, prepared.call)
         return approval_requests.approval_question(self._named.facts, key, name, value) is not None
 
     async def _ask(self, prepared: PreparedCall, key: str, reason: str = "", repeats: Sequence[str] = ()) -> None:
-        name, value = prepared.call.name, self._recorded(prepared)
+        name, value = prepared.call.name, recorded_input(self._journal.writer, prepared.call)
         # An idempotency key that has been used must keep its arguments.
         is_used = any(call.intent and call.intent.key == key for call in self._named.writer.fold.intents.values())
         await self._named.put_question(
@@ -152,6 +152,20 @@ class Approvals:
         if submitted is None:
             return None
         return await self._named.store_answer(id_, submitted.value, submitted.by, submitted.reason)
+
+
+def recorded_input(writer: Writer, call: ToolCall) -> JsonValue:
+    """Return a call's input as its intent stores it, so that a replay compares equal forms."""
+    stored = codec.encode(call.input, f"the input of {call.name}")
+    value = writer.redactor.value(stored)
+    if stored is call.input and value == stored:
+        return value
+    # An earlier holder may have had other class definitions, or known fewer secrets.
+    intents = (past.intent for past in writer.fold.intents.values() if past.intent is not None)
+    earlier = [prior.input for prior in intents if prior.name == call.name and prior.claim != writer.claim]
+    if value in earlier:
+        return value
+    return next((prior for prior in earlier if codec.same(writer.redactor.value(prior), value)), value)
 
 
 async def answer_for_stop(answers: Answers, by: str | None, question: str) -> SubmittedAnswer:

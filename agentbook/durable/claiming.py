@@ -115,10 +115,7 @@ async def open_journal(
         check_delivery(request, fold)
         # A server that failed to store its delivery count can issue the same number twice.
         before = fold.holder if parent is None else None
-        same_delivery = before is not None and (before.dispatch, before.delivery) == (
-            request.dispatch,
-            request.delivery,
-        )
+        same_delivery = before and (before.dispatch, before.delivery) == (request.dispatch, request.delivery)
         same_worker = request.remote and before is not None and before.worker == request.worker
         if before is not None and same_delivery and not same_worker and held is not None and await held():
             raise fenced_by(before)
@@ -130,15 +127,11 @@ async def open_journal(
             # Check the parent between reading the child's tail and claiming it. In the opposite order, a fenced holder
             # of the parent could fence its successor's child.
             await parent.confirm_tail()
-        claim = _claim(request, fold)
-        if same_worker:
-            claim = claim.model_copy(update={"in_place": True})
-        if fold.head is None:
-            began_in = request.began_in if parent is None else parent.book
-            claim = claim.model_copy(update={"book": began_in or await connection.book_id()})
+        began_in = request.began_in if parent is None else parent.book
+        book = (began_in or await connection.book_id()) if fold.head is None else ""
         failpoint("before_claim", place.iteration)
         try:
-            await writer.append_claim(claim)
+            await writer.append_claim(_claim(request, fold, in_place=same_worker, book=book))
         except TailMoved:
             if held is not None and await held():
                 raise await writer.fenced_signal() from None
@@ -181,8 +174,7 @@ async def reopen_journal(
         check_delivery(request, writer.fold)
         failpoint("before_claim", place.iteration)
         try:
-            claim = _claim(request, writer.fold).model_copy(update={"in_place": True})
-            await writer.claim_again(claim, new_claim_id())
+            await writer.claim_again(_claim(request, writer.fold, in_place=True), new_claim_id())
         except TailMoved:
             continue
         failpoint("after_claim", place.iteration)
@@ -214,7 +206,7 @@ def check_delivery(request: JournalRequest, fold: Fold) -> None:
         raise fenced_by(holder)
 
 
-def _claim(request: JournalRequest, fold: Fold) -> Claim:
+def _claim(request: JournalRequest, fold: Fold, *, in_place: bool, book: str = "") -> Claim:
     claim = Claim(
         worker=request.worker,
         dispatch=request.dispatch,
@@ -223,8 +215,8 @@ def _claim(request: JournalRequest, fold: Fold) -> Claim:
         prev=fold.last_commit.seq if fold.last_commit else None,
         head=fold.head,
     )
-    flags = {name: True for name in ("forced", "write_behind") if getattr(request, name)}  # stored only if set
-    return claim.model_copy(update=flags) if flags else claim
+    optional = {"forced": request.forced, "write_behind": request.write_behind, "in_place": in_place, "book": book}
+    return claim.model_copy(update={name: value for name, value in optional.items() if value})  # stored only if set
 
 
 async def _enforce_restart_limit(writer: Writer, limit: int | None) -> None:

@@ -10,10 +10,10 @@ import inspect
 import linecache
 import re
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
-from types import CodeType, FunctionType
+from types import CellType, CodeType, FunctionType
 from typing import NamedTuple, cast
 
 from pydantic import JsonValue
@@ -25,6 +25,8 @@ from agentbook.wrappers import try_wrap_foreign
 
 _CLASS_MODULE = re.compile(rb'("\$type":"\w+","class":")[\w.]+:')
 """The module in a serialized object, which is ``__main__`` in a script and the file's name on a worker."""
+
+EMPTY_CELL = CellType()
 
 
 class Declared:
@@ -131,7 +133,8 @@ class _FingerprintBuilder:
         if code.co_name != "<lambda>":
             self.found.sources[name] = text
         self.origins.append(code.co_filename if module == "__main__" else module)
-        held = {variable: self._held(f"{name} {variable}", value) for variable, value in captured_values(function)}
+        captured = captured_values(function).items()
+        held = {variable: self._held(f"{name} {variable}", value) for variable, value in captured}
         called = [
             value
             for value in (try_wrap_foreign(function.__globals__.get(variable)) for variable in used)
@@ -156,13 +159,13 @@ class _FingerprintBuilder:
         return None
 
 
-def captured_values(function: FunctionType) -> Iterator[tuple[str, object]]:
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # the variable has no value yet
-            yield name, cell.cell_contents
-    parameters = function.__code__.co_varnames[: function.__code__.co_argcount]
-    yield from zip(parameters[::-1], (function.__defaults__ or ())[::-1], strict=False)
-    yield from (function.__kwdefaults__ or {}).items()
+def captured_values(function: FunctionType) -> dict[str, object]:
+    """Return a function's closure variables that have a value, and its defaults, by name."""
+    code = function.__code__
+    cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
+    found = {name: cell.cell_contents for name, cell in cells if cell != EMPTY_CELL}
+    found.update(zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False))
+    return found | (function.__kwdefaults__ or {})
 
 
 def _plain_values(value: object) -> JsonValue:
@@ -207,12 +210,13 @@ class Compiled(NamedTuple):
     Attributes:
         digest: of the instructions. Comments, docstrings, line numbers and file names do not change it.
         globals: the global names that it reads, sorted.
-        assigned: the globals and closure variables that it assigns.
+        assigned: the globals and closure variables that it assigns. `attributes` are the attributes that it assigns.
     """
 
     digest: str
     globals: list[str]
     assigned: frozenset[str]
+    attributes: frozenset[str]
 
 
 def compiled(code: CodeType) -> Compiled:
@@ -223,12 +227,14 @@ def compiled(code: CodeType) -> Compiled:
     texts: list[JsonValue] = []
     used = {op.argval for op in instructions if op.opname == "LOAD_GLOBAL"}
     assigned = {op.argval for op in instructions if op.opname in ("STORE_GLOBAL", "STORE_DEREF")}
+    attributes = {op.argval for op in instructions if op.opname == "STORE_ATTR"}
     for op in instructions:
         argument: object = op.argval
         if isinstance(argument, CodeType):
-            argument, inner_used, inner_assigned = compiled(argument)
+            argument, inner_used, inner_assigned, inner_attributes = compiled(argument)
             used.update(inner_used)
             assigned |= inner_assigned
+            attributes |= inner_attributes
         elif op.opname == "KW_NAMES":  # Python 3.11 does not resolve this one
             argument = code.co_consts[op.arg or 0]
         elif op.opcode in dis.hasjrel:
@@ -236,7 +242,9 @@ def compiled(code: CodeType) -> Compiled:
         elif isinstance(argument, frozenset):
             argument = sorted(map(ascii, cast("frozenset[object]", argument)))  # its order differs between processes
         texts.append(f"{op.opname} {argument!a}")
-    found = _compiled[id(code)] = Compiled(codec.digest(texts), sorted(used), frozenset(assigned))
+    found = _compiled[id(code)] = Compiled(
+        codec.digest(texts), sorted(used), frozenset(assigned), frozenset(attributes)
+    )
     weakref.finalize(code, _compiled.pop, id(code)).atexit = False
     return found
 

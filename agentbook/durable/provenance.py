@@ -17,10 +17,10 @@ from collections.abc import Callable, Mapping
 from enum import Enum
 from functools import partial
 from operator import attrgetter, call
-from types import BuiltinFunctionType, CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
+from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import NamedTuple, cast
 
-from agentbook.durable.fingerprints import Declared, captured_values, compiled
+from agentbook.durable.fingerprints import EMPTY_CELL, Declared, captured_values, compiled
 from agentbook.journal.records import StepValue
 from agentbook.notices import AgentbookWarning, redacted
 from agentbook.wrappers import try_wrap_foreign
@@ -35,7 +35,6 @@ _PYTHON = chr(ord("a") + sys.version_info.minor - 11)
 """A prefix for the Python version in a stored provenance: bytecode is not comparable across versions."""
 
 _LIBRARIES = ("<frozen", *{sysconfig.get_path(each) for each in ("stdlib", "purelib", "platlib")})
-_EMPTY = CellType()
 _code_of = attrgetter("__code__")
 _SCALARS = frozenset({str, bytes, int, float, bool})
 _SECRET_NAME = re.compile(
@@ -169,7 +168,7 @@ class _Walk:
         if subject is not function:
             state.append(type(cast("MethodType", subject).__self__))
         for cell in function.__closure__ or ():
-            state.append(None if cell == _EMPTY else type(cast("object", cell.cell_contents)))
+            state.append(None if cell == EMPTY_CELL else type(cast("object", cell.cell_contents)))
         # Every step pays for this, so the loops are left to `map`.
         state += map(id, map(call, self._lookups))
         state += map(id, map(_code_of, self._functions))
@@ -207,7 +206,7 @@ class _Walk:
                 self._read(part, name, module.get(name), function)
             # The constants in a step's own closure identify the step, as its arguments do.
             is_own = function is root and "<" in function.__qualname__
-            for name, value in captured_values(function):
+            for name, value in captured_values(function).items():
                 if not (is_own and type(value) in _SCALARS):
                     self._read(part, name, value, None)
                     if function is root and function.__closure__ and (callable(value) or _constant(value)):

@@ -33,13 +33,7 @@ from agentbook.durable.step_functions import StepCall, check_name
 from agentbook.durable.step_matching import NameIndex, caller_fields
 from agentbook.durable.tool_calls import running_tool
 from agentbook.durable.turn_journal import TurnJournal
-from agentbook.errors import (
-    ConfigError,
-    JournalError,
-    QuestionPending,
-    Sleeping,
-    UsageError,
-)
+from agentbook.errors import ConfigError, JournalError, QuestionPending, Sleeping, UsageError
 from agentbook.journal.approval_requests import key_of_approval
 from agentbook.journal.records import Answer, Timer, timestamp
 from agentbook.journal.workflow_records import Editable, NamedRecords

@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import TracebackType
@@ -20,9 +21,10 @@ from agentbook.durable.code_tasks import is_cancelled
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.pausing import PauseCoordinator, UsageChecks
 from agentbook.durable.replay_order import START_TICKS, yield_to_loop
-from agentbook.durable.step_functions import Reconcile, StepCall, name_of
+from agentbook.durable.step_functions import Reconcile, StepCall
 from agentbook.durable.step_functions import call as call_function
 from agentbook.durable.steps import Steps
+from agentbook.durable.tool_call_types import function_name
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import (
     ConfigError,
@@ -151,25 +153,19 @@ def _takes_value(undo: Callable[..., object], step: str) -> bool:
             f"Step {step!r}: undo={undo!r} is not callable. Pass the function itself: a rollback calls it later."
         )
     try:
-        parameters = inspect.signature(undo).parameters.values()
+        signature = inspect.signature(undo)
     except (ValueError, TypeError):
         return True
-    required = [
-        parameter
-        for parameter in parameters
-        if parameter.default is parameter.empty
-        and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
-    ]
-    positional = [
-        parameter for parameter in parameters if parameter.kind not in (parameter.KEYWORD_ONLY, parameter.VAR_KEYWORD)
-    ]
-    if len(required) > 1 or any(parameter.kind is parameter.KEYWORD_ONLY for parameter in required):
-        names = ", ".join(parameter.name for parameter in required)
-        raise ConfigError(
-            f"Step {step!r}: undo={name_of(undo)} requires {names}, but receives only the step's result, "
-            "or no argument. Use a lambda to pass the other arguments."
-        )
-    return bool(positional)
+    for arguments in (["result"], []):
+        with suppress(TypeError):
+            signature.bind(*arguments)
+            return bool(arguments)
+    named = (p for p in signature.parameters.values() if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD))
+    required = ", ".join(p.name for p in named if p.default is p.empty)
+    raise ConfigError(
+        f"Step {step!r}: undo={function_name(undo)} requires {required}, but receives only the step's result, "
+        "or no argument. Use a lambda to pass the other arguments."
+    )
 
 
 @dataclass(slots=True)

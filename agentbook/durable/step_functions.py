@@ -16,7 +16,7 @@ from collections.abc import Callable, Hashable, Mapping, Sequence
 from concurrent.futures import Future
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import NamedTuple, Protocol, cast, get_args, runtime_checkable
+from typing import Any, NamedTuple, Protocol, cast, get_args, runtime_checkable
 
 from pydantic import JsonValue
 from pydantic_core import from_json, to_json
@@ -415,7 +415,7 @@ def _text(value: object) -> str:
 def identity(function: Callable[..., object]) -> str:
     """Return a function's qualified name, which all closures of one definition share; for a lambda, also a digest."""
     inner = function if type(function) is types.FunctionType else without_partial(function)
-    named: typing.Any = inner if hasattr(inner, "__qualname__") else type(inner)
+    named: Any = inner if hasattr(inner, "__qualname__") else type(inner)
     name = f"{getattr(named, '__module__', None) or 'builtins'}.{named.__qualname__}"  # str.upper has no module
     if "<lambda>" not in name or (code := getattr(inner, "__code__", None)) is None:
         return name
@@ -433,10 +433,13 @@ async def call(
 
 
 def returns(function: Function) -> object:
-    if type(function) is types.FunctionType:
-        return _returns(function)
+    return _returns(function if type(function) is types.FunctionType else routine_of(function))
+
+
+def routine_of(function: object) -> Any:
+    """Return the function or method that a callable runs, which has its annotations."""
     plain = without_partial(function)
-    return _returns(plain if inspect.isroutine(plain) else type(plain).__call__)
+    return plain if inspect.isroutine(plain) else type(plain).__call__
 
 
 @functools.lru_cache(maxsize=256)
@@ -450,10 +453,6 @@ def _returns(target: Function) -> object:
     if typing.get_origin(hint) in _AWAITED:
         hint = cast("tuple[object, ...]", typing.get_args(hint))[-1]
     return hint
-
-
-def name_of(function: object) -> str:
-    return str(getattr(without_partial(function), "__name__", type(function).__name__))
 
 
 async def in_thread(

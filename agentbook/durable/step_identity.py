@@ -12,7 +12,6 @@ An argument that cannot be serialized is stable if it exposes its content, like 
 from __future__ import annotations
 
 import dataclasses
-import dis
 import functools
 import hashlib
 import inspect
@@ -25,11 +24,10 @@ from typing import Any, cast
 from pydantic import BaseModel
 
 from agentbook import codec
+from agentbook.durable.fingerprints import captured_values, compiled
 from agentbook.errors import ValueNotJournalable
 
 _FILLABLE = (MutableSequence, MutableMapping, MutableSet, types.SimpleNamespace, types.MappingProxyType)
-
-_EMPTY = types.CellType()
 
 _MAKERS = ("__init__", "__post_init__", "model_post_init")
 
@@ -200,19 +198,13 @@ def _variables(function: Callable[..., object], in_cell: bool) -> dict[str, obje
     if not isinstance(function, types.FunctionType):
         owner: object = getattr(function, "__self__", function)
         return {} if isinstance(owner, types.ModuleType | type) or inspect.isroutine(owner) else {"self": owner}
-    code = function.__code__
     is_local = "<" in function.__qualname__
     if not is_local and not (in_cell and function.__defaults__):
         return {}  # it captures nothing, unless a cell's loop redefines it with other defaults
-    found = dict(zip(code.co_varnames[: code.co_argcount][::-1], (function.__defaults__ or ())[::-1], strict=False))
-    found |= function.__kwdefaults__ or {}
-    cells = zip(code.co_freevars, function.__closure__ or (), strict=True)
-    found |= {name: cell.cell_contents for name, cell in cells if cell != _EMPTY}
+    code, found = compiled(function.__code__), captured_values(function)
     if in_cell and is_local and function.__module__ == "__main__":
-        around = function.__globals__
-        found |= {name: around[name] for name in sorted(_names(code, "LOAD_GLOBAL")) if name in around}
-    rebound = _names(code, "STORE_DEREF", "STORE_GLOBAL")
-    return {name: value for name, value in found.items() if name not in rebound}
+        found |= {name: function.__globals__[name] for name in code.globals if name in function.__globals__}
+    return {name: value for name, value in found.items() if name not in code.assigned}
 
 
 def stable_parts(
@@ -243,7 +235,7 @@ def stable_parts(
 
 def _assigned_by(function: object) -> frozenset[str]:
     code = getattr(function, "__code__", None)
-    return _names(code, "STORE_ATTR") if isinstance(code, types.CodeType) else frozenset()
+    return compiled(code).attributes if isinstance(code, types.CodeType) else frozenset()
 
 
 @functools.lru_cache(maxsize=256)
@@ -251,10 +243,3 @@ def _assigned_by_methods(kind: type) -> frozenset[str]:
     members = (member for base in kind.__mro__ if base is not BaseModel for member in vars(base).items())
     methods = (inspect.unwrap(member) for name, member in members if inspect.isfunction(member) and name not in _MAKERS)
     return frozenset[str]().union(*map(_assigned_by, methods))
-
-
-@functools.lru_cache(maxsize=1024)
-def _names(code: types.CodeType, *operations: str) -> frozenset[str]:
-    """Return the operand names of the given bytecode operations, in a function and its nested functions."""
-    own = frozenset(item.argval for item in dis.get_instructions(code) if item.opname in operations)
-    return own.union(*(_names(item, *operations) for item in code.co_consts if isinstance(item, types.CodeType)))

@@ -32,7 +32,6 @@ from agentbook.durable.step_functions import (
     edited,
     has_changed_arguments,
     is_argument,
-    name_of,
     running_steps,
     shown_arguments,
     shown_input,
@@ -40,6 +39,7 @@ from agentbook.durable.step_functions import (
 )
 from agentbook.durable.step_functions import call as call_function
 from agentbook.durable.step_roles import step_span
+from agentbook.durable.tool_call_types import function_name
 from agentbook.durable.tool_calls import ms_since
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import (
@@ -60,7 +60,7 @@ from agentbook.ids import named_child_id, outside_key, step_key
 from agentbook.journal.approval_requests import changed_arguments, verdict
 from agentbook.journal.compensation_order import saga_has_ended
 from agentbook.journal.error_outcomes import classify
-from agentbook.journal.fold import Facts, NamedStep
+from agentbook.journal.fold import Facts
 from agentbook.journal.records import Answer, ErrorOutcome, Record, Resolution, Role, StepValue, usage_in
 from agentbook.journal.tool_results import denial_text, sharing_advice
 from agentbook.journal.unknown_outcomes import Halted
@@ -304,7 +304,7 @@ class Steps:
         if call.described is not None and (call.described.role.form or call.described.role.agent):
             return new  # `AgentSession` has asked the gate about repetitions, because it can wait for an approval
         function = call.function if call.described is None else call.described.function
-        aliases = new.name, name_of(getattr(function, "function", function))
+        aliases = new.name, function_name(getattr(function, "function", function))
         return new._replace(step=gate.StepCheck(call.name, call.asked, aliases))
 
     def is_unknown(self, call: StepCall) -> bool:
@@ -327,9 +327,8 @@ class Steps:
 
     async def reconcile(self, call: StepCall) -> Record | None:
         """Ask the reconciler about a stopped step whose outcome is unknown. Return the resolution, or None."""
-        step = self.facts.steps[call.name]
-        await self._ask_reconciler(call, InFlightStep(self._journal, call.name), step)
-        return step.resolution
+        await self._ask_reconciler(call, InFlightStep(self._journal, call.name))
+        return self.facts.steps[call.name].resolution
 
     async def cancel_all(self) -> None:
         """Cancel every running function, and wait until the outcome of each step is recorded."""
@@ -386,7 +385,7 @@ class Steps:
         """Return the outcome of a step that was started before, or its halt. Return None if it may start again."""
         step = self.facts.steps[call.name]
         await self._writer.decide_pending()  # a record whose caller was cancelled may be stored by now
-        if step.outcome_unknown and (outcome := await self._handle_unknown(call, running, step)) is not None:
+        if step.outcome_unknown and (outcome := await self._handle_unknown(call, running)) is not None:
             return outcome
         return None if step.final_record is None else recorded_outcome(step.final_record)
 
@@ -435,9 +434,9 @@ class Steps:
 
     def _warn_of_mutation(self, call: StepCall) -> None:
         warnings.warn(
-            f"step {call.asked.removeprefix(self._context.prefix)!r}: {name_of(call.function)} has changed one of "
-            "its arguments. Only the return value is recorded, so the change will be missing in a replay, for example "
-            "after a crash. Return the data from the function instead: `data = await run.step(…)`",
+            f"step {call.asked.removeprefix(self._context.prefix)!r}: {function_name(call.function)} has changed one "
+            "of its arguments. Only the return value is recorded, so the change will be missing in a replay, for "
+            "example after a crash. Return the data from the function instead: `data = await run.step(…)`",
             AgentbookWarning,
             stacklevel=1,
         )
@@ -545,7 +544,7 @@ class Steps:
             return StepOutcome(error=as_recorded(error, record), seq=record.seq, at=record.at)
         if running.cancelled:
             return StepOutcome(error=error)
-        handled = await self._handle_unknown(call, running, self.facts.steps[call.name], live=True)
+        handled = await self._handle_unknown(call, running, live=True)
         assert handled is not None, "a call that may still be in flight is not started again"
         return handled if handled.halted is None else handled._replace(error=error)
 
@@ -563,19 +562,17 @@ class Steps:
             return "unknown"  # an error caused by the interruption says nothing about the effect
         return outcome
 
-    async def _handle_unknown(
-        self, call: StepCall, running: InFlightStep, step: NamedStep, *, live: bool = False
-    ) -> StepOutcome | None:
+    async def _handle_unknown(self, call: StepCall, running: InFlightStep, *, live: bool = False) -> StepOutcome | None:
         """Call `_ask_reconciler`, and turn a halt into an error if the step's `on_unknown` says so."""
-        outcome = await self._ask_reconciler(call, running, step, live=live)
+        outcome = await self._ask_reconciler(call, running, live=live)
         if outcome is None or outcome.halted is None or call.on_unknown == "halt":
             return outcome
-        return recorded_outcome(await self._named.store_unknown(step.start_record.seq, outcome.halted.why))
+        start = self.facts.steps[call.name].start_record
+        return recorded_outcome(await self._named.store_unknown(start.seq, outcome.halted.why))
 
-    async def _ask_reconciler(
-        self, call: StepCall, running: InFlightStep, step: NamedStep, *, live: bool = False
-    ) -> StepOutcome | None:
+    async def _ask_reconciler(self, call: StepCall, running: InFlightStep, *, live: bool = False) -> StepOutcome | None:
         """Return the reconciled outcome of a step, a halt, or None if the step did not happen and may start again."""
+        step = self.facts.steps[call.name]
         assert step.marker is not None, "only a step with an intent can be unknown"
         if step.marker.source is not None and step.error is None:  # interrupted, but nothing was executed
             await record_verdict(self._named, step.marker.seq, f"step {call.name}", did_not_happen)

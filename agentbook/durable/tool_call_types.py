@@ -397,6 +397,11 @@ def is_async(function: object) -> bool:
     return inspect.iscoroutinefunction(plain) or inspect.iscoroutinefunction(type(plain).__call__)
 
 
+def function_name(function: object) -> str:
+    function = without_partial(function)
+    return str(getattr(function, "__name__", type(function).__name__))
+
+
 def without_partial(function: object) -> object:
     while isinstance(function, functools.partial):
         function = cast("object", function.func)

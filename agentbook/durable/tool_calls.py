@@ -18,7 +18,7 @@ from functools import partial
 from pydantic import JsonValue
 
 from agentbook import codec, tracing
-from agentbook.durable.approvals import Admitted, Approvals, Settled
+from agentbook.durable.approvals import Admitted, Approvals, Settled, recorded_input
 from agentbook.durable.call_output import CallOutput
 from agentbook.durable.gate import Use
 from agentbook.durable.journal_port import JournalPort
@@ -35,14 +35,7 @@ from agentbook.durable.tool_call_types import (
     is_unpaused,
     outcome_of,
 )
-from agentbook.errors import (
-    JournalError,
-    OutcomeUnknown,
-    Paused,
-    Signal,
-    UsageError,
-    ValueNotJournalable,
-)
+from agentbook.errors import JournalError, OutcomeUnknown, Paused, Signal, UsageError, ValueNotJournalable
 from agentbook.failpoints import failpoint, substituted
 from agentbook.ids import child_id
 from agentbook.journal import replay_by_position
@@ -65,7 +58,7 @@ class ToolRunner:
         self._journal = journal
         self._writer = journal.writer
         self._unknown_errors = unknown_errors
-        self.approvals = Approvals(journal, lambda prepared: _recorded(journal.writer, prepared.call))
+        self.approvals = Approvals(journal)
         self.started: set[int] = set()
         """The sequences of the intents whose tools this holder has started."""
         self._running: set[ToolContextPort] = set()
@@ -79,7 +72,7 @@ class ToolRunner:
         fold, attempt = self._writer.fold, self._writer.place.attempt
         decisions: list[replay_by_position.ToolDecision] = []
         for position, prepared in places:
-            name, value = prepared.call.name, _recorded(self._writer, prepared.call)
+            name, value = prepared.call.name, recorded_input(self._writer, prepared.call)
             replay, on_unknown = prepared.replay, prepared.on_unknown
             decisions.append(
                 replay_by_position.decide_tool_call(
@@ -158,22 +151,19 @@ class ToolRunner:
         return intent
 
     async def _record_intent(self, position: int, prepared: PreparedCall, key: str, use: Use | None = None) -> int:
-        call = prepared.call
-        intent = ToolIntent(
-            position=position, name=call.name, input=_recorded(self._writer, call),
-            replay=prepared.replay or "unsafe", key=key, call_id=call.id,
-        )  # fmt: skip
+        call, asked = prepared.call, recorded_input(self._writer, prepared.call)
+        fields: dict[str, object] = {"name": call.name, "input": asked, "replay": prepared.replay or "unsafe"}
         if use is not None:
-            intent = intent.model_copy(update={"source": use.source})
+            fields["source"] = use.source
         if (approved := approved_input(self._writer.fold.facts, key, call.input)) is not call.input:
-            stored = self._writer.redactor.value(codec.encode(approved))
-            intent = intent.model_copy(update={"input": stored, "requested": codec.digest(intent.input)})
+            fields |= {"input": self._writer.redactor.value(codec.encode(approved)), "requested": codec.digest(asked)}
         if prepared.child:
-            intent = intent.model_copy(update={"child": child_id(key)})
+            fields["child"] = child_id(key)
         if prepared.replay == "unsafe" and prepared.function not in (None, call.name):
-            intent = intent.model_copy(update={"function": prepared.function})
+            fields["function"] = prepared.function
         if prepared.on_unknown != "ask":
-            intent = intent.model_copy(update={"on_unknown": prepared.on_unknown})
+            fields["on_unknown"] = prepared.on_unknown
+        intent = ToolIntent.model_validate({"position": position, "key": key, "call_id": call.id, **fields})
         record = await self._writer.append(intent, what=f"the input of {call.name}")
         failpoint("after_intent", record.iteration, call.name)
         return record.seq
@@ -340,17 +330,3 @@ def tool_running(writer: Writer, name: str, declared: Replay) -> Generator[None]
         yield
     finally:
         _tools.reset(running)
-
-
-def _recorded(writer: Writer, call: ToolCall) -> JsonValue:
-    """Return a call's input as its intent stores it, so that a replay compares equal forms."""
-    stored = codec.encode(call.input, f"the input of {call.name}")
-    value = writer.redactor.value(stored)
-    if stored is call.input and value == stored:
-        return value
-    # An earlier holder may have had other class definitions, or known fewer secrets.
-    intents = (past.intent for past in writer.fold.intents.values() if past.intent is not None)
-    earlier = [prior.input for prior in intents if prior.name == call.name and prior.claim != writer.claim]
-    if value in earlier:
-        return value
-    return next((prior for prior in earlier if codec.same(writer.redactor.value(prior), value)), value)

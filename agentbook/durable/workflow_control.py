@@ -95,9 +95,8 @@ class WorkflowControl:
         if refused is not None and (refusal := execution_of(refused).refusal) is not None:
             execution_of(refused).refusal = None
             if refusal.abandoned and (override.ruling, override.name) == ("added", refusal.attempted):
-                await self.run._waits.pin_cancelled_calls(
-                    refused
-                )  # so that the cell times out again, and reaches the call
+                # so that the cell times out again, and reaches the call
+                await self.run._waits.pin_cancelled_calls(refused)
 
     async def idle(self, *, ends: bool = True, then: str = "") -> None:
         """Wait until no call is in flight and every function has returned.
@@ -155,31 +154,31 @@ class ToolContext:
         self._over = False
 
     @cached_property
-    def _run(self) -> WorkflowContext:
+    def _control(self) -> WorkflowControl:
         # Created lazily: most tools make no durable call.
         unsafe_tool = "" if self._declared == "safe" else self._name
         context = replace(self._context, prefix=f"{self._key}/", unsafe_tool=unsafe_tool)
-        run = WorkflowContext(self._journal, context)
-        WorkflowControl(run).pausing.slot = self.slot
-        return run
+        control = WorkflowControl(WorkflowContext(self._journal, context))
+        control.pausing.slot = self.slot
+        return control
 
     @property
     def only_waits(self) -> bool:
-        return "_run" in self.__dict__ and WorkflowControl(self._run).pausing.only_waits
+        return "_control" in self.__dict__ and self._control.pausing.only_waits
 
     def code(self) -> AbstractContextManager[None]:
-        return WorkflowControl(self._run).code() if self._declared == "safe" else nullcontext()
+        return self._control.code() if self._declared == "safe" else nullcontext()
 
     async def finish(self, *, cancel: bool) -> None:
         """Wait for the tool's durable calls, cancelling them first if `cancel` is set. Reject all later calls."""
-        if "_run" in self.__dict__:
+        if "_control" in self.__dict__:
             if cancel:
                 for task in self._calling:
                     if task is not None and task is not asyncio.current_task():
                         task.cancel()
-                await WorkflowControl(self._run).cancel()
-            await WorkflowControl(self._run).idle(ends=False, then="" if cancel else "next reply")
-            WorkflowControl(self._run).pausing.close()
+                await self._control.cancel()
+            await self._control.idle(ends=False, then="" if cancel else "next reply")
+            self._control.pausing.close()
         self._over = True
 
     async def invoke(self, method: str, /, *args: object, **kwargs: object) -> object:
@@ -187,6 +186,6 @@ class ToolContext:
             raise UsageError(f"Tool {self._name} has already returned, so it cannot make further durable calls.")
         self._calling.append(task := asyncio.current_task())
         try:
-            return await getattr(self._run, method)(*args, **kwargs)
+            return await getattr(self._control.run, method)(*args, **kwargs)
         finally:
             self._calling.remove(task)

@@ -65,7 +65,7 @@ log = logging.getLogger(__name__)
 
 R = TypeVar("R", bound=Record)
 
-KEEPER = "Agentbook-Keeper"
+HOST = "Agentbook-Host"
 """Header of a pause record: the id of the book whose process holds the suspended code and gets first try to resume."""
 
 SERVER = "Agentbook-Server"
@@ -138,7 +138,7 @@ class Writer:
         fold: the run's state, derived from all records up to this writer's last one.
         parent: the parent run's writer for a sub-agent, otherwise None.
         ended_by: the signal that ended this writer. Every later append raises it again.
-        keeper: the id of the book that hosts the code of a paused run, or "".
+        host: the id of the book that hosts the code of a paused run, or "".
         before_call: set in a dry run, where it never returns. Await it, with a name and a key, before any call starts.
     """
 
@@ -161,7 +161,7 @@ class Writer:
         self.book = fold.book
         self.fold = fold
         self.ended_by: Signal | None = None
-        self.keeper = ""
+        self.host = ""
         self.before_call: Callable[[str, str], Awaitable[None]] | None = None
         self.clock = connection.clock
         self._connection = connection
@@ -497,7 +497,7 @@ class Writer:
     async def _publish(self, pending: _Pending) -> int:
         """Publish a record until it is confirmed, and return its sequence. Raises `TailMoved` if fenced."""
         last: PublishError | None = None
-        headers = {KEEPER: self.keeper} if self.keeper and isinstance(pending.record, Pause) else None
+        headers = {HOST: self.host} if self.host and isinstance(pending.record, Pause) else None
         if pending.n == 0:
             headers = {SERVER: life} if (life := self._connection.server_instance) else {}
             if self._takes_over(pending.record):

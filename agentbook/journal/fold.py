@@ -691,7 +691,7 @@ class Facts:
         added = (ruling.seq for ruling in self.rulings if ruling.ruling == "added" and name in (None, ruling.name))
         return max(added, default=0) if self.rulings else 0
 
-    def seen_error(self, name: str, tried: int = 0, went_on: int = 0) -> StepError | None:
+    def seen_error(self, name: str, tried: int = 0, pinned_before: int = 0) -> StepError | None:
         """Return the recorded error that replay must raise for a step, or None if the step should run.
 
         A failed step runs again on a retry: when the user resumes the run or re-runs the cell, or under the retry
@@ -700,7 +700,7 @@ class Facts:
 
         Args:
             tried: sequence of a retry that the journal does not record, as in a cell.
-            went_on: errors before this sequence count as pinned.
+            pinned_before: errors before this sequence count as pinned.
         """
         step = self.steps.get(name)
         error = step.error if step is not None and step.final_record is None else None
@@ -708,7 +708,7 @@ class Facts:
             return None
         if error.raised is None:
             return None  # the step was interrupted, so the code never received this error
-        is_pinned = error.seq in self.pinned_errors or error.seq < went_on or step.saga is not None
+        is_pinned = error.seq in self.pinned_errors or error.seq < pinned_before or step.saga is not None
         return error if is_pinned or error.seq > max(tried, self.tried) else None
 
     def replays_timeout(self, record: TimerFired | QuestionClosed, iteration: int) -> bool:

@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeAlias, TypeVar, cast, runtime_checkable
 
-from agentbook.durable.tool_call_types import ToolCall, is_async, without_partial
+from agentbook.durable.tool_call_types import ToolCall, function_name, is_async, without_partial
 from agentbook.errors import ConfigError
 from agentbook.journal.redaction import Redactor
 from agentbook.models.messages import ModelReply, ModelRequest, ToolRequest, reject_truncated, well_formed
@@ -190,11 +190,6 @@ async def ask(model: Model, request: ModelRequest, on_text: Callable[[str], None
 def is_generator(function: object) -> bool:
     function = without_partial(function)
     return inspect.isasyncgenfunction(function) or inspect.isasyncgenfunction(type(function).__call__)
-
-
-def function_name(function: object) -> str:
-    function = without_partial(function)
-    return str(getattr(function, "__name__", type(function).__name__))
 
 
 ReplyHook = Callable[[str, Model, ModelRequest, ModelReply], None]

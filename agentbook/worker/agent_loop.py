@@ -21,8 +21,7 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.authoring import Agent, SubAgent, Tool
 from agentbook.authoring.agents import Output
-from agentbook.durable.step_functions import name_of
-from agentbook.durable.tool_call_types import PreparedCall, ToolCall, ToolFunction, ToolOutcome
+from agentbook.durable.tool_call_types import PreparedCall, ToolCall, ToolFunction, ToolOutcome, function_name
 from agentbook.durable.tool_calls import ms_since
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import (
@@ -82,7 +81,7 @@ async def agent_turn(ctx: Turn, agent: Agent, sub_agents: SubAgents) -> None:
     messages, removed = _conversation(journal.writer.fold, ctx.input)
     answered = is_answer(agent, messages[-1])
     # After a final answer, only a follow-up can have started this turn.
-    messages += _as_messages(await ctx.place_modes(*(MODES if answered else ("steer",))))
+    messages += _as_messages(await ctx.place_inputs(*(MODES if answered else ("steer",))))
     if answered and is_answer(agent, last := messages[-1]):  # the message was withdrawn
         await _end_with_answer(ctx, messages, removed, last.text if isinstance(last, AssistantMessage) else None)
         return
@@ -216,7 +215,7 @@ async def _end_with_answer(
 
     `typed` is True if the answer is structured output, which the conversation's text does not contain.
     """
-    queued = _as_messages(await ctx.place_modes(*MODES))
+    queued = _as_messages(await ctx.place_inputs(*MODES))
     _checkpoint(ctx, [*messages, *queued], removed)
     ctx.answered = bool(queued) or ctx.conversation
     if queued:
@@ -282,7 +281,7 @@ def _prepared(ctx: Turn, agent: Agent, sub_agents: SubAgents, request: ToolReque
     return PreparedCall(
         call, tool.replay, _contained(tool), "halt" if in_saga else tool.on_unknown,
         approve=tool.approve, reconcile=reconcile, transactional=in_saga, durable=tool.wants_call,
-        function=name_of(tool.function), read_only=tool.read_only, parameters=tool.schema,
+        function=function_name(tool.function), read_only=tool.read_only, parameters=tool.schema,
     )  # fmt: skip
 
 

@@ -54,7 +54,7 @@ async def _attempt(context: Turn, handler: Callable[[Turn], Awaitable[None]]) ->
         if context.claim is None:
             raise
         if not await _is_late(context, error):
-            await context.park(error, f"{type(error).__name__}: {as_written(error)}")
+            await context.halt(error, f"{type(error).__name__}: {as_written(error)}")
     except RunEnded as error:
         # The run that ended may be this one, or another that the handler uses.
         await context.heartbeat()
@@ -84,7 +84,7 @@ async def _call(context: Turn, handler: Callable[[Turn], Awaitable[None]]) -> No
                 # Cancelling an unsafe step would leave an unknown outcome for an operator to resolve.
                 await context.drain()
         finally:
-            await context.cut()
+            await context.cancel_steps()
         raise
 
 
@@ -112,7 +112,7 @@ async def _end(context: Turn, error: BaseException) -> None:
     unread = (await context.journal()).writer.fold.unread_inputs() if context.claim is not None else ()
     if unread:
         cause += f" If the message is the cause, withdraw it, then resume: run.withdraw({unread[-1]!r})."
-    await context.park(error, cause, info)
+    await context.halt(error, cause, info)
 
 
 def _halts_run(context: Turn, error: BaseException) -> bool:

@@ -144,8 +144,8 @@ class HeldCell:
             await self._stop_watching()
             if self.lost or self.turn.ended:
                 return None
-            cutting = asyncio.create_task(WorkflowControl(self.plain).cancel())
-        await cutting
+            cancelling = asyncio.create_task(WorkflowControl(self.plain).cancel())
+        await cancelling
         await self.turn.record_known()
         await WorkflowControl(self.plain).record_abandoned()
         pause = await self._journal.pause("left")

@@ -97,7 +97,7 @@ async def workflow_turn(ctx: Turn, flow: WorkflowFunction) -> None:
         with WorkflowControl(run).code():
             output = await flow.function(run, ctx.input)
     except SagaAborted as aborted:
-        await ctx.cut()
+        await ctx.cancel_steps()
         if aborted.run != ctx.run or WorkflowControl(run).within_saga:
             raise  # the remaining compensations need a separate rollback
         await ctx.abort(error_info(aborted.__cause__ or aborted))

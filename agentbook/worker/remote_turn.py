@@ -436,7 +436,7 @@ class RemoteTurn:
             case PauseTask(error=RemoteError() as error):
                 info = error_info(error.raised)
                 advice = f"Fix the worker, then run `agentbook resume {context.run}`. Completed calls are not repeated"
-                await context.park(error.raised, f"{info.type}: {info.message}\n{advice}.", info)
+                await context.halt(error.raised, f"{info.type}: {info.message}\n{advice}.", info)
             case PauseTask():
                 now = context.connection.clock.now()
                 try:

@@ -291,8 +291,8 @@ class SubAgents:
             raise _for_parent(signal) from None
         except (Committed, RestartLimit):
             pass  # the ending was already recorded, and its event has advanced the child
-        if context.parked is not None:
-            raise context.parked
+        if context.halted_by is not None:
+            raise context.halted_by
         if (halt := _at_limit(context)) is not None:
             raise halt
         return context.moved or await self._runs.begin(child)

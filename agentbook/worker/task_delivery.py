@@ -41,7 +41,7 @@ from agentbook.jetstream.outages import be_patient
 from agentbook.jetstream.reading import Delivery
 from agentbook.jetstream.streams import JOURNAL
 from agentbook.jetstream.transport import Subscription
-from agentbook.journal.fenced_writer import KEEPER, Place, Writer, fenced_by
+from agentbook.journal.fenced_writer import HOST, Place, Writer, fenced_by
 from agentbook.journal.records import Record
 from agentbook.notices import notify
 from agentbook.runs import storage
@@ -302,7 +302,7 @@ class Execution:
         if dispatch.woken is None or dispatch.journal_seq is None or self.run in self._loops.waiting:
             return False
         paused = await service.at(JOURNAL, dispatch.journal_seq)
-        host = paused.headers.get(KEEPER, self._loops.book) if paused is not None else self._loops.book
+        host = paused.headers.get(HOST, self._loops.book) if paused is not None else self._loops.book
         if host == self._loops.book:
             return False
         try:
@@ -429,8 +429,8 @@ class Execution:
             await self._attempt(context)
         if context.outcome in ("step.continue", "step.completed"):
             context.unlink()
-        elif context.parked is not None:
-            _log_halt(context.parked)
+        elif context.halted_by is not None:
+            _log_halt(context.halted_by)
 
     async def _attempt(self, context: Turn) -> None:
         try:

@@ -98,7 +98,7 @@ async def _end_turn(context: Turn, run: RunSnapshot, limit: str) -> None:
         ended = await context.end_with(last)
     if ended is not None:
         if isinstance(last, Pause):
-            context.parked = HaltSignal(context.run, cause, over=over)
+            context.halted_by = HaltSignal(context.run, cause, over=over)
         raise ended
 
 

@@ -103,14 +103,14 @@ class Turn:
         cache: The folds of journals that this worker wrote recently.
         ended: True once the turn's last record (a commit or a pause) is stored and its event is published.
         outcome: The type of that event; empty until then.
-        parked: The signal with which `park` halted the run, or None.
+        halted_by: The signal with which `halt` halted the run, or None.
         code: The user's code, once it runs.
     """
 
     __slots__ = (
         "_durable", "_ending", "_held_elsewhere", "_journal", "_make_sub_agents", "_observe", "_parent_writer",
         "_paused", "_placement", "_preview", "_searching", "_signal", "_state", "_streamed", "_tally", "_workflow",
-        "answered", "attempt", "cache", "code", "connection", "ended", "input", "iteration", "outcome", "parked",
+        "answered", "attempt", "cache", "code", "connection", "ended", "halted_by", "input", "iteration", "outcome",
         "redactor", "run", "slots", "step", "sub_agents", "task", "traced", "woken",
     )  # fmt: skip
 
@@ -157,7 +157,7 @@ class Turn:
         self._paused = 0, ""
         self._streamed = UnrecordedReply()
         self.input, self.woken, self.answered = task.input, task.woken, False
-        self.parked: HaltSignal | None = None
+        self.halted_by: HaltSignal | None = None
         self._placement: Placement | None = None
         self._tally: Tally | None = None
         self._workflow: WorkflowControl | None = None
@@ -221,7 +221,7 @@ class Turn:
                 raise
             journal.observe = self._observe
             journal.host = self.code
-            journal.writer.keeper = self.task.request.book
+            journal.writer.host = self.task.request.book
             journal.fork = fork and original and ForkInterceptor(fork, original, journal.writer)
             self._equip(journal)
             self._journal = journal
@@ -532,8 +532,11 @@ class Turn:
     def checkpoint_serialized(self, state: JsonValue) -> None:
         self._state = state
 
-    async def place_inputs(self, mode: Literal["steer", "follow_up"]) -> list[Placed]:
-        """Take the queued inputs of one mode, oldest first, and record that this turn has read them.
+    @library
+    async def place_inputs(
+        self, mode: Literal["steer", "follow_up"], *more: Literal["steer", "follow_up"]
+    ) -> list[Placed]:
+        """Take the queued inputs of one or both modes, oldest first, and record that this turn has read them.
 
         Call this at the same points in every turn: before a model call, or after a final answer. A replay returns the
         inputs that were placed here before, so the conversation is deterministic.
@@ -545,10 +548,6 @@ class Turn:
             ConfigError: The mode is invalid.
             Fenced: Another worker has claimed the run.
         """
-        return await self.place_modes(mode)
-
-    @library
-    async def place_modes(self, mode: str, *more: str) -> list[Placed]:
         journal = await self.journal()
         journal.check()
         await self._send_as_before(self.iteration, journal.position)
@@ -566,7 +565,7 @@ class Turn:
         """Return the inputs that a step-based turn starts with. None are added after a model reply or unsafe step."""
         fold = (await self.journal()).writer.fold
         if not fold.has_reacted(self.iteration):
-            await self.place_modes(*MODES)
+            await self.place_inputs(*MODES)
         return [Placed.of(record) for mode in MODES for record in recorded(fold, self.attempt, mode, 0)]
 
     async def has_inputs(self) -> bool:
@@ -678,7 +677,7 @@ class Turn:
             raise ConfigError(f"Invalid retry_after={retry_after}: expected 0 or more seconds, and retriable=True.")
         info = error_info(error)
         tracing.failed(self.traced.span, error, self.redactor.text)
-        await self.cut()
+        await self.cancel_steps()
         if self.journaled:
             journal = await self.journal()
             commit = await journal.commit("fail", error=info, retriable=retriable, retry_after=retry_after)
@@ -702,11 +701,11 @@ class Turn:
             self.stop(signal)
             raise signal
 
-    async def park(self, raised: BaseException, cause: str, error: ErrorInfo | None = None) -> None:
+    async def halt(self, raised: BaseException, cause: str, error: ErrorInfo | None = None) -> None:
         """Halt the run without using up an attempt. `cause` is the explanation for the user."""
         tracing.failed(self.traced.span, raised, self.redactor.text)
-        self.parked = HaltSignal(self.run, cause)
-        await self.cut()
+        self.halted_by = HaltSignal(self.run, cause)
+        await self.cancel_steps()
         if self.journaled:
             journal = await self.journal()
             await self._end(await journal.pause("parked", cause=cause, error=error))
@@ -717,7 +716,7 @@ class Turn:
         if self._workflow is not None:
             await self._workflow.drain()
 
-    async def cut(self) -> None:
+    async def cancel_steps(self) -> None:
         if self._workflow is not None:
             await self._workflow.cancel()
 
