@@ -43,6 +43,16 @@ async def test_first_claim_is_the_head_and_records_its_dispatch(step):
     assert len(claim.claim) == 32
 
 
+async def test_the_next_turn_on_the_same_worker_claims_without_reading(step):
+    first, cache = await step.open(), FoldCache()
+    commit = await first.commit("continue", state=[1])
+    cache.keep(step.run, "agent", first.writer.fold)
+    statistics = step.connection._transport._client.stats
+    before = statistics["in_msgs"]
+    second = await step.open(iteration=1, dispatch=2, head=commit.head, accepted=commit.seq, cache=cache)
+    assert (second.state, statistics["in_msgs"] - before) == ([1], 1)  # only the claim's acknowledgement
+
+
 async def test_a_late_first_delivery_does_not_trust_its_cache(step):
     first, cache = await step.open(), FoldCache()
     commit = await first.commit("continue", state=[1])
