@@ -7,6 +7,8 @@ import views_stories as stories
 from views_stories import Story
 
 from agentbook.book.export import frame
+from agentbook.journal.fold import Fold
+from agentbook.journal.records import ErrorInfo, FailedRequest, ModelResponse, Role, StepValue
 from agentbook.views.costs import Costs, RequestCosts, costs
 from agentbook.views.timeline import build
 
@@ -115,3 +117,24 @@ def test_a_request_that_may_have_been_in_flight_at_a_crash_is_counted():
     assert (found.total.requests, found.total.interrupted) == (1, 1)
     assert "interrupted" in str(found)
     assert spent(stories.killed_in_the_unsafe_tool()).total.interrupted == 0
+
+
+def test_costs_and_the_budget_count_the_same_requests():
+    """A budget reads the fold, which a worker has anyway, and the views read the history."""
+    story, usage = Story(), {"input_tokens": 5, "output_tokens": 2, "cost": 0.5}
+    failure = {"error": ErrorInfo(type="ModelError", message="no"), "retriable": True, "ms": 1}
+    story.claim("kernel 1", "aaaa")
+    story.add(FailedRequest(position=0, model="m", **failure))
+    story.add(FailedRequest(position=0, model="m", **failure, response={"text": "trunc"}, usage=usage))
+    story.add(ModelResponse(position=0, model="m", request="d", response=None, ms=1, usage=usage))
+    story.claim("kernel 2", "bbbb")
+    story.add(ModelResponse(position=1, model="m", request="d", response=None, ms=1, source="original#1"))
+    story.add(StepValue(name="ask", value="yes", role=Role(kind="model", name="m", usage=usage)))
+    fold = Fold()
+    for record in story.records:
+        fold.add(record)
+    timeline = build(story.records)
+    total = costs(timeline).total
+    assert (fold.spent.model_calls, fold.spent.tokens, fold.spent.cost) == (3, 21, 1.5)
+    assert (total.requests, total.input + total.output, total.cost) == (3, 21, 1.5)
+    assert timeline.head.spent == "21 tokens · $1.5000"
