@@ -18,6 +18,7 @@ from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.embedded import Lease
 from agentbook.jetstream.messages import Message, Target
 from agentbook.journal.redaction import Redactor
+from agentbook.runs import storage
 from agentbook.runs.engine import Engine
 from agentbook.runs.liveness import FencedNotice
 from agentbook.runs.snapshots import RunSnapshot
@@ -93,7 +94,6 @@ class BookBase(ABC):
     cells: Cells
     last_run: str | None = None
     _lease: Lease | None
-    _closed: bool
 
     def __dir__(self) -> list[str]:
         internal = {*vars(BookBase), *BookBase.__annotations__} - {"settings"}
@@ -108,8 +108,13 @@ class BookBase(ABC):
     def unrecorded(self) -> list[str]: ...
 
     def check_open(self) -> None:
-        if self._closed:
+        if self.service.closing:
             raise closed()
+
+    def snapshot_of(self, run_id: str) -> RunSnapshot | None:
+        """Read a run's snapshot, or return None if there is no such run. This blocks."""
+        current = self.service.call(storage.load, self.connection, run_id)
+        return None if current is None else current.snapshot
 
     def name_run(self, run_id: str) -> None:
         """Allow this book to resume the run if its own book is gone and identical code was started in this one."""

@@ -179,7 +179,6 @@ class Book(Batches, Forking):
         self._lease = lease
         self._with_engine = engine
         self._waker = waker
-        self._closed = False
         self._last_writers: list[Writer] = []
         self._closing = threading.Lock()
         self._started = WeakKeyDictionary()
@@ -238,15 +237,15 @@ class Book(Batches, Forking):
         await self.connection.respond(question, TAKEN if taken else self.name.encode())
 
     def __repr__(self) -> str:
-        return f"<Book {'closed' if self._closed else 'open'}>"
+        return f"<Book {'closed' if self.service.closing else 'open'}>"
 
     def _ipython_display_(self) -> None:
-        if "book" not in live_views or self._closed:
+        if "book" not in live_views or self.service.closing:
             raise NotImplementedError  # IPython then falls back to `_repr_mimebundle_`
         live_views["book"](self)
 
     def _repr_mimebundle_(self, **_: object) -> dict[str, str]:
-        if self._closed:
+        if self.service.closing:
             return {"text/plain": repr(self)}
         return self.runs(limit=_LINES)._repr_mimebundle_()  # pyright: ignore[reportPrivateUsage] - IPython's name for it
 
@@ -275,8 +274,7 @@ class Book(Batches, Forking):
         """
         self.check_open()
         refuse_in_fork(f"resume run {run_id}", run_id)
-        check_any_run_id(run_id)
-        self.name_run(run_id)
+        self.name_run(check_any_run_id(run_id))
         if force:
             self.renew(run_id, resumed=True, force=True)
         self.service.call(control.resume, self.connection, run_id, force=force)
@@ -289,8 +287,7 @@ class Book(Batches, Forking):
             RunNotFound: The run does not exist.
         """
         self.check_open()
-        check_any_run_id(run_id)
-        if self.service.call(storage.load, self.connection, run_id) is None:
+        if self.snapshot_of(check_any_run_id(run_id)) is None:
             place = f" ({self.settings.dir.absolute()})" if self.embedded else ""
             raise RunNotFound(f"There is no run {run_id!r} in this book{place}. List the runs with `agentbook runs`.")
         return Run(self, run_id)
@@ -476,9 +473,9 @@ class Book(Batches, Forking):
         if self.service.inherited:
             return  # only the parent process may close it
         with self._closing:
-            if self._closed:
+            if self.service.closing:
                 return
-            self._closed = self.service.closing = True
+            self.service.closing = True
             if self in open_books:
                 open_books.remove(self)
             self._last_writers = self._writers()

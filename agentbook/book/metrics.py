@@ -84,16 +84,11 @@ class _Totals(BaseModel):
         if (model := model_paid_by(record := decode(stored.data, stored.seq))) is None:
             return
         usage = read_usage(usage_in(record))
-        totals = self.models.setdefault(
-            model if model in self.models or len(self.models) < _MAX_MODELS else "other", {}
-        )
+        is_counted_apart = model in self.models or len(self.models) < _MAX_MODELS
+        totals = self.models.setdefault(model if is_counted_apart else "other", {})
         unsplit = usage.tokens if usage.input is None and usage.output is None else None
-        for name, amount in {
-            "input": usage.input,
-            "output": usage.output,
-            "other": unsplit,
-            "cost": usage.cost,
-        }.items():
+        amounts = {"input": usage.input, "output": usage.output, "other": unsplit, "cost": usage.cost}
+        for name, amount in amounts.items():
             if amount is not None:
                 totals[name] = totals.get(name, 0) + max(amount, 0)
 

@@ -58,6 +58,7 @@ from agentbook.errors import (
     UsageError,
     ValueNotJournalable,
 )
+from agentbook.history.feed import stop_tasks
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.transport import Subscription
 from agentbook.runs import inputs
@@ -95,12 +96,11 @@ class _NewInput(_InputId):
     by: str | None = None
 
 
-class _Refused(Exception):
-    """Raised to answer a request with an error."""
+class _AlreadyRead(Exception):
+    """An input cannot be withdrawn. The reply to this error is that input."""
 
-    def __init__(self, code: int, text: str, reply: Fields | None = None) -> None:
+    def __init__(self, text: str, reply: Fields) -> None:
         super().__init__(text)
-        self.code = code
         self.reply = reply
 
 
@@ -130,9 +130,7 @@ class NatsApi:
     async def close(self) -> None:
         for subscription in self._subscriptions:
             await subscription.close()
-        for task in self._answering:
-            task.cancel()
-        await asyncio.gather(*self._answering, return_exceptions=True)
+        await stop_tasks(*self._answering)
 
     async def _ping(self, message: Message) -> None:
         answer = {"version": version("agentbook"), "metadata": {"namespace": self._connection.names.namespace or ""}}
@@ -153,9 +151,8 @@ class NatsApi:
         room = self._connection.max_payload - _HEADERS_ROOM
         try:
             data = _packed(await serve(_fields(message.data)), room)
-        except _Refused as refused:
-            data = b"" if refused.reply is None else _packed(refused.reply, room)
-            headers = _error(refused.code, str(refused))
+        except _AlreadyRead as error:
+            data, headers = _packed(error.reply, room), _error(409, str(error))
         except Exception as error:
             # The client must get a reply, whatever the error.
             headers = _error(_code(error), str(error) if isinstance(error, AgentbookError) else repr(error))
@@ -173,14 +170,14 @@ class NatsApi:
     async def _get(self, request: Fields) -> Fields:
         wanted = _InputId.parse(request)
         if (found := await inputs.find(self._connection, wanted.run, wanted.step, wanted.request_id)) is None:
-            raise _Refused(404, f"Run {wanted.run} has no input {wanted.request_id!r}.")
+            raise UsageError(f"Run {wanted.run} has no input {wanted.request_id!r}.")
         return await self._describe(await inputs.outcome(self._connection, found, _seconds(request.get("wait", 0))))
 
     async def _withdraw(self, request: Fields) -> Fields:
         wanted = _InputId.parse(request)
         result = await operations.withdraw(self._book, wanted.run, wanted.request_id, wanted.step)
         if not result.ok:
-            raise _Refused(409, result.text, await self._describe(result.value))
+            raise _AlreadyRead(result.text, await self._describe(result.value))
         return await self._describe(result.value)
 
     async def _resume_all(self, request: Fields) -> Fields:
@@ -197,13 +194,13 @@ def _fields(data: bytes) -> Fields:
     try:
         return json.loads(data)
     except (ValueError, RecursionError) as error:
-        raise _Refused(400, f"The request is not JSON: {error}") from None
+        raise MalformedOptions(f"The request is not JSON: {error}") from None
 
 
 def _seconds(wait: object) -> float:
     found = re.fullmatch(r"(\d+(?:\.\d+)?)s?", str(wait))
     if found is None:
-        raise _Refused(400, f"Invalid wait {wait!r}: expected seconds, such as 30 or '30s'.")
+        raise MalformedOptions(f"Invalid wait {wait!r}: expected seconds, such as 30 or '30s'.")
     return min(float(found[1]), LONGEST_WAIT)
 
 

@@ -602,8 +602,7 @@ class Run(Readable):
         return self.book.service.call(self._filled)
 
     def _child(self, run: str) -> Run | None:
-        exists = self.book.service.call(storage.load, self.book.connection, run) is not None
-        return Run(self.book, run) if exists else None
+        return None if self.book.snapshot_of(run) is None else Run(self.book, run)
 
     def _facts(self) -> RunFacts:
         return self.book.service.call(facts_now, self.book, self.book.service.call(self._load))

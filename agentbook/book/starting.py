@@ -118,8 +118,8 @@ class Starting(BookBase):
         """
         refuse_on_our_loops("book.renew()")
         self.check_open()
-        current = self.service.call(storage.load, self.connection, root_of(run_id))
-        if current is None or (run := current.snapshot).ended or run.driver != "worker":
+        run = self.snapshot_of(root_of(run_id))
+        if run is None or run.ended or run.driver != "worker":
             return
         if (started := self.worker.known.runs.get(run.run)) is not None:
             what = self._replacement(started, resumed) or (started.what if resumed else None)
@@ -161,12 +161,11 @@ class Starting(BookBase):
 
     def adopt_finished(self, run_id: str) -> None:
         """Adopt this notebook's finished ``%%turn`` run if no process has it, so that it can answer a new message."""
-        self.check_open()
         self.name_run(run_id)
         if run_id in self.worker.known.runs or (now := here()) is None:
             return
-        current = self.service.call(storage.load, self.connection, run_id)
-        if current is None or not (run := current.snapshot).finished or whose(run.origin, now) != "own":
+        run = self.snapshot_of(run_id)
+        if run is None or not run.finished or whose(run.origin, now) != "own":
             return
         if self.service.call(ask_owner, self.connection, run) == "gone" and (what := self._defined(run, True)):
             self._adopt(run_id, what)
@@ -200,9 +199,8 @@ class Starting(BookBase):
             checked.update(runs)
             if not unchecked or not (changes := provenance_of(new).changes(provenance_of(started.what).stored)):
                 continue
-            loaded = (self.service.call(storage.load, self.connection, run) for run in unchecked)
-            snapshots = (loaded_run.snapshot.shown for loaded_run in loaded if loaded_run is not None)
-            if waiting := [loaded_run.run for loaded_run in snapshots if loaded_run.status in ("running", "waiting")]:
+            snapshots = filter(None, map(self.snapshot_of, unchecked))
+            if waiting := [found.run for found in snapshots if found.shown.status in ("running", "waiting")]:
                 more = f" (and {len(waiting) - 1} more)" if waiting[1:] else ""
                 answers = ", or answer it here" if new.fingerprint.is_fix_of(started.what.fingerprint) else ""
                 warn(
@@ -374,10 +372,9 @@ class Starting(BookBase):
             with suppress(ConfigError, MissingExtra):  # `_first` raises these, unless the run has ended
                 await asyncio.to_thread(prepare, what, self.redactor)
         with self._first(what, input, run_id, labels, title, modes) as first:
+            starting = self.service.submit(self._start(first, self._as_started(what), detached))
             # Shielded: a cancellation between its two writes would leave a run that no worker executes.
-            created = await asyncio.shield(
-                asyncio.wrap_future(self.service.submit(self._start(first, self._as_started(what), detached)))
-            )
+            created = await asyncio.shield(asyncio.wrap_future(starting))
         return Run(self, first.run, is_new=created)
 
     @contextmanager
@@ -454,9 +451,8 @@ class Starting(BookBase):
             return True
         if started is not None:
             warn_if_foreign(run.snapshot, first.origin)
-            if run.snapshot.shown.status in ("completed", "failed", "aborted") and not (
-                first.origin and first.origin.turn
-            ):
+            is_turn_cell = first.origin and first.origin.turn
+            if run.snapshot.shown.status in ("completed", "failed", "aborted") and not is_turn_cell:
                 subject, advice = f"Run {first.run} of `{first.type}`", "For a new result, use a new run id."
                 self._changes.check(subject, provenance_of(started.what), run.snapshot.made_by, advice)
             await self._take_over(first.run, started)

@@ -162,11 +162,10 @@ def attach(book: Book, run: RunId, force: Force = False) -> None:
     try:
         say_lines(handle.wait())
     except JournalError:
-        ended = book.service.call(storage.load, book.connection, run)
-        if ended is None or not ended.snapshot.finished:
+        if (ended := book.snapshot_of(run)) is None or not ended.finished:
             raise
         # The CLI cannot import the class of a typed result.
-        say_lines(book.service.call(storage.output_of, book.connection, ended.snapshot, codec.shown))
+        say_lines(book.service.call(storage.output_of, book.connection, ended, codec.shown))
     except (Failure, RunHalted, RunCancelledError) as stopped:
         raise bad_news(stopped) from stopped
 
@@ -260,15 +259,9 @@ def graph(
 ) -> None:
     """Print the graph of a run's recorded calls."""
     found = run.graph()
-    if format == "mermaid":
-        say_lines(found.to_mermaid())
-    elif format == "dot":
-        say_lines(found.to_dot())
-    else:
-        svg = found.to_svg()
-        if svg is None:
-            raise MissingExtra("drawing a graph", "notebook")
-        say_lines(svg)
+    if (drawn := {"mermaid": found.to_mermaid, "dot": found.to_dot, "svg": found.to_svg}[format]()) is None:
+        raise MissingExtra("drawing a graph", "notebook")
+    say_lines(drawn)
 
 
 def compare(
@@ -304,13 +297,8 @@ def table(found: list[RunInfo], width: int | None, now: datetime) -> list[str]:
 
 def _identity(info: RunInfo, now: datetime, *, raw: bool) -> tuple[str, ...]:
     age = short_duration(now - datetime.fromisoformat(info.created))
-    return (
-        info.id,
-        visible(info.agent or info.type),
-        info.status if raw else info.status_text or info.status,
-        str(info.turns),
-        age,
-    )
+    status = info.status if raw else info.status_text or info.status
+    return info.id, visible(info.agent or info.type), status, str(info.turns), age
 
 
 def _line(text: str | None) -> str:

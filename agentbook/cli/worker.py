@@ -36,6 +36,7 @@ from agentbook.cli.output import (
 )
 from agentbook.cli.processes import TICK_SECONDS, Stage, Stops, supervise, work_alone
 from agentbook.errors import ConfigError, JournalUnavailable
+from agentbook.views.words import plural
 from agentbook.worker.registry import startables_in
 
 _HOOK_VARIABLES = ("WEBHOOK_URL", "WEBHOOK_SECRET", "HOOK")
@@ -178,7 +179,7 @@ def finish_turns(book: Book, stops: Stops, seconds: float, report: Callable[[str
     if stops.times > 1 or seconds <= 0:
         return
     if holding:
-        turns = "1 turn" if len(holding) == 1 else f"{len(holding)} turns"
+        turns = plural(len(holding), "turn")
         report(f"stopping: waiting up to {seconds:g} s for {turns} in flight; stop again to release them now")
     drained = book.service.submit(book.worker.drain(seconds))
     end = time.monotonic() + seconds + 1

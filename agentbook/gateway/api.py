@@ -10,7 +10,7 @@ from fastapi import APIRouter, Depends, Path, Query, Response
 from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import PlainTextResponse
 
-from agentbook.book import metrics, operations
+from agentbook.book import Run, metrics, operations
 from agentbook.book.answers import TypedText
 from agentbook.book.export import exported
 from agentbook.book.options import ResumeFilters
@@ -33,12 +33,19 @@ _INPUTS = "/runs/{run}/steps/{step}/inputs"
 _MOVED_ON = refusals({409: "`moved_on`: the run has a different revision. Or its status does not allow this."})
 _FULL = refusals({429: "`inputs_full`: too many inputs are queued."})
 _ALREADY_ANSWERED = _FULL | refusals(
-    {409: ("`already_answered` with a different value, `answer_too_late`, or the run has `ended`.")}
+    {409: "`already_answered` with a different value, `answer_too_late`, or the run has `ended`."}
 )
 _CUSTOMER = "customer:"
 """The prefix of a chat token's name, so that a back end can neither impersonate nor revoke a member of staff."""
 _METRICS_READER = one_per_app(lambda book: metrics.MetricsReader(book.connection))
 _TEXT = {"schema": {"type": "string"}}
+
+
+async def _readable(run: RunId, book: TheBook, _: MayRead) -> Run:
+    return await resources.handle(book, run)
+
+
+ReadableRun = Annotated[Run, Depends(_readable)]
 
 
 @router.get("/agents", tags=["runs"])
@@ -244,13 +251,10 @@ async def read_journal(
     responses={200: {"content": {"image/svg+xml": _TEXT}}, **refusals({409: "`missing_extra`: no Graphviz here."})},
 )  # fmt: skip
 async def get_graph(
-    run: RunId,
-    book: TheBook,
-    _: MayRead,
-    form: Annotated[Literal["mermaid", "dot", "svg", "text"], Query(alias="format")] = "mermaid",
+    run: ReadableRun, form: Annotated[Literal["mermaid", "dot", "svg", "text"], Query(alias="format")] = "mermaid"
 ) -> Response:
     """Render the call graph of a run and its sub-agents."""
-    graph = await run_in_threadpool((await resources.handle(book, run)).graph)
+    graph = await run_in_threadpool(run.graph)
     draw = {"mermaid": graph.to_mermaid, "dot": graph.to_dot, "svg": graph.to_svg, "text": graph.__str__}[form]
     if (drawn := await run_in_threadpool(draw)) is None:
         raise MissingExtra("drawing a graph", "serve")
@@ -258,28 +262,27 @@ async def get_graph(
 
 
 @router.get("/runs/{run}/check", tags=["journal"])
-async def check_run(run: RunId, book: TheBook, _: MayRead) -> bodies.Audit:
+async def check_run(run: ReadableRun) -> bodies.Audit:
     """Audit the journals of a run and its sub-agents."""
-    report = await run_in_threadpool((await resources.handle(book, run)).check)
+    report = await run_in_threadpool(run.check)
     found = [bodies.Finding.model_validate(violation) for violation in report.violations]
     return bodies.Audit(ok=bool(report), records=report.records, violations=found, seal=report.seal)
 
 
 @router.get("/runs/{run}/costs", tags=["journal"])
-async def get_costs(run: RunId, book: TheBook, _: MayRead) -> bodies.RunCosts:
+async def get_costs(run: ReadableRun) -> bodies.RunCosts:
     """Sum the model usage and costs of a run and its sub-agents."""
-    return bodies.RunCosts.model_validate(await run_in_threadpool((await resources.handle(book, run)).costs))
+    return bodies.RunCosts.model_validate(await run_in_threadpool(run.costs))
 
 
 @router.get(
     "/runs/{run}/export", tags=["journal"], response_class=Response,
     responses={200: {"content": {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}}},
 )  # fmt: skip
-async def export_run(run: RunId, book: TheBook, _: MayRead) -> Response:
+async def export_run(run: ReadableRun) -> Response:
     """Download a run and its sub-agents as JSON Lines, for `agentbook.load`."""
-    found = await resources.handle(book, run)
-    tree = await book.service.acall(found._tree())  # pyright: ignore[reportPrivateUsage] - of one package
-    headers = {"Content-Disposition": f'attachment; filename="{run}.jsonl"'}
+    tree = await run.book.service.acall(run._tree())  # pyright: ignore[reportPrivateUsage] - of one package
+    headers = {"Content-Disposition": f'attachment; filename="{run.id}.jsonl"'}
     return Response(await run_in_threadpool(exported, tree), headers=headers, media_type="application/octet-stream")
 
 

@@ -66,6 +66,7 @@ _FOR_END_USERS = {
     "halted": "This conversation is on hold until someone has looked at it.",
     "unavailable": "The service is unavailable. Please try again shortly.",
 }
+_SERVER_FAULTS = (Undecided, ApiError, ShortRead)
 _HEADERS = {401: {"WWW-Authenticate": "Bearer"}, 503: {"Retry-After": "1"}}
 
 
@@ -112,7 +113,7 @@ def problem_of(error: Exception) -> Problem:
             status = next(_STATUSES[kind] for kind in type(error).__mro__ if kind in _STATUSES)
             code = _CODES.get(type(error)) or re.sub(r"\B(?=[A-Z])", "_", type(error).__name__).lower()
             return Refused(status, code, str(error), _HINTS.get(code, "")).problem
-        case Undecided() | ApiError() | ShortRead():
+        case _ if isinstance(error, _SERVER_FAULTS):
             return problem_of(errors.JournalUnavailable(f"The book's server is unavailable: {error}"))
         case RequestValidationError():
             faults = "; ".join(f"{'.'.join(map(str, fault['loc']))}: {fault['msg']}" for fault in error.errors()[:10])
@@ -160,16 +161,7 @@ def answer_with_problems(app: FastAPI) -> None:
             error = too_large(app.state.max_body)
         return response_to(error, request.scope)
 
-    for kind in (
-        Refused,
-        errors.AgentbookError,
-        Undecided,
-        ApiError,
-        ShortRead,
-        RequestValidationError,
-        HTTPException,
-        Exception,
-    ):
+    for kind in (Refused, errors.AgentbookError, *_SERVER_FAULTS, RequestValidationError, HTTPException, Exception):
         app.add_exception_handler(kind, handle)
     describe = app.openapi
     app.openapi = lambda: _with_problems(describe())

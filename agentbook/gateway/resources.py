@@ -53,10 +53,9 @@ async def start(book: Book, request: bodies.StartRequest, *, typed: bool = False
                 raise
             bodies.check_values(run_input.encode())
             return await start(book, request.model_copy(update={"input": json_or_text(run_input)}))
-    limits = request.budget and request.budget.model_dump(exclude_none=True)
     run = await book.astart(
         request.agent, run_input, run_id=request.run_id, conversation=request.conversation, saga=request.saga,
-        budget=Budget(**limits) if limits else None, labels=request.labels, title=request.title,
+        budget=_budget(request.budget), labels=request.labels, title=request.title,
     )  # fmt: skip
     return run.is_new
 
@@ -71,9 +70,12 @@ async def check_agent(book: Book, agent: str, run: str) -> None:
 async def fork(book: Book, run: str, request: bodies.ForkRequest) -> bool:
     """Start a fork as `Run.fork` does. Return False if it already existed."""
     given = {name: getattr(request, name) for name in request.model_fields_set - {"agent", "budget"}}
-    limits = request.budget and request.budget.model_dump(exclude_none=True)
-    change = ForkChange(**given, code=request.agent, budget=Budget(**limits) if limits else None)
+    change = ForkChange(**given, code=request.agent, budget=_budget(request.budget))
     return (await execute(book, run, operations.fork, change, elsewhere=True)).value[1]
+
+
+def _budget(limits: bodies.BudgetLimits | None) -> Budget | None:
+    return Budget(**values) if limits and (values := limits.model_dump(exclude_none=True)) else None
 
 
 async def handle(book: Book, run: str) -> Run:

@@ -35,10 +35,8 @@ def load(shell: InteractiveShell) -> None:
 
 
 def unload(shell: InteractiveShell) -> None:
-    shell.input_transformers_post[:] = [
-        transformer for transformer in shell.input_transformers_post if transformer is not await_magics
-    ]
     if keep_question_marks in shell.input_transformers_cleanup:
+        shell.input_transformers_post.remove(await_magics)
         shell.input_transformers_cleanup.remove(keep_question_marks)
         shell.events.unregister("pre_run_cell", _before_cell)
         shell.events.unregister("post_run_cell", _after_cell)

@@ -110,13 +110,19 @@ class Laboratory:
 
     def wake(self) -> list[str]:
         """Wake the stalled processes, and describe the outcome for each."""
-        reports: list[str] = []
-        for name, child in [item for item in self._children.items() if item[1].state == "stalled"]:
-            refused, report = _wake(name, child)
-            reports.append(report)
-            if refused:
-                self.end(name)
-        return reports
+        return [self._wake(run, child) for run, child in list(self._children.items()) if child.state == "stalled"]
+
+    def _wake(self, run_id: str, child: HolderProcess) -> str:
+        refusals = agentbook.current().refusals
+        before = len(refusals.of(run_id))
+        child.wake()
+        deadline = time.monotonic() + _WOKEN_SECONDS
+        while not (refused := refusals.of(run_id)[before:]):
+            if time.monotonic() > deadline:
+                return f"Process {child.pid} woke up and continues run {run_id}: no other process had taken it over."
+            time.sleep(_POLL_SECONDS)
+        self.end(run_id)
+        return f"Process {child.pid} woke up: {_fenced_write(refused[0].what)}, because run {run_id} has a newer claim."
 
     def end_all(self) -> None:
         for run_id in list(self._children):
@@ -137,8 +143,7 @@ async def _release(book: Book, run: str, agent: str) -> None:
 
 
 def _owner(book: Book, run: str) -> str | None:
-    current = book.service.call(storage.load, book.connection, run)
-    return None if current is None else current.snapshot.book
+    return None if (snapshot := book.snapshot_of(run)) is None else snapshot.book
 
 
 def _describe_outcome(run: str, child: HolderProcess, fault: Fault) -> str:
@@ -160,18 +165,8 @@ def _describe_outcome(run: str, child: HolderProcess, fault: Fault) -> str:
             return f"Run {run} did not reach {place(fault)}, so process {child.pid} was not interrupted."
 
 
-def _wake(run_id: str, child: HolderProcess) -> tuple[bool, str]:
-    refusals = agentbook.current().refusals
-    before = len(refusals.of(run_id))
-    child.wake()
-    deadline = time.monotonic() + _WOKEN_SECONDS
-    while len(refusals.of(run_id)) == before and time.monotonic() < deadline:
-        time.sleep(_POLL_SECONDS)
-    refused = refusals.of(run_id)[before:]
-    if not refused:
-        return False, f"Process {child.pid} woke up and continues run {run_id}: no other process had taken it over."
-    outcome = f"{refused[0].what} was rejected by the fence" if refused[0].what else "it found itself fenced"
-    return True, f"Process {child.pid} woke up: {outcome}, because run {run_id} has a newer claim."
+def _fenced_write(write: str | None) -> str:
+    return f"{write} was rejected by the fence" if write else "it found itself fenced"
 
 
 class LaboratoryWidget(LiveWidget):
@@ -312,14 +307,12 @@ class LaboratoryWidget(LiveWidget):
                 return Process(name, "killed", f"exited unexpectedly: {pair.first.fatal_error}"), True
             case _ if self._fenced(pair):
                 write = self._book.refusals.of(pair.run.id)[-1].what
-                description = f"{write} was rejected by the fence" if write else "it found itself fenced"
-                return Process(name, "fenced", f"woke up: {description}"), True
+                return Process(name, "fenced", f"woke up: {_fenced_write(write)}"), True
             case _ if ended and pair.second is None:
                 return Process(name, "done", f"finished the run without reaching {at}"), False
             case _:
-                return Process(
-                    name, "running", "woke up" if self._woken else f"is executing the run, up to {at}"
-                ), False
+                description = "woke up" if self._woken else f"is executing the run, up to {at}"
+                return Process(name, "running", description), False
 
     def _state(self) -> Message:
         return {"type": "state", "experiment": self._shown.to_json(), "timeline": self._timeline}

@@ -106,7 +106,7 @@ def capture(shell: Any) -> None:
     for name in ("stdout", "stderr"):
         stream: TextIO = getattr(sys, name)
         if not isinstance(stream, Router):
-            _replace(name, stream, cast("TextIO", Router(stream)))
+            _replace(name, stream, Router(stream))
 
 
 def release(shell: Any) -> None:
@@ -115,15 +115,13 @@ def release(shell: Any) -> None:
     for name in ("stdout", "stderr"):
         router: object = getattr(sys, name)
         if isinstance(router, Router):
-            _replace(name, cast("TextIO", router), router.stream)
+            _replace(name, router, router.stream)
 
 
-def _replace(name: str, old: TextIO, new: TextIO) -> None:
+def _replace(name: str, old: object, new: Any) -> None:
     setattr(sys, name, new)
     # A logging handler keeps a reference to its original stream.
     for logger in (logging.root, *logging.root.manager.loggerDict.values()):
         for handler in logger.handlers if isinstance(logger, logging.Logger) else ():
-            if isinstance(handler, logging.StreamHandler):
-                kept = cast("logging.StreamHandler[TextIO]", handler)
-                if kept.stream is old:
-                    kept.setStream(new)
+            if isinstance(handler, logging.StreamHandler) and handler.stream is old:
+                handler.setStream(new)

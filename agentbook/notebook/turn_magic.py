@@ -242,10 +242,9 @@ class TurnCell:
         return dict(sorted((int(match[1] or 1), match[0]) for match in found))
 
     def _load(self, name: str) -> RunSnapshot | None:
-        if (current := self.book.service.call(storage.load, self.book.connection, name)) is None:
-            return None
-        self._made_by.setdefault(name, current.snapshot.made_by)
-        return current.snapshot
+        if (run := self.book.snapshot_of(name)) is not None:
+            self._made_by.setdefault(name, run.made_by)
+        return run
 
     def _first_text(self, run: RunSnapshot) -> object:
         run_input = self.book.service.call(storage.input_of, self.book.connection, run)

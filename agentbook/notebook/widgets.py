@@ -164,31 +164,31 @@ class CardWidget(LiveWidget):
         self._presenter = CardPresenter(self.send, self._views, self._views.selection, self._frame)
 
     async def _answer(self, message: dict[str, object]) -> None:
-        request = str(message.get("id"))
+        kind, request = message.get("type"), str(message.get("id"))
         if "part" not in message:
             # Without this acknowledgement, the front end reports that the kernel is busy.
             self.send({"type": "heard", "id": request})
         reply = chat_display.done(request)
-        if message.get("type") == "new_run":
+        if kind == "new_run":
             await self._start_new_run()
-        elif message.get("type") == "show_try":
+        elif kind == "show_try":
             await self._switch_to(replace(self._card, run=self._try(message), found="finished"))
-        elif message.get("type") == "compare_try":
+        elif kind == "compare_try":
             order = (self._facts or CellFacts()).tries.index
             both = sorted([self._try(message), self._card.run], key=lambda run: order(run.id))
             named = {f"Try {order(run.id) + 1}": run for run in both}
             reply["comparison"] = await asyncio.to_thread(lambda: compare_named(named)._repr_html_())
-        elif message.get("type") == "cancel_try":
+        elif kind == "cancel_try":
             await act(self._try(message), {"type": "cancel"})
             await self._switch_to(self._card)
-        elif message.get("type") in ("estimate", "sample"):
+        elif kind in ("estimate", "sample"):
             reply = await sample(self._card.run, message)
-        elif message.get("type") in ("edit", "fork"):
+        elif kind in ("edit", "fork"):
             card = self._card
             if "run" in (reply := await edit_or_fork(card.run, message)):
                 self._forked[card.run.id] = card
                 await self._switch_to(RunCard(Run(card.run.book, str(reply["run"]))))
-        elif message.get("type") == "show_original":
+        elif kind == "show_original":
             if (original := self._frame().original) is not None:
                 run = Run(self._card.run.book, original)
                 await asyncio.to_thread(lambda: run.status)  # raises if the original was purged
@@ -275,14 +275,11 @@ def show_timeline(run: Run) -> Future[None]:
 def settle(run: Run) -> Future[None]:
     """Return a future that completes once the run has stopped and the static copies of its widgets are up to date."""
     shown = _views.get(run.book, {}).get(run.id)
-    return _submit(run, *([] if shown is None else [shown.live.over()]))
+    return _submit(run, asyncio.sleep(0) if shown is None else shown.live.over())
 
 
-def _submit(run: Run, *parts: Coroutine[Any, Any, None]) -> Future[None]:
-    async def both() -> None:
-        await asyncio.gather(*parts)
-
-    shown = run.book.service.submit(both())
+def _submit(run: Run, work: Coroutine[Any, Any, None]) -> Future[None]:
+    shown = run.book.service.submit(work)
     shown.add_done_callback(report)
     return shown
 
