@@ -60,31 +60,20 @@ class MCPTool(Tool[..., object]):
     """
 
     def __init__(
-        self,
-        server: McpServer,
-        remote: str,
-        name: str,
-        description: str,
-        schema: dict[str, JsonValue],
-        replay: Replay,
-        approve: bool,
-        timeout: float | None,
-        read_only: bool = False,
+        self, server: McpServer, listed: RemoteTool, prefix: str, replay: Replay, approve: bool, timeout: float | None
     ) -> None:
         async def ask(arguments: dict[str, object]) -> object:
             return await self._ask(arguments)
 
+        name, description = _valid_name(prefix + listed.name), listed.description or ""
         super().__init__(ask, replay=replay, name=name, description=description, approve=approve, timeout=timeout)
-        self.read_only = read_only
-        self._signature = _SchemaSignature(schema, name)
-        self._server = server
-        self.remote = remote
+        self.read_only = replay == _default_replay(listed) == "safe"
+        self.remote = listed.name
+        self._signature = _SchemaSignature(listed.input_schema, name)
+        self._server, self._listed, self._prefix = server, listed, prefix
 
     def __reduce__(self) -> tuple[object, ...]:
-        return MCPTool, (
-            self._server, self.remote, self.name, self.description, self.schema, self.replay, self._approve,
-            self.timeout, self.read_only,
-        )  # fmt: skip
+        return MCPTool, (self._server, self._listed, self._prefix, self.replay, self._approve, self.timeout)
 
     @property
     def made_of(self) -> dict[str, object]:
@@ -183,10 +172,7 @@ def mcp_tools(
             continue
         declared = replay if isinstance(replay, str) else by_name.get(remote_tool.name) or _default_replay(remote_tool)
         approved = approve if isinstance(approve, bool) else remote_tool.name in need_approval
-        schema = cast("dict[str, JsonValue]", remote_tool.input_schema)
-        name, text = _valid_name(prefix + remote_tool.name), remote_tool.description or ""
-        read_only = declared == _default_replay(remote_tool) == "safe"
-        tools.append(MCPTool(where, remote_tool.name, name, text, schema, declared, approved, timeout, read_only))
+        tools.append(MCPTool(where, remote_tool, prefix, declared, approved, timeout))
     return tools
 
 
