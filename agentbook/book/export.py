@@ -20,7 +20,7 @@ from agentbook.clock import Clock, SystemClock
 from agentbook.errors import JournalError, MissingExtra
 from agentbook.history.run_history import History, call_tree
 from agentbook.ids import FORMAT_VERSION, other_format
-from agentbook.journal.check import CheckReport, check
+from agentbook.journal.check import CheckReport, check, combined
 from agentbook.journal.payloads import filled_from, references
 from agentbook.journal.records import RECORD_KINDS, Commit, Record, decode, timestamp
 from agentbook.runs.children import children_in
@@ -227,11 +227,13 @@ class LoadedRun(Readable):
 
     def check(self) -> CheckReport:
         """Audit the journals of the run and its sub-agents. The report is truthy if every invariant holds."""
+        return combined(self._audits())
+
+    def _audits(self) -> list[tuple[CheckReport, list[Record]]]:
         records = self.filled()
-        reports = [check(records, turns=self.snapshot.step.commits, settled=self.status == "completed")]
-        reports += [found.check() for child in children_in(records) if (found := self.below.get(child)) is not None]
-        violations = tuple(violation for report in reports for violation in report.violations)
-        return CheckReport(sum(report.records for report in reports), violations)
+        report = check(records, turns=self.snapshot.step.commits, settled=self.status == "completed")
+        children = [self.below[child] for child in children_in(records) if child in self.below]
+        return [(report, records), *(audit for child in children for audit in child._audits())]
 
     def _output(self) -> JsonValue:
         step = self.snapshot.step

@@ -25,7 +25,7 @@ from agentbook.errors import (
     ToolError,
 )
 from agentbook.jetstream.connection import Connection
-from agentbook.journal.check import CheckReport, repetitions
+from agentbook.journal.check import CheckReport, combined
 from agentbook.journal.error_locations import place_in_user_code
 from agentbook.journal.reader import FoldCache, audit, read_fold
 from agentbook.journal.records import Record, Wait
@@ -413,12 +413,7 @@ async def raise_aborted(connection: Connection, run: RunSnapshot) -> NoReturn:
 
 
 async def check_tree(connection: Connection, run: str) -> CheckReport:
-    audits = await _audits(connection, run)
-    violations = [violation for report, _ in audits for violation in report.violations]
-    if len(audits) > 1:
-        merged = sorted((record for _, records in audits for record in records), key=lambda record: record.seq)
-        violations += [violation for violation in repetitions(merged) if violation not in violations]
-    return CheckReport(sum(report.records for report, _ in audits), tuple(violations))
+    return combined(await _audits(connection, run))
 
 
 async def _audits(connection: Connection, run: str) -> list[tuple[CheckReport, list[Record]]]:

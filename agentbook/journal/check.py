@@ -101,6 +101,15 @@ def check(records: Sequence[Record], *, turns: int | None = None, settled: bool 
     return CheckReport(len(records), tuple(sorted(found, key=lambda violation: violation.seq)))
 
 
+def combined(audits: Sequence[tuple[CheckReport, list[Record]]]) -> CheckReport:
+    """Merge the audits of the journals of a run tree, and check the rule that spans them."""
+    violations = [violation for report, _ in audits for violation in report.violations]
+    if len(audits) > 1:
+        merged = sorted((record for _, records in audits for record in records), key=lambda record: record.seq)
+        violations += [violation for violation in repetitions(merged) if violation not in violations]
+    return CheckReport(sum(report.records for report, _ in audits), tuple(violations))
+
+
 def _violation(rule: str, text: str, *records: Record | None) -> Violation:
     """Report that the last of `records` breaks a rule. The others, unless None, are the evidence."""
     involved = tuple(record for record in records if record is not None)

@@ -9,6 +9,7 @@ from processes import wait_until
 from reasons import raises_reason
 
 from agentbook import Agent, Failure, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
+from agentbook.book.export import loaded
 from agentbook.durable.reconcilers import did_not_happen
 from agentbook.errors import OperationRejected, OutcomeUnknown, RunHalted
 from agentbook.journal.check import repetitions
@@ -209,9 +210,12 @@ def test_agents_of_a_workflow_share_their_unknown_calls_and_the_audit_sees_the_t
     run = book.start(twice)
     run.approve(approval_of(run).subject)
     assert finish(run) == ["done", "done"]
-    records = [record for each in book.service.call(run._tree) for record in each.records]
-    unapproved = sorted((record for record in records if not isinstance(record, Answer)), key=lambda each: each.seq)
-    assert len(list(repetitions(unapproved))) == 1
+    unapproved = [
+        whole._replace(records=[record for record in whole.records if not isinstance(record, Answer)])
+        for whole in book.service.call(run._tree)
+    ]
+    rules = [violation.rule for violation in loaded(unapproved).check().violations]
+    assert rules.count("no repetition without an approval") == 1
 
 
 def test_an_agent_that_failed_after_paying_needs_an_approval_if_it_is_called_again(book):
