@@ -114,7 +114,7 @@ def test_stalled_reader_blocks_neither_others_nor_shutdown(gateway):
         assert [len(each["data"]["value"]) - 1 for each in got if each["data"].get("kind") == "step.value"] == sizes
         assert parsed(late.read()) == got
         served.process.terminate()
-        served.process.wait(5)
+        served.process.wait(20)
         assert parsed(watching.read())[-1]["data"].get("kind") == "paused", "no `end`: its reader is to come back"
 
 

@@ -31,7 +31,7 @@ async def spoken(request):
         with (gates / "said").open("a") as file:
             print(time.monotonic(), file=file)
         yield word
-        await asyncio.sleep(0.4)
+        await gate(f"{said(request)}-{word.strip()}")
     await gate(f"{said(request)}-end")
     yield "four"
 
@@ -204,7 +204,10 @@ def test_model_text_streams_within_200_ms_and_is_replaced_by_the_record(talk):
     comm = start(talk, "speaker", "spoken")
     chat(talk, comm)
     talk.open_gate("spoken-begin")
-    talk.until(lambda: reduce(with_piece, drafts(talk, comm), "") == "<p>one two three</p>\n")
+    for shown, word in enumerate(("one", "two", "three"), 1):
+        talk.until(lambda shown=shown: len(drafts(talk, comm)) == shown)
+        talk.open_gate(f"spoken-{word}")
+    assert reduce(with_piece, drafts(talk, comm), "") == "<p>one two three</p>\n"
     began = [float(line) for line in (talk.gates / "said").read_text().split()]
     # The best of three: one of them may meet a busy machine.
     assert min(heard.at - at for heard, at in zip(drafts(talk, comm), began, strict=True)) < 0.2

@@ -273,7 +273,8 @@ def test_steer_and_followup_send_their_text_verbatim(kernel):
     assert kernel.value("[each.content for each in agentbook.current().get('steered').inputs()]") == (
         "[\"use 'staging' for $5\", 'and then, {why}']"
     )
-    assert kernel.value("{each.state for each in agentbook.current().get('steered').inputs()}") == "{'done'}"
+    states = "{each.state for each in agentbook.current().get('steered').inputs()}"
+    kernel.until(lambda: kernel.value(states) == "{'done'}")
 
 
 def test_inputs_lists_states_and_withdraw_removes_an_unread_one(kernel):

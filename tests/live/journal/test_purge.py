@@ -5,8 +5,9 @@ import itertools
 import threading
 
 import pytest
-from engine_driver import eventually
+from engine_driver import ends, eventually
 from live.journal_steps import LIMITS, Step, outcome, through_proxy
+from processes import wait_until
 from reasons import raises_reason
 from typer.testing import CliRunner
 
@@ -57,10 +58,16 @@ def left(book, run="r"):
     return book.service.call(count)
 
 
+def end_published(book):
+    """Wait for the engine's last write, which follows the snapshot that ends `run.wait`."""
+    wait_until(lambda: book.service.call(ends, book.connection, "r"))
+
+
 def test_purge_leaves_only_two_tombstones_without_content(book, large):
     run = book.start(large, "secret question", run_id="r", title="secret title", labels={"secret": "yes"})
     assert run.wait(20) == "secret answer"
     assert left(book)[PAYLOADS] > 0
+    end_published(book)
     assert left(book)[HISTORY] > 0
     book.purge("r")
     assert left(book) == {JOURNAL: 1, RUNS: 1, MEMO: 0, HISTORY: 0, TASKS: 0, INPUTS: 0, PAYLOADS: 0}
@@ -146,6 +153,7 @@ def test_journal_tombstone_alone_reserves_the_id(book, large):
 
 def test_remains_of_a_run_without_a_snapshot_can_be_purged(book, large):
     book.start(large, "q", run_id="r").wait(20)
+    end_published(book)
     book.service.call(book.connection.purge, RUNS, book.connection.names.run("r"))
     with raises_reason(OperationRejected, "run_conflict", match="but no run"):
         book.start(large, "q", run_id="r")

@@ -73,7 +73,8 @@ def test_a_handler_that_ignores_cancellation_runs_to_its_end_and_its_events_are_
     assert run.status == "cancelled"
 
 
-def test_heartbeat_detects_a_missed_cancellation_notice(book):
+def test_heartbeat_detects_a_missed_cancellation_notice(new_book):
+    book = new_book(ack_wait=60)  # or the worker's own heartbeat may notice first
     started, gate, told = threading.Event(), threading.Event(), []
 
     @handler("beats")

@@ -61,7 +61,7 @@ KINDS = {
 @pytest.mark.parametrize("kind", KINDS)
 def test_purged_run_leaves_no_timer_and_ignores_a_late_wake(book, kind):
     run = book.start(KINDS[kind], run_id="r")
-    wait_until(lambda: run.status == "waiting")
+    wait_until(lambda: run.status == "waiting" and timers(book))
     dispatch = run._snapshot().step.dispatch
     stale = book.service.call(storage.load, book.connection, "r")
     run.cancel()
@@ -89,7 +89,7 @@ def test_purged_run_leaves_no_timer_and_ignores_a_late_wake(book, kind):
 
 def test_a_run_that_waits_is_not_purged(book):
     run = book.start(waits, run_id="r")
-    wait_until(lambda: run.status == "waiting")
+    wait_until(lambda: run.status == "waiting" and timers(book))
     with pytest.raises(UsageError, match="is waiting"):
         book.purge("r")
     assert run.status == "waiting"

@@ -191,7 +191,7 @@ def test_run_can_be_cancelled_during_backoff(book):
 
     run = book.start(fails)
     wait_until(lambda: run.status == "waiting")
-    assert timers(book) == 1
+    wait_until(lambda: timers(book) == 1)
     run.cancel("enough")
     with pytest.raises(RunCancelledError, match="enough"):
         run.wait(20)

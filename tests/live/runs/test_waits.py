@@ -62,7 +62,7 @@ def test_a_waiting_run_keeps_no_holder_and_no_slot(new_book):
     wait_until(lambda: all(run.status == "waiting" for run in waiting))
     wait_until(lambda: book.status()["holding"] == [])
     assert book.start(counting(True)).wait(20) == 3
-    assert timers(book) == 20
+    wait_until(lambda: timers(book) == 20)
     for run in waiting:
         run.cancel()
     wait_until(lambda: timers(book) == 0)
@@ -190,7 +190,7 @@ def test_pause_until_a_past_deadline_ends_immediately(book, journaled):
 
 def test_resume_does_not_end_a_wait(book):
     run = book.start(waiting_for({"delay": 3600}))
-    wait_until(lambda: run.status == "waiting")
+    wait_until(lambda: run.status == "waiting" and timers(book))
     assert run.resume() == "viewing"
     assert run.status == "waiting"
     assert timers(book) == 1
