@@ -201,6 +201,9 @@ class FunctionAgent(SessionAgent):
         >>> book.start(FunctionAgent(support), "Refund order 42.", run_id="order-42").wait()  # doctest: +SKIP
     """
 
+    returns: Any = None
+    model_name: Any = ""
+
     def __init__(
         self, function: Callable[..., object], *, name: str | None = None, max_iterations: int | None = 50,
         budget: Budget | None = None, retry: RetryPolicy | None = None, timeout: float | None = None,
@@ -212,14 +215,6 @@ class FunctionAgent(SessionAgent):
         loop = LoopBounds(max_iterations=max_iterations)
         super().__init__(function, name, loop, budget=budget, retry=retry, timeout=timeout, version=version)
         self._options = _BlockOptions(ignore_tools, on_change, None)
-
-    @property
-    def returns(self) -> object:
-        return None
-
-    @property
-    def model_name(self) -> str:
-        return ""
 
     @property
     def made_of(self) -> dict[str, object]:

@@ -98,6 +98,13 @@ class _Turn:
         is_open = self.state == "replied" and not self.is_answered
         return [call for call in self.calls if call.position not in self.results] if is_open else []
 
+    def made_calls(self, tool: str) -> list[AdapterCall]:
+        return [call for call in self.calls if call.name == tool and call.position in self.results]
+
+    def changes(self, sent: dict[str, Any]) -> list[str]:
+        """Return the names of the parts in which another request differs."""
+        return [name for name, part in sent["parts"].items() if self.sent["parts"][name] != part]
+
 
 class LoopJournal:
     """Journals one execution of an agent loop, of which only the HTTP requests and the tool calls are visible."""
@@ -203,20 +210,16 @@ class LoopJournal:
 
     def _recorded_turn(self, sent: dict[str, Any]) -> _Turn | None:
         """Find an equal request. Otherwise find the closest one at the same point of the same conversation."""
-
-        def changes(turn: _Turn) -> list[str]:
-            return [name for name, part in sent["parts"].items() if turn.sent["parts"][name] != part]
-
         candidates = [
             turn
             for turn in self._turns.values()
             if (turn.sent["api"], turn.sent["conversation"]) == (sent["api"], sent["conversation"])
-            and (turn.state == "recorded" or (turn.state in ("passed", "failed") and not changes(turn)))
+            and (turn.state == "recorded" or (turn.state in ("passed", "failed") and not turn.changes(sent)))
         ]
-        candidates.sort(key=lambda turn: (len(changes(turn)), turn.state == "passed"))
-        if not candidates or not (changed := changes(best := candidates[0])):
+        candidates.sort(key=lambda turn: (len(turn.changes(sent)), turn.state == "passed"))
+        if not candidates or not (changed := (best := candidates[0]).changes(sent)):
             return next(iter(candidates), None)
-        if sum(turn.reply is not None and len(changes(turn)) == len(changed) for turn in candidates) > 1:
+        if sum(turn.reply is not None and len(turn.changes(sent)) == len(changed) for turn in candidates) > 1:
             return None  # it could be given another agent's reply
         if best.reply is not None:
             self.warn(f"A request has other {' and '.join(changed)} in this replay. Its recorded reply is returned.")
@@ -272,10 +275,8 @@ class LoopJournal:
         A library may have merged such an item with its replayed copy. If it is the only one left, it stays.
         """
         (at, surplus), ids_of = self._surplus, request.ids_of
-        replayed, rest = (
-            str([turn.reply for turn in self._turns.values() if turn.state == "replied"]),
-            request.items[at:],
-        )
+        replayed = str([turn.reply for turn in self._turns.values() if turn.state == "replied"])
+        rest = request.items[at:]
         for item in (item for item in surplus if item in rest):
             is_replayed = any(repr(id_) in replayed for _, id_ in ids_of(item))
             if not is_replayed or sum(ids_of(other) == ids_of(item) for other in rest) > 1:
@@ -357,22 +358,17 @@ class LoopJournal:
         turns = list(self._turns.values())
         asked = [call for turn in reversed(turns) for call in turn.open_calls if call.name == rule.name]
         fitting = _fitting(asked, given, id_)
-        if not fitting and len(asked) == 1 and not any(c.name == rule.name for c in self._made(asked[0].turn)):
+        if not fitting and len(asked) == 1 and not self._turns[asked[0].turn].made_calls(rule.name):
             fitting = asked  # the library has converted its arguments
         if not fitting:  # a checkpoint may have been older than the turn that its first call was taken for
-            made = [
-                call for turn in turns if turn.was_skipped and not turn.is_answered for call in self._made(turn.number)
-            ]
-            fitting = _fitting([call for call in made if call.name == rule.name], given, id_)
+            skipped = (turn for turn in turns if turn.was_skipped and not turn.is_answered)
+            fitting = _fitting([call for turn in skipped for call in turn.made_calls(rule.name)], given, id_)
         if not fitting:
             number = max((turn.number for turn in turns if turn.state in ("replied", "passed")), default=0)
             return AdapterCall(rule.name, given, number, f"#{base.digest(given)[:8]}", id_, rule.policy, is_open=True)
         call = min(fitting, key=lambda call: not self._is_recorded(call))
         is_open = not any(call.turn in turn.sent["answers"] and turn.reply for turn in turns)
         return replace(call, input=given, policy=rule.policy, is_open=is_open)
-
-    def _made(self, number: int) -> list[AdapterCall]:
-        return [call for call in self._turns[number].calls if call.position in self._turns[number].results]
 
     def _is_recorded(self, call: AdapterCall) -> bool:
         return self.session.started_step(call) is not None or (call.turn > 0 and self.session.was_approved(call))
@@ -422,13 +418,11 @@ class LoopJournal:
 
     def _difference(self, turn: _Turn, request: WireRequest) -> str:
         sent, count = self._describe(request), turn.sent["items"]
-        changed = [name for name, part in sent["parts"].items() if turn.sent["parts"][name] != part]
-        lines = [f"Changed: {', '.join(changed + ['API or streaming'] * (sent['api'] != turn.sent['api']))}."]
+        changed = turn.changes(sent) + ["API or streaming"] * (sent["api"] != turn.sent["api"])
+        lines = [f"Changed: {', '.join(changed)}."]
         if added := request.with_items(_added_items(turn, request)).messages:
-            lines += [
-                f"The history has grown from {count} to {len(request.items)} items:",
-                *map(_added_line, added[:8]),
-            ]
+            lines += [f"The history has grown from {count} to {len(request.items)} items:"]
+            lines += map(_added_line, added[:8])
         elif turn.sent.get("prompt", request.prompt) != request.prompt:
             lines += [f"- user: {_brief(turn.sent['prompt'])}", f"+ user: {_brief(request.prompt)}"]
         else:
@@ -503,9 +497,8 @@ def _fitting(calls: list[AdapterCall], given: dict[str, Any], id_: str | None) -
 def _added_items(turn: _Turn, request: WireRequest) -> list[Any]:
     """Return the items with which a request extends the history of a recorded one; none if it does not."""
     at = turn.sent["items"]
-    return (
-        request.items[at:] if request.with_items(request.items[:at]).conversation == turn.sent["conversation"] else []
-    )
+    is_extension = request.with_items(request.items[:at]).conversation == turn.sent["conversation"]
+    return request.items[at:] if is_extension else []
 
 
 def _added_line(message: dict[str, Any]) -> str:

@@ -115,9 +115,8 @@ def _accumulate(whole: Json, chunk: Json, *, is_delta: bool) -> None:
         elif isinstance(value, list):
             for item in value:
                 index = item.get("index") if isinstance(item, dict) else None
-                if (
-                    known := next((each for each in before if index is not None and each.get("index") == index), None)
-                ) is None:
+                same = (each for each in before if index is not None and each.get("index") == index)
+                if (known := next(same, None)) is None:
                     before.append(item)
                 else:
                     _accumulate(known, item, is_delta=is_delta)
@@ -246,11 +245,8 @@ class WireRequest:
         self.messages = _merged([message for item in spoken for message in format_.messages(item)])
         given = (item["content"] for item in self.items if item.get("role") in _INSTRUCTION_ROLES)
         self.instructions = "\n\n".join(filter(None, map(_text, (body.get(format_.instructions), *given))))
+        self._declared: list[Json] = body.get("tools") or []
         self.tools: list[Json] = [each.get("function") or each.get("custom") or each for each in self._declared]
-
-    @property
-    def _declared(self) -> list[Json]:
-        return self.body.get("tools") or []
 
     @property
     def settings(self) -> Json:
@@ -414,9 +410,8 @@ def _merged(messages: list[Json]) -> list[Json]:
     for message in messages:
         if merged and merged[-1]["role"] == message["role"] == "assistant":
             last = merged.pop()
-            message = _assistant(
-                (last["text"] or "") + (message["text"] or ""), last["tool_calls"] + message["tool_calls"]
-            )
+            text = (last["text"] or "") + (message["text"] or "")
+            message = _assistant(text, last["tool_calls"] + message["tool_calls"])
         merged.append(message)
     return merged
 
