@@ -39,7 +39,14 @@ from agentbook.adapters.calls import (
 )
 from agentbook.adapters.deferred import DeferredCalls
 from agentbook.adapters.turns import AnswerStopped, ConversationTurn, RequestLimitReached, SessionAgent, variable_name
-from agentbook.adapters.unstored_state import DepsSnapshot, InvocationCheck, ServerSessions, typed_fields, warn
+from agentbook.adapters.unstored_state import (
+    DepsSnapshot,
+    InvocationCheck,
+    ServerSessions,
+    typed_fields,
+    warn,
+    without_journal,
+)
 from agentbook.book import Book, current
 from agentbook.book import open as open_book
 from agentbook.book.book import open_books
@@ -72,7 +79,7 @@ from agentbook.journal.approval_requests import approval_id, approval_prompt, ca
 from agentbook.journal.error_outcomes import OwnErrorChain, classify, why_unknown
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import ADAPTER, Answer, OnUnknown, Replay, Resolution, Role, StepAttempt, StepValue
-from agentbook.journal.repeated_calls import calls_of_invocation
+from agentbook.journal.repeated_calls import UNSEEN, calls_in_failed_sagas, calls_of_invocation
 from agentbook.journal.tool_results import denial_text
 from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import keys
@@ -88,6 +95,7 @@ __all__ = [
     "RequestLimitReached", "RunningCall", "Sent", "ServerSessions", "SessionAgent", "ToolPolicy", "as_json",
     "check_run_id", "digest", "is_serializable", "reduce_state", "reducers", "register_wrapper",
     "running_call", "schema_of", "stream_proxy", "typed_fields", "variable_name", "warn", "with_changes",
+    "without_journal",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -133,6 +141,7 @@ class AgentSession:
         self._replies: dict[int, StepValue] = {}
         self._denials: dict[str, str | None] = {}
         self._children: dict[str, str] = {}
+        self._undelivered: dict[str, int] = {}  # the turn of each unsafe call whose outcome the loop has not received
         self._changed_calls, self._unasked = set[str](), set[str]()
         self._in_flight: dict[asyncio.Task[Any], asyncio.Event] = {}
         self._holds_run, self._closed, self._step_failed = owns_run, False, False
@@ -154,27 +163,6 @@ class AgentSession:
         if run_id not in (None, run and run.id, within and within.run):
             return "own"
         return "enclosing" if run is not None else within and "step"
-
-    @classmethod
-    @contextmanager
-    def without_journal(cls, tool_calls: Callable[[], int]) -> Generator[None]:
-        """Enclose an agent that cannot open a session, because it runs inside a step or a tool.
-
-        If the agent raises after one of its tools has run, the enclosing unsafe call has not simply failed: repeating
-        it would repeat that tool. The exception keeps its type, and gets `OutcomeUnknown` as its cause.
-
-        Args:
-            tool_calls: returns the number of tool calls that have run so far.
-        """
-        before = tool_calls()
-        try:
-            yield
-        except Exception as error:
-            if cls.location() == "step" and tool_calls() > before:
-                unknown = OutcomeUnknown("an agent failed after calling a tool, and its calls are not journaled")
-                unknown.__cause__, unknown.__context__ = error.__cause__, error.__context__
-                error.__cause__ = unknown
-            raise
 
     @staticmethod
     def stable_id() -> str | None:
@@ -209,7 +197,7 @@ class AgentSession:
             with (session := cls(run, agent, owns_run=False))._within(""), session._noting_failure():
                 yield session
         else:
-            raise ConfigError(f"Agent {agent!r} has no run: pass a run id, or call it in a workflow or in book.run().")
+            raise ConfigError(f"Agent {agent!r} has no run: pass a run id, or call it in a run, outside of its steps.")
 
     @classmethod
     @contextmanager
@@ -352,6 +340,7 @@ class AgentSession:
     async def model(
         self, turn: int, model: str, work: Work[AdapterReply], *, replay: Replay = "safe",
         sent: Callable[[], object] | None = None, adopt: Callable[[AdapterReply], object] | None = None,
+        follows: Callable[[int], bool] = lambda _: True,
     ) -> AdapterReply:  # fmt: skip
         """Return the recorded reply of a turn, or request one within the run's budget.
 
@@ -360,12 +349,17 @@ class AgentSession:
             replay: ``unsafe`` if the provider runs tools with effects. An interrupted request then halts the run.
             sent: returns what `work` sends, for `Call.request`: a `Sent`, or a client library's keyword arguments.
             adopt: in a fork, returns the payload for the original's reply, or for an edited one, which has none.
+            follows: whether the request continues the conversation of a turn. If an unsafe call of that turn has not
+                returned, the model cannot see its result, and needs an approval to call that tool again.
 
         Raises:
             StepMismatch: the request is new, but the loop has skipped a recorded unsafe call.
         """
         if turn > max(self._replies, default=0):
             await self.check_replayed()
+        for step, asked_in in list(self._undelivered.items()) if turn not in self._replies else ():
+            if step + UNSEEN not in self._facts.steps and follows(asked_in):
+                await self._run_step(step + UNSEEN, WithRole(partial(asyncio.sleep, 0), _INTERNAL))
         if self._retries[turn] and turn != self.turn:
             await self.record(f"failed-{as_steps.turn_label(turn, self._retries[turn] - 1)}", None)
         self.turn, facts = turn, dict[str, object]()
@@ -439,6 +433,8 @@ class AgentSession:
         described = replace(as_tool(call, partial(self._call_tool, name, call, work)), origin=origin)
         if (reported := await self._report_failure(name, described, policy)) is not None:
             return reported
+        if policy.replay == "unsafe":
+            self._undelivered[name] = call.turn
         try:
             stored = await self._run_step(
                 name, described, replay=policy.replay, on_unknown=policy.on_unknown,
@@ -577,6 +573,7 @@ class AgentSession:
         check = gate.RepeatCheck(codec.encode(as_json(call.input)), same_reply)
         new = gate.NewCall("tool", call.name, "unsafe", approval=held and held.reason, repeat_check=check)
         earlier = list((await self._journal.gate_state(new)).earlier_calls)
+        earlier += calls_in_failed_sagas(self._journal.writer.fold, self._scope)
         for scope, identity in self._run._execution.failed_agents:
             earlier += calls_of_invocation(self._journal.writer.fold, scope, is_retried=identity == self._identity)
         decision = gate.admit(new, gate.GateState(earlier_calls=earlier))
@@ -802,10 +799,13 @@ class AgentSession:
         bound = replace(work, function=self._on_session_loop(work.function))
         call = named_step(name, digest(name), bound)._replace(**{"pinned_before": self._replied_seq, **options})
         try:
-            return (await self._perform(lambda: call))[1]
-        except Exception as error:
+            _, value = await self._perform(lambda: call)
+        except Exception as error:  # not a cancellation, which delivers no outcome
             self._step_failed = not isinstance(error, ToolError)
+            self._undelivered.pop(name, None)
             raise
+        self._undelivered.pop(name, None)
+        return value
 
     async def _perform(self, make: Callable[[], StepCall]) -> tuple[str, object]:
         async def perform() -> tuple[str, object]:

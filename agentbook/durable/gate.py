@@ -275,7 +275,8 @@ def _describe(earlier: EarlierCall) -> str:
     text = f"It may repeat {call_text(earlier.intent.name, earlier.intent.input)}, call {earlier.key},"
     if earlier.status == "unknown":
         return f"{text} whose outcome is unknown. Check whether that call took effect, and resolve it."
-    return f"{text} which took effect. The model has not seen its result."
+    state = "is still running" if earlier.call.outcome_unknown else "took effect"
+    return f"{text} which {state}. The model has not seen its result."
 
 
 def _check_replay(replay: ReplayState) -> WaitForReplay | Halt | None:

@@ -95,8 +95,9 @@ def may_have_effect(facts: Facts, name: str) -> bool:
     step = facts.steps.get(name)
     if step is None or step.marker is None or not step.may_have_started:
         return False
-    undo = facts.compensated.get(step.marker.seq)
-    if (undo and undo.error is None) or any(entry.ruling == "undone" and entry.was == name for entry in facts.rulings):
+    if facts.is_compensated(step.marker.seq):
+        return False
+    if any(entry.ruling == "undone" and entry.was == name for entry in facts.rulings):
         return False
     if isinstance(step.final_record, Resolution):
         return step.final_record.outcome != "failed"

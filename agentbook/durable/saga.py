@@ -366,20 +366,21 @@ class Sagas:
             # A run that has ended only reports the earlier rollback.
             return RollbackResult(compensation_order.plan_saga(self.named.facts, saga, lambda _: False))
 
-        async def undo(planned: CallToUndo) -> None:
+        async def undo(planned: CallToUndo) -> bool:
             if planned.child is not None:
                 agent, agents = known.steps[planned.start.name].agent, self.context.agents
                 assert agent is not None, "the step is a `run.agent`"
                 assert agents is not None, "the run has not ended"
                 await agents().roll_back(planned.child, agent, self.named.facts.failed[saga].cause)
-                return
+                return any(each.uncompensated or each.unknown for each in await agents().summaries(planned.child))
             if planned.start.source is not None:
-                return  # an interceptor supplied the result, so there was no effect
+                return False  # an interceptor supplied the result, so there was no effect
             function, takes_value = known.undos[planned.start.name]
             step = known.steps[planned.start.name]
             function = substituted(function, step, self.context.prefix, "undo")
             value = codec.decode(planned.value, step.returns)
             await call_function(function, (value,) if takes_value else (), {})
+            return False
 
         def halted(planned: CallToUndo) -> Halted:
             call = known.steps.get(planned.start.name)
@@ -479,7 +480,7 @@ async def compensate_all(
     journal: TurnJournal,
     named: NamedRecords,
     plan: Plan,
-    undo: Callable[[CallToUndo], Awaitable[object]],
+    undo: Callable[[CallToUndo], Awaitable[bool | None]],
     *,
     halted: Callable[[CallToUndo], Halted],
     reconcile: Callable[[CallToUndo], Awaitable[Record | None]] | None = None,
@@ -489,6 +490,7 @@ async def compensate_all(
     A compensation runs at least once: it runs again if the process dies before recording it.
 
     Args:
+        undo: compensates a call. It returns True if a part of the call's effect remains.
         halted: describes a call with an unknown outcome for the operator.
         reconcile: looks up an unknown outcome first, and returns its resolution if it finds one.
     """
@@ -519,14 +521,14 @@ async def compensate_all(
             return RollbackResult(planned, error=missed, failed=pending)
         iteration, name = named.writer.place.iteration, pending.start.name
         try:
-            await undo(pending)
+            is_partial = bool(await undo(pending))
         except (Signal, JournalError):
             raise
         except BaseException as error:  # noqa: BLE001 - user code: whatever it raises stops the rollback
             await named.store_undo(pending.start.seq, error)
             return RollbackResult(plan(written), error=error, failed=pending)
         failpoint("inside_undo", iteration, name)
-        written.append(await named.store_undo(pending.start.seq))
+        written.append(await named.store_undo(pending.start.seq, partial=is_partial))
         failpoint("after_compensated", iteration, name)
 
 

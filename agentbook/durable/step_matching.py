@@ -290,6 +290,8 @@ class StepMatcher:
                 break
             if step.final_record is None:
                 is_spent = facts.seen_error(name, execution_of(task).since, call.pinned_before) is not None
+            elif (undo := facts.compensated.get(step.start_record.seq)) is not None and undo.partial:
+                is_spent = True  # its result no longer holds. The gate guards what an agent's rollback has left
             else:
                 is_spent = step.marker is not None and not may_have_effect(facts, name)
             if not is_spent:

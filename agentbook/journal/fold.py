@@ -683,6 +683,11 @@ class Facts:
     def open_children(self) -> list[str]:
         return [child for step in self.steps.values() if (child := step.open_child) is not None]
 
+    def is_compensated(self, seq: int) -> bool:
+        """Return whether the call that started at `seq` has been compensated completely."""
+        undo = self.compensated.get(seq)
+        return undo is not None and undo.error is None and not undo.partial
+
     def by_key(self, key: str) -> NamedStep | None:
         return next((step for step in self.steps.values() if step.marker is not None and step.key == key), None)
 

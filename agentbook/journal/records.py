@@ -530,11 +530,13 @@ class SagaCompensated(Envelope, frozen=True):
     Attributes:
         of: sequence of the record that started the compensated call.
         error: the error that the compensation raised, if any. It then has to run again.
+        partial: True if the call is a `run.agent` whose rollback has left an unsafe call uncompensated.
     """
 
     kind: Literal["saga.compensated"] = "saga.compensated"
     of: int
     error: ErrorInfo | None = None
+    partial: bool | None = None
 
 
 class Overrun(Part, frozen=True):

@@ -18,6 +18,9 @@ from agentbook.journal.reader import FoldCache, read_fold, read_journal
 from agentbook.journal.records import ToolIntent
 from agentbook.journal.unknown_outcomes import Call, Halted, start_of, started_calls, unpaused_halt
 
+UNSEEN = "/unseen"
+"""The suffix of the step which records that an adapter sent a model request without the result of a tool call."""
+
 
 class EarlierCall(NamedTuple):
     """An unsafe call that may have taken effect without the model's knowledge.
@@ -27,7 +30,8 @@ class EarlierCall(NamedTuple):
         intent: the intent of the tool call, or of the safe tool that ran the step. None for a step outside any tool.
         status: ``unknown``: the outcome is unknown. ``unmatched``: the call completed in a replaced attempt, and no
             later attempt made it again. ``resolved``: the call happened, but the model was told that its outcome is
-            unknown. ``unseen``: the step completed, but its tool ended with an error.
+            unknown. ``unseen``: the step completed, but its tool ended with an error, or the model was asked again
+            without the result. In the second case the step may still be in flight.
     """
 
     call: Call
@@ -69,7 +73,7 @@ async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, F
     async def visit(fold: Fold, all_calls: list[PastCall] | None) -> None:
         unmatched = fold.unmatched_calls() if all_calls is None else all_calls
         is_live = fold.closed_by is None and fold.holder is not None and fold.holder.seq >= held_since
-        found.extend(_calls_in(fold, unmatched, is_live=is_live))
+        found.extend(_calls_in(fold, unmatched, is_live=is_live, is_replaced=all_calls is not None))
         approved.extend(_approved_in(fold))
         replaced = fold.children if all_calls is not None else {call.intent and call.intent.child for call in unmatched}
         replaced = replaced | fold.failed_calls | _retried_agents(fold)
@@ -89,15 +93,15 @@ async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, F
     return sorted(remaining, key=lambda item: start_of(item.call).seq)
 
 
-def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool) -> Iterator[EarlierCall]:
-    """Yield the unsafe calls in one journal that a new call could repeat. Omit calls that are still executing."""
+def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool, is_replaced: bool) -> Iterator[EarlierCall]:
+    """Yield the unsafe calls in one journal that a new call could repeat. Omit running calls that are still awaited."""
     running = fold.fence if is_live else None
     replaced = {call.key: call for call in unmatched}
     is_settled = not (replaced or fold.unknown_calls) and all(call.result for call in fold.intents.values())
     # A key has several intents if a call ran again after `did_not_happen`. Only the newest counts.
     for key, call in () if is_settled else (replaced | {call.key: call for call in started_calls(fold)}).items():
         intent = call.intent
-        if intent is None or intent.replay == "safe" or intent.seq in fold.facts.compensated:
+        if intent is None or intent.replay == "safe" or fold.facts.is_compensated(intent.seq):
             continue
         if call.outcome_unknown:
             if call.result is not None or call.abandoned or intent.claim != running:
@@ -107,17 +111,21 @@ def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool) -> It
         elif call.happened and intent.seq in fold.unknown_calls:
             yield EarlierCall(call, intent, "resolved")
     for name, step in fold.facts.steps.items():
-        if step.marker is None or step.marker.replay == "safe" or step.marker.seq in fold.facts.compensated:
+        if step.marker is None or step.marker.replay == "safe" or fold.facts.is_compensated(step.marker.seq):
             continue
         intent = fold.step_owners.get(name.partition("/")[0]) or _adapter_intent(step)
         if step.outcome_unknown:
             if step.error is not None or step.marker.claim != running:
                 yield EarlierCall(step, intent, "unknown")
+            elif name + UNSEEN in fold.facts.steps:
+                yield EarlierCall(step, intent, "unseen")
         elif step.interruption is not None and step.resolution is not None and step.resolution.outcome == "happened":
             yield EarlierCall(step, intent, "resolved")
-        elif intent is not None and intent.key in replaced and step.final_record is not None:
+        elif intent is None or step.final_record is None:
+            continue
+        elif is_replaced or intent.key in replaced:
             yield EarlierCall(step, intent, "unmatched")
-        elif intent is not None and intent.key in fold.failed_calls and step.final_record is not None:
+        elif intent.key in fold.failed_calls or name + UNSEEN in fold.facts.steps:
             yield EarlierCall(step, intent, "unseen")
 
 
@@ -140,11 +148,23 @@ def calls_of_invocation(fold: Fold, prefix: str, *, is_retried: bool) -> Iterato
             yield EarlierCall(step, intent, "unseen" if is_retried else "resolved")
 
 
+def calls_in_failed_sagas(fold: Fold, scope: str) -> Iterator[EarlierCall]:
+    """Yield the tool calls that adapter agents have left in failed sagas. `scope` is the prefix of a new invocation."""
+    facts = fold.facts
+    own = facts.steps.get(scope.removesuffix("/"))
+    for name, step in facts.steps.items() if facts.failed else ():
+        is_prompt = (role := step.marker and step.marker.role) is not None and role.kind in ("prompt", "internal")
+        if is_prompt and step.value is not None and not facts.failed.keys().isdisjoint(step.sagas):
+            is_same_prompt = own is not None and own.value is not None and own.value.value == step.value.value
+            yield from calls_of_invocation(fold, f"{name}/", is_retried=is_same_prompt)
+
+
 def _retried_agents(fold: Fold) -> set[str | None]:
-    """Return the run ids of failed `run.agent` calls that are now being retried with the same name and arguments."""
+    """Return the run ids of failed or rolled-back `run.agent` calls that an equal call is now repeating."""
     agents = [step for step in fold.facts.steps.values() if step.marker and step.marker.child] if fold.children else []
     running = {(step.asked, step.args) for step in agents if step.open_child}
-    return {step.marker and step.marker.child for step in agents if step.error and (step.asked, step.args) in running}
+    spent = [step for step in agents if step.error or step.start_record.seq in fold.facts.compensated]
+    return {step.marker and step.marker.child for step in spent if (step.asked, step.args) in running}
 
 
 def _approved_in(fold: Fold) -> Iterator[tuple[str, int]]:

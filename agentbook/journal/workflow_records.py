@@ -198,10 +198,12 @@ class NamedRecords:
         failpoint("after_saga_failed", record.iteration, saga or "")
         return record
 
-    async def store_undo(self, of: int, error: BaseException | None = None) -> SagaCompensated:
+    async def store_undo(
+        self, of: int, error: BaseException | None = None, *, partial: bool = False
+    ) -> SagaCompensated:
         """Record the success or error of a compensation. `of` is the sequence of the record that started the call."""
-        undo = SagaCompensated(of=of) if error is None else SagaCompensated(of=of, error=error_info(error))
-        return await self.writer.append(undo)
+        fields = _present(of=of, error=None if error is None else error_info(error), partial=partial or None)
+        return await self.writer.append(SagaCompensated.model_validate(fields))
 
 
 def _present(**fields: object) -> dict[str, object]:

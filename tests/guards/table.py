@@ -1247,6 +1247,48 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: a rolled-back agent needs an approval for what remains",
+        "journal/repeated_calls.py",
+        " or step.start_record.seq in fold.facts.compensated",
+        "",
+        "live/durable/test_sagas_accounting.py::test_an_agent_that_is_called_again_after_a_rollback_repeats_only_what_was_compensated",
+    ),
+    Guard(
+        "second payments: a partial rollback does not count as compensated",
+        "journal/fold.py",
+        " and not undo.partial",
+        "",
+        "live/durable/test_sagas_accounting.py::test_changed_code_halts_for_a_rolled_back_agent_only_if_a_call_is_uncompensated[call1-held1]",
+    ),
+    Guard(
+        "second payments: the calls of a replaced child of another library count",
+        "journal/repeated_calls.py",
+        "is_replaced or ",
+        "",
+        "live/adapters/test_repeated_payments.py::test_an_agent_of_a_failed_saga_needs_an_approval_to_pay_again[True]",
+    ),
+    Guard(
+        "second payments: an adapter's calls in a failed saga count",
+        "adapters/base.py",
+        "earlier += calls_in_failed_sagas(self._journal.writer.fold, self._scope)",
+        "pass",
+        "live/adapters/test_repeated_payments.py::test_an_agent_of_a_failed_saga_needs_an_approval_to_pay_again[False]",
+    ),
+    Guard(
+        "second payments: an unseen call in flight needs an approval",
+        "journal/repeated_calls.py",
+        "elif name + UNSEEN in fold.facts.steps:",
+        "elif False:",
+        "live/adapters/test_repeated_payments.py::test_a_call_that_a_loop_left_running_needs_an_approval[in flight]",
+    ),
+    Guard(
+        "second payments: an unseen call that has ended needs an approval",
+        "journal/repeated_calls.py",
+        " or name + UNSEEN in fold.facts.steps",
+        "",
+        "live/adapters/test_repeated_payments.py::test_a_call_that_a_loop_left_running_needs_an_approval[replayed]",
+    ),
+    Guard(
         "second payments: the next book knows a cell's abandoned steps",
         "durable/abandoned_calls.py",
         "name in facts.abandoned or ",

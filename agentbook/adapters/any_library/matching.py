@@ -13,6 +13,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Literal, cast
 
 from agentbook import ConfigError, NotStarted, OperationRejected, StepMismatch, ToolError
@@ -160,16 +161,23 @@ class LoopJournal:
         if turn.reply is None and not was_given_up:
             await self._catch_up(lambda: False)
         await self.session.record(f"sent-{turn.number}", turn.sent)
+        follows = partial(self._continues, request, turn)
         while True:
             try:
                 replay = "unsafe" if request.has_remote_effects else "safe"
-                reply = await self.session.model(turn.number, request.model, send, replay=replay, sent=request.as_sent)
+                reply = await self.session.model(
+                    turn.number, request.model, send, replay=replay, sent=request.as_sent, follows=follows
+                )
             except RequestFailed as failure:
                 if live or was_given_up:
                     return failure
             else:
                 turn.reply, turn.state = live[-1] if live else reply, "replied"  # a live loop sees unredacted calls
                 return reply
+
+    def _continues(self, request: WireRequest, turn: _Turn, number: int) -> bool:
+        """Return True if the request of `turn` answers turn `number`, or repeats or extends that turn's history."""
+        return number in turn.sent["answers"] or (number in self._turns and _extends(self._turns[number], request))
 
     async def _turn_of(self, outgoing: Outgoing) -> _Turn:
         if self._surplus[1]:
@@ -496,9 +504,11 @@ def _fitting(calls: list[AdapterCall], given: dict[str, Any], id_: str | None) -
 
 def _added_items(turn: _Turn, request: WireRequest) -> list[Any]:
     """Return the items with which a request extends the history of a recorded one; none if it does not."""
-    at = turn.sent["items"]
-    is_extension = request.with_items(request.items[:at]).conversation == turn.sent["conversation"]
-    return request.items[at:] if is_extension else []
+    return request.items[turn.sent["items"] :] if _extends(turn, request) else []
+
+
+def _extends(turn: _Turn, request: WireRequest) -> bool:
+    return request.with_items(request.items[: turn.sent["items"]]).conversation == turn.sent["conversation"]
 
 
 def _added_line(message: dict[str, Any]) -> str:

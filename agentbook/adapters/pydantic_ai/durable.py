@@ -181,7 +181,7 @@ class Durable(BaseDurabilityCapability[Any]):
         if not self.in_durable_context:
             if AgentSession.location() is None and ctx.agent is not None and self.from_agent(ctx.agent) is None:
                 base.warn('Durable() is outside of any run, so nothing is recorded. Use Durable("order-42").')
-            with AgentSession.without_journal(lambda: ctx.usage.tool_calls):
+            with base.without_journal(lambda: ctx.usage.tool_calls):
                 return await handler()
         outer = _running.get()
         async with AgentSession.open(self.name, self.run_id, book=self._book) as session:
@@ -309,7 +309,7 @@ class Durable(BaseDurabilityCapability[Any]):
             return await handler(output)
         function = (output_context.function_name or "output") if output_context.has_function else None
         with _adopting(self):
-            return await steps.output(ctx, function, output, partial(handler, output))
+            return await steps.output(ctx, function, _as_arguments(output, output_context), partial(handler, output))
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         if (steps := self.steps_of(ctx)) is not None:
@@ -547,6 +547,12 @@ class _Waiter(durable_exec.ExternalEventWaiter):
             return await _running.get()[-1][2].session.wait_for_event(name, hand_out, timeout)
         except TimeoutError:
             raise durable_exec.ExternalEventError(f"No answer to {name!r} arrived in time.") from None
+
+
+def _as_arguments(output: object, context: OutputContext) -> object:
+    """Restore the name of an output function's only parameter, which the library has removed."""
+    names = list(context.object_def.json_schema.get("properties", ())) if context.object_def else []
+    return {names[0]: output} if len(names) == 1 and not isinstance(base.as_json(output), dict) else output
 
 
 def _caller_settles(ctx: RunContext[Any]) -> bool:

@@ -7,7 +7,7 @@ import pytest
 from processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
-from agentbook.errors import ResumeHalt, RunCancelledError, RunHalted, SagaAborted, UsageError
+from agentbook.errors import ResumeHalt, RunCancelledError, RunHalted, RunWaiting, SagaAborted, StepMismatch, UsageError
 
 pytestmark = pytest.mark.live
 
@@ -103,6 +103,33 @@ async def test_a_cells_saga_accounts_for_every_unsafe_call_inside_it_and_repeats
                 await book_everything(run, world)
         assert_accounted(raised.value, world)
     assert len(world.held) == len(set(world.held))
+
+
+def test_an_agent_that_is_called_again_after_a_rollback_repeats_only_what_was_compensated(book, world):
+    @workflow()
+    async def trip(run, _):
+        for _ in range(2):
+            with suppress(SagaAborted):
+                async with run.saga():
+                    await run.agent("clerk", world.clerk(FLIGHT, MAIL), "go")
+                    declined()
+
+    with suppress(RunWaiting):
+        book.start(trip, None).wait(20, until="pause")
+    assert (world.held, [each.kind for each in book.pending()]) == (["flight", "mail", "flight"], ["approval"])
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize(("call", "held"), [(FLIGHT, ["flight", "flight"]), (MAIL, ["mail"])])
+async def test_changed_code_halts_for_a_rolled_back_agent_only_if_a_call_is_uncompensated(book, world, call, held):
+    with suppress(SagaAborted):
+        async with book.run("r") as run, run.saga():
+            await run.agent("clerk", world.clerk(call), "go")
+            declined()
+    with suppress(StepMismatch):
+        async with book.run("r") as run:
+            await run.agent("clerk", world.clerk(call), "Please go.")
+    assert world.held == held
 
 
 def test_cancelling_a_saga_compensates_an_agent_that_waits_for_an_answer(book, world):
