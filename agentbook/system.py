@@ -381,9 +381,26 @@ def _cpu_limits(root: Path) -> Iterator[int]:
                     yield math.ceil(int(quota) / int(period))
 
 
+_RARE_COLLECTIONS = 20_000
+"""A threshold for the garbage collector that the objects of the runs in flight do not reach by themselves."""
+
+
 def collect_garbage_rarely() -> None:
-    """Raise the garbage collector's threshold. Use this only in agentbook's own processes, never in the user's."""
-    gc.set_threshold(20_000)
+    """Raise the garbage collector's threshold for good. Use this only in agentbook's own processes."""
+    gc.set_threshold(_RARE_COLLECTIONS)
+
+
+@contextlib.contextmanager
+def collecting_garbage_rarely() -> Generator[None]:
+    """Raise the garbage collector's threshold during the block, unless it is higher already or collection is off."""
+    before = gc.get_threshold()[0]
+    if is_raised := 0 < before < _RARE_COLLECTIONS:
+        collect_garbage_rarely()
+    try:
+        yield
+    finally:
+        if is_raised and gc.get_threshold()[0] == _RARE_COLLECTIONS:  # otherwise the user has set it since
+            gc.set_threshold(before)
 
 
 def is_root() -> bool:

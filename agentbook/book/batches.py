@@ -10,7 +10,7 @@ from contextlib import contextmanager, nullcontext
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from agentbook import codec
+from agentbook import codec, system
 from agentbook.authoring import Runnable
 from agentbook.authoring.runnables import prepare
 from agentbook.book.loop_thread import awaited, interrupted, process_kind, refuse_on_our_loops, stop_button, waited
@@ -169,7 +169,8 @@ class Batches(InCells, Starting):
         refuse_in_fork("run a batch", "")
         modes = {"budget": budget, "fork": batch.fork}
         show = card if process_kind() == "kernel" else bar
-        with show(batch) if progress else nullcontext():
+        # At Python's default threshold, a batch spends a tenth of its time in collections that find nothing.
+        with system.collecting_garbage_rarely(), show(batch) if progress else nullcontext():
             execution = self.service.submit(self._execute(batch, self._as_started(batch.what), modes))
             try:
                 yield execution

@@ -1,6 +1,7 @@
 """`book.map`: a table of runs that continues where it stopped, and never mixes two agents."""
 
 import asyncio
+import gc
 import os
 import re
 import subprocess
@@ -86,6 +87,20 @@ def test_equal_and_unhashable_inputs_get_a_run_each_and_none_is_repeated_in_anot
     again = book.map(echo, ["new", *reversed(inputs[1:]), {"b": 2, "a": [1]}], name="odd")
     assert executed == ["new"]
     assert set(first["run"]) < set(again["run"])
+
+
+def test_a_batch_raises_the_threshold_of_the_garbage_collector_only_while_it_runs(book):
+    @workflow()
+    async def threshold(run, _):
+        return gc.get_threshold()[0]
+
+    original = gc.get_threshold()
+    gc.set_threshold(700, 9, 8)
+    try:
+        (during,) = book.map(threshold, [1], name="thresholds")["output"]
+        assert (during, gc.get_threshold()) == (20_000, (700, 9, 8))
+    finally:
+        gc.set_threshold(*original)
 
 
 def test_more_repetitions_run_only_the_new_ones(book):
