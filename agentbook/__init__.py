@@ -49,7 +49,9 @@ if TYPE_CHECKING:
     from agentbook.proofs.verification import verify
     from agentbook.recordings.recorded_model import RecordedModel
     from agentbook.recordings.recording import record
-    from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
+    from agentbook.runs.budgets import Budget
+    from agentbook.runs.limits import LoopBounds
+    from agentbook.runs.retries import RetryPolicy
     from agentbook.runs.timers import MemoryWaker, Waker
     from agentbook.settings import Settings
     from agentbook.worker.task_context import Journal, TaskContext
@@ -89,7 +91,9 @@ _NAMES = {
     "agentbook.proofs.verification": ["verify"],
     "agentbook.recordings.recorded_model": ["RecordedModel"],
     "agentbook.recordings.recording": ["record"],
-    "agentbook.runs.limits_and_retries": ["Budget", "LoopBounds", "RetryPolicy"],
+    "agentbook.runs.budgets": ["Budget"],
+    "agentbook.runs.limits": ["LoopBounds"],
+    "agentbook.runs.retries": ["RetryPolicy"],
     "agentbook.runs.timers": ["MemoryWaker", "Waker"],
     "agentbook.settings": ["Settings"],
     "agentbook.worker.task_context": ["Journal", "TaskContext"],

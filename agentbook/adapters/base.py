@@ -79,7 +79,7 @@ from agentbook.journal.approval_requests import approval_id, approval_prompt, ca
 from agentbook.journal.error_outcomes import OwnErrorChain, classify, why_unknown
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import ADAPTER, Answer, OnUnknown, Replay, Resolution, Role, StepAttempt, StepValue
-from agentbook.journal.repeated_calls import UNSEEN, calls_in_failed_sagas, calls_of_invocation
+from agentbook.journal.repeated_calls import UNSEEN, RepeatCheck, calls_in_failed_sagas, calls_of_invocation
 from agentbook.journal.tool_results import denial_text
 from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import keys
@@ -570,7 +570,7 @@ class AgentSession:
         sibling = re.compile(rf"{re.escape(self._scope)}[^/]+-{self._label(call.turn)}\.(\d+)(·\d+)?")
         found = filter(None, map(sibling.fullmatch, self._facts.steps if isinstance(call.position, int) else ()))
         same_reply = frozenset(self._key(match[0]) for match in found if int(match[1]) != call.position)
-        check = gate.RepeatCheck(codec.encode(as_json(call.input)), same_reply)
+        check = RepeatCheck(codec.encode(as_json(call.input)), same_reply)
         new = gate.NewCall("tool", call.name, "unsafe", approval=held and held.reason, repeat_check=check)
         earlier = list((await self._journal.gate_state(new)).earlier_calls)
         earlier += calls_in_failed_sagas(self._journal.writer.fold, self._scope)

@@ -21,7 +21,9 @@ from agentbook.journal.records import Overrun, Stopped
 from agentbook.journal.redaction import Redactor
 from agentbook.models.api_keys import keys
 from agentbook.models.plain_values import as_json
-from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
+from agentbook.runs.budgets import Budget
+from agentbook.runs.limits import LoopBounds
+from agentbook.runs.retries import RetryPolicy
 from agentbook.worker.stopping import end_stopped, original_stop, record_stop
 from agentbook.worker.turn import Turn
 

@@ -27,7 +27,9 @@ from agentbook.models.api_keys import keys
 from agentbook.models.context_window import MAX_RESULT_CHARACTERS, HistoryHook, KeepRecent
 from agentbook.models.messages import FINAL_ANSWER
 from agentbook.models.model import FunctionModel, ModelLike, RemoteModel, answering
-from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
+from agentbook.runs.budgets import Budget
+from agentbook.runs.limits import LoopBounds
+from agentbook.runs.retries import RetryPolicy
 from agentbook.wrappers import ForeignAgent, wrap_foreign
 
 _DESCRIPTION = "Submit the final answer. Call this tool on its own, once you have all the information you need."

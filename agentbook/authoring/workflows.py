@@ -17,7 +17,8 @@ from agentbook.durable.fingerprints import Declared
 from agentbook.durable.tool_call_types import function_name, is_async
 from agentbook.errors import ConfigError, InvalidInput
 from agentbook.ids import check_name
-from agentbook.runs.limits_and_retries import LONGEST_SECONDS, LoopBounds, RetryPolicy
+from agentbook.runs.limits import LONGEST_SECONDS, LoopBounds
+from agentbook.runs.retries import RetryPolicy
 
 if TYPE_CHECKING:
     from agentbook.durable.workflow_context import WorkflowContext

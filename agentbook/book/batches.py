@@ -26,8 +26,8 @@ from agentbook.journal.approval_requests import call_in
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import usage_in
 from agentbook.runs import control, storage
+from agentbook.runs.budgets import Budget
 from agentbook.runs.children import children_in
-from agentbook.runs.limits_and_retries import Budget
 from agentbook.runs.pending import asked_by, waiting_in
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.timers import now_of

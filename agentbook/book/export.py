@@ -241,7 +241,7 @@ class LoadedRun(Readable):
             return step.output
         for record in self._records:
             if isinstance(record, Commit) and record.seq == step.accepted_seq:
-                return cast("Commit", filled_from(self._blobs, record)).output
+                return filled_from(self._blobs, record).output
         raise JournalError(f"The final commit of run {self.id} (record {step.accepted_seq}) is missing.")
 
     def _loaded(self) -> LoadedRun:

@@ -18,9 +18,9 @@ from dataclasses import dataclass, replace
 from typing import Any, Concatenate, Generic, Literal, NamedTuple, ParamSpec, TypeVar, cast
 
 from agentbook import codec
-from agentbook.book.answers import NOT_GIVEN, Input, TypedText, current_user, json_or_text, read
 from agentbook.book.base import BookBase
 from agentbook.book.options import ResumeFilters, ResumeReason
+from agentbook.book.typed_answers import NOT_GIVEN, Input, TypedText, current_user, json_or_text, read
 from agentbook.durable.step_functions import in_thread
 from agentbook.errors import AgentbookError, ConfigError, JournalError, OperationRejected, UsageError
 from agentbook.experiments.forks import ForkChange
@@ -35,7 +35,7 @@ from agentbook.proofs import seals
 from agentbook.proofs.verification import Proof
 from agentbook.runs import answers, control, inputs, retention, storage
 from agentbook.runs.inputs import StoredInput
-from agentbook.runs.limits_and_retries import bounds_in
+from agentbook.runs.limits import bounds_in
 from agentbook.runs.liveness import holding_of, needs_caller
 from agentbook.runs.pending import Waiting, waiting_in
 from agentbook.runs.snapshots import RunSnapshot

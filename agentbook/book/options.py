@@ -12,10 +12,10 @@ from typing import Any, Literal, Self, cast
 from pydantic import BaseModel, ConfigDict, Field, ValidationError, model_validator
 from pydantic_core import PydanticCustomError
 
-from agentbook.book.answers import TypedText, json_or_text
+from agentbook.book.typed_answers import TypedText, json_or_text
 from agentbook.errors import ConfigError, UsageError
 from agentbook.experiments.forks import ForkChange
-from agentbook.runs.limits_and_retries import Budget
+from agentbook.runs.budgets import Budget
 from agentbook.runs.pending import WaitingKind
 
 ResumableStatus = Literal["running", "waiting", "halted", "rolling_back"]

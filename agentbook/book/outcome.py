@@ -40,7 +40,7 @@ from agentbook.runs.snapshots import RunSnapshot
 from agentbook.runs.storage import Read, output_of
 from agentbook.views.untrusted_text import gist
 from agentbook.views.words import FOR_CALLER, NEEDS_ANSWER, left_to_check, status, waiting, waits_for
-from agentbook.worker.budget import spent_below
+from agentbook.worker.usage_tally import spent_below
 
 if TYPE_CHECKING:
     from agentbook.views.timeline import Timeline

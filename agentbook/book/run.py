@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Literal, cast, overload
 
 from agentbook import system
 from agentbook.book import operations
-from agentbook.book.answers import NOT_GIVEN, Input, read
 from agentbook.book.base import BookBase
 from agentbook.book.event_stream import events, one_by_one
 from agentbook.book.event_stream import records as following
@@ -24,6 +23,7 @@ from agentbook.book.live_facts import asks_of, facts_now, inputs_of
 from agentbook.book.loop_thread import awaited, detached, interrupted, process_kind, refuse_on_our_loops, waited
 from agentbook.book.operations import Command, P, T
 from agentbook.book.outcome import RunInfo, RunResult, check_tree, has_work, info_of, next_pending, result_of, summary
+from agentbook.book.typed_answers import NOT_GIVEN, Input, read
 from agentbook.book.waiting_reasons import outcome_with_reasons
 from agentbook.durable.provenance import warn
 from agentbook.errors import RunNotFound, RunWaiting, UsageError
@@ -39,15 +39,16 @@ from agentbook.proofs.keys import public_keys
 from agentbook.proofs.seals import check_seal
 from agentbook.proofs.verification import Proof
 from agentbook.runs import inputs, storage
+from agentbook.runs.budgets import Budget
 from agentbook.runs.children import children_in
-from agentbook.runs.limits_and_retries import Budget, bounds_in
+from agentbook.runs.limits import bounds_in
 from agentbook.runs.pending import Waiting
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.worker.event_loops import within_run
 
 if TYPE_CHECKING:
     from agentbook import Book
-    from agentbook.experiments.decisions import Explanation, Samples
+    from agentbook.experiments.sample_counts import Explanation, Samples
     from agentbook.experiments.sampling import Sampler
     from agentbook.models import ModelReply
     from agentbook.models.model import ModelLike
@@ -297,9 +298,9 @@ class Run(Readable):
             >>> run.sample("refund").counts  # doctest: +SKIP
             {'refund(cents=5900)': 17, 'refund(cents=590)': 3}
         """
-        from agentbook.experiments import decisions  # lazy: it loads the views
+        from agentbook.experiments import sample_counts  # lazy: it loads the views
 
-        return decisions.sample(self._sampler(at, model, name, confirm), n)
+        return sample_counts.sample(self._sampler(at, model, name, confirm), n)
 
     def why(
         self, at: int | str | Call, did: Callable[[ModelReply], object] | str | None = None, n: int = 20, *,
@@ -319,9 +320,9 @@ class Run(Readable):
             >>> run.why("refund").causes  # doctest: +SKIP
             ['When in doubt, be generous.']
         """
-        from agentbook.experiments import decisions  # lazy: it loads the views
+        from agentbook.experiments import sample_counts  # lazy: it loads the views
 
-        return decisions.why(self._sampler(at, model, name, confirm), did, n)
+        return sample_counts.why(self._sampler(at, model, name, confirm), did, n)
 
     def _sampler(
         self, at: int | str | Call, model: ModelLike | None, name: str, confirm: bool, *, quiet: bool = False

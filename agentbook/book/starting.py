@@ -33,10 +33,10 @@ from agentbook.journal.records import timestamp
 from agentbook.models.plain_values import check_prompt
 from agentbook.notices import AgentbookWarning, notify
 from agentbook.runs import control, storage
+from agentbook.runs.budgets import Budget
 from agentbook.runs.children import note_start, open_descendants
 from agentbook.runs.control import start
 from agentbook.runs.inputs import effective_snapshot
-from agentbook.runs.limits_and_retries import Budget
 from agentbook.runs.snapshots import Origin, RunSnapshot, StepSnapshot, WhatKind
 from agentbook.runs.timers import now_of
 from agentbook.worker.event_loops import within_run

@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from agentbook.book import Run, operations
-from agentbook.book.answers import TypedText
 from agentbook.book.run import execute
+from agentbook.book.typed_answers import TypedText
 from agentbook.cli.output import AsJson, Folder, as_json, bad_news, say, say_lines, settings_for
 from agentbook.errors import ConfigError, InvalidProof, UsageError
 from agentbook.proofs import keys, verification

@@ -17,10 +17,10 @@ from rich.progress import track
 import agentbook
 from agentbook import codec
 from agentbook.book import Book, Input, Run, RunInfo, operations
-from agentbook.book.answers import TypedText
 from agentbook.book.export import load
 from agentbook.book.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
 from agentbook.book.run import execute, next_steps
+from agentbook.book.typed_answers import TypedText
 from agentbook.cli.output import (
     BAD_NEWS,
     AsJson,

@@ -14,7 +14,7 @@ import typer
 from agentbook import views
 from agentbook.authoring import Runnable
 from agentbook.book import Book
-from agentbook.book.answers import current_user
+from agentbook.book.typed_answers import current_user
 from agentbook.cli import worker
 from agentbook.cli.output import AsJson, Folder, Url, as_json, log_to_stderr, opened, say, say_lines
 from agentbook.cli.processes import Stops

@@ -14,13 +14,14 @@ from dataclasses import dataclass
 from pydantic import JsonValue
 
 from agentbook import codec
-from agentbook.durable.gate import AskApproval, NewCall, RepeatCheck, Use, supplied
+from agentbook.durable.gate import AskApproval, NewCall, Use, supplied
 from agentbook.durable.journal_port import JournalPort
 from agentbook.durable.tool_call_types import Answers, Blocked, PreparedCall, SubmittedAnswer, ToolCall
 from agentbook.errors import AnswerStopped, JournalError, QuestionPending
 from agentbook.journal import approval_requests, replay_by_position
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.records import Answer
+from agentbook.journal.repeated_calls import RepeatCheck
 from agentbook.journal.replay_by_position import (
     DeniedCall,
     Interrupted,

@@ -9,8 +9,8 @@ from typing import Literal, Protocol
 from agentbook.clock import Clock, SystemClock
 from agentbook.durable.step_functions import AgentLike
 from agentbook.durable.tool_call_types import Answers, no_answers
-from agentbook.journal.compensation_order import RollbackSummary
 from agentbook.journal.records import ErrorInfo, Question
+from agentbook.journal.saga_compensation import RollbackSummary
 from agentbook.settings import Settings
 
 

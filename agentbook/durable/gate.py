@@ -4,52 +4,28 @@ Every call for which the journal has no outcome passes `admit` before it starts.
 `journal/replay_by_position.py` matches calls by position, and `step_matching.py` matches steps by name.
 
 **The gate fails closed.** If it cannot tell that an unsafe call is new, the call does not start. In particular, **an
-unknown outcome blocks its repetition**, whichever tool or step would repeat it (`_may_repeat`).
+unknown outcome blocks its repetition**, whichever tool or step would repeat it (`journal/repeated_calls.py`).
 
 This module is pure. Its only caller is `TurnJournal.admit`, which `Steps._gate_has_facts` skips if the state is empty.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Literal, NamedTuple
 
-from pydantic import JsonValue
-
-from agentbook import codec
 from agentbook.errors import AnswerStopped, JournalError, StepMismatch, ToolError
-from agentbook.journal.approval_requests import SUPPLIED, call_text, supplied_value
-from agentbook.journal.fold import NamedStep, PastCall
+from agentbook.journal.approval_requests import SUPPLIED, supplied_value
+from agentbook.journal.fold import NamedStep
 from agentbook.journal.records import Answer, Replay, Role
-from agentbook.journal.repeated_calls import EarlierCall
-from agentbook.journal.replay_by_position import was_requested
-from agentbook.journal.unknown_outcomes import start_of
+from agentbook.journal.repeated_calls import EarlierCall, RepeatCheck, StepCheck
 
 CallKind = Literal["model", "tool", "step", "agent", "question", "sleep"]
 
 POLL = 0.02
 """Seconds after which a call that waits for the replay asks the gate again."""
-
-
-class RepeatCheck(NamedTuple):
-    """The facts that show whether a tool call repeats an earlier one.
-
-    Attributes:
-        input: the call's arguments, serialized as in an intent.
-        same_reply: the keys of the calls of the same model reply. The call repeats none of them.
-    """
-
-    input: JsonValue
-    same_reply: frozenset[str]
-
-
-class StepCheck(NamedTuple):
-    """The names of a step: in the journal (`name`), in the code (`asked`), and of tools that may do the same work."""
-
-    name: str
-    asked: str
-    aliases: Collection[str]
 
 
 class StepRepeatsError(Exception):
@@ -210,13 +186,13 @@ def admit(call: NewCall, state: GateState) -> Decision:
     if call.replay == "unsafe" and (decision := _check_replay(state.replay)) is not None:
         return decision
     for earlier in sorted(state.earlier_calls, key=lambda earlier: earlier.status != "unknown"):
-        if call.step is not None and _step_may_repeat(call.step, earlier, state.steps):
+        if call.step is not None and call.step.may_repeat(earlier, state.steps):
             return Halt(StepRepeatsError(earlier))
-    if not call.approved and (
-        repeated := [earlier for earlier in state.earlier_calls if _may_repeat(call, earlier, state)]
-    ):
-        reasons = [call.approval or "", *map(_describe, repeated)]
-        return AskApproval(" ".join(filter(None, reasons)), tuple(earlier.key for earlier in repeated))
+    if not call.approved and (check := call.repeat_check) is not None:
+        may_repeat = partial(check.may_repeat, call.name, call.replay, state.removed_tools)
+        if repeated := list(filter(may_repeat, state.earlier_calls)):
+            reasons = [call.approval or "", *(earlier.warning for earlier in repeated)]
+            return AskApproval(" ".join(filter(None, reasons)), tuple(earlier.key for earlier in repeated))
     if call.approval is not None and not call.approved:
         return AskApproval(call.approval)
     return EXECUTE
@@ -235,48 +211,6 @@ def refuse_new_call(call: NewCall) -> Decision | None:
 def supplied(answer: Answer) -> Use:
     """Return the outcome of a call whose approval was answered with a value."""
     return Use(supplied_value(answer), source=SUPPLIED)
-
-
-def _may_repeat(call: NewCall, earlier: EarlierCall, state: GateState) -> bool:
-    """Return True if a call may repeat an earlier one. Different arguments prove nothing, since models reword them."""
-    check, intent = call.repeat_check, earlier.intent
-    if check is None or intent is None or intent.key in check.same_reply:
-        return False
-    if call.replay == "safe" and isinstance(earlier.call, PastCall):
-        return False  # a safe tool can only repeat an unsafe step inside it
-    if earlier.status == "resolved" and not (
-        codec.equal(intent.input, check.input) or was_requested(intent, check.input)
-    ):
-        return False
-    return intent.name == call.name or intent.name in state.removed_tools
-
-
-def _step_may_repeat(step: StepCheck, earlier: EarlierCall, recorded: Iterable[NamedStep]) -> bool:
-    """Return True if a step may do the work of an earlier tool call, and the user has not decided about that yet."""
-    if earlier.intent is None or earlier.status == "unmatched":
-        return False
-    is_namesake = not earlier.names.isdisjoint(step.aliases)
-    if not is_namesake and (earlier.status == "unseen" or earlier.intent.on_unknown == "tell_model"):
-        return False
-    since = (earlier.call.resolution or start_of(earlier.call)).seq
-    for other in recorded if earlier.status != "unknown" else ():
-        # Every step that has started since has halted here first, except an agent and a step inside a tool.
-        marker = other.marker
-        if marker is None or marker.seq < since or marker.child or marker.name.startswith(f"{marker.run}."):
-            continue
-        is_decided = other.final_record if other.asked == step.asked else other.value and not is_namesake
-        if is_decided or marker.name == step.name:
-            return False
-    return True
-
-
-def _describe(earlier: EarlierCall) -> str:
-    assert earlier.intent is not None, "only a tool call is repeated"
-    text = f"It may repeat {call_text(earlier.intent.name, earlier.intent.input)}, call {earlier.key},"
-    if earlier.status == "unknown":
-        return f"{text} whose outcome is unknown. Check whether that call took effect, and resolve it."
-    state = "is still running" if earlier.call.outcome_unknown else "took effect"
-    return f"{text} which {state}. The model has not seen its result."
 
 
 def _check_replay(replay: ReplayState) -> WaitForReplay | Halt | None:

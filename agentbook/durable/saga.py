@@ -1,6 +1,6 @@
 """Sagas: groups of steps that are compensated in reverse order after a failure (durable/README.md, Sagas).
 
-`journal/compensation_order.py` decides which calls are compensated, and this module runs the compensations. Each one is
+`journal/saga_compensation.py` decides which calls are compensated, and this module runs the compensations. Each one is
 recorded after it returns, so an interrupted rollback resumes where it stopped, and may run its last compensation again.
 """
 
@@ -39,11 +39,11 @@ from agentbook.errors import (
     UsageError,
 )
 from agentbook.failpoints import failpoint, substituted
-from agentbook.journal import compensation_order
-from agentbook.journal.compensation_order import CallToUndo, UndoStatus
+from agentbook.journal import saga_compensation
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fold import DIED, NamedStep
 from agentbook.journal.records import ErrorInfo, Record, Replay
+from agentbook.journal.saga_compensation import CallToUndo, UndoStatus
 from agentbook.journal.tool_results import error_info
 from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.journal.workflow_records import NamedRecords
@@ -209,14 +209,14 @@ class Sagas:
         facts = self.named.facts
         started = {saga for step in facts.steps.values() for saga in step.sagas}
         remaining = started.union(self.known) - {name for name, known in self.known.items() if known.over}
-        return not all(compensation_order.saga_has_ended(facts, name) for name in remaining)
+        return not all(saga_compensation.saga_has_ended(facts, name) for name in remaining)
 
     def _enclosing(self) -> list[str]:
         facts = self.named.facts
         return [
             name
             for sagas, name in _enclosing.get()
-            if sagas is self and not compensation_order.saga_has_ended(facts, name)
+            if sagas is self and not saga_compensation.saga_has_ended(facts, name)
         ]
 
     def enlist(self, call: StepCall) -> StepCall:
@@ -241,9 +241,9 @@ class Sagas:
     def check_none_open(self) -> None:
         """Raise UsageError if a saga that does not enclose the caller has effects and no outcome."""
         facts, enclosing = self.named.facts, self._enclosing()
-        for saga in (*compensation_order.open_sagas(facts), *filter(None, facts.failed)):
+        for saga in (*saga_compensation.open_sagas(facts), *filter(None, facts.failed)):
             known = self.known.get(saga, SagaCode())
-            plan = compensation_order.plan_saga(facts, saga, known.undos.__contains__)
+            plan = saga_compensation.plan_saga(facts, saga, known.undos.__contains__)
             # A failed saga has reported its uncompensated steps in `SagaAborted`.
             settled = ("skip", "done", "uncompensated") if saga in facts.failed else ("skip", "done")
             steps = [call.subject for call in reversed(plan) if call.status not in settled]
@@ -260,10 +260,10 @@ class Sagas:
         self.checks.not_inside("saga", saga)
         self.journal.check()
         step = facts.steps.get(saga)
-        if step is not None and not compensation_order.saga_has_ended(facts, saga):
+        if step is not None and not saga_compensation.saga_has_ended(facts, saga):
             raise ConfigError(f"{saga!r} is the name of a recorded step. Give the saga another name.")
         known = self.known.setdefault(saga, SagaCode())
-        known.over = compensation_order.saga_has_ended(facts, saga)
+        known.over = saga_compensation.saga_has_ended(facts, saga)
         if self.context.sagas and not known.over and self.context.undoing is None and not self.checks.ended:
             await self.context.sagas.entered()
 
@@ -337,9 +337,9 @@ class Sagas:
         await self.pausing.idle()
         self.journal.check()
         facts = self.named.facts
-        names = [*compensation_order.open_sagas(facts), *(saga for saga in facts.failed if saga is not None)]
+        names = [*saga_compensation.open_sagas(facts), *(saga for saga in facts.failed if saga is not None)]
         for saga in names:
-            if saga not in self.known and not compensation_order.saga_has_ended(facts, saga):
+            if saga not in self.known and not saga_compensation.saga_has_ended(facts, saga):
                 self.known[saga] = SagaCode()
                 await self.leave(saga, RollingBack("the code no longer enters this saga"))
 
@@ -360,11 +360,11 @@ class Sagas:
 
         def plan(_: Sequence[Record]) -> list[CallToUndo]:
             facts = self.named.facts
-            return compensation_order.plan_saga(facts, saga, known.undos.__contains__, known.steps.__contains__)
+            return saga_compensation.plan_saga(facts, saga, known.undos.__contains__, known.steps.__contains__)
 
         if self.checks.ended:
             # A run that has ended only reports the earlier rollback.
-            return RollbackResult(compensation_order.plan_saga(self.named.facts, saga, lambda _: False))
+            return RollbackResult(saga_compensation.plan_saga(self.named.facts, saga, lambda _: False))
 
         async def undo(planned: CallToUndo) -> bool:
             if planned.child is not None:

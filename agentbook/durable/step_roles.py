@@ -29,7 +29,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 class TallyPort(Protocol):
-    """Checks the spending of a run and its ancestors against their budgets (`worker/budget.py`)."""
+    """Checks the spending of a run and its ancestors against their budgets (`worker/usage_tally.py`)."""
 
     def request(self) -> AbstractContextManager[None]: ...
     def add(self, usage: dict[str, JsonValue] | None) -> None: ...

@@ -58,10 +58,11 @@ from agentbook.errors import (
 from agentbook.failpoints import failpoint, substituted
 from agentbook.ids import named_child_id, outside_key, step_key
 from agentbook.journal.approval_requests import changed_arguments, verdict
-from agentbook.journal.compensation_order import saga_has_ended
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import Answer, ErrorOutcome, Record, Resolution, Role, StepValue, usage_in
+from agentbook.journal.repeated_calls import StepCheck
+from agentbook.journal.saga_compensation import saga_has_ended
 from agentbook.journal.tool_results import denial_text, sharing_advice
 from agentbook.journal.unknown_outcomes import Halted
 from agentbook.journal.workflow_records import NamedRecords, as_recorded, recorded_error
@@ -305,7 +306,7 @@ class Steps:
             return new  # `AgentSession` has asked the gate about repetitions, because it can wait for an approval
         function = call.function if call.described is None else call.described.function
         aliases = new.name, function_name(getattr(function, "function", function))
-        return new._replace(step=gate.StepCheck(call.name, call.asked, aliases))
+        return new._replace(step=StepCheck(call.name, call.asked, aliases))
 
     def is_unknown(self, call: StepCall) -> bool:
         step = self.facts.steps.get(call.name)

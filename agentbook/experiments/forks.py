@@ -30,7 +30,7 @@ from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import fetch_value
 from agentbook.journal.redaction import Redactor
 from agentbook.models.messages import FINAL_ANSWER
-from agentbook.runs.limits_and_retries import Budget
+from agentbook.runs.budgets import Budget
 from agentbook.runs.snapshots import Fork
 
 PRETEND = "pretend"

@@ -1,6 +1,6 @@
 """Sends one recorded model request again, unchanged or with parts left out, as a workflow of safe steps.
 
-The workflow has a model and the tools' definitions, but no tool. `decisions.py` counts the replies.
+The workflow has a model and the tools' definitions, but no tool. `sample_counts.py` counts the replies.
 """
 
 from __future__ import annotations

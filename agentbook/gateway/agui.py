@@ -27,8 +27,8 @@ from agentbook.codec.schemas import is_for_staff
 from agentbook.errors import AgentbookError, ConfigError, OperationRejected, RunNotFound
 from agentbook.gateway import bodies, resources
 from agentbook.gateway.authentication import LAST_EVENT
+from agentbook.gateway.authorization import MayChat, TheBook, require
 from agentbook.gateway.bodies import Pending, RunState
-from agentbook.gateway.dependencies import MayChat, TheBook, require
 from agentbook.gateway.problems import Refused, for_end_user, problem_of
 from agentbook.gateway.streams import Chunks, EventStream
 from agentbook.gateway.tokens import Grant, Right

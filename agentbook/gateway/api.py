@@ -11,13 +11,13 @@ from fastapi.concurrency import run_in_threadpool
 from fastapi.responses import PlainTextResponse
 
 from agentbook.book import Run, metrics, operations
-from agentbook.book.answers import TypedText
 from agentbook.book.export import exported
 from agentbook.book.options import ResumeFilters
+from agentbook.book.typed_answers import TypedText
 from agentbook.errors import MissingExtra, RunEnded
 from agentbook.gateway import bodies, resources, tokens
+from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, MayTalk, TheBook, one_per_app, require
 from agentbook.gateway.bodies import InputState, RunState, Wait, seconds
-from agentbook.gateway.dependencies import PUBLIC, MayRead, MayRun, MayTalk, TheBook, one_per_app, require
 from agentbook.gateway.problems import Refused, refusals
 from agentbook.gateway.resources import execute
 from agentbook.runs.snapshots import Status

@@ -14,7 +14,7 @@ from agentbook.book import Book
 from agentbook.errors import ConfigError
 from agentbook.gateway import agui, api, bridge, docs, mcp, page, streams
 from agentbook.gateway.authentication import Guard, host_of, origin_of
-from agentbook.gateway.dependencies import check_closed
+from agentbook.gateway.authorization import check_closed
 from agentbook.gateway.problems import answer_with_problems
 
 MAX_BODY = 16 * 2**20

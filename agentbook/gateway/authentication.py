@@ -19,7 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from agentbook.book import Book
 from agentbook.errors import AgentbookError, ConfigError
 from agentbook.gateway import tokens
-from agentbook.gateway.dependencies import no_token
+from agentbook.gateway.authorization import no_token
 from agentbook.gateway.problems import Refused, response_to, stopping, too_large
 
 LAST_EVENT = "agentbook.last_event"

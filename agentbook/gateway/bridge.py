@@ -14,8 +14,8 @@ from agentbook import codec
 from agentbook.book import Book
 from agentbook.errors import JournalUnavailable
 from agentbook.gateway import bodies, tokens
+from agentbook.gateway.authorization import MayWork, one_per_app
 from agentbook.gateway.bodies import Wait, WorkerRoute, record_json, seconds
-from agentbook.gateway.dependencies import MayWork, one_per_app
 from agentbook.gateway.problems import Refused, refusals
 from agentbook.gateway.tokens import Grant
 from agentbook.jetstream.refusals import ApiError, Undecided

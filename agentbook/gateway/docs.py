@@ -5,7 +5,7 @@ from importlib.resources import files
 from fastapi import APIRouter, HTTPException
 from fastapi.responses import FileResponse, HTMLResponse, Response
 
-from agentbook.gateway.dependencies import PUBLIC
+from agentbook.gateway.authorization import PUBLIC
 
 router = APIRouter(dependencies=[PUBLIC], include_in_schema=False)
 

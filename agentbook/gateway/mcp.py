@@ -14,11 +14,11 @@ from starlette.types import Message, Receive, Scope, Send
 
 import agentbook
 from agentbook.book import Book, operations
-from agentbook.book.answers import TypedText
+from agentbook.book.typed_answers import TypedText
 from agentbook.errors import AgentbookError
 from agentbook.gateway import bodies, resources
+from agentbook.gateway.authorization import MayRead, one_per_app, require
 from agentbook.gateway.bodies import LONGEST_WAIT, Name, Remark, RunState
-from agentbook.gateway.dependencies import MayRead, one_per_app, require
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.tokens import Grant, Right
 from agentbook.journal.approval_requests import APPROVAL_PREFIX

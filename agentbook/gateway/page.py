@@ -22,8 +22,8 @@ from pydantic import BaseModel, Field
 from agentbook.authoring.agents import BaseAgent, SubAgent
 from agentbook.book import Book
 from agentbook.errors import AgentbookError
+from agentbook.gateway.authorization import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
 from agentbook.gateway.bodies import JsonRoute, check_values
-from agentbook.gateway.dependencies import PUBLIC, MayRead, MayRun, TheBook, one_per_app, require
 from agentbook.gateway.problems import Refused, problem_of
 from agentbook.gateway.resources import handle
 from agentbook.gateway.streams import Chunks, EventStream, encode_event

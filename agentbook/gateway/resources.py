@@ -16,8 +16,8 @@ from fastapi.concurrency import run_in_threadpool
 from agentbook import codec
 from agentbook.authoring import WorkflowFunction
 from agentbook.book import Book, Input, Run, operations, outcome
-from agentbook.book.answers import json_or_text
 from agentbook.book.book import listed
+from agentbook.book.typed_answers import json_or_text
 from agentbook.errors import InvalidInput, NotFound, RunNotFound
 from agentbook.experiments.forks import ForkChange
 from agentbook.gateway import bodies
@@ -27,7 +27,7 @@ from agentbook.jetstream.connection import Connection
 from agentbook.journal.payloads import filled_to_show, unspilled
 from agentbook.journal.reader import read_journal
 from agentbook.runs import inputs, storage
-from agentbook.runs.limits_and_retries import Budget
+from agentbook.runs.budgets import Budget
 from agentbook.runs.pending import Waiting, list_pending, waiting_in
 from agentbook.runs.snapshots import RunSnapshot
 

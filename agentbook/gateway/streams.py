@@ -23,8 +23,8 @@ from agentbook.book import Book, event_stream
 from agentbook.errors import AgentbookError
 from agentbook.gateway import resources
 from agentbook.gateway.api import RunId, Step
+from agentbook.gateway.authorization import MayRead, TheBook
 from agentbook.gateway.bodies import record_json
-from agentbook.gateway.dependencies import MayRead, TheBook
 from agentbook.gateway.problems import problem_of
 from agentbook.journal.payloads import filled_to_show, references
 from agentbook.views.events import StreamEvent

@@ -1,21 +1,26 @@
-"""Find the earlier unsafe calls in a run tree that a new tool call could repeat (journal/README.md, Repetitions).
+"""The rule that an unknown or unseen outcome blocks its repetition (journal/README.md, Repetitions).
 
-`durable/gate.py` uses them to decide if the call needs approval. `Run.retry` and `Book.pending` use the unknown ones.
+`earlier_calls` finds such calls in a run tree, and `RepeatCheck` and `StepCheck` decide whether a new call may repeat
+one. The gate then asks for an approval, or halts the step. `Run.retry` and `Book.pending` use the unknown ones.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Literal, NamedTuple
 
+from pydantic import JsonValue
+
+from agentbook import codec
 from agentbook.errors import ResumeHalt
 from agentbook.ids import AGENT_STEP
 from agentbook.jetstream.connection import Connection
-from agentbook.journal.approval_requests import verdict
+from agentbook.journal.approval_requests import call_text, verdict
 from agentbook.journal.fold import Fold, NamedStep, PastCall, tool_calls_in
 from agentbook.journal.reader import FoldCache, read_fold, read_journal
-from agentbook.journal.records import ToolIntent
+from agentbook.journal.records import Replay, ToolIntent
+from agentbook.journal.replay_by_position import was_requested
 from agentbook.journal.unknown_outcomes import Call, Halted, start_of, started_calls, unpaused_halt
 
 UNSEEN = "/unseen"
@@ -54,8 +59,68 @@ class EarlierCall(NamedTuple):
     def halted(self) -> Halted:
         return Halted(self.call, self.call.why_unknown, self.intent and self.intent.input)
 
+    @property
+    def warning(self) -> str:
+        """What the approval of a call that may repeat this one says about it."""
+        assert self.intent is not None, "only a tool call is repeated"
+        text = f"It may repeat {call_text(self.intent.name, self.intent.input)}, call {self.key},"
+        if self.status == "unknown":
+            return f"{text} whose outcome is unknown. Check whether that call took effect, and resolve it."
+        return f"{text} which took effect. The model has not seen its result."
+
     def as_halt(self, book: str) -> ResumeHalt:
         return unpaused_halt(self.halted, book=book)
+
+
+class RepeatCheck(NamedTuple):
+    """The facts that show whether a tool call repeats an earlier one.
+
+    Attributes:
+        input: the call's arguments, serialized as in an intent.
+        same_reply: the keys of the calls of the same model reply. The call repeats none of them.
+    """
+
+    input: JsonValue
+    same_reply: frozenset[str]
+
+    def may_repeat(self, tool: str, replay: Replay, removed_tools: Collection[str], earlier: EarlierCall) -> bool:
+        """Return True if this call may repeat an earlier one. Other arguments prove nothing: models reword them."""
+        intent = earlier.intent
+        if intent is None or intent.key in self.same_reply:
+            return False
+        if replay == "safe" and isinstance(earlier.call, PastCall):
+            return False  # a safe tool can only repeat an unsafe step inside it
+        if earlier.status == "resolved" and not (
+            codec.equal(intent.input, self.input) or was_requested(intent, self.input)
+        ):
+            return False
+        return intent.name == tool or intent.name in removed_tools
+
+
+class StepCheck(NamedTuple):
+    """The names of a step: in the journal (`name`), in the code (`asked`), and of tools that may do the same work."""
+
+    name: str
+    asked: str
+    aliases: Collection[str]
+
+    def may_repeat(self, earlier: EarlierCall, recorded: Iterable[NamedStep]) -> bool:
+        """Return True if this step may do the work of an earlier tool call, and the user has not decided yet."""
+        if earlier.intent is None or earlier.status == "unmatched":
+            return False
+        is_namesake = not earlier.names.isdisjoint(self.aliases)
+        if not is_namesake and (earlier.status == "unseen" or earlier.intent.on_unknown == "tell_model"):
+            return False
+        since = (earlier.call.resolution or start_of(earlier.call)).seq
+        for other in recorded if earlier.status != "unknown" else ():
+            # Every step that has started since has halted here first, except an agent and a step inside a tool.
+            marker = other.marker
+            if marker is None or marker.seq < since or marker.child or marker.name.startswith(f"{marker.run}."):
+                continue
+            is_decided = other.final_record if other.asked == self.asked else other.value and not is_namesake
+            if is_decided or marker.name == self.name:
+                return False
+        return True
 
 
 async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, Fold]) -> list[EarlierCall]:

@@ -11,8 +11,8 @@ from pydantic import JsonValue
 
 from agentbook import codec
 from agentbook.book import Book, Run, operations
-from agentbook.book.answers import current_user, json_or_text
 from agentbook.book.options import ResumeFilters
+from agentbook.book.typed_answers import current_user, json_or_text
 from agentbook.codec import schemas
 from agentbook.durable.step_functions import in_thread
 from agentbook.errors import OperationRejected, UsageError
@@ -113,13 +113,13 @@ async def edit_or_fork(run: Run, message: Mapping[str, object], by: str | None =
 
 async def sample(run: Run, message: Mapping[str, object]) -> Message:
     """Handle "Sample 20×" for a model call: ``estimate`` returns the cost, and ``sample`` the counted decisions."""
-    from agentbook.experiments import decisions, sampling  # lazy, as in `Run.sample`
+    from agentbook.experiments import sample_counts, sampling  # lazy, as in `Run.sample`
 
     def describe() -> str:
         call = _call_of_entry(run, _text(message, "entry")) or 0
         sampler = run._sampler(call, None, "", True, quiet=True)  # pyright: ignore[reportPrivateUsage] - hidden from users
         if message.get("type") == "sample":
-            return repr(decisions.sample(sampler, _SAMPLES))
+            return repr(sample_counts.sample(sampler, _SAMPLES))
         return sampling.Sampling(sampler.call, sampler.model, [sampler.unchanged], _SAMPLES, bool).estimate(
             confirm=True
         )

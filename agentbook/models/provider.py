@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, cast
 from agentbook.errors import ConfigError, MissingExtra
 from agentbook.models.api_keys import keys
 from agentbook.models.messages import ModelReply, ModelRequest
-from agentbook.runs.limits_and_retries import RetryPolicy
+from agentbook.runs.retries import RetryPolicy
 
 if TYPE_CHECKING:
     from agentbook.models.provider_client import Client

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from agentbook.errors import ModelError
 from agentbook.journal.records import FailedRequest
 from agentbook.models.model import Model
-from agentbook.runs.limits_and_retries import RetryPolicy
+from agentbook.runs.retries import RetryPolicy
 
 
 class Next(NamedTuple):

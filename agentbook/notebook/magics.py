@@ -20,12 +20,12 @@ import agentbook
 from agentbook.authoring import BaseAgent
 from agentbook.authoring.runnables import declared_in
 from agentbook.book import Book, Input, Run, operations
-from agentbook.book.answers import TypedText, json_or_text
 from agentbook.book.book import open_books
 from agentbook.book.loop_thread import detached, interrupted
 from agentbook.book.notebook_origin import here, whose
 from agentbook.book.options import ResumeFilters, TypedApproval, TypedFork, TypedOutcome
 from agentbook.book.run import execute, next_steps
+from agentbook.book.typed_answers import TypedText, json_or_text
 from agentbook.crashlab import Exploration, explore, failpoints, parse_fault
 from agentbook.crashlab.faults import disarm, install, place
 from agentbook.crashlab.processes import discard_empty_book

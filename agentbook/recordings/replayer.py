@@ -44,14 +44,14 @@ from agentbook.journal.redaction import Redactor
 from agentbook.journal.repeated_calls import EarlierCall
 from agentbook.models import Model
 from agentbook.recordings.recorded_model import RecordedModel
+from agentbook.runs.budgets import Budget
 from agentbook.runs.inputs import Placement, StoredInput
-from agentbook.runs.limits_and_retries import Budget
 from agentbook.runs.snapshots import StopRequest
 from agentbook.settings import Settings
 from agentbook.views.untrusted_text import clipped
-from agentbook.worker.budget import Tally
 from agentbook.worker.registry import Registration, registration_of
 from agentbook.worker.turn import Turn, TurnTask
+from agentbook.worker.usage_tally import Tally
 
 _SHOWN = 300
 

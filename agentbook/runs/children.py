@@ -8,9 +8,9 @@ from functools import partial
 
 from agentbook.errors import JournalError, RunCancelledError, RunEnded
 from agentbook.jetstream.connection import Connection
-from agentbook.journal.compensation_order import RollbackSummary, summarize
 from agentbook.journal.reader import look_at_fold, read_journal
 from agentbook.journal.records import Record, StepAttempt, ToolIntent
+from agentbook.journal.saga_compensation import RollbackSummary, summarize
 from agentbook.runs import storage
 from agentbook.runs.snapshots import AGENT_STEP, Final, RunSnapshot
 from agentbook.runs.storage import Versioned

@@ -27,10 +27,10 @@ from agentbook.journal.records import Commit, ErrorInfo, Overrun, Pause
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.tool_results import shortened
 from agentbook.runs import storage
+from agentbook.runs.budgets import BUDGET_BOUNDS, Budget
 from agentbook.runs.children import open_children
 from agentbook.runs.dispatching import ensure, halts_of, overrun, raise_at_bound, unknown_calls
 from agentbook.runs.inputs import effective_snapshot, queued, waking_input
-from agentbook.runs.limits_and_retries import BUDGET_BOUNDS, Budget
 from agentbook.runs.liveness import holding_of, living_holder
 from agentbook.runs.snapshots import PURGED_HOURS, Final, Origin, RunSnapshot, StepSnapshot, StopRequest
 from agentbook.runs.storage import Versioned

@@ -25,9 +25,9 @@ from agentbook.journal.records import Mismatch, Pause, Question, timestamp
 from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.notices import one_message
 from agentbook.runs import inputs, storage
+from agentbook.runs.budgets import BUDGET_BOUNDS
 from agentbook.runs.children import open_children
 from agentbook.runs.dispatching import halts_of, unknown_calls
-from agentbook.runs.limits_and_retries import BUDGET_BOUNDS
 from agentbook.runs.liveness import living_holder
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 

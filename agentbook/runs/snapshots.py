@@ -13,7 +13,9 @@ from pydantic import BaseModel, ConfigDict, Field, JsonValue
 from agentbook.ids import AGENT_STEP as AGENT_STEP
 from agentbook.ids import FORMAT_VERSION, is_generated_id
 from agentbook.journal.records import ErrorInfo, Overrun, Wait
-from agentbook.runs.limits_and_retries import Budget, LoopBounds, RetryPolicy
+from agentbook.runs.budgets import Budget
+from agentbook.runs.limits import LoopBounds
+from agentbook.runs.retries import RetryPolicy
 
 Status = Literal[
     "running", "waiting", "halted", "rolling_back", "completed", "failed", "cancelled", "aborted", "purged"

@@ -13,7 +13,7 @@ from typing import Literal
 
 from agentbook.journal.records import ErrorInfo, Overrun, Wait
 from agentbook.runs.events import StepEvent, StepEventType
-from agentbook.runs.limits_and_retries import RetryPolicy
+from agentbook.runs.retries import RetryPolicy
 from agentbook.runs.snapshots import Final, Purpose, RunSnapshot, Status, StepSnapshot, Timeout
 from agentbook.runs.wake_conditions import Arrival, Wake, later, message_wakes, timer_is_due
 

@@ -15,7 +15,7 @@ from agentbook.clock import LONGEST_WAIT
 from agentbook.errors import ConfigError
 from agentbook.journal.records import timestamp
 from agentbook.runs.events import RunMessage
-from agentbook.runs.limits_and_retries import LONGEST_SECONDS
+from agentbook.runs.limits import LONGEST_SECONDS
 from agentbook.runs.snapshots import Purpose, RunSnapshot, StepSnapshot
 
 MODES = ("steer", "follow_up")

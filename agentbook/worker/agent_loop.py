@@ -61,11 +61,11 @@ from agentbook.models.model import ask as ask_model
 from agentbook.models.plain_values import Sent, of_stored
 from agentbook.models.retries_and_fallbacks import exhausted_error, following
 from agentbook.runs.inputs import MODES, Placed
-from agentbook.worker.budget import Tally
 from agentbook.worker.history_hook import edited_history
 from agentbook.worker.stopping import end_stopped, original_stop, record_stop
 from agentbook.worker.sub_agents import SubAgents
 from agentbook.worker.turn import Turn
+from agentbook.worker.usage_tally import Tally
 
 _INVALID = "Invalid final answer: "
 _EMPTY = "Your reply was empty. Answer the last message, or call a tool."

@@ -45,7 +45,7 @@ from agentbook.journal.replay_by_position import Interrupted, RunAgain, ToolDeci
 from agentbook.journal.tool_results import append_result, error_info
 from agentbook.models.messages import ModelReply, TruncatedReply, reject_truncated
 from agentbook.runs.inputs import Placement
-from agentbook.runs.limits_and_retries import LONGEST_SECONDS
+from agentbook.runs.limits import LONGEST_SECONDS
 from agentbook.worker.turn import Turn
 
 Name = Annotated[str, Field(min_length=1, max_length=200)]

@@ -14,13 +14,13 @@ from agentbook.durable.saga import compensate_all, compensation_halt, shielded
 from agentbook.durable.tool_call_types import Binding, ToolCall
 from agentbook.durable.workflow_control import WorkflowControl
 from agentbook.errors import JournalError, Paused, RollingBack, UsageError
-from agentbook.journal import compensation_order
-from agentbook.journal.compensation_order import CallToUndo
+from agentbook.journal import saga_compensation
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import DIED, PastCall
 from agentbook.journal.payloads import filled
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Record, Resolution, ToolIntent
+from agentbook.journal.saga_compensation import CallToUndo
 from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.journal.workflow_records import NamedRecords
 from agentbook.worker.sub_agents import SubAgents
@@ -69,7 +69,7 @@ async def agent_undone(ctx: Turn, agent: BaseAgent, sub_agents: SubAgents) -> No
     records = await read_journal(ctx.connection, ctx.run, ctx.step)
 
     def plan(written: Sequence[Record]) -> list[CallToUndo]:
-        return compensation_order.plan_run([*records, *written], lambda name: _undoable(agent, name))
+        return saga_compensation.plan_run([*records, *written], lambda name: _undoable(agent, name))
 
     async def undo(made: CallToUndo) -> None:
         intent = await filled(ctx.connection, made.start)

@@ -37,11 +37,11 @@ from agentbook.errors import (
 )
 from agentbook.ids import child_id, depth_of
 from agentbook.jetstream.connection import Connection
-from agentbook.journal.compensation_order import RollbackSummary
 from agentbook.journal.fenced_writer import Place, Writer
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import ErrorInfo, ToolIntent
 from agentbook.journal.repeated_calls import EarlierCall
+from agentbook.journal.saga_compensation import RollbackSummary
 from agentbook.runs import storage
 from agentbook.runs.answers import AnswersFromInputs
 from agentbook.runs.children import rollback_summaries
@@ -55,8 +55,8 @@ from agentbook.runs.storage import Versioned, output_of
 from agentbook.runs.timers import now_of
 from agentbook.runs.transitions import Accepted, advance, schedule_dispatch, with_clocks_started
 from agentbook.worker.attempt import attempt
-from agentbook.worker.budget import Tally
 from agentbook.worker.turn import Turn, TurnTask
+from agentbook.worker.usage_tally import Tally
 
 _DRAIN_INTERVAL = 0.02
 """Seconds between checks for a stopping child's unsafe calls."""

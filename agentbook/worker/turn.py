@@ -58,18 +58,19 @@ from agentbook.journal.tool_results import error_info
 from agentbook.models.model import current_answering
 from agentbook.runs import storage
 from agentbook.runs.answers import AnswersFromInputs
+from agentbook.runs.budgets import Budget
 from agentbook.runs.control import resume_early
 from agentbook.runs.events import StepEvent, StepEventType, event_of
 from agentbook.runs.inputs import MODES, Placed, Placement, queued, recorded, submit
-from agentbook.runs.limits_and_retries import Budget, RetryPolicy
 from agentbook.runs.liveness import superseded
+from agentbook.runs.retries import RetryPolicy
 from agentbook.runs.rollback_flag import SagaMark
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot, StopRequest
 from agentbook.runs.storage import store
 from agentbook.runs.timers import now_of
 from agentbook.runs.wake_conditions import instant, modes_of
-from agentbook.worker.budget import Tally, spent_below
 from agentbook.worker.late_results import record_late_result
+from agentbook.worker.usage_tally import Tally, spent_below
 from agentbook.worker.user_code import UserCode
 
 

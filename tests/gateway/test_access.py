@@ -15,7 +15,7 @@ import agentbook
 from agentbook import Agent, ScriptedModel
 from agentbook.errors import ConfigError
 from agentbook.gateway import agui, api, app, bridge, docs, mcp, page, streams, tokens
-from agentbook.gateway.dependencies import check_closed
+from agentbook.gateway.authorization import check_closed
 from agentbook.jetstream import embedded
 from agentbook.jetstream.streams import ACCESS
 

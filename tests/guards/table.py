@@ -620,7 +620,7 @@ _COMPOSITION = (
     ),
     Guard(
         "an undo that is recorded does not run again",
-        "journal/compensation_order.py",
+        "journal/saga_compensation.py",
         "    if undo is not None and undo.error is None:\n",
         "    if False:\n",
         "live/durable/test_sagas.py::test_recorded_compensations_are_not_repeated_after_a_crash",
@@ -818,9 +818,9 @@ _REPETITIONS = (
     ),
     Guard(
         "repetitions: a call that may repeat an earlier one needs an approval",
-        "durable/gate.py",
-        "    return intent.name == call.name or intent.name in state.removed_tools\n",
-        "    return False\n",
+        "journal/repeated_calls.py",
+        "        return intent.name == tool or intent.name in removed_tools\n",
+        "        return False\n",
         "live/durable/test_repetitions.py::test_a_later_reply_needs_an_approval_that_shows_the_unknown_call",
     ),
     Guard(
@@ -839,8 +839,8 @@ _REPETITIONS = (
     ),
     Guard(
         "repetitions: a removed tool may have been renamed",
-        "durable/gate.py",
-        " or intent.name in state.removed_tools",
+        "journal/repeated_calls.py",
+        " or intent.name in removed_tools",
         "",
         "live/durable/test_repetitions.py::test_a_renamed_tool_does_not_escape_the_approval",
     ),
@@ -1374,7 +1374,7 @@ _SECOND_PAYMENTS = (
     ),
     Guard(
         "second payments: an unknown call blocks steps of any name",
-        "durable/gate.py",
+        "journal/repeated_calls.py",
         'earlier.status == "unseen" or ',
         "True or ",
         "live/durable/test_repetitions.py::test_a_step_with_another_name_halts_until_the_user_executes_one[False]",

@@ -22,7 +22,7 @@ from agentbook import (
     tool,
     workflow,
 )
-from agentbook.experiments.decisions import fisher
+from agentbook.experiments.sample_counts import fisher
 from agentbook.experiments.sampling import ablations
 from agentbook.models import ModelRequest
 

@@ -5,7 +5,7 @@ import views_stories as stories
 from views_stories import Story
 
 from agentbook.journal.records import Claim, Commit, ErrorInfo, Wait
-from agentbook.runs.limits_and_retries import RetryPolicy
+from agentbook.runs.retries import RetryPolicy
 from agentbook.runs.snapshots import Final, RunSnapshot, StepSnapshot
 from agentbook.views import html
 from agentbook.views.graph import draw

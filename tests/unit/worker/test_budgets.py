@@ -7,7 +7,7 @@ import pytest
 from agentbook import Budget
 from agentbook.errors import ConfigError, LimitReached
 from agentbook.journal.records import Overrun
-from agentbook.runs.limits_and_retries import bounds_in
+from agentbook.runs.limits import bounds_in
 from agentbook.runs.snapshots import RunSnapshot, StepSnapshot
 from agentbook.usage import Spent, spent_by
 

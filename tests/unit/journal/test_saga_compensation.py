@@ -3,7 +3,7 @@
 import pytest
 from unit.journal_model import RUN, STEP, Paper
 
-from agentbook.journal import compensation_order, fold_cache
+from agentbook.journal import fold_cache, saga_compensation
 from agentbook.journal.check import check
 from agentbook.journal.fold import Facts, Fold
 from agentbook.journal.records import (
@@ -95,11 +95,11 @@ class Story:
         return marker
 
     def of_run(self, *undoable):
-        made = compensation_order.plan_run(self.records, lambda name: name in undoable)
+        made = saga_compensation.plan_run(self.records, lambda name: name in undoable)
         return [(each.start.name, each.status) for each in made]
 
     def of_saga(self, saga, *undoable):
-        made = compensation_order.plan_saga(self.fold.facts, saga, lambda name: name in undoable)
+        made = saga_compensation.plan_saga(self.fold.facts, saga, lambda name: name in undoable)
         return [(each.start.name, each.status) for each in made]
 
     def audited(self):
@@ -145,7 +145,7 @@ def test_a_call_recorded_as_safe_is_skipped_unless_it_has_an_undo(story, ending)
 def test_resolution_of_an_interrupted_call_decides_its_rollback(story, said, fate):
     intent = story.call("charge", **DIED)
     story.said(intent, **said)
-    (made,) = compensation_order.plan_run(story.audited().records, lambda _: True)
+    (made,) = saga_compensation.plan_run(story.audited().records, lambda _: True)
     assert made.status == fate
     assert made.value == said.get("value")
 
@@ -165,7 +165,7 @@ def test_reused_result_is_compensated_once_as_the_original_call(story):
     story.claim(attempt=2)
     result = story.records[-2]
     story.add(ToolResult(position=0, intent=charge.seq, reused=result.seq))
-    (made,) = compensation_order.plan_run(story.audited().records, lambda _: True)
+    (made,) = saga_compensation.plan_run(story.audited().records, lambda _: True)
     assert (made.start.seq, made.status, made.value) == (charge.seq, "undo", "C1")
 
 
@@ -173,7 +173,7 @@ def test_call_started_twice_is_compensated_once_with_the_later_result(story):
     story.call("reserve", replay="safe", key="r.agent.0.0", output="old")
     story.claim(attempt=2)
     story.call("reserve", replay="safe", key="r.agent.0.0", output="new")
-    made = compensation_order.plan_run(story.records, lambda _: True)
+    made = saga_compensation.plan_run(story.records, lambda _: True)
     assert [(each.status, each.value) for each in made] == [("undo", "new"), ("skip", "old")]
 
 
@@ -181,7 +181,7 @@ def test_failed_restart_leaves_the_earlier_start_in_the_plan(story):
     story.call("reserve", replay="safe", key="r.agent.0.0", output="old")
     story.claim(attempt=2)
     story.call("reserve", replay="safe", key="r.agent.0.0", error=ERROR)
-    assert [each.status for each in compensation_order.plan_run(story.records, lambda _: True)] == ["skip", "undo"]
+    assert [each.status for each in saga_compensation.plan_run(story.records, lambda _: True)] == ["skip", "undo"]
 
 
 def test_resolution_covers_an_earlier_unknown_start_of_the_call(story):
@@ -190,7 +190,7 @@ def test_resolution_covers_an_earlier_unknown_start_of_the_call(story):
     story.interrupt(first)
     second = story.call("reserve", replay="safe", key="r.agent.0.0", **DIED)
     story.said(second, **NEVER)
-    assert [each.status for each in compensation_order.plan_run(story.records, lambda _: True)] == ["skip", "skip"]
+    assert [each.status for each in saga_compensation.plan_run(story.records, lambda _: True)] == ["skip", "skip"]
 
 
 def test_sub_agent_call_is_delegated_to_the_child_regardless_of_outcome(story):
@@ -260,20 +260,20 @@ def test_saga_plans_only_its_own_steps_latest_first(story):
 def test_step_that_failed_as_unsafe_and_ran_as_safe_starts_at_its_value(story):
     story.step("a", saga="trip", error="failed")
     value = story.step("a", safe=True, saga="trip", value=1)
-    (made,) = compensation_order.plan_saga(story.fold.facts, "trip", lambda _: False)
+    (made,) = saga_compensation.plan_saga(story.fold.facts, "trip", lambda _: False)
     assert (made.start.seq, made.status) == (value.seq, "skip")
 
 
 def test_exited_saga_is_not_open_and_its_exit_is_not_a_step(story):
     story.step("a", saga="trip", value=1)
     story.step("b", saga="bill", value=1)
-    assert compensation_order.open_sagas(story.fold.facts) == ["bill", "trip"]
+    assert saga_compensation.open_sagas(story.fold.facts) == ["bill", "trip"]
     story.add(StepValue(name="trip", value=None, saga="trip"))
-    assert compensation_order.open_sagas(story.fold.facts) == ["bill"]
-    assert compensation_order.saga_has_ended(story.fold.facts, "trip")
+    assert saga_compensation.open_sagas(story.fold.facts) == ["bill"]
+    assert saga_compensation.saga_has_ended(story.fold.facts, "trip")
     assert story.of_saga("trip") == [("a", "uncompensated")]
     story.add(SagaFailed(cause=ERROR, saga="bill"))
-    assert compensation_order.open_sagas(story.fold.facts) == []
+    assert saga_compensation.open_sagas(story.fold.facts) == []
     story.audited()
 
 
@@ -295,7 +295,7 @@ def test_summary_lists_the_compensations_in_order(story):
     story.add(SagaFailed(cause=ERROR))
     story.add(SagaCompensated(of=hotel.seq))
     story.add(SagaCompensated(of=flight.seq))
-    told = compensation_order.summarize(story.records)
+    told = saga_compensation.summarize(story.records)
     assert (told.cause, told.compensated) == (ERROR, (hotel.key, flight.key))
     assert (told.uncompensated, told.unknown) == ((mail.key,), ())
 
@@ -307,7 +307,7 @@ def test_a_summary_of_sagas_in_a_run_names_their_steps(story):
     story.step("own", value=1)
     story.add(SagaFailed(cause=ERROR, saga="trip"))
     story.add(SagaCompensated(of=a.seq))
-    told = compensation_order.summarize(story.records)
+    told = saga_compensation.summarize(story.records)
     assert (told.cause, told.compensated, told.uncompensated, told.unknown) == (ERROR, ("a",), ("b",), ("c",))
 
 
@@ -374,6 +374,6 @@ def test_audit_finds_a_resolution_of_a_call_with_a_result(story):
 
 
 def test_an_empty_journal_has_nothing_to_undo():
-    assert compensation_order.plan_run([], lambda _: True) == []
-    assert compensation_order.summarize([]) == compensation_order.RollbackSummary()
+    assert saga_compensation.plan_run([], lambda _: True) == []
+    assert saga_compensation.summarize([]) == saga_compensation.RollbackSummary()
     assert Fold().unknown_calls == {}

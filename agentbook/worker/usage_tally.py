@@ -11,7 +11,7 @@ from agentbook.errors import HaltSignal
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.fold import Fold
 from agentbook.journal.reader import FoldCache, read_fold
-from agentbook.runs.limits_and_retries import Budget
+from agentbook.runs.budgets import Budget
 from agentbook.runs.snapshots import AGENT_STEP
 from agentbook.usage import Spent, spent_by
 
