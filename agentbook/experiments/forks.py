@@ -177,6 +177,10 @@ class ForkInterceptor:
         )
         return [{**message, "content": codec.Encoded(message["content"])} for message in messages]
 
+    def is_before_point(self, iteration: int) -> bool:
+        """Return True if the point is in a later turn of this journal."""
+        return self._ahead is not None and iteration < self._original.calls[self._ahead].iteration
+
     def _from_original(self, call: NewCall) -> Decision | None:
         place, signature = place_of(self._run, call.kind, call.key), self._signature(call)
         if place in self._sources:

@@ -551,16 +551,23 @@ class Turn:
         """
         journal = await self.journal()
         journal.check()
-        await self._send_as_before(self.iteration, journal.position)
+        if not await self._send_as_before(self.iteration, journal.position) and (mode, *more) == ("steer",):
+            return []
         records = await self._placement_in(journal).place(mode, journal.position, *more)
         return [Placed.of(record) for record in records]
 
-    async def _send_as_before(self, iteration: int, position: int = 0, before: str | None = None) -> None:
-        """In a fork, queue the messages that its original read at this place. Their ids make that idempotent."""
-        if self._journal is not None and isinstance(fork := self._journal.fork, ForkInterceptor):
-            diverged = self._journal.writer.fold.spent.model_calls > 0
-            for message in fork.inputs(input_place(iteration, position, before), diverged=diverged):
-                await submit(self.connection, self.run, self.step, redactor=self.redactor, **message)
+    async def _send_as_before(self, iteration: int, position: int = 0, before: str | None = None) -> bool:
+        """In a fork, queue the messages that its original read at this place. Their ids make that idempotent.
+
+        Returns False if there are none and the fork's point is in a later turn, where a new steer belongs.
+        """
+        if self._journal is None or not isinstance(fork := self._journal.fork, ForkInterceptor):
+            return True
+        diverged = self._journal.writer.fold.spent.model_calls > 0
+        messages = fork.inputs(input_place(iteration, position, before), diverged=diverged)
+        for message in messages:
+            await submit(self.connection, self.run, self.step, redactor=self.redactor, **message)
+        return bool(messages) or not fork.is_before_point(iteration)
 
     async def opening_inputs(self) -> list[Placed]:
         """Return the inputs that a step-based turn starts with. None are added after a model reply or unsafe step."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import threading
 
 import forked_shop as shop
 import pytest
@@ -311,3 +312,26 @@ def test_views_and_proofs_say_what_was_not_executed(book, ledger):
     assert {(proof.statement.experiment, proof.statement.fork_of) for proof in proofs} == {(True, "original")}
     assert all("an experiment" in repr(proof).splitlines()[0] for proof in proofs)
     assert not run.prove("refund").statement.experiment
+
+
+def test_a_steer_waits_for_the_point_of_a_fork_because_earlier_replies_cannot_react_to_it(book):
+    may_continue = threading.Event()
+
+    @tool(replay="safe")
+    def look(number: int) -> int:
+        return number
+
+    async def model(request):
+        return ToolCall("look", {"number": request.replies}) if request.replies < 3 else request.messages[-1].role
+
+    def held(messages):
+        assert may_continue.wait(30)
+        return messages
+
+    run = book.start(Agent("looker", model=model, tools=[look]), "Go.")
+    assert run.wait(30) == "tool"
+    fork = run.fork(at=-1, code=Agent("looker", model=model, tools=[look], history=held))
+    fork.steer("Be brief.")
+    may_continue.set()
+    assert fork.wait(30) == "user"
+    assert fork.check()
