@@ -18,7 +18,7 @@ from perturbed_programs import NEW_TRY, Bank, PaymentFailed, Plan, Script, charg
 from pydantic_ai import ToolFailed
 
 from agentbook import Agent, RetryPolicy, ToolCall, handler, sub_agent, tool, workflow
-from agentbook.book.held_runs import Cells
+from agentbook.book.cell_runs import Cells
 from agentbook.book.run_blocks import InCells, enclosing_run
 from agentbook.book.starting import first_snapshot
 from agentbook.durable.code_tasks import UserLoop
@@ -28,7 +28,7 @@ from agentbook.jetstream.streams import HISTORY, Names
 from agentbook.journal.records import decode
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.resolutions import StatedOutcome
-from agentbook.runs import answers, control, storage
+from agentbook.runs import answers, control, idempotent_start, storage
 from agentbook.runs.dispatching import dispatch_of, halts_of
 from agentbook.runs.events import decode as decode_event
 from agentbook.runs.timers import now_of, timers_of
@@ -36,8 +36,8 @@ from agentbook.runs.transitions import Accepted, Arrival, advance
 from agentbook.settings import Settings
 from agentbook.worker.event_loops import Loops
 from agentbook.worker.remote_turn import CallResult, CompleteTask, ContinueTask, PauseTask, RemoteCall, RemoteTurn
-from agentbook.worker.routing_and_versions import KnownCode
 from agentbook.worker.task_delivery import Execution
+from agentbook.worker.who_executes_a_run import KnownCode
 
 RUN = "run"
 SETTINGS = Settings(restart_limit=99, ack_wait=3000, catch_up_timeout=1.0)
@@ -238,7 +238,8 @@ class Process:
         """Do the work of the engine and of a worker. Return the run's status once nothing more can be done."""
         world, self.declared = self.world, self.declare()
         if (stored := await storage.load(world, RUN)) is None:
-            await control.start(world, first_snapshot(self.declared, RUN, "Pay.", book="", created=now_of(world)))
+            first = first_snapshot(self.declared, RUN, "Pay.", book="", created=now_of(world))
+            await idempotent_start.start(world, first)
         elif stored.snapshot.status == "halted" and not await halts_of(world, stored.snapshot):
             if stored.snapshot.step.halt.startswith(_OWN_ERRORS):
                 self.bank.events.add(NEW_TRY)

@@ -16,7 +16,7 @@ from agentbook import codec
 from agentbook.authoring.tools import Tool, decoded, faults
 from agentbook.authoring.workflows import check_timeout, check_version
 from agentbook.codec.annotations import output_type_error
-from agentbook.durable.fingerprints import Declared
+from agentbook.durable.code_fingerprints import Declared
 from agentbook.durable.tool_call_types import Reconcile, function_name
 from agentbook.errors import ConfigError, InvalidOutput, UsageError
 from agentbook.ids import check_name

@@ -20,7 +20,7 @@ from pydantic import BaseModel
 
 from agentbook.authoring.agents import Agent, BaseAgent, SubAgent
 from agentbook.codec.class_names import user_modules
-from agentbook.durable.fingerprints import Declared
+from agentbook.durable.code_fingerprints import Declared
 from agentbook.durable.provenance import provenance_of
 
 Namespace = dict[str, Any]

@@ -19,7 +19,7 @@ from pydantic_core import to_json
 from agentbook import codec
 from agentbook.codec.annotations import result_type_error
 from agentbook.codec.scalars import escape_surrogates
-from agentbook.durable.fingerprints import Declared
+from agentbook.durable.code_fingerprints import Declared
 from agentbook.durable.reconcilers import fence_argument
 from agentbook.durable.step_functions import Reconcile, returns, routine_of
 from agentbook.durable.step_functions import call as call_function

@@ -13,7 +13,7 @@ from pydantic import JsonValue, PydanticUserError, TypeAdapter, ValidationError
 
 from agentbook import codec
 from agentbook.authoring.tools import decoded, faults
-from agentbook.durable.fingerprints import Declared
+from agentbook.durable.code_fingerprints import Declared
 from agentbook.durable.tool_call_types import function_name, is_async
 from agentbook.errors import ConfigError, InvalidInput
 from agentbook.ids import check_name

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from pydantic import ValidationError
 
 from agentbook import views
-from agentbook.book.held_runs import Cells
+from agentbook.book.cell_runs import Cells
 from agentbook.book.loop_thread import LoopThread, closed
 from agentbook.errors import ConfigError, ValueNotJournalable
 from agentbook.experiments.forks import ForkChange

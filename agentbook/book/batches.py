@@ -34,7 +34,7 @@ from agentbook.runs.timers import now_of
 from agentbook.runs.wake_conditions import later
 from agentbook.usage import Usage, read_usage
 from agentbook.worker.event_loops import within_run
-from agentbook.worker.routing_and_versions import Started
+from agentbook.worker.who_executes_a_run import Started
 from agentbook.wrappers import ForeignAgent
 
 if TYPE_CHECKING:

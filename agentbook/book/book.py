@@ -30,10 +30,10 @@ from agentbook.book import operations
 from agentbook.book.base import FencedHolders
 from agentbook.book.batches import Batches
 from agentbook.book.blocked_loop import name_blockers
+from agentbook.book.cell_runs import Cells
 from agentbook.book.code_loading import refuse_while_loading
 from agentbook.book.export import live_views
 from agentbook.book.forking import Forking
-from agentbook.book.held_runs import Cells
 from agentbook.book.loop_thread import LoopThread, process_kind, refuse_on_our_loops
 from agentbook.book.nats_api import NatsApi
 from agentbook.book.options import ResumableStatus, ResumeFilters, ResumeReason
@@ -57,11 +57,11 @@ from agentbook.proofs import keys
 from agentbook.proofs.seals import seal_ended
 from agentbook.runs import control, storage
 from agentbook.runs.consumer import DeadLetter, dead_letters, replay_dead_letter
-from agentbook.runs.copied_books import suspend_in_copy, warning_of
 from agentbook.runs.engine import Engine
 from agentbook.runs.pending import Waiting, list_pending
 from agentbook.runs.retention import prune
 from agentbook.runs.snapshots import RunSnapshot, Status
+from agentbook.runs.suspended_copies import suspend_in_copy, warning_of
 from agentbook.runs.timers import MemoryWaker, Waker, use
 from agentbook.settings import Durability, Settings, url_from_environment
 from agentbook.views.untrusted_text import gist, visible

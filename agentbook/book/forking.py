@@ -23,7 +23,7 @@ from agentbook.experiments.forks import NO_VALUE, ForkChange, fork_of_nothing
 from agentbook.history.run_history import History, call_tree
 from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.journal.payloads import store_value
-from agentbook.runs import control, storage
+from agentbook.runs import control, idempotent_start, storage
 from agentbook.runs.snapshots import Fork, RunSnapshot, StepSnapshot
 from agentbook.runs.timers import now_of
 
@@ -128,12 +128,12 @@ class Forking(Starting):
         if existing is None:
             await control.acquire(self.connection, first)
         else:
-            control.attachable(existing.snapshot, first)
+            idempotent_start.attachable(existing.snapshot, first)
         return existing is None
 
 
 def _check_forkable(was: RunSnapshot, change: ForkChange) -> None:
-    control.refuse_purged(was)
+    idempotent_start.refuse_purged(was)
     if was.run != root_of(was.run):
         raise UsageError(f"Cannot fork sub-agent {was.run}. Fork run {root_of(was.run)} at one of its calls.")
     if was.by_name or was.step.unjournaled:

@@ -41,7 +41,7 @@ from agentbook.runs.pending import Waiting, waiting_in
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views.untrusted_text import gist
 from agentbook.views.words import LEFT_TO_CALLER, input_status, plural
-from agentbook.worker.routing_and_versions import ask_owner
+from agentbook.worker.who_executes_a_run import ask_owner
 
 T = TypeVar("T")
 P = ParamSpec("P")

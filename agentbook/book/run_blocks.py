@@ -20,7 +20,7 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar, cast, overload
 
 from agentbook.book.base import BookBase
-from agentbook.book.held_runs import as_task
+from agentbook.book.cell_runs import as_task
 from agentbook.book.loop_thread import awaited, detached, stop_button
 from agentbook.book.notebook_origin import here
 from agentbook.book.outcome import outcome_of

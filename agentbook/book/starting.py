@@ -35,12 +35,12 @@ from agentbook.notices import AgentbookWarning, notify
 from agentbook.runs import control, storage
 from agentbook.runs.budgets import Budget
 from agentbook.runs.children import note_start, open_descendants
-from agentbook.runs.control import start
+from agentbook.runs.idempotent_start import start
 from agentbook.runs.inputs import effective_snapshot
 from agentbook.runs.snapshots import Origin, RunSnapshot, StepSnapshot, WhatKind
 from agentbook.runs.timers import now_of
 from agentbook.worker.event_loops import within_run
-from agentbook.worker.routing_and_versions import Started, ask_owner, has_version, kind_of, may_continue
+from agentbook.worker.who_executes_a_run import Started, ask_owner, has_version, kind_of, may_continue
 from agentbook.wrappers import ForeignAgent, wrap_foreign
 
 log = logging.getLogger(__name__)

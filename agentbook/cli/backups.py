@@ -19,7 +19,7 @@ from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import Connection, connect, parse
 from agentbook.jetstream.streams import REPLICAS
 from agentbook.runs import backups
-from agentbook.runs.copied_books import suspended
+from agentbook.runs.suspended_copies import suspended
 from agentbook.settings import Settings
 from agentbook.views.words import plural
 

@@ -25,7 +25,7 @@ from agentbook.runs import storage
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.views.words import plural
 from agentbook.worker.dry_run import Prediction, predict
-from agentbook.worker.routing_and_versions import KnownCode
+from agentbook.worker.who_executes_a_run import KnownCode
 
 
 def check_deploy(

@@ -20,7 +20,7 @@ from operator import attrgetter, call
 from types import BuiltinFunctionType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import NamedTuple, cast
 
-from agentbook.durable.fingerprints import EMPTY_CELL, Declared, captured_values, compiled
+from agentbook.durable.code_fingerprints import EMPTY_CELL, Declared, captured_values, compiled
 from agentbook.journal.records import StepValue
 from agentbook.notices import AgentbookWarning, redacted
 from agentbook.wrappers import try_wrap_foreign

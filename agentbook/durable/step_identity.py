@@ -24,7 +24,7 @@ from typing import Any, cast
 from pydantic import BaseModel
 
 from agentbook import codec
-from agentbook.durable.fingerprints import captured_values, compiled
+from agentbook.durable.code_fingerprints import captured_values, compiled
 from agentbook.errors import ValueNotJournalable
 
 _FILLABLE = (MutableSequence, MutableMapping, MutableSet, types.SimpleNamespace, types.MappingProxyType)

@@ -42,7 +42,7 @@ from agentbook.notices import echo
 from agentbook.recordings.recording import Models
 from agentbook.runs import storage
 from agentbook.runs.snapshots import TERMINAL, Origin
-from agentbook.worker.routing_and_versions import ask_owner
+from agentbook.worker.who_executes_a_run import ask_owner
 
 _SHOWN_SECONDS = 5.0
 _TICK_SECONDS = 0.1

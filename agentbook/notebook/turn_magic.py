@@ -18,7 +18,7 @@ from agentbook.ids import check_run_id, text_token
 from agentbook.journal.model_requests import without_credentials
 from agentbook.notebook.laboratory import laboratory
 from agentbook.notices import echo
-from agentbook.runs import control, storage
+from agentbook.runs import idempotent_start, storage
 from agentbook.runs.retention import made_unsafe_call
 from agentbook.runs.snapshots import Origin, RunSnapshot
 from agentbook.views.card import Found
@@ -156,7 +156,7 @@ class TurnCell:
         return self._resume(run)
 
     def _check_own(self, run: RunSnapshot) -> None:
-        control.refuse_purged(run)
+        idempotent_start.refuse_purged(run)
         origin, name = run.origin, run.run
         if origin is not None and whose(origin, self.origin) == "other":
             raise OperationRejected(

@@ -35,9 +35,9 @@ from agentbook.jetstream.refusals import MORE_SERVERS, NO_PEERS, STREAM_NOT_FOUN
 from agentbook.jetstream.streams import BOOK_ID, DEAD, INPUTS, JOURNAL, MEMO, PAYLOADS, RESTORING, RUNS
 from agentbook.notices import notify
 from agentbook.runs import control, storage
-from agentbook.runs.copied_books import in_a_copy, suspended, warning_of
 from agentbook.runs.inputs import StoredInput
 from agentbook.runs.liveness import SILENCE
+from agentbook.runs.suspended_copies import in_a_copy, suspended, warning_of
 
 log = logging.getLogger(__name__)
 

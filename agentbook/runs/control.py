@@ -1,4 +1,4 @@
-"""Operations on a run: start, cancel, stop, resume, retry, fail, change its limits, and hold it from a cell.
+"""Operations on a run: cancel, stop, resume, retry, fail, change its limits, and hold it from a cell.
 
 Each operation updates the snapshot by compare-and-swap and then calls `ensure` for the effects. On a conflict it
 reloads the snapshot and decides again.
@@ -7,32 +7,26 @@ reloads the snapshot and decides again.
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Callable, Mapping
-from datetime import datetime, timedelta
 from functools import partial
 from typing import Literal
 
-from pydantic import JsonValue
-
-from agentbook.codec import digest, same
 from agentbook.errors import HeldElsewhere, JournalTruncated, OperationRejected, RunEnded, RunHalted, UsageError
 from agentbook.failpoints import failpoint
-from agentbook.ids import check_any_run_id, check_name, check_run_id, root_of
+from agentbook.ids import check_run_id, root_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.outages import be_patient
-from agentbook.jetstream.streams import JOURNAL
 from agentbook.journal.reader import FoldCache, read_fold
 from agentbook.journal.records import Commit, ErrorInfo, Overrun, Pause
-from agentbook.journal.redaction import Redactor
 from agentbook.journal.tool_results import shortened
 from agentbook.runs import storage
 from agentbook.runs.budgets import BUDGET_BOUNDS, Budget
 from agentbook.runs.children import open_children
 from agentbook.runs.dispatching import ensure, halts_of, overrun, raise_at_bound, unknown_calls
+from agentbook.runs.idempotent_start import attachable, refuse_leftover_journal
 from agentbook.runs.inputs import effective_snapshot, queued, waking_input
 from agentbook.runs.liveness import holding_of, living_holder
-from agentbook.runs.snapshots import PURGED_HOURS, Final, Origin, RunSnapshot, StepSnapshot, StopRequest
+from agentbook.runs.snapshots import CELL_TYPE, Final, Origin, RunSnapshot, StepSnapshot, StopRequest
 from agentbook.runs.storage import Versioned
 from agentbook.runs.timers import arm_timers, now_of
 from agentbook.runs.transitions import (
@@ -44,7 +38,6 @@ from agentbook.runs.transitions import (
     schedule_dispatch,
     waiting,
     with_bounds,
-    with_clocks_started,
 )
 from agentbook.runs.wake_conditions import MODES
 
@@ -55,131 +48,6 @@ _MAX_MISSED_POLLS = 8
 """Consecutive failed checks before a holder counts as dead. Reconnecting after a server restart takes less time."""
 
 Resumed = Literal["ended", "viewing", "dispatched", "halted", "released"]
-
-
-async def start(
-    connection: Connection, snapshot: RunSnapshot, redactor: Redactor | None = None
-) -> tuple[Versioned, bool]:
-    """Create and dispatch a run, or attach to the existing run with the same id.
-
-    Args:
-        redactor: the redactor applied to the input. It may know more secrets than the one that started the run.
-
-    Returns:
-        The current snapshot, and True if this call created the run.
-
-    Raises:
-        ConfigError: the id or name is not valid in a subject. Nothing was written.
-        OperationRejected: (``run_conflict``) the id belongs to a run with a different agent, input or driver, or to an
-            orphaned journal.
-        RunEnded: the run with this id was purged.
-    """
-    check_any_run_id(snapshot.run)
-    check_name(snapshot.what, snapshot.type)
-    while True:
-        if (leftover := await _leftover_journal(connection, snapshot)) is None:
-            # This create-only write reserves the id, so exactly one of several concurrent callers creates the run.
-            created = await storage.create(connection, with_clocks_started(snapshot))
-            if created is not None:
-                failpoint("after_save")
-                await ensure(connection, created)
-                return created, True
-        existing = await storage.load(connection, snapshot.run)
-        if existing is not None:
-            stored = await storage.with_input(connection, existing.snapshot)
-            if redactor is not None:
-                stored = stored.model_copy(update={"input": redactor.value(stored.input)})
-            attachable(stored, snapshot)
-            # The process that created the run may have crashed before the effects.
-            await ensure(connection, existing)
-            return existing, False
-        if leftover is not None:
-            raise leftover
-
-
-def attachable(run: RunSnapshot, requested: RunSnapshot) -> None:
-    """Raise `OperationRejected` if an existing run differs from the requested one, or `RunEnded` if it was purged."""
-    refuse_purged(run)
-    if requested.origin is not None and requested.origin.turn == "unnamed" and run.origin != requested.origin:
-        raise OperationRejected(
-            f"A copy of this notebook has just taken the run id {run.run}. Run the cell again.", "run_conflict"
-        )
-    if run.finishes:  # a program that starts the same run treats it as an ordinary one
-        requested = requested.model_copy(update={"conversation": True})
-    if requested.driver == "cell" and requested.fork is None:  # a block enters a fork like any other run
-        requested = requested.model_copy(update={"fork": run.fork})
-    if same(run.input, requested.input):
-        requested = requested.model_copy(update={"input": run.input})
-    if _identity(run) != _identity(requested):
-        pairs = zip(_IDENTITY, _identity(run), _identity(requested), strict=True)
-        differences = " and ".join(name for name, old, new in pairs if old != new)
-        if "cell" in (run.driver, requested.driver):
-            differences = "way of being started"
-        raise OperationRejected(
-            f"Run id {run.run} is taken by a run with a different {differences}:\n  existing: {_describe(run)}\n  "
-            f"requested: {_describe(requested)}\nUse another run id, or start it in the same way with the same agent "
-            "and input to attach to it.",
-            "run_conflict",
-        )
-
-
-def refuse_purged(run: RunSnapshot) -> None:
-    if run.reserved:
-        raise RunEnded(
-            f"Run {run.run} was purged. It made unsafe calls, so its id cannot be used again. To repeat its work, use "
-            "another id."
-        )
-    if run.status == "purged":
-        free = datetime.fromisoformat((run.final and run.final.at) or run.created) + timedelta(hours=PURGED_HOURS)
-        raise RunEnded(
-            f"Run {run.run} was purged, and its id is reserved until {free:%Y-%m-%d %H:%M} UTC. Use another id."
-        )
-
-
-_MODES = ("conversation", "saga", "fork", "step")
-_IDENTITY = ("kind", "name", "driver", "parent", "input", *(f"{mode} setting" for mode in _MODES))
-
-
-def _identity(run: RunSnapshot) -> tuple[object, ...]:
-    fork = run.fork and run.fork.model_dump(exclude={"calls"})  # a running original makes further calls
-    return run.what, run.type, run.driver, run.parent, digest(run.input), run.conversation, run.saga, fork, run.stepping
-
-
-def _describe(run: RunSnapshot) -> str:
-    child = f", a child of {run.parent}" if run.parent else f", from {run.origin.name}" if run.origin else ""
-    if run.driver == "cell":
-        called = f"agent {run.shown_type}, called with Durable" if run.shown_type != TYPE else "a block of book.run"
-        return f"{called}({run.run!r}){child}"
-    modes = "".join(f", with {mode}" for mode, on in zip(_MODES, _identity(run)[-len(_MODES) :], strict=True) if on)
-    return f"{run.what} {run.type} driven by a {run.driver}{child}{modes}, input {_abbreviate(run.input)}"
-
-
-_SHORT = 80
-
-
-def _abbreviate(value: JsonValue) -> str:
-    text = json.dumps(value, ensure_ascii=False)
-    # Add a digest, because two long inputs may differ only in the truncated part.
-    return text if len(text) <= _SHORT else f"{text[:_SHORT]}… ({digest(value)[:12]})"
-
-
-async def refuse_leftover_journal(connection: Connection, snapshot: RunSnapshot) -> None:
-    """Raise `OperationRejected` if the id has a journal but no run. A new run would replay the old run's results."""
-    leftover = await _leftover_journal(connection, snapshot)
-    # Load the run after the journal, because another process may have started this run in between.
-    if leftover is not None and await storage.load(connection, snapshot.run) is None:
-        raise leftover
-
-
-async def _leftover_journal(connection: Connection, snapshot: RunSnapshot) -> OperationRejected | None:
-    tail = await connection.last(JOURNAL, connection.names.journal(snapshot.run, snapshot.step_name), rare=True)
-    if tail is None:
-        return None
-    return OperationRejected(
-        f"Run id {snapshot.run} has a journal (record {tail.seq}) but no run: the snapshot was deleted or purged. Use "
-        "another run id, or purge this one.",
-        "run_conflict",
-    )
 
 
 async def cancel(connection: Connection, run: str, reason: str | None = None) -> Versioned:
@@ -551,9 +419,6 @@ async def _save_and_wake(connection: Connection, current: Versioned, updated: Ru
 # A run held by a notebook cell is never dispatched to a worker. The cell's book acquires the run by writing its own id
 # into the snapshot with compare-and-swap. Another book checks whether that book is alive before taking over.
 
-TYPE = "cell"
-"""The run type of runs that a notebook cell executes itself. No worker serves this type."""
-
 
 def first_of_cell(
     run: str, *, book: str, created: str, title: str | None = None, origin: Origin | None = None,
@@ -561,7 +426,7 @@ def first_of_cell(
 ) -> RunSnapshot:  # fmt: skip
     """Return the first snapshot of a run held by a cell. `agent` is set if the run wraps a single agent."""
     return RunSnapshot(
-        run=run, title=title, what="workflow", type=TYPE, driver="cell", book=book, created=created,
+        run=run, title=title, what="workflow", type=CELL_TYPE, driver="cell", book=book, created=created,
         step=StepSnapshot(), origin=origin, labels={"agent": agent} if agent else {},
     )  # fmt: skip
 

@@ -28,6 +28,9 @@ PURGED_HOURS = 720
 
 TERMINAL: frozenset[str] = frozenset({"completed", "failed", "cancelled", "aborted", "purged"})
 
+CELL_TYPE = "cell"
+"""The run type of runs that a notebook cell executes itself. No worker serves this type."""
+
 OTHER_CODE = "it was started with another definition of"
 """Prefix of the halt reason when no running process has the code that the run was started with."""
 

@@ -35,8 +35,8 @@ from agentbook.runs.snapshots import RunSnapshot
 from agentbook.worker.attempt import attempt
 from agentbook.worker.event_loops import enter_run
 from agentbook.worker.registry import registration_of, sub_agents_of
-from agentbook.worker.routing_and_versions import KnownCode, has_version
 from agentbook.worker.turn import Turn, TurnTask
+from agentbook.worker.who_executes_a_run import KnownCode, has_version
 
 Outlook = Literal["continues", "asks", "pinned", "skipped", "halts", "unchecked"]
 

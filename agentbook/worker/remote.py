@@ -49,10 +49,10 @@ from agentbook.worker.remote_turn import (
     TaskEnd,
     plain_state,
 )
-from agentbook.worker.routing_and_versions import KnownCode
 from agentbook.worker.task_context import TaskContext
 from agentbook.worker.task_delivery import Execution, Settlement
 from agentbook.worker.turn import Turn, TurnTask
+from agentbook.worker.who_executes_a_run import KnownCode
 from agentbook.worker.worker import Worker, ensure_queue
 
 log = logging.getLogger(__name__)

@@ -66,10 +66,10 @@ from agentbook.settings import Settings
 from agentbook.worker.attempt import attempt, end_raised
 from agentbook.worker.event_loops import Loops, enter_run
 from agentbook.worker.registry import Registration, registration_of, sub_agents_of
-from agentbook.worker.routing_and_versions import ANY_MODULE, KnownCode, ask_owner, find_successor
 from agentbook.worker.stopping import record_stop
 from agentbook.worker.time_limits import Stopwatch, end_if_overdue, grace_period, has_unsafe_call
 from agentbook.worker.turn import Turn, TurnTask
+from agentbook.worker.who_executes_a_run import ANY_MODULE, KnownCode, ask_owner, find_successor
 
 log = logging.getLogger(__name__)
 

@@ -25,9 +25,9 @@ from agentbook.runs.events import Dispatch
 from agentbook.runs.liveness import Superseded
 from agentbook.settings import Settings
 from agentbook.worker.event_loops import Loops, Within
-from agentbook.worker.routing_and_versions import KnownCode, Owner
 from agentbook.worker.task_delivery import Execution, end_waiting
 from agentbook.worker.time_limits import has_unsafe_call
+from agentbook.worker.who_executes_a_run import KnownCode, Owner
 
 log = logging.getLogger(__name__)
 

@@ -449,7 +449,7 @@ _ENGINE = (
     ),
     Guard(
         "a journal without its run is no fresh start",
-        "runs/control.py",
+        "runs/idempotent_start.py",
         "        if (leftover := await _leftover_journal(connection, snapshot)) is None:\n",
         "        if (leftover := None) is None:\n",
         "live/runs/test_start.py::test_a_journal_without_its_run_is_refused",
@@ -1061,7 +1061,7 @@ _OWNERSHIP = (
     ),
     Guard(
         "ownership: only a worker takes a run that it has not named",
-        "worker/routing_and_versions.py",
+        "worker/who_executes_a_run.py",
         "if not self.is_named(run) or (",
         "if (",
         "live/worker/test_code_binding.py::test_a_book_that_is_no_worker_neither_takes_nor_halts_a_run_that_it_has_not_named",

@@ -12,7 +12,8 @@ from agentbook.book.outcome import until
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import RUNS
 from agentbook.runs import storage
-from agentbook.runs.control import cancel, start
+from agentbook.runs.control import cancel
+from agentbook.runs.idempotent_start import start
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 

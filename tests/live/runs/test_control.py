@@ -8,7 +8,8 @@ from reasons import raises_reason
 
 from agentbook.errors import OperationRejected, RunEnded, RunNotFound
 from agentbook.runs import liveness, storage
-from agentbook.runs.control import cancel, resume, retry, start
+from agentbook.runs.control import cancel, resume, retry
+from agentbook.runs.idempotent_start import start
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 

@@ -21,8 +21,8 @@ from agentbook.cli.app import app
 from agentbook.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, ServerError, UsageError
 from agentbook.jetstream import copy_detection, embedded, stream_backups, streams
 from agentbook.jetstream.server import Folder, users_of
-from agentbook.runs import control, storage
-from agentbook.runs.copied_books import in_a_copy
+from agentbook.runs import control, idempotent_start, storage
+from agentbook.runs.suspended_copies import in_a_copy
 from agentbook.settings import Settings
 
 pytestmark = pytest.mark.live
@@ -77,7 +77,7 @@ def waiting(book, run_id, seconds=0, what=order):
 
 def queued(book, run_id):
     """A run whose task no worker has taken."""
-    book.service.call(control.start, book.connection, first_snapshot(payer, run_id, "pay", book="gone"))
+    book.service.call(idempotent_start.start, book.connection, first_snapshot(payer, run_id, "pay", book="gone"))
 
 
 async def enter(book):

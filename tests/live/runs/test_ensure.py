@@ -10,9 +10,10 @@ from agentbook import LoopBounds, failpoints
 from agentbook.jetstream.streams import HISTORY, TASKS, TIMERS
 from agentbook.journal.records import Wait
 from agentbook.runs import storage
-from agentbook.runs.control import cancel, fail, resume, retry, start
+from agentbook.runs.control import cancel, fail, resume, retry
 from agentbook.runs.dispatching import ensure
 from agentbook.runs.engine import Engine
+from agentbook.runs.idempotent_start import start
 from agentbook.runs.snapshots import StepSnapshot
 from agentbook.runs.transitions import dispatched
 from agentbook.runs.wake_conditions import Arrival

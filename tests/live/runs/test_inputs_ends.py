@@ -22,9 +22,9 @@ from agentbook.jetstream.streams import INPUTS, TASKS
 from agentbook.journal.records import Wait
 from agentbook.journal.redaction import Redactor
 from agentbook.runs import control, inputs, storage
-from agentbook.runs.control import start
 from agentbook.runs.engine import Engine
 from agentbook.runs.events import StepEvent
+from agentbook.runs.idempotent_start import start
 from agentbook.runs.inputs import StoredInput, outcome, settle_ended
 from agentbook.runs.wake_conditions import Arrival
 

@@ -15,10 +15,10 @@ from agentbook.jetstream.streams import HISTORY, JOURNAL, RUNS, TASKS, TIMERS
 from agentbook.journal.records import Wait, decode
 from agentbook.journal.redaction import Redactor
 from agentbook.runs import control, inputs, liveness, periodic_repair, storage
-from agentbook.runs.control import start
 from agentbook.runs.dispatching import ensure
 from agentbook.runs.engine import Engine
 from agentbook.runs.events import StepEvent
+from agentbook.runs.idempotent_start import start
 from agentbook.runs.periodic_repair import Reconciler
 from agentbook.runs.retention import purge
 from agentbook.runs.snapshots import Final, StepSnapshot

@@ -20,8 +20,9 @@ from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import DEAD, HISTORY, RUNS, TASKS
 from agentbook.runs import storage
 from agentbook.runs.consumer import replay_dead_letter
-from agentbook.runs.control import cancel, resume, start
+from agentbook.runs.control import cancel, resume
 from agentbook.runs.engine import DURABLE, MAX_DELIVERED, Engine
+from agentbook.runs.idempotent_start import start
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 

@@ -10,7 +10,7 @@ from agentbook import failpoints
 from agentbook.errors import ConfigError, OperationRejected, RunEnded
 from agentbook.jetstream.streams import JOURNAL, RUNS
 from agentbook.runs import storage
-from agentbook.runs.control import start
+from agentbook.runs.idempotent_start import start
 from agentbook.runs.snapshots import Final
 from agentbook.runs.transitions import finish
 

@@ -11,9 +11,10 @@ from agentbook import LoopBounds, RetryPolicy
 from agentbook.jetstream.streams import DEAD, TIMERS
 from agentbook.journal.records import ErrorInfo, Wait
 from agentbook.runs import storage
-from agentbook.runs.control import cancel, fail, start
+from agentbook.runs.control import cancel, fail
 from agentbook.runs.dispatching import ensure
 from agentbook.runs.engine import Engine
+from agentbook.runs.idempotent_start import start
 from agentbook.runs.snapshots import StepSnapshot
 from agentbook.runs.transitions import with_clocks_started
 from agentbook.runs.wake_conditions import Arrival

@@ -210,7 +210,7 @@ def test_agents_of_ended_runs_are_released(book):
 
 
 def test_agents_of_runs_that_ended_unnoticed_are_released(book, monkeypatch):
-    monkeypatch.setattr("agentbook.worker.routing_and_versions._SWEEP_FROM", 2)
+    monkeypatch.setattr("agentbook.worker.who_executes_a_run._SWEEP_FROM", 2)
     known = book.worker.known
     known._sweep_at = 2
     waits = book.start(counter("one"), run_id="waits")

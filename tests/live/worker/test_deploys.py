@@ -34,7 +34,7 @@ from agentbook.book.code_loading import load_source
 from agentbook.jetstream.streams import HISTORY, INPUTS, JOURNAL, MEMO, RUNS
 from agentbook.runs.diagnosis import examine_runs
 from agentbook.worker.dry_run import predict
-from agentbook.worker.routing_and_versions import KnownCode
+from agentbook.worker.who_executes_a_run import KnownCode
 
 pytestmark = pytest.mark.live
 
@@ -105,7 +105,7 @@ def test_a_script_reports_that_it_continues_a_run_with_changed_code(new_book, ca
     book = waiting(new_book, desk("old"), conversation=True).book
     for release in ("old", "new"):
         book.start(desk(release), "Refund me.", run_id="r", conversation=True)
-    assert [record.name for record in caplog.records].count("agentbook.worker.routing_and_versions") == 1
+    assert [record.name for record in caplog.records].count("agentbook.worker.who_executes_a_run") == 1
 
 
 def test_a_pinned_run_waits_for_its_version_and_says_so(new_book):

@@ -14,7 +14,7 @@ from agentbook.authoring import Handler
 from agentbook.book.starting import first_snapshot
 from agentbook.errors import RunCancelledError, RunHalted
 from agentbook.jetstream.streams import JOURNAL, TASKS
-from agentbook.runs.control import start
+from agentbook.runs.idempotent_start import start
 from agentbook.runs.timers import now_of
 from agentbook.worker.task_delivery import Execution
 

@@ -6,7 +6,7 @@ from dataclasses import FrozenInstanceError
 import pytest
 
 from agentbook.authoring import Agent, tool
-from agentbook.durable.fingerprints import source
+from agentbook.durable.code_fingerprints import source
 from agentbook.errors import ConfigError
 from agentbook.models import ScriptedModel, ToolSpec
 
