@@ -16,6 +16,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Mapping
 from concurrent import futures
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextvars import copy_context
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -62,7 +63,7 @@ from agentbook.durable.reconcilers import fence_argument
 from agentbook.durable.step_functions import Reconcile, StepCall
 from agentbook.durable.step_identity import is_serializable
 from agentbook.durable.step_roles import WithRole
-from agentbook.durable.workflow_context import WorkflowContext
+from agentbook.durable.workflow_context import WorkflowContext, pin_before_run
 from agentbook.errors import (
     CancelSignal,
     ConfigError,
@@ -204,9 +205,11 @@ class AgentSession:
     def open_sync(cls, agent: str, run_id: str, *, book: Book | None = None) -> Generator[Self]:
         """Like `open`, for synchronous code. The session gets an event loop in a thread of its own."""
         opened, released, closed = futures.Future[Self](), futures.Future[None](), futures.Future[None]()
+        caller = copy_context()
 
         async def hold() -> None:
             try:
+                await asyncio.create_task(pin_before_run(run_id), context=caller)
                 async with cls.open(agent, run_id, book=book) as session:
                     opened.set_result(session)
                     await asyncio.wrap_future(released)

@@ -53,12 +53,13 @@ class CodeExecution:
     """One execution of a workflow, a cell's block, a handler or a safe tool.
 
     Attributes:
-        run: the `WorkflowContext` of its code; None for the block of a cell.
+        run: the `WorkflowContext` of its code.
         tasks: its tasks that have not ended. `root` is the first.
         since: for a cell, the sequence at which this try started; otherwise 0.
         now: the time of the last result that the code received.
         over: True once the code and all its calls have ended.
         left: True once the block of a cell has exited. Tasks that it started may still make calls.
+        has_added: True once it has made a call that an ``added`` override has released.
         counts: how often it has made each call, in any task.
         cancelled_calls: the cancelled calls of a cell that are not recorded as such yet.
         failed_agents: the adapters' invocations that have raised, as the prefix of their steps and their identity.
@@ -68,8 +69,8 @@ class CodeExecution:
 
     __slots__ = (
         "_catch_up_timeout", "_cell", "_clock", "_errors", "_fired", "_marks", "_started", "_started_monotonic",
-        "_tried", "_within", "abandoned", "cancelled_calls", "counts", "failed_agents", "left", "matched", "now",
-        "order", "over", "refusal", "root", "run", "since", "tasks", "timers", "unmatched",
+        "_tried", "_within", "abandoned", "cancelled_calls", "counts", "failed_agents", "has_added", "left",
+        "matched", "now", "order", "over", "refusal", "root", "run", "since", "tasks", "timers", "unmatched",
     )  # fmt: skip
 
     def __init__(self, writer: Writer, context: ExecutionContext, *, since: int = 0) -> None:
@@ -80,7 +81,7 @@ class CodeExecution:
         self.tasks = {self.root}
         self.since = since
         self.now = datetime.fromisoformat(writer.fold.began)
-        self.over = self.left = False
+        self.over = self.left = self.has_added = False
         self.timers = CodeTimers(context.clock)
         self.matched = MatchedSteps(in_cell=in_cell)
         self.unmatched = UnmatchedCalls(facts, recorded.steps, turn, in_cell=in_cell)
@@ -129,9 +130,9 @@ class CodeExecution:
     def was_observed(self, seq: int) -> bool:
         return any(observed == seq for observed, _ in self._errors)
 
-    def visible_errors(self, task: CodeTask) -> list[int]:
-        """Return the sequences of the errors that `task` may have seen, and on which its next call may depend."""
-        return [seq for seq, observer in self._errors if task.can_see(observer)]
+    def visible_errors(self, task: CodeTask | None) -> list[int]:
+        """Return the sequences of the errors that `task` (None: any) may have seen, on which its calls may depend."""
+        return [seq for seq, observer in self._errors if task is None or task.can_see(observer)]
 
     @property
     def alone(self) -> bool:
@@ -173,10 +174,9 @@ class CodeExecution:
                 may_be_received = found[1] == "undecided" or (found[0] in self.unmatched and self._can_catch_up)
                 waits = may_be_received and clock() < deadline
                 return ReplayState(name, unmatched=found[0]) if waits else ReplayState(name, abandoned=found[0])
-            added = facts.added_at(name)
             markers = self.unmatched.relevant_to(journal.writer, name, call, self.order.first_released)
-            step = next((marker.name for marker in markers if marker.seq > added), None)
-            tool = journal.unmatched_tool(added) if call and journal.execution is self else None
+            step = next((marker.name for marker in markers if not facts.excuses(name, marker)), None)
+            tool = journal.unmatched_tool(name) if call and journal.execution is self else None
             if step is None and tool is None:
                 return CAUGHT_UP
             remaining = len(self.unmatched) + self.order.remaining - journal.position

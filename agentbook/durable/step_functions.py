@@ -61,14 +61,14 @@ _SCALARS = (str, int, float, bytes, types.NoneType)
 _AWAITED = (collections.abc.Awaitable, collections.abc.Coroutine)
 
 
-step_stack: ContextVar[tuple[tuple[object, str], ...]] = ContextVar("step_stack", default=())
-"""The steps whose functions enclose the current code, each with its journal, outermost first."""
+step_stack: ContextVar[tuple[tuple[object, str, CodeTask | None], ...]] = ContextVar("step_stack", default=())
+"""The steps whose functions enclose the current code, each with its journal and its caller, outermost first."""
 
 
 def running_steps(journal: object) -> tuple[str, ...]:
     """Return the names of the steps of `journal` whose functions enclose the current code, outermost first."""
     running = step_stack.get()
-    return tuple([name for owner, name in running if owner is journal]) if running else ()
+    return tuple([name for owner, name, _ in running if owner is journal]) if running else ()
 
 
 class Task:

@@ -60,7 +60,7 @@ from agentbook.ids import named_child_id, outside_key, step_key
 from agentbook.journal.approval_requests import changed_arguments, verdict
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.fold import Facts
-from agentbook.journal.records import Answer, ErrorOutcome, Record, Resolution, Role, StepValue, usage_in
+from agentbook.journal.records import Answer, ErrorOutcome, Observed, Record, Resolution, Role, StepValue, usage_in
 from agentbook.journal.repeated_calls import StepCheck
 from agentbook.journal.saga_compensation import saga_has_ended
 from agentbook.journal.tool_results import denial_text, sharing_advice
@@ -150,6 +150,8 @@ class Steps:
             facts = self.facts
             if call.name in facts.steps and (recorded := self._recorded(call)) is not None:
                 self._journal.replayed += 1
+                if facts.rulings:
+                    self._note_matched(call)
                 tracing.answered("replayed", {"agentbook.call": call.name})
                 return recorded
             if self._context.undoing is not None or (facts.failed and not facts.failed.keys().isdisjoint(call.sagas)):
@@ -173,6 +175,18 @@ class Steps:
             raise running.outcome
         return running.outcome
 
+    def _note_matched(self, call: StepCall) -> None:
+        """Record that the code still makes a step that ``added`` excuses, so that an edit of that step halts the run.
+
+        In a cell this counts only after an added call, because the added calls of a later cell may be yet to come.
+        """
+        execution, marker = execution_behind(call), self.facts.steps[call.name].marker
+        if marker is None or self._context.ended:
+            return
+        execution.has_added |= marker.seq > self.facts.added_at(None)
+        if (execution.has_added or not self._in_cell) and self.facts.excuses(None, marker):
+            self._writer.append_soon(Observed(matched=call.name))  # waiting would change the order of the results
+
     async def _leave(self, call: StepCall, running: InFlightStep) -> None:
         """Cancel a step if its last caller was cancelled, and wait until its outcome is recorded."""
         # In a cell, an interrupted caller leaves its step running. For an agent, see `cancel_agent`.
@@ -189,7 +203,7 @@ class Steps:
                 f"Saga {call.saga!r} has ended, so it cannot compensate {call.name!r}. Put the step into a saga with "
                 "another name: run.saga(name)"
             )
-        running = self.in_flight[call.name] = InFlightStep(self._journal, call.name, 0 if use is None else use.order)
+        running = self.in_flight[call.name] = InFlightStep(self._journal, call, 0 if use is None else use.order)
         running.write_behind = behind and call.replay == "safe" and call.described is None and call.saga is None
         needs_budget = call.described is not None and call.role == "model" and use is None
         run = self._run_agent if call.agent is not None else self._run_request if needs_budget else self._run
@@ -267,6 +281,7 @@ class Steps:
             markers = execution.unmatched.relevant_to(self._writer, call.asked, call, first)
             newest = max((marker.seq for marker in markers), default=None)
             call = call._replace(metadata={**call.metadata, "unmatched": newest})
+            execution.has_added |= newest is not None
         return decision, self._as_approved(call)
 
     def _as_approved(self, call: StepCall) -> StepCall:
@@ -328,7 +343,7 @@ class Steps:
 
     async def reconcile(self, call: StepCall) -> Record | None:
         """Ask the reconciler about a stopped step whose outcome is unknown. Return the resolution, or None."""
-        await self._ask_reconciler(call, InFlightStep(self._journal, call.name))
+        await self._ask_reconciler(call, InFlightStep(self._journal, call))
         return self.facts.steps[call.name].resolution
 
     async def cancel_all(self) -> None:
@@ -640,10 +655,10 @@ class InFlightStep:
     _task: asyncio.Task[None] | None = None
     _cancellable: asyncio.Task[object] | None = None
 
-    def __init__(self, journal: object, name: str, order: int = 0) -> None:
-        self.name = name
+    def __init__(self, journal: object, call: StepCall, order: int = 0) -> None:
+        self.name = call.name
         self.order = order
-        self._journal = journal
+        self._frame = journal, call.name, call.caller
         self._waiters: list[asyncio.Future[None]] = []
 
     def start(self, work: Coroutine[object, object, StepOutcome], on_end: Callable[[InFlightStep], None]) -> None:
@@ -699,7 +714,7 @@ class InFlightStep:
         task = asyncio.current_task()
         assert task is not None, "a coroutine runs in a task"
         cancellations, limit = task.cancelling(), None if timeout is None else asyncio.timeout(timeout)
-        token = step_stack.set((*step_stack.get(), (self._journal, self.name)))
+        token = step_stack.set((*step_stack.get(), self._frame))
         self._cancellable = task
         try:
             if limit is None:

@@ -42,6 +42,7 @@ from agentbook.durable.tool_call_types import (
 )
 from agentbook.durable.tool_calls import ToolRunner, ms_since
 from agentbook.errors import (
+    CancelSignal,
     Committed,
     Fenced,
     JournalError,
@@ -237,13 +238,13 @@ class TurnJournal:
             self._mismatch = self._mismatch or decision.reason
         raise decision.reason
 
-    def unmatched_tool(self, after: int) -> str | None:
-        """Return an unsafe tool call of this attempt, later than the record `after`, that the code has not made yet."""
+    def unmatched_tool(self, step: str) -> str | None:
+        """Return an unsafe tool call of this attempt that the code has not made yet, and that `step` must wait for."""
         for call in self.writer.fold.attempt(self.writer.place.attempt).tool_calls():
             intent, failed = call.intent, not call.outcome_unknown and call.result and call.result.error
             if intent is None or intent.replay == "safe" or failed:
                 continue
-            if call.position >= self.position and intent.seq > after:
+            if call.position >= self.position and not self.writer.fold.facts.excuses(step, intent):
                 return intent.name
         return None
 
@@ -641,6 +642,10 @@ class TurnJournal:
     def stop_reason(self) -> Signal | JournalError | None:
         """The reason why no further call may start, or None."""
         return self.writer.ended_by or self._stopped or self._mismatch
+
+    @property
+    def cancelled(self) -> bool:
+        return isinstance(self._stopped, CancelSignal)
 
     def check(self) -> None:
         if (reason := self.stop_reason) is not None:

@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast, overload
 from agentbook import codec
 from agentbook.durable import agent_calls, parallel
 from agentbook.durable.code_execution import CodeExecution, execution_of
-from agentbook.durable.code_tasks import CodeTask, active_task, library
+from agentbook.durable.code_tasks import CodeTask, active_task, blocks, library
 from agentbook.durable.code_timers import CodeTimer
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.gate import ForkDiverged
@@ -36,6 +36,7 @@ from agentbook.durable.step_functions import (
     named_arguments,
     running_steps,
     step_call,
+    step_stack,
 )
 from agentbook.durable.step_matching import StepMatcher, take_back
 from agentbook.durable.steps import HeldStep, StepOutcome, Steps
@@ -45,7 +46,7 @@ from agentbook.ids import step_key
 from agentbook.journal.approval_requests import approval_id, approval_prompt
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fenced_writer import Writer
-from agentbook.journal.records import Answer, Mismatch, Replay, StepAbandoned
+from agentbook.journal.records import Answer, Mismatch, Observed, Replay, StepAbandoned
 from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.journal.workflow_records import Asked, NamedRecords
 from agentbook.wrappers import ForeignAgent
@@ -68,6 +69,19 @@ async def leave_run() -> None:
     writer, loop = ahead_of
     if writer.behind:
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(writer.decide_pending(), loop))
+
+
+async def pin_before_run(other: str) -> None:
+    """Pin the errors that the calling code may have seen, because the run that it starts may be their fallback.
+
+    Call it before the run `other` exists, on any loop. Raises as `Writer.append`.
+    """
+    tasks = active_task.get(), *(caller for _, _, caller in step_stack.get())
+    # A cell cannot tell which of its tasks has started a thread, so the errors of all of them count.
+    cells = [(cast("CodeExecution", block), None) for block in blocks.get() if not block.left]
+    for execution, task in (*cells, *((execution_of(task), task) for task in tasks if task)):
+        if (run := cast("WorkflowContext", execution.run)).id != other:
+            await run._pin(execution, task)  # pyright: ignore[reportPrivateUsage] - of one module
 
 
 class WorkflowContext:
@@ -94,6 +108,7 @@ class WorkflowContext:
         place = journal.writer.place
         self.id, self._step_id, self.iteration, self.attempt = place.run, place.step, place.iteration, place.attempt
         self._journal = journal
+        self._loop = asyncio.get_running_loop()
         self._context = context or ExecutionContext()
         self._checks = UsageChecks(journal, self._context)
         self._named = NamedRecords(journal.writer)
@@ -138,6 +153,23 @@ class WorkflowContext:
                 with suppress(asyncio.CancelledError):  # a timeout must not drop the result that the caller has now
                     await asyncio.wait([writing])
             writing.result()
+
+    @library
+    async def _pin(self, execution: CodeExecution, task: CodeTask | None) -> None:
+        """Pin the errors and timeouts that are visible to `task`. Call it on any loop."""
+
+        def unpinned() -> list[int]:
+            return sorted(set(execution.visible_errors(task)) - self._named.facts.pinned_errors)
+
+        async def record() -> None:
+            async with self._pausing.active_call():
+                for cancelled in execution.cancelled_calls:
+                    await self._waits.pin_cancelled_calls(cancelled.task)
+                if after := unpinned():
+                    await self._journal.writer.append(Observed(after=after))
+
+        if (execution.cancelled_calls or unpinned()) and not (self._checks.ended or self._journal.cancelled):
+            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(record(), self._loop))
 
     @property
     def _execution(self) -> CodeExecution:

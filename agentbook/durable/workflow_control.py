@@ -39,6 +39,7 @@ class WorkflowControl:
         # A run that has ended retries nothing, so its code receives the recorded errors.
         writer = self.run._journal.writer
         execution = CodeExecution(writer, self.run._context, since=0 if self.run._checks.ended else writer.fold.upto)
+        execution.run = self.run
         execution.abandoned = self.run._main.abandoned  # a fallback may be in another block
         return execution
 

@@ -23,6 +23,7 @@ from agentbook.journal.records import (
     Commit,
     InputPlaced,
     ModelResponse,
+    Observed,
     Pause,
     Purged,
     Question,
@@ -493,7 +494,7 @@ def pinned_errors(records: Sequence[Record]) -> Iterator[Violation]:
                 if error.seq in pinned_by and error.seq not in retried:
                     text = f"its error at record {error.seq} is pinned by record {pinned_by[error.seq].seq}"
                     yield _violation("a step with a pinned error does not run again", text, error, record)
-        for seq in record.after if isinstance(record, StepAttempt | Question | StepRuling) else ():
+        for seq in record.after if isinstance(record, StepAttempt | Question | StepRuling | Observed) else ():
             pinned_by.setdefault(seq, record)
             if seq not in errors:
                 text = f"it pins record {seq}, which is not an earlier error"

@@ -254,6 +254,12 @@ class Writer:
                 return value
         return await self.append(record, what=what)
 
+    def append_soon(self, record: Record) -> None:
+        """Queue a record without waiting for it. It is stored at once, and before any later call starts."""
+        if not self._ended:
+            self._orphaned += ((record, "a record"),)
+            self._sending = self._sending or asyncio.create_task(self._send(), name=f"records of {self.place.run}")
+
     async def confirm_soon(self) -> None:
         """Check that this writer is not fenced. Skip the check if a write is in flight and the queue has room."""
         if not (self._sending and self._may_queue):
@@ -265,12 +271,12 @@ class Writer:
         return len(self._queue) < GROUP and not (ending or self._orphaned or self._outcomes_in_flight)
 
     async def _send(self) -> None:
-        """Store the queued step values.
+        """Store the queued records.
 
         The lock is released after each batch, so that a time limit can interrupt a series of steps.
         """
         try:
-            while self._queue and not self._ended:
+            while (self._queue or self._orphaned) and not self._ended:
                 await self.decide_pending()
         except (Signal, AgentbookError, ApiError, PublishError) as error:
             # The values stay queued. The writer's next caller either stores them or gets the error.
@@ -368,7 +374,7 @@ class Writer:
             await self.wait_while_closing()
         if self.parent is not None:
             await self.parent.confirm_held()
-        if self._queue:
+        if self._queue or self._orphaned:
             await self.decide_pending()
         just_confirmed = asyncio.get_running_loop().time() - self._stored_at <= _JUST_NOW
         if not just_confirmed or self._pending or self._ended or self.ended_by:

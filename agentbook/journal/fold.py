@@ -31,6 +31,7 @@ from agentbook.journal.records import (
     HistoryEdited,
     InputPlaced,
     ModelResponse,
+    Observed,
     Pause,
     Question,
     QuestionClosed,
@@ -225,6 +226,8 @@ class Fold:
                     self.facts.tried, resumed = record.seq, True
                 if resumed:
                     self.facts.tried_at = record.at
+                if self.holder is not None and record.code != self.holder.code:
+                    self.facts.code_changed = record.seq
                 self.holder, self.book = record, self.book or record.book
             case ModelResponse():
                 past.calls[record.position] = record
@@ -572,11 +575,13 @@ class Facts:
         abandoned: the unsafe steps whose results a cell has not received, by name.
         refused_fallbacks: maps each call that was rejected as a fallback to the abandoned step.
         rulings: the user's overrides for changed code.
+        matched: the newest record that a step was matched after an ``added`` override, by name.
+        code_changed: sequence of the newest claim whose code differs from that of the claim before it.
         placed: the inputs that named steps have read.
         stopped: the newest stop of an answer.
         edited: the newest result of the agent's `history` hook.
-        pinned_errors: errors that replay must raise again, because an unsafe step or a question followed them in a task
-            that could observe them.
+        pinned_errors: errors that replay must raise again, because an unsafe step, a question or the start of another
+            run followed them in a task that could observe them.
         retried: errors whose step the user has asked to retry.
         tried: sequence of the latest retry. Unpinned errors and timeouts before it are not replayed.
         tried_at: timestamp of the latest retry, or "".
@@ -595,6 +600,8 @@ class Facts:
     abandoned: dict[str, StepAbandoned] = field(default_factory=dict[str, StepAbandoned])
     refused_fallbacks: dict[str, str] = field(default_factory=dict[str, str])
     rulings: list[StepRuling] = field(default_factory=list[StepRuling])
+    matched: dict[str, Observed] = field(default_factory=dict[str, Observed])
+    code_changed: int = 0
     placed: tuple[InputPlaced, ...] = ()
     stopped: Stopped | None = None
     edited: HistoryEdited | None = None
@@ -654,6 +661,10 @@ class Facts:
                 self.abandoned[record.name] = record
             case StepRuling():
                 self._rule(record)
+            case Observed(matched=str() as name):
+                self.matched[name] = record
+            case Observed():
+                self.pinned_errors.update(record.after)
             case InputPlaced() if record.before is not None:
                 self.placed += (record,)
             case Stopped():
@@ -670,6 +681,7 @@ class Facts:
             *self.timers.values(), *self.questions.values(), *self.answers.values(), *self.failed.values(),
             *self.compensated.values(), *self.rulings, *self.closed.values(), *self.slept.values(),
             *self.fired.values(), *self.placed, *self.abandoned.values(), *filter(None, (self.stopped, self.edited)),
+            *self.matched.values(),
         )  # fmt: skip
         return sorted((*steps, *others), key=lambda record: record.seq)
 
@@ -695,6 +707,15 @@ class Facts:
         """Return the sequence of the newest ``added`` override for `name` (None: any name), or 0."""
         added = (ruling.seq for ruling in self.rulings if ruling.ruling == "added" and name in (None, ruling.name))
         return max(added, default=0) if self.rulings else 0
+
+    def excuses(self, name: str | None, start: StepAttempt | ToolIntent) -> bool:
+        """Return whether an ``added`` override lets the calls `name` (None: any) run while `start` is unmatched.
+
+        The user has judged one version of the code. Once that has changed, or has matched the recorded call, a new call
+        in its place may be the same work.
+        """
+        matched = self.matched.get(start.name)
+        return self.added_at(name) > max(start.seq, self.code_changed, matched.seq if matched else 0)
 
     def seen_error(self, name: str, tried: int = 0, pinned_before: int = 0) -> StepError | None:
         """Return the recorded error that replay must raise for a step, or None if the step should run.

@@ -96,6 +96,7 @@ def _dump(fold: Fold) -> Json:
         "retried": sorted(fold.facts.retried),
         "tried": fold.facts.tried,
         "tried_at": fold.facts.tried_at,
+        "code_changed": fold.facts.code_changed,
         "refused_fallbacks": fold.facts.refused_fallbacks,
         "intents": [_call(call) for call in fold.intents.values()],
         "uncertain": [seq if seq in fold.intents else _call(call) for seq, call in fold.unknown_calls.items()],
@@ -114,7 +115,7 @@ def _load(stored: Json) -> Fold:
     facts = Facts.of(map(_as_record, stored["facts"]))
     # These are stored separately, because the records that they derive from may have been replaced in the facts.
     facts.pinned_errors, facts.retried = set(stored["stood_on"]), set(stored["retried"])
-    facts.refused_fallbacks = stored["refused_fallbacks"]
+    facts.refused_fallbacks, facts.code_changed = stored["refused_fallbacks"], stored["code_changed"]
     facts.tried, facts.tried_at = stored["tried"], stored["tried_at"]
     return Fold(
         **{name: stored[name] for name in _PLAIN},

@@ -450,6 +450,19 @@ class StepAbandoned(Envelope, frozen=True):
     fallback: str | None = None
 
 
+class Observed(Envelope, frozen=True):
+    """The code has done something that affects later replays, and that no other record shows.
+
+    Attributes:
+        after: as in `StepAttempt`, for code that is about to start another run.
+        matched: a step that the code has matched after an ``added`` override, which no longer excuses it.
+    """
+
+    kind: Literal["observed"] = "observed"
+    after: list[int] = Field(default_factory=_no_numbers)
+    matched: str | None = None
+
+
 class Timer(_Named, frozen=True):
     """A durable sleep or, if `limit` is set, the deadline of a `run.timeout` block."""
 
@@ -663,7 +676,7 @@ Record = (
     Claim | ModelResponse | FailedRequest | ToolIntent | ToolPartial | ToolResult | InputPlaced | StepAttempt
     | StepStarted | StepValue | StepValues | StepError | Timer | TimerFired | Question | Answer | QuestionClosed
     | SagaFailed | SagaCompensated | Pause | Resolution | StepRuling | StepAbandoned | Commit | Purged
-    | Stopped | HistoryEdited
+    | Stopped | HistoryEdited | Observed
 )  # fmt: skip
 """Any record, discriminated by `kind`."""
 

@@ -223,6 +223,9 @@ class ReadOnlyWriter(Writer):
             raise self._drift(f"the state {_shown(recorded.state)}", _shown(ours.state))
         return recorded
 
+    def append_soon(self, record: Record) -> None:
+        """Drop the record: it concerns only later replays."""
+
     async def append_claim(
         self, claim: Claim | Resolution | StepRuling | Purged, *, what: str = "the claim", ttl: str | None = None
     ) -> Record:

@@ -82,7 +82,7 @@ class journaled:  # noqa: N801 - used as a function
                 session = await self._enclosed.enter_async_context(AgentSession.open(self._name))
             else:
                 # The session gets a loop of its own, so that this one may also call synchronous tools and clients.
-                holding = _in_thread(self._hold)
+                holding = _in_thread(contextvars.copy_context().run, self._hold)
                 try:
                     session = await asyncio.wrap_future(holding)
                 except asyncio.CancelledError:

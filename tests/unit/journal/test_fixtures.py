@@ -33,6 +33,7 @@ MAY_BE_LEFT_OUT = {
     "input.placed": ("by",),
     "timer.fired": ("name",),
     "step.abandoned": ("received",),
+    "observed": ("after", "matched"),
     "question": ("digest",),
     "stopped": ("by", "text"),
     "answer": ("by",),

@@ -1,0 +1,211 @@
+"""Starting another run pins the errors before it, and an ``added`` override does not cover a later change."""
+
+import asyncio
+import threading
+from contextlib import suppress
+
+import pytest
+from live.durable.test_plain_python import Bank, asked, halted, of
+from live.durable.test_replay_guards import charges, in_cell, run_twice
+from processes import wait_until
+
+from agentbook import journaled, workflow
+from agentbook.adapters.base import AgentSession
+from agentbook.errors import StepMismatch
+from agentbook.journal.records import Pause, Question, QuestionClosed
+
+pytestmark = [pytest.mark.live, pytest.mark.anyio]
+
+
+@pytest.fixture
+def book(new_book):
+    return new_book(replay_waits=True, catch_up_timeout=1.5)
+
+
+def fallback(way, book, bank):
+    """Return a function of a run that pays by invoice in another run."""
+
+    @workflow()
+    async def by_invoice(run, _):
+        return await run.step("invoice", bank.charge, "invoice")
+
+    def start():
+        return book.start(by_invoice, run_id="invoice", detached=True).wait(20)
+
+    async def astart(_):
+        await (await book.astart(by_invoice, run_id="invoice"))
+
+    async def block(_):
+        async with book.run("invoice") as other:
+            await other.step("invoice", bank.charge, "invoice")
+
+    async def within(session):
+        async with session:
+            bank.charged[:] = bank.charged or ["invoice"]
+
+    return {
+        "step": lambda run: run.step("start", start, replay="safe"),
+        "thread": lambda _: asyncio.to_thread(start),
+        "astart": astart,
+        "once": lambda _: book.once("invoice", bank.charge, "invoice"),
+        "map": lambda _: book.amap(by_invoice, [1], name="invoices", progress=False),
+        "block": block,
+        "session": lambda _: within(AgentSession.open("clerk", "invoice", book=book)),
+        "journaled": lambda _: within(journaled("invoice", book=book)),
+    }[way]
+
+
+@pytest.mark.filterwarnings("ignore:No model request was recorded")
+@pytest.mark.parametrize("host", ["cell", "workflow"])
+@pytest.mark.parametrize("way", ["step", "thread", "astart", "once", "map", "block", "session", "journaled"])
+async def test_an_error_is_pinned_by_a_fallback_in_another_run(book, way, host):
+    bank, truck = Bank("card"), Bank("parcel")
+    pay_otherwise = fallback(way, book, bank)
+
+    async def checkout(run, _=None):
+        try:
+            await run.step("card", bank.charge, "card")
+        except ValueError:
+            await pay_otherwise(run)
+        await run.step("ship", truck.charge, "parcel", replay="safe")
+
+    if host == "cell":
+        with pytest.raises(ValueError, match="parcel"):
+            await in_cell(book, checkout)
+        await in_cell(book, checkout)
+    else:
+        run = book.start(workflow()(checkout))
+        halted(run, "parcel")
+        run.resume()
+        run.wait(20)
+    assert (bank.charged, truck.charged) == (["invoice"], ["parcel"])
+
+
+async def test_another_run_closes_the_question_that_a_cell_has_stopped_waiting_for(book):
+    async with book.run("cell") as run:
+        asking = asyncio.create_task(run.ask("card", "Pay by card?"))
+        await asyncio.to_thread(wait_until, lambda: of(run.handle, Question), 20)
+        asking.cancel()
+        await asyncio.wait([asking])
+        await book.once("invoice", str)
+    assert of(run.handle, QuestionClosed)
+
+
+def test_another_run_does_not_pin_the_error_of_a_sibling_task(book):
+    bank, declined = Bank("card"), threading.Event()
+
+    async def invoice():
+        await asyncio.to_thread(declined.wait, 20)
+        await book.once("other", str)
+
+    @workflow()
+    async def checkout(run, _):
+        card, other = asyncio.create_task(run.step("card", bank.charge, "card")), asyncio.create_task(invoice())
+        await asyncio.wait([card])
+        declined.set()
+        await other
+        await card
+
+    run = book.start(checkout)
+    halted(run, "declined")
+    run.resume()
+    run.wait(20)
+    assert bank.charged == ["card"]
+
+
+def test_a_cancelled_run_with_an_unpinned_error_can_start_a_detached_run(new_book):
+    book, bank = new_book(), Bank("card")
+
+    @workflow()
+    async def tidy(run, _):
+        await run.step("tidy", bank.charge, "tidy")
+
+    @workflow()
+    async def checkout(run, _):
+        with suppress(ValueError):
+            await run.step("card", bank.charge, "card")
+        try:
+            await run.sleep("wait", 3600)
+        finally:
+            await book.astart(tidy, detached=True)
+
+    run = book.start(checkout)
+    wait_until(lambda: of(run, Pause), 20)
+    run.cancel()
+    wait_until(lambda: bank.charged == ["tidy"], 20)
+
+
+def test_added_does_not_excuse_a_step_that_has_been_matched_since(book):
+    bank, cards = Bank(), ["ben", "cleo", "ada"]
+    run = run_twice(book, charges(bank, "ada"), lambda run: then_fail(run, charges(bank, *cards)))
+    halted(run, "StepMismatch")
+    run.added("charge")
+    halted(run, "no truck")
+    cards[-1] = "Ada"
+    run.resume()
+    halted(run, "StepMismatch")
+    assert bank.charged == ["ada", "ben", "cleo"]
+
+
+async def then_fail(run, program):
+    await program(run)
+    raise LookupError("no truck")
+
+
+@pytest.mark.parametrize("is_edited", [False, True])
+def test_added_holds_in_another_process_unless_the_code_has_changed(new_book, is_edited):
+    bank, cards = Bank(), ["ada"]
+
+    @workflow("program")
+    async def program(run, _):
+        for card in cards:
+            await run.step("charge", bank.charge, card)
+            if card == "ben" and "cleo" not in cards:
+                raise LookupError("no truck")
+        await run.ask("more", "More?")
+
+    @workflow("program")
+    async def edited(run, _):
+        await charges(bank, "ben", "Ada")(run)
+
+    book = new_book(replay_waits=True)
+    run = book.start(program, run_id="r")
+    asked(run, 1)
+    cards[:0] = ["ben"]
+    run.answer("more", True)
+    halted(run, "StepMismatch")
+    run.added("charge")
+    halted(run, "no truck")
+    book.close()
+    cards[1:1] = [] if is_edited else ["cleo"]
+    book = new_book()
+    book.register(edited if is_edited else program)
+    run = book.get("r")
+    run.resume()
+    if is_edited:
+        halted(run, "StepMismatch", "Ada")
+    else:
+        run.wait(20)
+    assert bank.charged == (["ada", "ben"] if is_edited else ["ada", "ben", "cleo"])
+
+
+@pytest.mark.parametrize("before", [[], ["ben"]])
+async def test_added_lapses_for_a_step_that_a_cell_has_matched_after_an_added_call(book, before):
+    bank = Bank()
+    await in_cell(book, charges(bank, "ada"))
+    await asyncio.to_thread(book.get("cell").added, "charge")
+    await in_cell(book, charges(bank, *before))
+    await in_cell(book, charges(bank, "ben", "ada"))
+    with pytest.raises(StepMismatch):
+        await in_cell(book, charges(bank, "ben", "Ada"))
+    assert bank.charged == ["ada", "ben"]
+
+
+async def test_added_holds_for_a_later_cell_when_all_cells_are_run_again(book):
+    bank, cells = Bank(), [["ada"], ["ben", "cleo"], ["dan"]]
+    await in_cell(book, charges(bank, "ada"))
+    for count in (2, 3):
+        await asyncio.to_thread(book.get("cell").added, "charge")
+        for cards in cells[:count]:
+            await in_cell(book, charges(bank, *cards))
+    assert bank.charged == ["ada", "ben", "cleo", "dan"]
