@@ -16,7 +16,6 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Mapping
 from concurrent import futures
 from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
-from contextvars import copy_context
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -205,7 +204,7 @@ class AgentSession:
     def open_sync(cls, agent: str, run_id: str, *, book: Book | None = None) -> Generator[Self]:
         """Like `open`, for synchronous code. The session gets an event loop in a thread of its own."""
         opened, released, closed = futures.Future[Self](), futures.Future[None](), futures.Future[None]()
-        caller = copy_context()
+        caller = contextvars.copy_context()
 
         async def hold() -> None:
             try:

@@ -269,6 +269,8 @@ class Steps:
             denial = gate.Use(error=ToolError("Denied", denial_text(answer)), source="denial")
             use = denial if decided == "denied" else gate.supplied(answer)
             return use, self._answered(call, use)
+        if self._in_cell and self.facts.rulings:
+            await self._writer.decide_pending()  # `_note_matched` of the previous block may still be writing
         new = self._for_gate(call)
         if call.replay == "safe" and execution.unmatched.was_unsafe(self.facts, call):
             new = new._replace(replay="unsafe")
