@@ -82,7 +82,8 @@ class journaled:  # noqa: N801 - used as a function
                 session = await self._enclosed.enter_async_context(AgentSession.open(self._name))
             else:
                 # The session gets a loop of its own, so that this one may also call synchronous tools and clients.
-                holding = _in_thread(contextvars.copy_context().run, self._hold)
+                caller = contextvars.copy_context()
+                holding = _in_thread(lambda: caller.run(self._hold))
                 try:
                     session = await asyncio.wrap_future(holding)
                 except asyncio.CancelledError:
