@@ -385,7 +385,8 @@ class AgentSession:
 
         async def reply(request: ModelRequest) -> ModelReply:
             with requesting_for(self._recording_id, self._journal.writer.redactor):
-                return await ask(recording, request, lambda _: None)
+                self.stream((recorded := await ask(recording, request, lambda _: None)).text or "")
+            return recorded
 
         return None if (recording := answering(model)) is model else reply
 

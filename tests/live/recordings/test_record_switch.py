@@ -11,10 +11,12 @@ import pydantic_ai
 import pytest
 from providers.script import Answer, Call
 from providers.server import ModelServer
+from pydantic_ai import PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
 
 import agentbook
 from agentbook import Agent, ModelReply, RecordedModel, ScriptedModel, ToolCall, crashlab, tool
 from agentbook.errors import ConfigError, JournalError, NotRecorded, RunHalted, SagaAborted
+from agentbook.history.previews import PreviewSender
 from agentbook.testing import assert_replays
 
 pytestmark = pytest.mark.live
@@ -261,6 +263,51 @@ async def test_a_recording_answers_for_the_model_and_named_tools_of_pydantic_ai(
     assert "(recorded)" in str(book.get("again").costs())
     with pytest.raises(NotRecorded, match=r"\+ Be kind"):
         await answers("changed", instructions="Be kind.")
+
+
+async def streamed(agent, how, run_id):
+    """Return the answer, and what the caller receives on the way. A text counts once, in however many pieces."""
+    received, durable = [], [agentbook.Durable(run_id)]
+
+    async def listen(_, events):
+        async for event in events:
+            match event:
+                case PartStartEvent(part=TextPart(content=text)):
+                    received.append(text)
+                case PartDeltaEvent(delta=TextPartDelta(content_delta=text)):
+                    received[max(at for at, each in enumerate(received) if isinstance(each, str))] += text
+                case PartDeltaEvent():
+                    pass
+                case _:
+                    received.append((type(event), type(getattr(event, "part", None))))
+
+    if how == "run_stream":
+        async with agent.run_stream("Refund.", capabilities=durable, event_stream_handler=listen) as result:
+            text = "".join([piece async for piece in result.stream_text(delta=True, debounce_by=None)])
+            events = [each for each in received if not isinstance(each, str)]  # its handler gets only the first piece
+            return await result.get_output(), [*events, text]
+    if how == "run_stream_events":
+        async with agent.run_stream_events("Refund.", capabilities=durable) as events:
+            await listen(None, events)
+        return events.result.output, received
+    return (await agent.run("Refund.", capabilities=durable, event_stream_handler=listen)).output, received
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("how", ["run_stream", "run_stream_events", "event_stream_handler"])
+async def test_a_recording_streams_the_text_and_events_of_pydantic_ai(book, provider, tmp_path, monkeypatch, how):
+    provider.say(Answer("", (Call("search", {"query": "tea"}),), thinking="Hm."), Answer("Ada ordered tea."))
+    async with pydantic_ai.Agent("openai:gpt-6.1-terra", name="theirs") as agent:
+        agent.tool_plain(name="search")(lambda query: query)
+        agentbook.record(file := tmp_path / "answers.jsonl")
+        answer, received = await streamed(agent, how, "live")
+        agentbook.record(file, recorded=True)
+        # Observed at the sender, because a subscriber drops a preview that its record has overtaken.
+        previews, write = [], PreviewSender.write
+        monkeypatch.setattr(PreviewSender, "write", lambda *args: previews.append(args[-1]) or write(*args))
+        assert await streamed(agent, how, "again") == (answer, received)
+    assert (answer, answer in received, len(provider.asked)) == ("Ada ordered tea.", True, 2)
+    assert "".join(previews) == answer
 
 
 @pytest.mark.anyio
