@@ -577,7 +577,8 @@ class AgentSession:
         new = gate.NewCall("tool", call.name, "unsafe", approval=held and held.reason, repeat_check=check)
         earlier = list((await self._journal.gate_state(new)).earlier_calls)
         earlier += calls_in_failed_sagas(self._journal.writer.fold, self._scope)
-        for scope, identity in self._run._execution.failed_agents:
+        unseen = [(f"{self._scope}{call.name}-{self._label(turn)}.", self._identity) for turn in call.unseen_turns]
+        for scope, identity in (*self._run._execution.failed_agents, *unseen):
             earlier += calls_of_invocation(self._journal.writer.fold, scope, is_retried=identity == self._identity)
         decision = gate.admit(new, gate.GateState(earlier_calls=earlier))
         return decision if isinstance(decision, gate.AskApproval) else None

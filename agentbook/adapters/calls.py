@@ -66,6 +66,7 @@ class AdapterCall:
         is_open: True if the model has not replied without it. Set it if later turns may be other conversations'.
         parameters: the JSON Schema of `input`. Set it only if the call's work applies `RunningCall.changes`.
         is_journaled: False if the call will not pass `AgentSession.tool`, so that an approval cannot replace it.
+        unseen_turns: the turns whose results the model had not seen. If one called this tool, an approval is needed.
     """
 
     name: str
@@ -77,6 +78,7 @@ class AdapterCall:
     is_open: bool = False
     parameters: JsonValue = None
     is_journaled: bool = True
+    unseen_turns: Sequence[int] = ()
 
 
 @dataclass(frozen=True, slots=True)

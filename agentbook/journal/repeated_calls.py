@@ -203,7 +203,7 @@ def _adapter_intent(step: NamedStep) -> ToolIntent | None:
 
 
 def calls_of_invocation(fold: Fold, prefix: str, *, is_retried: bool) -> Iterator[EarlierCall]:
-    """Yield the finished unsafe tool calls of an adapter agent's failed invocation, whose steps start with `prefix`.
+    """Yield the finished unsafe tool calls of an adapter's failed invocation or abandoned turn, by step `prefix`.
 
     `is_retried` is False if the new invocation has another prompt. Then only equal arguments count as a repetition.
     """

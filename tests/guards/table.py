@@ -1275,6 +1275,34 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: a restarted conversation needs an approval",
+        "adapters/base.py",
+        ", *unseen)",
+        ",)",
+        "live/adapters/test_repeated_payments.py::test_a_restarted_conversation_needs_an_approval_to_pay_again[failed-True]",
+    ),
+    Guard(
+        "second payments: a fallback continues its conversation",
+        "adapters/any_library/matching.py",
+        " or next(repeated, list[int]())",
+        "",
+        "live/adapters/test_repeated_payments.py::test_a_restart_is_recognized_after_a_fallback_to_another_model",
+    ),
+    Guard(
+        "second payments: a request that is sent again may be a restart",
+        "adapters/any_library/matching.py",
+        'if turn is None or turn.state == "failed":',
+        "if turn is None:",
+        "live/adapters/test_repeated_payments.py::test_a_restart_is_recognized_if_it_repeats_a_request_that_failed_before_the_payment",
+    ),
+    Guard(
+        "second payments: a restart does not see a call in flight",
+        "adapters/any_library/matching.py",
+        " or number in self._unseen_turns(turn.number)",
+        "",
+        "live/adapters/test_repeated_payments.py::test_a_restart_is_recognized_while_the_payment_is_in_flight",
+    ),
+    Guard(
         "second payments: a rolled-back agent needs an approval for what remains",
         "journal/repeated_calls.py",
         " or step.start_record.seq in fold.facts.compensated",

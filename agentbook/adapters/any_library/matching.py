@@ -10,7 +10,7 @@ import contextvars
 import difflib
 import textwrap
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -176,8 +176,31 @@ class LoopJournal:
                 return reply
 
     def _continues(self, request: WireRequest, turn: _Turn, number: int) -> bool:
-        """Return True if the request of `turn` answers turn `number`, or repeats or extends that turn's history."""
-        return number in turn.sent["answers"] or (number in self._turns and _extends(self._turns[number], request))
+        """Return True if the request of `turn` answers turn `number`, extends its history, or restarts it."""
+        is_related = number in turn.sent["answers"] or number in self._unseen_turns(turn.number)
+        return is_related or (number in self._turns and _extends(self._turns[number], request))
+
+    def _unfinished(self) -> dict[int, _Turn]:
+        """Return the latest turn of each conversation that has not reached its answer, by number."""
+        answered = {number for turn in self._turns.values() for number in turn.sent["answers"]}
+        latest = (turn for turn in self._turns.values() if turn.number not in answered)
+        return {turn.number: turn for turn in latest if turn.reply is None or any(map(self._is_journaled, turn.calls))}
+
+    def _restarted_by(self, request: WireRequest) -> Iterator[list[int]]:
+        """Yield ``[latest turn, turn]`` for each turn of an unfinished conversation whose results a request omits."""
+        quoted = {each["call_id"] for each in request.messages if each["role"] == "tool"}
+        for latest in self._unfinished().values():
+            turns = [latest]
+            while turns[-1].sent["answers"]:
+                turns.append(self._turns[turns[-1].sent["answers"][0]])
+            unseen = [turn for turn in turns if turn.calls and quoted.isdisjoint(call.id for call in turn.calls)]
+            if any(_extends(turn, request) for turn in unseen):
+                yield from ([latest.number, turn.number] for turn in unseen)
+
+    def _unseen_turns(self, number: int) -> list[int]:
+        """Return the turns that a turn's conversation has restarted. One that has continued since runs alongside it."""
+        restarts = self._turns[number].sent.get("restarts", ()) if number else ()
+        return [unseen for latest, unseen in restarts if latest in self._unfinished()]
 
     async def _turn_of(self, outgoing: Outgoing) -> _Turn:
         if self._surplus[1]:
@@ -191,7 +214,12 @@ class LoopJournal:
             self._surplus = self._surplus if self._surplus[1] else (turn.sent["items"], _added_items(turn, request))
         if turn is None:
             await self._catch_up(lambda: False, request)
-        answered = self._close_answered(request)
+        failed = (each for each in self._turns.values() if each.state == "failed" and each.sent["answers"])
+        repeated = (each.sent["answers"] for each in failed if each.sent["conversation"] == request.conversation)
+        answered = self._close_answered(request) or next(repeated, list[int]())
+        if turn is None or turn.state == "failed":
+            restarts = self._turns[answered[0]].sent.get("restarts", ()) if answered else self._restarted_by(request)
+            (turn.sent if turn else sent)["restarts"] = list(restarts)
         if turn is not None:
             return turn
         number = max(self._turns, default=0) + 1
@@ -297,7 +325,7 @@ class LoopJournal:
         answered = [turn for turn in turns if request.answered_calls & {call.id for call in turn.calls}][-1:]
         for turn in answered:
             for call in turn.open_calls:
-                if call.name in journaled_names and call.name not in self._ignored and not turn.was_skipped:
+                if self._is_journaled(call) and not turn.was_skipped:
                     self.warn(
                         f"The model received a result of {call.name} that did not come from the journaled tool. If the "
                         "loop ran the unwrapped function, a replay will run it again."
@@ -344,7 +372,7 @@ class LoopJournal:
         self, rule: ToolRule, call: AdapterCall, work: Callable[[], Awaitable[AdapterResult]]
     ) -> AdapterResult:
         unseen = rule.policy.replay == "unsafe" and self._unseen.get(rule.name)
-        call = replace(call, parameters=rule.parameters)
+        call = replace(call, parameters=rule.parameters, unseen_turns=self._unseen_turns(call.turn))
         if (rule.approve or unseen) and not self.session.started_step(call):
             reason = f"It may repeat {unseen}, whose result the model has not seen." if unseen else ""
             await self.session.approval(call, reason)  # `tool` reports a denial
@@ -377,6 +405,9 @@ class LoopJournal:
         call = min(fitting, key=lambda call: not self._is_recorded(call))
         is_open = not any(call.turn in turn.sent["answers"] and turn.reply for turn in turns)
         return replace(call, input=given, policy=rule.policy, is_open=is_open)
+
+    def _is_journaled(self, call: AdapterCall) -> bool:
+        return call.name in journaled_names and call.name not in self._ignored
 
     def _is_recorded(self, call: AdapterCall) -> bool:
         return self.session.started_step(call) is not None or (call.turn > 0 and self.session.was_approved(call))
@@ -483,7 +514,7 @@ class LoopJournal:
                 self._latest = last
         if (turn := self._latest) is None or turn.reply is None:
             return
-        if not any(call.name in journaled_names and call.name not in self._ignored for call in turn.open_calls):
+        if not any(map(self._is_journaled, turn.open_calls)):
             await self.session.complete(turn.reply.text or next((call.input for call in turn.open_calls), None))
 
     def warn(self, message: str) -> None:
@@ -508,7 +539,8 @@ def _added_items(turn: _Turn, request: WireRequest) -> list[Any]:
 
 
 def _extends(turn: _Turn, request: WireRequest) -> bool:
-    return request.with_items(request.items[: turn.sent["items"]]).conversation == turn.sent["conversation"]
+    start = request.with_items(request.items[: turn.sent["items"]])
+    return turn.sent["conversation"] in (request.conversation, start.conversation)  # another API has other items
 
 
 def _added_line(message: dict[str, Any]) -> str:

@@ -14,6 +14,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
+import anthropic
 import httpx2
 import openai
 import pytest
@@ -215,6 +216,16 @@ def test_a_replay_takes_the_fallback_that_the_loop_took(shop):
     with journaled("r"):
         assert work() == FINAL
     assert (shop.effects, shop.provider.replies()) == (ONCE, [0, 0, 1, 2])
+
+
+def test_a_restart_with_another_provider_needs_an_approval_to_pay_again(shop):
+    shop.provider.say(calls(REFUND), Refusal(500), Answer(FINAL))
+    setup = shop.setup(policy={"on_unknown": "refuse"})
+    with journaled("r"):
+        with pytest.raises(anthropic.InternalServerError):
+            LOOPS["anthropic"]("Refund me.", setup)
+        assert openai_loop("Refund me.", setup) == FINAL
+    assert shop.effects == ["refund"]
 
 
 @pytest.mark.parametrize("politely", [False, True])

@@ -1,17 +1,19 @@
-"""Agents of other libraries that try to pay twice: after a rollback, or after their loop has timed a tool out."""
+"""Agents of other libraries that try to pay twice: after a rollback, a tool's timeout, or a restart of their loop."""
 
 import asyncio
 import contextvars
+import json
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import openai
 import pytest
-from library_shop import FINAL, REFUND, Crash, calls
+from library_shop import FINAL, MAIL, REFUND, Crash, calls
 from live.adapters.test_pydantic_ai_durable import Gate, Shop, no_answer
 from processes import wait_until
-from providers.script import Answer
+from providers.script import Answer, Refusal
+from providers.server import KEY, ModelServer
 from pydantic_ai import ModelRetry
 from pydantic_ai.capabilities import AbstractCapability
 
@@ -74,6 +76,137 @@ def test_a_call_that_a_loop_left_running_needs_an_approval(book, provider, first
             loop(crashes=True)
     loop()
     assert paid == ([42, 42] if first_call == "of another conversation" else [42])
+
+
+class Loop:
+    """A hand-written loop, advanced one request at a time. A call that needs an approval is denied."""
+
+    def __init__(self, client, refund):
+        self.client, self.tools = client, journaled_tools([refund, self.mail], on_unknown="refuse")
+
+    @staticmethod
+    def mail(to: str) -> str:
+        return "sent"
+
+    def ask(self, messages, model="gpt-5"):
+        """Send a history, make the call that the model asks for, and return the next history."""
+        reply = self.client.chat.completions.create(model=model, messages=messages).choices[0].message
+        messages = [*messages, reply]
+        for call in reply.tool_calls or ():
+            result = self.tools[call.function.name == "mail"](**json.loads(call.function.arguments))
+            messages += [{"role": "tool", "tool_call_id": call.id, "content": result}]
+        return messages
+
+    def fail(self, messages):
+        with pytest.raises(openai.InternalServerError):
+            self.ask(messages, "down")
+
+
+START, OTHER = ([{"role": "user", "content": text}] for text in ("Refund me.", "Refund my other parcel."))
+
+
+@pytest.fixture
+def paid():
+    return []
+
+
+@pytest.fixture
+def loop(book, paid):
+    """A `Loop` whose model calls `loop.script` in order. The model ``down`` fails, as any does during an outage."""
+
+    def respond(_, body):
+        if body["model"] == "down" or (loop.outages and loop.outages.pop()):
+            return Refusal(500)
+        wanted = loop.script[sum(each["role"] == "tool" for each in body["messages"]) :]
+        return calls(wanted[0])([]) if wanted else Answer(FINAL)
+
+    def refund(order: int) -> str:
+        paid.append(order)
+        loop.paying()
+        return "refunded"
+
+    with (
+        closing(ModelServer(respond)) as server,
+        openai.OpenAI(base_url=f"{server.url}/v1", api_key=KEY, max_retries=0) as client,
+    ):
+        loop = Loop(client, refund)
+        loop.script, loop.outages, loop.paying = [REFUND, MAIL], [], lambda: None
+        yield loop
+
+
+@pytest.mark.parametrize("crashes", [False, True])
+@pytest.mark.parametrize("ending", ["failed", "not sent", "failed later", "with a note"])
+def test_a_restarted_conversation_needs_an_approval_to_pay_again(loop, paid, ending, crashes):
+    def work(*, crashes):
+        with journaled("r"):
+            history = loop.ask(START)
+            if ending != "not sent":
+                loop.fail(loop.ask(history) if ending == "failed later" else history)
+            again = [*START, {"role": "user", "content": "Try again."}] if ending == "with a note" else START
+            if crashes:
+                loop.client.chat.completions.create(model="gpt-5", messages=again)
+                raise Crash
+            loop.ask(again)
+
+    if crashes:
+        with pytest.raises(Crash):
+            work(crashes=True)
+    work(crashes=False)
+    assert paid == [42]
+
+
+def test_a_restart_is_recognized_after_a_fallback_to_another_model(loop, paid):
+    loop.script = [MAIL, REFUND]
+    with journaled("r"):
+        loop.fail(history := loop.ask(START))
+        loop.fail(loop.ask(history))
+        loop.ask(loop.ask(START))
+    assert paid == [42]
+
+
+def test_a_restart_is_recognized_if_it_repeats_a_request_that_failed_before_the_payment(loop, paid):
+    loop.outages = [True]
+    with journaled("r"):
+        with pytest.raises(openai.InternalServerError):
+            loop.ask(START)
+        loop.fail(loop.ask(START, "gpt-5-mini"))
+        loop.ask(START)
+    assert paid == [42]
+
+
+def test_a_restart_is_recognized_while_the_payment_is_in_flight(loop, paid):
+    started, released = threading.Event(), threading.Event()
+    loop.script, loop.paying = [MAIL, REFUND], lambda: started.is_set() or started.set() or released.wait(20)
+    with journaled("r"), ThreadPoolExecutor() as pool:
+        pool.submit(loop.ask, loop.ask(START))
+        assert started.wait(20)
+        loop.ask(loop.ask(START))
+        released.set()
+    assert paid == [42]
+
+
+@pytest.mark.parametrize("second", ["repeat", "fallback", "reminder", "other", "after the answer", "alongside"])
+def test_a_conversation_that_is_not_a_restart_needs_no_approval(loop, paid, second):
+    loop.script = {"after the answer": [REFUND], "alongside": [MAIL, REFUND]}.get(second, [REFUND, REFUND])
+    with journaled("r"):
+        history = loop.ask(START)
+        if second == "repeat":
+            loop.outages = [True]
+            with pytest.raises(openai.InternalServerError):
+                loop.ask(history)
+            loop.ask(history)
+        elif second == "after the answer":
+            loop.ask(history)
+            loop.ask(START)
+        elif second == "alongside":
+            history = loop.ask(history)
+            equal = loop.ask(START)
+            loop.ask(history)
+            loop.ask(equal)
+        else:
+            loop.fail(history)
+            loop.ask({"fallback": history, "reminder": history + OTHER, "other": OTHER}[second])
+    assert paid == [42, 42]
 
 
 async def test_a_call_that_a_hook_left_running_needs_an_approval(book):
