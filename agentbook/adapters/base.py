@@ -48,8 +48,7 @@ from agentbook.adapters.unstored_state import (
     without_journal,
 )
 from agentbook.book import Book, current
-from agentbook.book import open as open_book
-from agentbook.book.book import open_books
+from agentbook.book.book import current_or_open, open_books
 from agentbook.book.run_blocks import CellRun, _watched, enclosing_run, visit
 from agentbook.codec.schemas import FOR_STAFF
 from agentbook.durable import gate, step_functions
@@ -110,8 +109,6 @@ _INTERNAL = Role(kind="internal")
 
 _enclosing: contextvars.ContextVar[tuple[AgentSession, str] | None] = contextvars.ContextVar("session", default=None)
 """The innermost session around the current code, and the name of its running tool call or `decision`, if any."""
-
-_opening = threading.Lock()
 
 
 class AgentSession:
@@ -185,7 +182,7 @@ class AgentSession:
             ConfigError: there is neither an id nor an enclosing run.
         """
         if run_id is not None and cls.location(run_id) == "own":
-            book = book or (current() if open_books else await asyncio.to_thread(_default_book))
+            book = book or (current() if open_books else await asyncio.to_thread(current_or_open))
             async with visit(book, run_id, agent) as run:
                 session = cls(run, agent, owns_run=True)
                 try:
@@ -385,7 +382,8 @@ class AgentSession:
 
         async def reply(request: ModelRequest) -> ModelReply:
             with requesting_for(self._recording_id, self._journal.writer.redactor):
-                self.stream((recorded := await ask(recording, request, lambda _: None)).text or "")
+                recorded = await ask(recording, request, lambda _: None)
+            self.stream(recorded.text or "")
             return recorded
 
         return None if (recording := answering(model)) is model else reply
@@ -845,8 +843,3 @@ class AgentSession:
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> futures.Future[T]:
         return self._context.copy().run(asyncio.run_coroutine_threadsafe, work, self._loop)
-
-
-def _default_book() -> Book:
-    with _opening:
-        return current() if open_books else open_book()

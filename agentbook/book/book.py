@@ -85,6 +85,8 @@ _STOP_SECONDS = 5.0
 _FREE_SECONDS = 1.0
 
 
+_opening = threading.Lock()
+
 open_books: list[Book] = []
 """Open books, oldest first, for `current`. The list also keeps alive a book that no variable refers to."""
 
@@ -606,6 +608,12 @@ def current() -> Book:
     if open_books:
         return open_books[-1]
     raise UsageError("No book is open. Use `%agentbook up` in a notebook, or agentbook.open() in a script.")
+
+
+def current_or_open() -> Book:
+    """Return the `current` book. If there is none, open the default one, once for all threads."""
+    with _opening:
+        return current() if open_books else open()
 
 
 @atexit.register

@@ -243,6 +243,10 @@ class PauseCoordinator:
             await self.wait()
 
     @property
+    def _delays_calls(self) -> bool:
+        return bool(self._closed or self._blocked or self._signal or self._pausing)
+
+    @property
     def _busy(self) -> bool:
         if self._calls or self._in_flight or any(timers.replaying for timers in self._timers):
             return True
@@ -321,7 +325,7 @@ class ActiveCall:
         try:
             if pausing._outer is not None:
                 await pausing._outer.admitted()
-            elif not self._nested and (pausing._closed or pausing._blocked or pausing._signal or pausing._pausing):
+            elif not self._nested and pausing._delays_calls:
                 await pausing._admit()
         except BaseException:
             active_task.set(caller)

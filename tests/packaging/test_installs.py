@@ -22,6 +22,8 @@ from packaging.requirements import Requirement
 
 from agentbook.views.widget_sources import module
 
+pytestmark = pytest.mark.timeout(240)  # a build and an install are CPU-bound, so they are slow beside other tests
+
 LOOK = """
 import json, sys
 from pathlib import Path
