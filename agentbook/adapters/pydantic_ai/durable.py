@@ -307,9 +307,8 @@ class Durable(BaseDurabilityCapability[Any]):
     ) -> Any:
         if ctx.partial_output or (steps := self.steps_of(ctx)) is None:
             return await handler(output)
-        function = (output_context.function_name or "output") if output_context.has_function else None
         with _adopting(self):
-            return await steps.output(ctx, function, _as_arguments(output, output_context), partial(handler, output))
+            return await steps.output(ctx, output_context, output, partial(handler, output))
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         if (steps := self.steps_of(ctx)) is not None:
@@ -547,12 +546,6 @@ class _Waiter(durable_exec.ExternalEventWaiter):
             return await _running.get()[-1][2].session.wait_for_event(name, hand_out, timeout)
         except TimeoutError:
             raise durable_exec.ExternalEventError(f"No answer to {name!r} arrived in time.") from None
-
-
-def _as_arguments(output: object, context: OutputContext) -> object:
-    """Restore the name of an output function's only parameter, which the library has removed."""
-    names = list(context.object_def.json_schema.get("properties", ())) if context.object_def else []
-    return {names[0]: output} if len(names) == 1 and not isinstance(base.as_json(output), dict) else output
 
 
 def _caller_settles(ctx: RunContext[Any]) -> bool:

@@ -16,6 +16,7 @@ from pydantic_ai.durable_exec import DurableOperation, ModelRequestParams, Tools
 from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.messages import ModelRequest, ModelResponse, ToolCallPart, ToolReturnPart
 from pydantic_ai.models import Model, ModelRequestContext
+from pydantic_ai.output import OutputContext
 from pydantic_ai.tools import DeferredToolRequests, DeferredToolResults, ToolApproved
 
 from agentbook import OutcomeUnknown, ToolError, ValueNotJournalable
@@ -23,7 +24,7 @@ from agentbook.adapters import base
 from agentbook.adapters.base import AdapterCall, AdapterResult, AgentSession, ToolPolicy, as_json, digest
 from agentbook.adapters.pydantic_ai import messages, tools
 from agentbook.adapters.pydantic_ai.messages import identity_of, latest_calls
-from agentbook.adapters.pydantic_ai.tools import RETRY, ResultNotSerializable
+from agentbook.adapters.pydantic_ai.tools import ResultNotSerializable
 from agentbook.models.interop import arguments_of, content_of, recordable_request, sent_of
 
 Operation = DurableOperation[Any, Any, Any]
@@ -277,8 +278,8 @@ class AgentSteps:
         ctx.usage.incr(_USAGE.validate_python(payload.get("usage") or {}))
         return tools.load_tool_result(result, codec)
 
-    async def output(self, ctx: RunContext[Any], function: str | None, output: Any, work: Work) -> Any:
-        """Return the final output. An output `function` is journaled as a tool call, and validators as a `decision`."""
+    async def output(self, ctx: RunContext[Any], context: OutputContext, output: Any, work: Work) -> Any:
+        """Return the final output. An output function is journaled as a tool call, and validators as a `decision`."""
         position = f"output-{digest(ctx.tool_call_id)[:8]}"  # the reply of a stream is not among the messages yet
         name, policy, errors = self.session.place(ctx.run_step, position), self._policy, list[Exception]()
         if name in self._outputs:  # the reader of a stream may ask more than once
@@ -296,13 +297,16 @@ class AgentSteps:
 
         async def call() -> AdapterResult:
             verdict = await process()
-            error = ToolError(RETRY, verdict["retry"]) if errors else None
+            error = ToolError(ModelRetry.__name__, verdict["retry"]) if errors else None
             return AdapterResult(as_json(self._outputs.get(name)), error, verdict)
 
-        if function is None:
+        if not context.has_function:
             verdict = await self.session.decision(f"verdict-{name}", process)
         else:
-            result = await self.session.tool(AdapterCall(function, output, ctx.run_step, position, None, policy), call)
+            names = list(context.object_def.json_schema.get("properties", ())) if context.object_def else []
+            is_unwrapped = len(names) == 1 and not isinstance(as_json(output), dict)  # the library drops a lone name
+            function, given = context.function_name or "output", {names[0]: output} if is_unwrapped else output
+            result = await self.session.tool(AdapterCall(function, given, ctx.run_step, position, None, policy), call)
             verdict = result.payload or ({"retry": result.error.message} if result.error else {"value": result.output})
         if not (errors or name in self._outputs):
             ctx.usage.incr(_USAGE.validate_python(verdict.get("usage") or {}))

@@ -26,9 +26,6 @@ from agentbook.adapters import base
 from agentbook.adapters.base import AdapterCall, AdapterResult, AgentSession, RunningCall, as_json, is_serializable
 from agentbook.models.interop import content_of
 
-RETRY = "ModelRetry"
-"""The error type of a result that asks the model to try again."""
-
 UNNAMED_SERVER = "mcp-server"
 """The start of the id that the adapter gives to an MCP server without one."""
 
@@ -229,7 +226,7 @@ def _for_model(value: Any) -> Any:
 def load_tool_result(stored: AdapterResult, codec: Any) -> Any:
     """Return the `CallToolResult` of a recorded or resolved call."""
     if stored.payload is None and stored.error is not None:
-        kind = "model_retry" if stored.error.type == RETRY else "tool_failed"
+        kind = "model_retry" if stored.error.type == ModelRetry.__name__ else "tool_failed"
         return codec.load({"kind": kind, "message": stored.error.message})
     if stored.payload is None:
         return codec.load({"kind": "tool_return", "result": as_json(_for_model(stored.output))})
