@@ -313,11 +313,11 @@ class AgentSteps:
         if "retry" in verdict:
             self._outputs.pop(name, None)
             raise errors[0] if errors else ModelRetry(verdict["retry"])
-        if name not in self._outputs and "lost" in verdict and function is not None and policy.replay == "unsafe":
+        if name not in self._outputs and "lost" in verdict and context.has_function and policy.replay == "unsafe":
             raise ResultNotSerializable(
-                f"Cannot replay output function {function}: its result of type {verdict['lost']} is not serializable. "
-                "Return a dict, dataclass or Pydantic model instead. If the function and all tools are safe to "
-                'run twice, pass Durable(…, replay="safe").'
+                f"Cannot replay output function {context.function_name}: its result of type {verdict['lost']} is not "
+                "serializable. Return a dict, dataclass or Pydantic model instead. If the function and all tools are "
+                'safe to run twice, pass Durable(…, replay="safe").'
             )
         if name not in self._outputs:
             with self.session.within_call(AdapterCall("verdict", None, ctx.run_step, position)):

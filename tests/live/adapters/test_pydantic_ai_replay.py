@@ -546,3 +546,14 @@ async def test_a_step_is_not_repeated_if_its_agent_failed_after_calling_a_tool(b
             async with book.run("order") as block:
                 await block.step("handle", handle)
     assert (paid, raised.type) == ([1], ResumeHalt)
+
+
+async def test_a_validator_whose_output_cannot_be_stored_runs_again_in_a_replay(book):
+    class Answer:
+        pass
+
+    agent = Agent(FunctionModel(lambda *_: ModelResponse([TextPart("Hello.")])), name="greeter")
+    agent.output_validator(lambda _: Answer())
+    for _ in range(2):
+        result = await agent.run("Greet me.", capabilities=[Durable("greeting", book=book)])
+        assert type(result.output) is Answer
