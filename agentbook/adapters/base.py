@@ -578,7 +578,10 @@ class AgentSession:
         unseen = [(f"{self._scope}{call.name}-{self._label(turn)}.", self._identity) for turn in call.unseen_turns]
         for scope, identity in (*self._run._execution.failed_agents, *unseen):
             earlier += calls_of_invocation(self._journal.writer.fold, scope, is_retried=identity == self._identity)
-        decision = gate.admit(new, gate.GateState(earlier_calls=earlier))
+        is_own = re.compile(rf"{re.escape(self._key(self._scope))}[^/]+").fullmatch
+        own_tools = {other.intent.name for other in earlier if other.intent and is_own(other.key)}
+        removed = () if call.offered is None else own_tools.difference(call.offered)
+        decision = gate.admit(new, gate.GateState(earlier_calls=earlier, removed_tools=removed))
         return decision if isinstance(decision, gate.AskApproval) else None
 
     async def check_unjournaled(self, call: AdapterCall) -> None:

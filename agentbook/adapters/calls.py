@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -67,6 +67,7 @@ class AdapterCall:
         parameters: the JSON Schema of `input`. Set it only if the call's work applies `RunningCall.changes`.
         is_journaled: False if the call will not pass `AgentSession.tool`, so that an approval cannot replace it.
         unseen_turns: the turns whose results the model had not seen. If one called this tool, an approval is needed.
+        offered: the agent's present tools, if known. An earlier call of any other tool may be this one, since renamed.
     """
 
     name: str
@@ -79,6 +80,7 @@ class AdapterCall:
     parameters: JsonValue = None
     is_journaled: bool = True
     unseen_turns: Sequence[int] = ()
+    offered: Collection[str] | None = None
 
 
 @dataclass(frozen=True, slots=True)

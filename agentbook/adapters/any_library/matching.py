@@ -372,7 +372,9 @@ class LoopJournal:
         self, rule: ToolRule, call: AdapterCall, work: Callable[[], Awaitable[AdapterResult]]
     ) -> AdapterResult:
         unseen = rule.policy.replay == "unsafe" and self._unseen.get(rule.name)
-        call = replace(call, parameters=rule.parameters, unseen_turns=self._unseen_turns(call.turn))
+        call = replace(
+            call, parameters=rule.parameters, unseen_turns=self._unseen_turns(call.turn), offered=journaled_names
+        )
         if (rule.approve or unseen) and not self.session.started_step(call):
             reason = f"It may repeat {unseen}, whose result the model has not seen." if unseen else ""
             await self.session.approval(call, reason)  # `tool` reports a denial

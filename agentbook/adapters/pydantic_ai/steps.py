@@ -55,6 +55,7 @@ class AgentSteps:
 
     def __init__(self, session: AgentSession, ctx: RunContext[Any], policy: ToolPolicy, *, check_deps: bool) -> None:
         self.session, self._policy = session, policy
+        self._offered: list[str] = []
         calls = [self.placed(ctx, part.tool_call_id) for part in latest_calls(ctx.messages)]
         settled = {part.tool_call_id for each in ctx.messages for part in each.parts if type(part) is ToolReturnPart}
         self.deferred = base.DeferredCalls(session, calls, settled)
@@ -66,7 +67,6 @@ class AgentSteps:
         self.overruled: set[str] = set()
         self.streamed = False
         self._check = base.InvocationCheck(session, _OTHER_WORK, enabled=check_deps)
-        self._offered: list[str] = []
         self._history: dict[str, Any] | None = None
         self._recorded_ids: set[str | None] = set()
         self._outputs: dict[str, Any] = {}
@@ -202,7 +202,7 @@ class AgentSteps:
         found = ((position, call.tool_name) for position, call in calls if call.tool_call_id == id_)
         position, name = next(found, (str(id_)[-40:], name))
         schema = tool.parameters_json_schema if (tool := ctx.tools.get(name)) else None
-        return AdapterCall(name, None, ctx.run_step, position, id_, parameters=schema)
+        return AdapterCall(name, None, ctx.run_step, position, id_, parameters=schema, offered=self._offered)
 
     def call_of(self, ctx: RunContext[Any], part: ToolCallPart) -> AdapterCall:
         call, tool = self.placed(ctx, part.tool_call_id, part.tool_name), ctx.tools.get(part.tool_name)

@@ -134,6 +134,11 @@ def test_a_cell_refuses_the_fallback_for_a_cancelled_step_that_has_not_started_y
     Trial("cell", 300).run()
 
 
+@pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
+def test_a_renamed_tool_of_a_pydantic_ai_agent_does_not_repeat_an_unknown_call():
+    Trial("pydantic-ai", 111).run()
+
+
 def test_a_timer_that_comes_due_just_after_a_halt_does_not_delay_the_pause():
     source = """
 async def program(run):
