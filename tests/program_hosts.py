@@ -582,7 +582,7 @@ async def _hosted_pay(key, given):
 
 
 async def _hosted_stock(_, given):
-    return await stock.function(**given)
+    return await stock.function(given["item"])
 
 
 class InPydanticAI(WithModel):
