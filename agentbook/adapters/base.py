@@ -417,7 +417,7 @@ class AgentSession:
         """
         what, policy, steps = self.name_of(call), call.policy, self._facts.steps
         name, is_latest = self._peek(what), call.is_open or call.turn >= max(self._replies, default=0)
-        is_asked = approval_id(self._key(name)) in self._facts.questions or f"{name}/denied" in steps
+        is_asked = self.was_asked(call)
         if policy.replay == "unsafe" and not (name in steps or is_asked or is_latest):
             raise OperationRejected(
                 f"Call {name} was not started: run {self.run_id} has continued without it, and its work may have been "
@@ -549,6 +549,11 @@ class AgentSession:
             )
         self._denials[name] = denial
         return denial
+
+    def was_asked(self, call: AdapterCall) -> bool:
+        """Return True if a call has an approval request or a denial. Pass it to `tool`, even if its tool is gone."""
+        name = self._peek(self.name_of(call))
+        return approval_id(self._key(name)) in self._facts.questions or f"{name}/denied" in self._facts.steps
 
     def was_approved(self, call: AdapterCall) -> bool:
         """Return True if a call was deferred for an approval before it started, as the calls of turn 0 always are."""

@@ -191,7 +191,7 @@ class AgentSteps:
         calls = enumerate([(call["name"], call["id"]) for call in reply.tool_calls] if reply else earlier, 1)
         hidden = [AdapterCall(name, None, ctx.run_step, n, id_) for n, (name, id_) in calls if name not in offered]
         unapproved = {call.name for call in hidden if self.deferred.returned_for_approval(call)}
-        names = unapproved | {call.name for call in hidden if self.session.started_step(call)}
+        names = unapproved | {c.name for c in hidden if self.session.started_step(c) or self.session.was_asked(c)}
         if reply:  # otherwise the library would announce a later stand-in as a new tool
             names |= {*reply.payload["tools"]} - {*offered} - {call.name for call in hidden}
         return tools.stand_ins(ctx, names, unapproved) if names else None

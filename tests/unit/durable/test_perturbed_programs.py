@@ -139,6 +139,11 @@ def test_a_renamed_tool_of_a_pydantic_ai_agent_does_not_repeat_an_unknown_call()
     Trial("pydantic-ai", 111).run()
 
 
+@pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
+def test_a_pydantic_ai_agent_replays_the_denials_and_approval_requests_of_a_removed_tool():
+    Trial("pydantic-ai", 453).run()
+
+
 def test_a_timer_that_comes_due_just_after_a_halt_does_not_delay_the_pause():
     source = """
 async def program(run):
