@@ -306,7 +306,7 @@ class Agent(BaseAgent):
 
     @property
     def tool_code(self) -> Mapping[str, object]:
-        return {tool.name: tool for tool in self.tools}
+        return {tool.name: [tool, str(tool.schema)] for tool in self.tools}
 
     @property
     def model_settings(self) -> object:

@@ -41,7 +41,7 @@ class Declared:
 
     @property
     def tool_code(self) -> Mapping[str, object]:
-        """The code of each tool in `made_of`, by name, so that a change can name its tool."""
+        """Each tool's code and what the model reads about it, by name, so that a change can name its tool."""
         return {}
 
     @property

@@ -122,8 +122,11 @@ class ChangeWarnings:
 
     def check_step(self, name: str, now: Provenance | None, recorded: StepValue | None) -> None:
         if now is not None and recorded is not None and recorded.made_by != now.stored:
+            what = f"Step {name!r}"
             advice = "To execute the step again with the new code, give it another name, or use a new run id."
-            self.check(f"Step {name!r}", now, recorded.made_by, advice)
+            if recorded.role is not None and recorded.role.kind != "tool":  # an adapter has named this step
+                what, advice = "The agent", "For a new result, use a new run id."
+            self.check(what, now, recorded.made_by, advice)
 
     def check(self, what: str, now: Provenance, recorded: str | None, advice: str) -> None:
         if not (changes := now.changes(recorded)):
@@ -252,7 +255,7 @@ _walks: dict[int, _Walk] = {}
 def _contents(value: object) -> list[object]:
     """Return the parts of a definition, a container or an object. An object contributes its methods, not its state."""
     if isinstance(value, Declared):
-        return list((value.made_of | {"deps": None, "settings": value.model_settings}).values())
+        return [*(value.made_of | {"deps": None, "settings": value.model_settings}).values(), *value.tool_code.values()]
     if isinstance(value, list):
         return cast("list[object]", value)
     if isinstance(value, dict):

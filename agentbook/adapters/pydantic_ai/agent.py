@@ -128,7 +128,8 @@ class PydanticAgent(SessionAgent):
 
     @property
     def tool_code(self) -> dict[str, object]:
-        return {tool.name: tool.function for tool in function_tools(self.agent.toolsets)}
+        tools = function_tools(self.agent.toolsets)
+        return {tool.name: [tool.function, tool.description, str(tool.function_schema.json_schema)] for tool in tools}
 
     @property
     def model_settings(self) -> object:

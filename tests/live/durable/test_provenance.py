@@ -9,7 +9,7 @@ import pytest
 from processes import wait_until
 from pydantic_ai.models.test import TestModel
 
-from agentbook import Agent, AgentbookWarning, Task, tool, workflow
+from agentbook import Agent, AgentbookWarning, Task, sub_agent, tool, workflow
 from agentbook.durable.provenance import provenance_of
 from agentbook.models.provider import ProviderModel
 from agentbook.views.cell_changes import changes_between
@@ -128,8 +128,9 @@ async def test_the_answer_of_a_changed_agent_of_pydantic_ai_is_labelled(book):
 
     await ask("old")
     await ask("old")
-    with pytest.warns(AgentbookWarning, match="changed: instructions"):
+    with pytest.warns(AgentbookWarning, match="changed: instructions") as caught:
         await ask("new")
+    assert "final/result" not in str(caught[0].message), "the user cannot rename an adapter's step"
 
 
 async def test_an_event_that_other_code_has_handled_is_labelled(book):
@@ -207,3 +208,23 @@ def test_a_changed_tool_is_named(library):
     changed = provenance_of(clerk(count, look)).changes(before)
     assert [change.part for change in changes_between(changed.split(", "), {}, {})] == ["tool look"]
     assert provenance_of(clerk(count)).changes(before) == "tools"
+
+
+@pytest.mark.parametrize("library", ["ours", "pydantic_ai"])
+@pytest.mark.parametrize(("old", "new"), [("Refund", "Never refund"), ("in cents", "in euros"), (": int", ": str")])
+def test_what_the_model_reads_about_a_tool_counts_as_a_change(library, old, new):
+    source = 'def refund(amount: int):\n """Refund.\n\n Args:\n  amount: in cents\n """'
+
+    def clerk(source):
+        refund = defined(source)["refund"]
+        if library == "ours":
+            return Agent("clerk", model="openai:gpt-5", tools=[tool(replay="safe")(refund)])
+        return pydantic_ai.Agent(TestModel(), name="clerk", tools=[refund])
+
+    def manager(source):
+        return Agent("manager", model="openai:gpt-5", tools=[sub_agent("clerk", "Refunds.", clerk(source))])
+
+    for agent, part in ((clerk, "tool refund"), (manager, "tool clerk")):
+        before = provenance_of(agent(source)).stored
+        assert provenance_of(agent(source)).changes(before) == ""
+        assert provenance_of(agent(source.replace(old, new))).changes(before) == part
