@@ -14,6 +14,7 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.errors import MissingExtra, UsageError
 from agentbook.history.calls import Call
+from agentbook.ids import root_of
 from agentbook.models.plain_values import MAX_CELLS, of_stored
 from agentbook.runs.snapshots import RunSnapshot
 from agentbook.usage import read_usage
@@ -194,7 +195,8 @@ def _side_by_side(first: _Outline, second: _Outline) -> tuple[SideBySide, int | 
         if old.get(label) != new.get(label)
     ]
     calls = list(_matched(first.calls, second.calls))
-    shared = set(map(_arguments, first.calls)) & set(map(_arguments, second.calls))
+    before, after = (Counter(map(_arguments, run.calls)) for run in (first, second))
+    shared = {arguments for arguments, count in before.items() if after[arguments] == count}
     pairs = _with_moves([_pair(left, right, shared) for left, right in calls])
     result, point = Pair("result", first.result, second.result), None
     changed = next((at for at, pair in enumerate(pairs) if not pair.same and not pair.moved), None)
@@ -230,7 +232,7 @@ def _arguments(call: Call) -> tuple[str, str]:
 
 
 def _pair(left: Call | None, right: Call | None, shared: set[tuple[str, str]]) -> Pair:
-    """Pair two calls. `shared` has the `_arguments` that occur in both runs, in any order."""
+    """Pair two calls. `shared` has the `_arguments` that occur equally often in both runs, in any order."""
 
     def note(call: Call | None) -> str:
         if call is None:
@@ -240,13 +242,19 @@ def _pair(left: Call | None, right: Call | None, shared: set[tuple[str, str]]) -
 
     either = left or right
     assert either is not None
-    old, new = left and _described(left), right and _described(right)
-    # A fork copies a step only if its arguments are equal, apart from idempotency keys.
-    if left and right and old == new and not (left.is_copied or right.is_copied):
+    old, new, moved = left and _described(left), right and _described(right), False
+    # The arguments of a step and of a fork's copy of it may differ in their idempotency keys.
+    if left and right and old == new and _origins(left).isdisjoint(_origins(right)):
         one, other = _arguments(left), _arguments(right)
-        if one[1] and other[1] and not {one, other} <= shared:
+        if one[1] and other[1] and one != other and not (moved := {one, other} <= shared):
             old, new = f"{old} (arguments {one[1]})", f"{new} (arguments {other[1]})"
-    return Pair(either.kind, old, new, (note(left), note(right)))
+    return Pair(either.kind, old, new, (note(left), note(right)), moved)
+
+
+def _origins(call: Call) -> set[str | None]:
+    """Return references to a call and to the call that it was copied from, in the form of `Call.source`."""
+    own = f"{root_of(call.run)}#{call.number}"
+    return {own, call.source if call.is_copied else own}
 
 
 def _with_moves(pairs: list[Pair]) -> list[Pair]:
@@ -263,7 +271,8 @@ def _divergence(left: Call | None, right: Call | None, *, has_turns: bool) -> st
     assert either is not None
     turn = f" (turn {either.iteration + 1})" if has_turns and either.parent is None else ""
     if left is None or right is None:
-        what = f"only the {'first' if left else 'second'} has the {either.kind} {_quoted(_described(either))}"
+        kind = "model reply" if either.kind == "model" else either.kind
+        what = f"only the {'first' if left else 'second'} has the {kind} {_quoted(_described(either))}"
     elif _described(left) == _described(right):
         what = f"the step {_quoted(left.name)} has other arguments"
     else:

@@ -184,6 +184,12 @@ def test_plain_steps_differ_in_their_arguments_but_not_in_their_order_or_a_forks
     first = ended(book, mail, "ada Bob")
     others = [ended(book, mail, names) for names in ("eve Bob", "ada Eve", "ada Bob", "Bob ada")]
     assert [agentbook.compare(first, other).diverges_at for other in others] == [0, 1, None, None]
+    assert agentbook.compare(ended(book, mail, "a a b"), ended(book, mail, "a b b")).diverges_at is not None
+    assert "different order" in agentbook.compare(first, others[-1]).summary
+    (copy := first.fork(at=1, pretend={"send": "sent"})).wait(20)
+    assert agentbook.compare(copy, others[0]).diverges_at == 0, "it is not a fork of that run"
     original = ended(book, keyed)
     (fork := original.fork(at="read")).wait(20)
-    assert agentbook.compare(original, fork).diverges_at is None
+    (sibling := original.fork(at="read")).wait(20)
+    for pair in ((original, fork), (fork, original), (fork, sibling)):
+        assert agentbook.compare(*pair).diverges_at is None
