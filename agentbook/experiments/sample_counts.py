@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections import Counter
 from collections.abc import Callable
@@ -35,6 +36,11 @@ def why(sampler: Sampler, did: Did | str | None, n: int) -> Explanation:
     decided = _predicate(did, sampler.point, sampler.call)
     if not (variants := list(ablations(sampler.unchanged.request))):
         raise UsageError(f"{sampler.call!r} has no instructions or tool results to leave out. Use run.sample(…).")
+    if isinstance(did, str) and did not in (tools := [tool.name for tool in sampler.unchanged.request.tools]):
+        raise ConfigError(f"Invalid did={did!r}: expected a function, or one of the model's tools: {', '.join(tools)}.")
+    least = next(size for size in itertools.count(1) if fisher(size, 0, size) < _ALPHA / len(variants))
+    if n in range(1, least):
+        raise ConfigError(f"Invalid n={n}: no result could be significant. Use at least {least} samples.")
 
     def hits(replies: list[ModelReply]) -> int:
         return sum(bool(decided(reply)) for reply in replies)

@@ -10,6 +10,7 @@ from pydantic_ai.models.function import FunctionModel
 
 from agentbook import (
     Agent,
+    ConfigError,
     ModelReply,
     ProviderModel,
     PydanticAgent,
@@ -115,6 +116,16 @@ def test_a_rare_decision_costs_only_the_unchanged_samples_and_does_not_block_ano
     run = ended(book, agent)
     assert (run.why(2, too_much, 6).without, asked.total()) == ({}, 6)
     assert set(run.why("refund", n=6).without.values()) == {6}
+
+
+def test_a_question_that_no_counts_could_answer_sends_nothing(book):
+    agent = billing(lambda *_: 1)
+    run = ended(book, agent)
+    with pytest.raises(ConfigError, match="find_order, refund"):
+        run.why("refund", did="refnud")
+    with pytest.raises(ConfigError, match="at least 5"):
+        run.why("refund", n=4)
+    assert asked.total() == 0
 
 
 def test_after_a_failure_only_the_missing_samples_are_drawn(book):
