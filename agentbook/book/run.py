@@ -143,7 +143,7 @@ class Run(Readable):
     def _outcome(self, *, until_pause: bool = False, plain: bool = False) -> concurrent.futures.Future[object]:
         async def outcome() -> object:
             value = await outcome_with_reasons(
-                self.book, self.id, self._reasons_said, until_pause=until_pause, plain=plain
+                self.book, self.id, self._reasons_said, until_pause=until_pause, plain=plain, is_fork=self._new_fork
             )
             if self._new_fork:
                 self._new_fork, run = False, loaded(await self._tree())

@@ -1,6 +1,7 @@
 """Tell a waiting script why its run is blocked, and which command unblocks it.
 
 Notices go to the terminal, or to `logging` if there is none. In a notebook, the run's view shows the same information.
+A fork's held call is always a warning: the original ran without that approval, so the caller may not expect it.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _POLLS_PER_SECOND = 10
 """The total polling rate for all waits in a process, so that many waits do not keep it busy."""
 
 _HELD = "held elsewhere"
-
+_NEEDS_INPUT = "needs your input"
 
 _MEANWHILE = "No process is needed until then. You can stop this one with Ctrl-C and start it again later."
 
@@ -45,10 +46,10 @@ _watched: set[object] = set()
 
 
 async def outcome_with_reasons(
-    book: BookBase, run: str, known: set[str], *, until_pause: bool, plain: bool = False
+    book: BookBase, run: str, known: set[str], *, until_pause: bool, plain: bool = False, is_fork: bool = False
 ) -> object:
     be_patient()
-    watching = asyncio.create_task(watch(book, run, known))
+    watching = asyncio.create_task(watch(book, run, known, is_fork=is_fork))
     try:
         async with book.worker.room_for_others(within_run(book.id)):
             return await outcome_of(book.connection, run, until_pause=until_pause, plain=plain)
@@ -56,9 +57,9 @@ async def outcome_with_reasons(
         watching.cancel()
 
 
-async def watch(book: BookBase, run: str, known: set[str]) -> None:
+async def watch(book: BookBase, run: str, known: set[str], *, is_fork: bool = False) -> None:
     """Report why a run is blocked, until cancelled. `known` collects reported reasons. Runs on the service loop."""
-    if process_kind() == "kernel":
+    if process_kind() == "kernel" and not is_fork:
         return
     before: set[str] = set()
     pause = _PAUSE
@@ -74,7 +75,8 @@ async def watch(book: BookBase, run: str, known: set[str]) -> None:
             # Report only reasons that persist across two polls.
             for item in found.keys() & before - known:
                 known.add(item)
-                notify(log, f"run {run} {found[item]}", warning=item == _HELD)
+                is_unexpected = item == _HELD or (is_fork and found[item].startswith(_NEEDS_INPUT))
+                notify(log, f"run {run} {found[item]}", warning=is_unexpected)
             before = set(found)
             pause = min(pause * 2, _LONGEST_PAUSE) if before and before <= known else _PAUSE
     finally:
@@ -90,7 +92,7 @@ async def waiting_reasons(book: BookBase, run: str) -> dict[str, str]:
     async for item in waiting_in(book.connection, snapshot):
         asked = summary(item, 200)
         until = f" {still_waits(item.until)}" if item.until else ""
-        found[item.subject] = f"needs your input: {asked}{until} Run: {_for_this_book(book, item.command)}"
+        found[item.subject] = f"{_NEEDS_INPUT}: {asked}{until} Run: {_for_this_book(book, item.command)}"
     step = snapshot.step
     if step.status == "running":
         found |= await _at_work(book, snapshot)

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, cast
 
-from pydantic import JsonValue
+from pydantic import JsonValue, TypeAdapter, ValidationError
 
 from agentbook import codec
 from agentbook.codec.exceptions import error_from_stored
@@ -42,6 +42,7 @@ running_fork: ContextVar[tuple[str, Fork] | None] = ContextVar("running_fork", d
 """The id and settings of the fork whose code is executing, in any book."""
 
 _WAITS = ("question", "sleep")
+_LIVE_AND_PRETEND = TypeAdapter(tuple[set[str], dict[str, Any]], config={"defer_build": True})
 _CACHED = 8
 _originals: dict[str, Original] = {}
 
@@ -64,13 +65,19 @@ class ForkChange:
     budget: Budget | None = None
 
 
-def fork_of_nothing(redactor: Redactor, live: Iterable[str] = (), pretend: Mapping[str, object] | None = None) -> Fork:
+def fork_of_nothing(redactor: Redactor, live: Any = (), pretend: Any = None) -> Fork:
     """Return the settings of a run that has no original, and whose effects are held as those of any fork."""
-    names = sorted({live} if isinstance(live, str) else set(live))
-    values = {name: redactor.value(codec.encode(value, "pretend")) for name, value in (pretend or {}).items()}
+    try:
+        names, pretended = _LIVE_AND_PRETEND.validate_python(([live] if isinstance(live, str) else live, pretend or {}))
+    except ValidationError:
+        raise ConfigError(
+            f"Invalid live={live!r:.80} or pretend={pretend!r:.80}: expected the names of tools and steps, as in "
+            'live=["search"] and pretend={"refund": "Refunded."}.'
+        ) from None
+    values = {name: redactor.value(codec.encode(value, "pretend")) for name, value in pretended.items()}
     if both := values.keys() & names:
         raise ConfigError(f"{', '.join(sorted(both))} is named in both live and pretend. Remove it from one of them.")
-    return Fork(live=names, pretend=values)
+    return Fork(live=sorted(names), pretend=values)
 
 
 def started_in_fork(run: str) -> tuple[str, Fork | None]:

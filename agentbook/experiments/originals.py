@@ -15,7 +15,7 @@ from pydantic import BaseModel, ConfigDict, JsonValue
 from agentbook import codec
 from agentbook.codec import schemas
 from agentbook.durable.tool_call_types import ToolCall
-from agentbook.errors import UsageError
+from agentbook.errors import ConfigError, UsageError
 from agentbook.history.calls import PROMPT, Call, CallKind
 from agentbook.history.run_history import History
 from agentbook.ids import call_key, outside_key, root_of, run_of
@@ -206,8 +206,12 @@ def stored_value(point: Call, value: object, *, of_agent: bool) -> JsonValue:
         if isinstance(value, dict):  # in the form of `Call.output`
             reply = cast("dict[str, Any]", value)
             calls = [ToolCall(call.get("name"), call.get("input", {})) for call in reply.get("tool_calls") or ()]
-            value = calls or reply.get("text")
-        value = as_reply(value, 1000 + point.number, point.name).model_dump()
+            value = calls or reply.get("text", reply)
+        try:
+            value = as_reply(value, 1000 + point.number, point.name).model_dump()
+        except ConfigError:
+            expected = "a string, a ToolCall, a list of ToolCalls, or a dict like the call's `output`"
+            raise UsageError(f"Invalid reply {value!r:.80} for call {point.number}: expected {expected}.") from None
     return codec.encode(value, "value")
 
 

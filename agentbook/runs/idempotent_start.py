@@ -117,6 +117,9 @@ def _describe(run: RunSnapshot) -> str:
         )
         return f"{called}({run.run!r}){child}"
     modes = "".join(f", with {mode}" for mode, on in zip(_MODES, _identity(run)[-len(_MODES) :], strict=True) if on)
+    if run.fork is not None:
+        settings = run.fork.model_dump(exclude={"calls", "place"}, exclude_defaults=True)
+        modes = modes.replace("fork", f"fork {_abbreviate(settings)}")
     return f"{run.what} {run.type} driven by a {run.driver}{child}{modes}, input {_abbreviate(run.input)}"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import forked_shop as shop
 import pytest
@@ -15,8 +16,8 @@ from repetitions import EXHAUSTIVE
 import agentbook
 from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, crashlab, handler, tool, workflow
 from agentbook.authoring.agents import RemoteAgent
-from agentbook.book import operations
-from agentbook.errors import OperationRejected, RunCancelledError, RunHalted, SagaAborted, UsageError
+from agentbook.book import operations, waiting_reasons
+from agentbook.errors import ConfigError, OperationRejected, RunCancelledError, RunHalted, SagaAborted, UsageError
 from agentbook.experiments.forks import ForkChange
 from agentbook.notices import AgentbookWarning
 
@@ -66,6 +67,30 @@ def test_the_same_id_attaches_only_to_the_same_fork(book, ledger):
         with pytest.raises(OperationRejected) as raised:
             conflict()
         assert raised.value.reason == "run_conflict"
+        existing, requested = (line.partition(": ")[2] for line in str(raised.value).splitlines()[1:3])
+        assert existing != requested
+
+
+def test_waiting_for_a_fork_warns_of_a_held_call(book, ledger, caplog, monkeypatch):
+    monkeypatch.setattr(waiting_reasons, "_PAUSE", 0.01)
+    fork = finished(book, ledger).fork(**CHEAPER, pretend={"refnud": "refunded 5", "mail": "sent"})
+    with ThreadPoolExecutor() as pool:
+        result = pool.submit(fork.wait, 30)
+        try:
+            wait_until(lambda: any("May refund(" in message for message in caplog.messages))
+        finally:
+            fork.approve(fork.pending(30)[0].subject, value="refunded 5")
+    assert result.result() == "refunded 5, mailed"
+
+
+def test_invalid_changes_are_refused_with_their_value(book, ledger):
+    run = finished(book, ledger)
+    for change in ({"live": [note]}, {"live": note}, {"pretend": ["refund"]}, {"pretend": {note: 1}}):
+        with pytest.raises(ConfigError, match=next(iter(change))):
+            run.fork(**change)
+    for reply in ({"cents": 5}, 5):
+        with pytest.raises(UsageError, match="5"):
+            run.fork(at=0, value=reply)
 
 
 _POINTS = {
