@@ -26,6 +26,14 @@ YES = Answer(id="", value=True)
 """The decision for a step that only records a denial, so that the gate does not hold it."""
 
 NOT_STARTED = "The call did not take effect. Call it again."
+PASSED_OVER = (
+    "Call {call} was not started: run {run} has continued without it, and its work may have been done since. "
+    "Restore the tool and its rules, or start a run with another id."
+)
+RAISED = (
+    "This call raised {error.type}: {error.message}. It was not run again, and may have taken effect before the "
+    "error. Check that before you repeat it, or tell the user."
+)
 UNJOURNALED = (
     "Tool {tool} is not journaled, so fork {run} can neither answer nor hold its call. If the tool has no effects, "
     "declare it read-only. To run it for real, fork with live=[{tool!r}]."

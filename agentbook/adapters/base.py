@@ -43,8 +43,11 @@ from agentbook.adapters.unstored_state import (
     DepsSnapshot,
     InvocationCheck,
     ServerSessions,
+    is_table_or_picture,
     typed_fields,
     warn,
+    warn_changed_deps,
+    warn_lost_type,
     without_journal,
 )
 from agentbook.book import Book, current
@@ -92,9 +95,9 @@ __all__ = [
     "RECORDED", "AdapterCall", "AdapterReply", "AdapterResult", "AgentSession", "AnswerStopped", "CallerStep",
     "ConversationTurn", "DeferredCalls", "DepsSnapshot", "InvocationCheck", "MissingExtra", "OnUnknown", "Replay",
     "RequestLimitReached", "RunningCall", "Sent", "ServerSessions", "SessionAgent", "ToolPolicy", "as_json",
-    "check_run_id", "digest", "is_serializable", "reduce_state", "reducers", "register_wrapper",
-    "running_call", "schema_of", "stream_proxy", "typed_fields", "variable_name", "warn", "with_changes",
-    "without_journal",
+    "check_run_id", "digest", "is_serializable", "is_table_or_picture", "reduce_state", "reducers", "register_wrapper",
+    "running_call", "schema_of", "stream_proxy", "typed_fields", "variable_name", "warn", "warn_changed_deps",
+    "warn_lost_type", "with_changes", "without_journal",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -419,11 +422,7 @@ class AgentSession:
         name, is_latest = self._peek(what), call.is_open or call.turn >= max(self._replies, default=0)
         is_asked = self.was_asked(call)
         if policy.replay == "unsafe" and not (name in steps or is_asked or is_latest):
-            raise OperationRejected(
-                f"Call {name} was not started: run {self.run_id} has continued without it, and its work may have been "
-                "done since. Restore the tool and its rules, or start a run with another id.",
-                "run_conflict",
-            )
+            raise OperationRejected(as_steps.PASSED_OVER.format(call=name, run=self.run_id), "run_conflict")
         needs_approval = is_asked or name in self._unasked
         needs_approval = needs_approval or (name not in steps and await self._on_run_loop(self._repetition, call))
         if needs_approval and (denial := await self.approval(call)) is not None:
@@ -513,11 +512,7 @@ class AgentSession:
         except Exception as raised:  # noqa: BLE001 - the recorded one
             recorded = raised
             await self._run_step(f"{name}/told", WithRole(partial(asyncio.sleep, 0), _INTERNAL))
-        message = (
-            f"This call raised {error.error.type}: {error.error.message}. It was not run again, and may have taken "
-            "effect before the error. Check that before you repeat it, or tell the user."
-        )
-        failure = ToolError(error.error.type, message)
+        failure = ToolError(error.error.type, as_steps.RAISED.format(error=error.error))
         failure.__cause__ = recorded
         return AdapterResult(error=failure)
 

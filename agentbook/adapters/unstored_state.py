@@ -9,7 +9,7 @@ import dataclasses
 import math
 import warnings
 from collections import deque
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Collection, Generator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol, cast
 
@@ -19,6 +19,7 @@ from agentbook.adapters.calls import AdapterCall, AdapterReply, digest
 from agentbook.book.run_blocks import enclosing_run
 from agentbook.durable.step_identity import is_serializable, stable_parts
 from agentbook.errors import OperationRejected, OutcomeUnknown
+from agentbook.models.messages import Image
 from agentbook.notices import AgentbookWarning
 from agentbook.worker.event_loops import within_run
 
@@ -143,25 +144,34 @@ def _fields(value: object) -> dict[Any, object]:
     return {name: each for name, each in dict(getattr(value, "__dict__", {})).items() if not name.startswith("_")}
 
 
-def typed_fields(holder: object, *fields: str, library: str) -> tuple[dict[str, object], list[str]]:
+def typed_fields(holder: object, fields: Mapping[str, Collection[type]]) -> tuple[dict[str, object], list[str]]:
     """Find the fields whose types JSON would lose. Return those that agentbook can serialize, and the others' names.
 
     Args:
-        library: a package that restores its own classes from JSON, so their instances are skipped.
+        fields: by the name of each field, the classes that the library itself restores from JSON in that field.
     """
 
-    def survives(value: Any) -> bool:
+    def survives(value: Any, restored: Collection[type]) -> bool:
         kind = type(cast("object", value))
         if kind is dict:
-            return all(type(key) is str and survives(item) for key, item in value.items())
+            return all(type(key) is str and survives(item, restored) for key, item in value.items())
         if kind is list:
-            return all(map(survives, value))
+            return all(survives(item, restored) for item in value)
         is_scalar = value is None or kind in (str, int, bool) or (kind is float and math.isfinite(value))
-        return is_scalar or kind.__module__.partition(".")[0] == library
+        return is_scalar or kind in restored
 
-    changed = {field: value for field in fields if not survives(value := getattr(holder, field, None))}
+    values = {field: getattr(holder, field, None) for field in fields}
+    changed = {field: value for field, value in values.items() if not survives(value, fields[field])}
     typed: dict[str, object] = {field: value for field, value in changed.items() if is_serializable(value)}
     return typed, [field for field in changed if field not in typed]
+
+
+def is_table_or_picture(value: object) -> bool:
+    """Return True for a serializable data frame, column, image or figure. It has no JSON form that a model can read."""
+    library = type(value).__module__.partition(".")[0]
+    is_table = library in ("pandas", "polars", "pyarrow") and hasattr(value, "__len__")
+    is_picture = library in ("PIL", "matplotlib") or isinstance(value, Image)
+    return (is_table or is_picture) and is_serializable(value)
 
 
 class ServerSessions:
@@ -194,6 +204,22 @@ class ServerSessions:
 def warn(message: str) -> None:
     """Issue an `AgentbookWarning`."""
     warnings.warn(message, AgentbookWarning, stacklevel=2)
+
+
+def warn_lost_type(tool: str) -> None:
+    """Warn that `typed_fields` has found a lost type in a tool's result."""
+    warn(
+        f"The result of tool {tool} cannot be stored with its type, so after a crash hooks and front ends "
+        "receive JSON. Return data, dataclasses or models whose classes are defined at the top of a module."
+    )
+
+
+def warn_changed_deps(tool: str) -> None:
+    """Warn that a replayed call had changed the `DepsSnapshot` when it ran."""
+    warn(
+        f"Tool {tool} changed the agent's deps when it ran. It is not run again, so the new deps lack "
+        "that change. Return such state from the tool, or keep it in a data"
+    )
 
 
 @contextmanager

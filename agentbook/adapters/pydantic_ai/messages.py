@@ -20,6 +20,9 @@ from agentbook.adapters import base
 from agentbook.adapters.base import RECORDED, AdapterReply, as_json, typed_fields
 from agentbook.models.interop import arguments_of, content_of, recordable_message, response_of, usage_of
 
+FILES = (*theirs.MULTI_MODAL_CONTENT_TYPES, theirs.BinaryImage)
+"""The only classes that the library restores from the JSON of a tool's result. In its metadata it restores none."""
+
 _RUN_RESULT = TypeAdapter(AgentRunResult[Any])
 
 
@@ -56,8 +59,8 @@ def dump_messages(messages: Sequence[ModelMessage], known: Sequence[ModelMessage
         if id(message) in indexes or [message] == known[index : index + 1]:
             return indexes.get(id(message), index)
         results = ((n, part) for n, part in enumerate(message.parts) if type(part) is theirs.ToolReturnPart)
-        typed = [[n, typed_fields(part, "content", "metadata", library="pydantic_ai")[0]] for n, part in results]
-        return {**messages_as_json([message])[0], "typed": typed}
+        typed = [[n, typed_fields(part, {"content": FILES, "metadata": ()})[0]] for n, part in results]
+        return {**messages_as_json([message])[0], "typed": typed, "plain_images": plain_images(message.parts)}
 
     return [dump(*each) for each in enumerate(messages)]
 
@@ -67,9 +70,30 @@ def load_messages(stored: Sequence[Any], known: Sequence[ModelMessage] = ()) -> 
         (message,) = ModelMessagesTypeAdapter.validate_python([dumped])
         for index, typed in dumped["typed"]:
             cast("Any", message).parts[index].__dict__.update(typed)
+        restore_plain_images(message.parts, dumped.get("plain_images", ()))
         return message
 
     return [known[each] if isinstance(each, int) else load(each) for each in stored]
+
+
+def plain_images(value: object) -> list[int]:
+    """Return the positions of each `BinaryContent` that the library's JSON would turn into a `BinaryImage`."""
+    return [n for n, each in enumerate(_binaries(value)) if type(each) is theirs.BinaryContent and each.is_image]
+
+
+def restore_plain_images(value: object, positions: Sequence[int]) -> None:
+    for n, each in enumerate(_binaries(value) if positions else ()):
+        if n in positions:
+            each.__class__ = theirs.BinaryContent
+
+
+def _binaries(value: Any) -> list[theirs.BinaryContent]:
+    if isinstance(value, theirs.ToolReturn | theirs.ToolReturnPart | theirs.UserPromptPart):
+        value = [getattr(cast("object", value), "return_value", None), value.content]
+    if isinstance(value, list | tuple | dict):
+        items = cast("Any", value).values() if isinstance(value, dict) else cast("Any", value)
+        return [found for each in items for found in _binaries(each)]
+    return [value] if isinstance(value, theirs.BinaryContent) else []
 
 
 def dump_run_result(result: AgentRunResult[Any]) -> dict[str, object]:
@@ -107,7 +131,7 @@ def prompt_text(ctx: RunContext[Any]) -> str:
 
 
 def has_library_content(value: object) -> bool:
-    items = cast("list[object]", value) if isinstance(value, list) else [value]
+    items = cast("list[object]", value) if isinstance(value, list | tuple) else [value]
     return any(type(item).__module__.startswith("pydantic_ai.") for item in items)
 
 

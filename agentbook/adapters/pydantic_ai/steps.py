@@ -262,17 +262,11 @@ class AgentSteps:
                 ctx.usage.incr(_USAGE.validate_python(usage))
             raise
         if payload.get("lost"):
-            base.warn(
-                f"The result of tool {call.name} cannot be stored with its type, so after a crash hooks and front ends "
-                "receive JSON. Return data, dataclasses or models whose classes are defined at the top of a module."
-            )
+            base.warn_lost_type(call.name)
         if live:
             return live[0] if payload.get("lost") else tools.load_tool_result(result, codec)
         if payload.get("changed_deps"):
-            base.warn(
-                f"Tool {call.name} changed the agent's deps when it ran. It is not run again, so the new deps lack "
-                "that change. Return such state from the tool, or keep it in a database."
-            )
+            base.warn_changed_deps(call.name)
         if server is not None and payload:
             self._servers.replayed.add(server)
         ctx.usage.incr(_USAGE.validate_python(payload.get("usage") or {}))

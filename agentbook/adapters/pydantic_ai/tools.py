@@ -16,20 +16,19 @@ from functools import lru_cache
 from typing import Any, Self, cast
 
 from pydantic import TypeAdapter, ValidationError
-from pydantic_ai import BinaryContent, ModelRetry, RunContext, Tool, ToolFailed, ToolReturn, UserError
+from pydantic_ai import ModelRetry, RunContext, Tool, ToolFailed, ToolReturn, UserError
 from pydantic_ai.durable_exec import JSON_CODEC, CallToolResult
 from pydantic_ai.messages import CapabilityEvent, CustomEvent, ToolReturnPart
 from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, WrapperToolset
 
-from agentbook import Image, OutcomeUnknown, ToolCall, ToolError
+from agentbook import OutcomeUnknown, ToolCall, ToolError
 from agentbook.adapters import base
-from agentbook.adapters.base import AdapterCall, AdapterResult, AgentSession, RunningCall, as_json, is_serializable
+from agentbook.adapters.base import AdapterCall, AdapterResult, AgentSession, RunningCall, as_json
+from agentbook.adapters.pydantic_ai.messages import FILES, plain_images, restore_plain_images
 from agentbook.models.interop import content_of
 
 UNNAMED_SERVER = "mcp-server"
 """The start of the id that the adapter gives to an MCP server without one."""
-
-_TABLES = ("pandas", "polars", "pyarrow")
 
 _INTERRUPTED = re.compile(
     r"Timed out after [\d.]+( seconds|s waiting for )|Request '[\w/]+' timed out|Connection closed$"
@@ -187,21 +186,19 @@ def _event_classes(classes: Sequence[type] = (CustomEvent, CapabilityEvent)) -> 
 def dump_tool_result(result: Any, codec: Any) -> AdapterResult:
     """Convert a `CallToolResult`. The payload's ``lost`` lists the fields whose types a replay cannot restore."""
     value = getattr(result, "result", None)
-    if (readable := _for_model(value)) is not value:  # the views get the table or picture, and the library its content
-        converted = dump_tool_result(replace(result, result=readable), codec)
+    if base.is_table_or_picture(value):  # the views get the table or picture, and the library its content
+        converted = dump_tool_result(replace(result, result=content_of(value)), codec)
         converted.payload["call"]["result"] = converted.output
         return replace(converted, output=value)
     if isinstance(value, ToolReturn):
-        if _for_model(value.metadata) is not value.metadata:
+        if base.is_table_or_picture(value.metadata):
             ToolCall.show(value.metadata)
-        typed, lost = base.typed_fields(cast("Any", value), "return_value", "metadata", library="pydantic_ai")
+        typed, lost = base.typed_fields(cast("Any", value), {"return_value": FILES, "metadata": ()})
         result = replace(result, result=replace(cast("Any", value), metadata=as_json(value.metadata)))
     else:
-        typed, lost = base.typed_fields(result, "result", library="pydantic_ai")
+        typed, lost = base.typed_fields(result, {"result": FILES})
     dumped = codec.dump(result)
-    payload = {"call": dumped, "typed": typed, "lost": lost}
-    if plain := [n for n, each in enumerate(_binaries(value)) if type(each) is BinaryContent and each.is_image]:
-        payload["plain_images"] = plain  # the library's JSON would turn them into `BinaryImage`
+    payload = {"call": dumped, "typed": typed, "lost": lost, "plain_images": plain_images(cast("object", value))}
     match dumped:
         case {"kind": "tool_return", "result": {"kind": "tool-return", "return_value": output}}:
             return AdapterResult(output, payload=payload)
@@ -215,37 +212,20 @@ def dump_tool_result(result: Any, codec: Any) -> AdapterResult:
             return AdapterResult(f"({dumped['kind'].replace('_', ' ')})", payload=payload)
 
 
-def _for_model(value: Any) -> Any:
-    """Convert a table or a picture, which the library cannot send to a model. Return any other value unchanged."""
-    library = type(value).__module__.partition(".")[0]
-    is_rich = library in ("PIL", "matplotlib") or (library in _TABLES and hasattr(value, "__len__"))
-    is_rich |= isinstance(value, Image)
-    return content_of(value) if is_rich and is_serializable(value) else value
-
-
 def load_tool_result(stored: AdapterResult, codec: Any) -> Any:
     """Return the `CallToolResult` of a recorded or resolved call."""
     if stored.payload is None and stored.error is not None:
         kind = "model_retry" if stored.error.type == ModelRetry.__name__ else "tool_failed"
         return codec.load({"kind": kind, "message": stored.error.message})
     if stored.payload is None:
-        return codec.load({"kind": "tool_return", "result": as_json(_for_model(stored.output))})
+        output = content_of(stored.output) if base.is_table_or_picture(stored.output) else stored.output
+        return codec.load({"kind": "tool_return", "result": as_json(output)})
     result = codec.load({"result": stored.output, **stored.payload["call"]})
     holder = result if "result" in stored.payload["typed"] else getattr(result, "result", None)
     for field, value in stored.payload["typed"].items():
         setattr(holder, field, value)
-    for n, each in enumerate(_binaries(getattr(result, "result", None))):
-        if n in stored.payload.get("plain_images", ()):
-            each.__class__ = BinaryContent
+    restore_plain_images(getattr(result, "result", None), stored.payload.get("plain_images", ()))
     return result
-
-
-def _binaries(value: Any) -> list[BinaryContent]:
-    if isinstance(value, ToolReturn | dict):
-        value = [*cast("Any", value).values()] if isinstance(value, dict) else [value.return_value, value.content]
-    if isinstance(value, list | tuple):
-        return [found for each in cast("Sequence[object]", value) for found in _binaries(each)]
-    return [value] if isinstance(value, BinaryContent) else []
 
 
 def deferred_result_of(part: ToolReturnPart) -> object:

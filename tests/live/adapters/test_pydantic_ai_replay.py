@@ -14,6 +14,7 @@ from pydantic import BaseModel, Field
 from pydantic_ai import (
     Agent,
     ApprovalRequired,
+    BinaryContent,
     CallDeferred,
     FunctionToolset,
     ModelHTTPError,
@@ -21,6 +22,7 @@ from pydantic_ai import (
     ModelRetry,
     RequestUsage,
     RunContext,
+    RunUsage,
     TextPart,
     ThinkingPart,
     Tool,
@@ -406,6 +408,40 @@ async def test_hooks_receive_a_result_with_its_type_and_a_lost_type_is_reported(
         await run(agent)
     assert seen == [Basket(["tea"]), Basket(["tea"]), ToolReturn("up", metadata={"chart": chart})]
     assert (await run(agent)).all_messages()[2].parts[0].content == Basket(["tea"])
+
+
+PICTURE = BinaryContent(b"\x89PNG\xff", media_type="image/png")
+REPLY = ModelResponse([TextPart("tea")], usage=RequestUsage(input_tokens=3))
+
+
+@pytest.mark.parametrize(
+    "returned",
+    [
+        ToolReturn(RunUsage(requests=2), metadata={"scan": PICTURE, "delegate": [REPLY]}),
+        ToolReturn({"scan": PICTURE}, content=["See:", PICTURE]),
+    ],
+    ids=["objects", "pictures"],
+)
+async def test_the_librarys_own_classes_in_a_result_are_the_same_as_without_durable(book, returned):
+    def request_with_result(result):
+        return [(part.content, getattr(part, "metadata", None)) for part in result.all_messages()[2].parts]
+
+    agent = Agent(calling("fetch"), tools=[Tool(lambda: returned, name="fetch")])
+    expected = request_with_result(await agent.run("go"))
+    await crash(agent)
+    assert request_with_result(await run(agent)) == expected
+    assert request_with_result(await run(agent)) == expected  # from the completed run
+
+
+def test_a_started_agent_does_not_truncate_a_document_in_a_tuple(book):
+    def reply(messages, info):
+        if len(messages) == 1:
+            return ModelResponse([ToolCallPart("export", {})])
+        return ModelResponse([TextPart(str([len(each.data) for each in messages[-1].parts[0].files]))])
+
+    export = Tool(lambda: ("Orders:", BinaryContent(b"1,2\n" * 500, media_type="text/csv")), name="export")
+    agent = PydanticAgent(Agent(FunctionModel(reply), tools=[export]), max_result_characters=1000)
+    assert book.start(agent, "go").wait(30) == "[2000]"
 
 
 def refuses_logs(messages, info):
