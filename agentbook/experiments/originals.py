@@ -250,10 +250,10 @@ def _message(record: InputPlaced) -> dict[str, JsonValue]:
 
 
 def _frozen(call: Call, calls: Sequence[Call]) -> OriginalCall:
-    first, end = call.events[0].record, call.end
+    first, end, (key, signature) = call.events[0].record, call.end, _identity(call)
     frozen = OriginalCall(
         source=f"{root_of(call.run)}#{call.number}" if call.number >= 0 else call.key,
-        place=place_of_call(call), signature=_identity(call)[1], iteration=call.iteration,
+        place=place_of(call.run, call.kind, key), signature=signature, iteration=call.iteration,
         unsafe=call.replay == "unsafe", ended=end.seq if end else 0,
     )  # fmt: skip
     if call.kind == "tool" and len(str(given := call.input)) <= _SHORT_INPUT:

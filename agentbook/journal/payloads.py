@@ -37,7 +37,7 @@ R = TypeVar("R", bound=Record)
 
 def is_blob(value: object) -> bool:
     """Return whether a value is an object store reference. The codec escapes user keys that start with ``$``."""
-    return isinstance(value, dict) and set(cast("Json", value)) == {"$blob"}
+    return isinstance(value, dict) and cast("Json", value).keys() == {"$blob"}
 
 
 async def spill(connection: Connection, run: str, data: bytes, what: str) -> bytes:
@@ -117,7 +117,7 @@ def references(record: Record) -> dict[str, str]:
 
 def _blobs(record: Record) -> dict[str, Any]:
     """Return a record's references to the object store, by field."""
-    values = {name: getattr(record, name) for name in FIELDS if name in record.model_fields_set}
+    values = {name: getattr(record, name) for name in filter(record.model_fields_set.__contains__, FIELDS)}
     if record.kind == "tool.result" and record.interrupted is not None and len(record.interrupted.partial) == 1:
         values[_INTERRUPTED] = record.interrupted.partial[0]
     return {name: value for name, value in values.items() if is_blob(value)}
