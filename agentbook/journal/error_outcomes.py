@@ -27,9 +27,9 @@ ErrorTypes = type[BaseException] | tuple[type[BaseException], ...]
 UNKNOWN_ERRORS = frozenset(
     {
         "aiohttp.ClientPayloadError", "anyio.BrokenResourceError", "anyio.EndOfStream", "botocore.HTTPClientError",
-        "botocore.IncompleteReadError", "concurrent.BrokenExecutor", "grpc.RpcError", "http.client.HTTPException",
-        "httpcore.ProtocolError", "httpcore2.ProtocolError", "psycopg.InterfaceError", "psycopg.OperationalError",
-        "psycopg2.InterfaceError", "psycopg2.OperationalError", "redis.InvalidResponse",
+        "botocore.IncompleteReadError", "concurrent.BrokenExecutor", "concurrent.CancelledError", "grpc.RpcError",
+        "http.client.HTTPException", "httpcore.ProtocolError", "httpcore2.ProtocolError", "psycopg.InterfaceError",
+        "psycopg.OperationalError", "psycopg2.InterfaceError", "psycopg2.OperationalError", "redis.InvalidResponse",
         "requests.ChunkedEncodingError", "ssl.SSLError", "urllib.URLError", "urllib3.HTTPError",
     }
 )  # fmt: skip
@@ -170,6 +170,9 @@ def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> b
     if type(error) is RuntimeError and "attached to a different loop" in str(error):
         # a connection from another event loop sends the request, and fails only while awaiting the response
         return True
+    if type(error).__name__.endswith("RemoteTraceback"):
+        # a process pool passes on only the outermost error, so a chain may have held anything
+        return str(error).count("Traceback (most recent call last)") > 1
     if http_status(error) in _GATEWAY_STATUSES:
         return True
     names = set(_names_of(error))

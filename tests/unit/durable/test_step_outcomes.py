@@ -4,11 +4,13 @@ import asyncio
 import contextlib
 import errno
 import http.client
+import multiprocessing
 import smtplib
 import socket
 import subprocess
 import urllib.error
 import urllib.request
+from concurrent import futures
 
 import aiohttp
 import anthropic
@@ -198,6 +200,17 @@ def test_an_error_is_unknown_if_any_error_in_its_chain_is(wrap):
     assert classify(wrap(ZeroDivisionError()), unknown_on=ZeroDivisionError) == "unknown"
     assert classify(wrap(TimeoutError()), failed_on=TimeoutError) == "failed"
     assert classify(wrap(caused_by(NotStarted(), TimeoutError()))) == "failed"
+
+
+def test_a_cancelled_future_is_unknown():
+    assert classify(futures.CancelledError()) == "unknown"
+
+
+def test_a_chain_that_a_process_pool_has_reduced_to_text_is_unknown():
+    wraps = "try: raise TimeoutError\nexcept TimeoutError: raise ValueError"
+    with futures.ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        assert classify(pool.submit(exec, wraps).exception()) == "unknown"
+        assert classify(pool.submit(exec, "raise ValueError").exception()) == "failed"
 
 
 def test_failed_on_and_not_started_override_what_they_wrap():
