@@ -17,8 +17,8 @@ from agentbook.book.loop_thread import awaited, interrupted, process_kind, refus
 from agentbook.book.outcome import info_of, settled, summary, until
 from agentbook.book.run_blocks import InCells
 from agentbook.book.starting import Starting, check_startable
-from agentbook.errors import JournalError, MissingExtra
-from agentbook.experiments.batch import Batch, BatchRow, read_table
+from agentbook.errors import JournalError, MissingExtra, OperationRejected
+from agentbook.experiments.batch import Batch, BatchRow, fields_of, read_table
 from agentbook.experiments.forks import fork_of_nothing, refuse_in_fork
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.outages import be_patient
@@ -82,7 +82,8 @@ class Batches(InCells, Starting):
             run id), with the index of `inputs`. With `times`, each label is repeated, and ``repetition`` counts from 1.
 
         Raises:
-            OperationRejected: (``run_conflict``) The agent has changed since `name` was used. Nothing was started.
+            OperationRejected: (``run_conflict``) The agent or the structure of the inputs has changed since `name` was
+                used. Nothing was started.
             ValueNotJournalable: An input cannot be serialized. Nothing was started.
             ConfigError: An argument is invalid, or pandas is not installed.
 
@@ -202,9 +203,9 @@ def _table_batch(
     what: Runnable | ForeignAgent, inputs: Iterable[object], name: str, times: int, limit: int,
     per_minute: float | None, budget: Budget | None, keep_old: bool,
 ) -> tuple[Batch, pd.Index[Any]]:  # fmt: skip
-    values, index, parts = read_table(inputs)
+    values, index = read_table(inputs)
     code = check_startable(what, budget=budget)
-    batch = Batch(name, code, values, times=times, limit=limit, per_minute=per_minute, keep_old=keep_old, parts=parts)
+    batch = Batch(name, code, values, times=times, limit=limit, per_minute=per_minute, keep_old=keep_old)
     return batch, index
 
 
@@ -263,8 +264,32 @@ async def _read_existing(connection: Connection, batch: Batch) -> list[BatchRow]
     await _for_each(found, _READERS, read)
     if existing and not found:  # other inputs under the same name
         batch.check((await storage.require(connection, min(existing))).snapshot)
+    if existing and (batch.fork is None or batch.fork.live):
+        await _refuse_changed_fields(connection, batch, existing)
     # Interrupted rows come first: the worker declines their queued tasks until they are started here.
     return sorted((row for row in batch.rows if row.status is None), key=lambda row: row.run not in interrupted)
+
+
+async def _refuse_changed_fields(connection: Connection, batch: Batch, existing: set[str]) -> None:
+    """Refuse new rows of a new structure if earlier rows are missing: they may be those rows, with another field.
+
+    That happens if the outputs are stored in a new column, or the class of the inputs is edited.
+    """
+    missing = existing.difference(row.run for row in batch.rows)
+    fields = {row.run: fields_of(codec.encode(row.input)) for row in batch.rows} if missing else {}
+    new = set(fields.values()).difference(fields[run] for run in existing.intersection(fields))
+    for run in sorted(missing):
+        stored = await storage.with_input(connection, (await storage.require(connection, run)).snapshot)
+        new.discard(before := fields_of(stored.input))
+        if not new:
+            return
+    if new:
+        raise OperationRejected(
+            f"The inputs of batch {batch.name!r} have other columns, keys or classes than its earlier rows, which "
+            f"might run again. Nothing was started.\n  before: {before:.300}\n  now: {min(new):.300}\n"
+            "Pass the inputs in their earlier form. To run every row again, use another name.",
+            "run_conflict",
+        )
 
 
 async def _until_idle(connection: Connection, run: str, is_new: bool) -> RunSnapshot:

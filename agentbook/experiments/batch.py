@@ -13,8 +13,11 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, cast
 
+from pydantic import JsonValue
+
 from agentbook import codec
 from agentbook.authoring import Runnable
+from agentbook.codec.changed_classes import classes_in
 from agentbook.durable.provenance import provenance_of
 from agentbook.errors import ConfigError, MissingExtra, OperationRejected
 from agentbook.ids import text_token
@@ -29,7 +32,6 @@ NAME_LABEL = "batch"
 CODE_LABEL = "batch-code"
 """The label that holds the provenance with which a row started. `RunSnapshot.made_by` changes if it is resumed."""
 
-_COLUMNS = "input columns"
 _ROW_DIGITS = 20
 _RECENT = 5
 
@@ -65,7 +67,7 @@ class Batch:
 
     def __init__(
         self, name: str, what: Runnable, inputs: Iterable[object], *, times: int, limit: int, per_minute: float | None,
-        keep_old: bool, parts: Mapping[str, object], fork: Fork | None = None,
+        keep_old: bool, parts: Mapping[str, object] | None = None, fork: Fork | None = None,
     ) -> None:  # fmt: skip
         """Derive the run ids. `parts` are options that count as part of the agent, by their names for users."""
         if not isinstance(name, str) or not name:  # pyright: ignore[reportUnnecessaryIsInstance] - user code
@@ -77,7 +79,7 @@ class Batch:
             raise ConfigError(f"Invalid per_minute={per_minute!r}: expected a positive number, or None for no limit.")
         self.name, self.what, self.times, self.keep_old = name, what, times, keep_old
         self.limit, self.per_minute, self.fork = limit, per_minute, fork
-        self.provenance = provenance_of(what, entries=True, **parts)
+        self.provenance = provenance_of(what, entries=True, **(parts or {}))
         self.labels = {NAME_LABEL: name, CODE_LABEL: self.provenance.stored}
         self._own = provenance_of(what)
         plain = re.fullmatch(r"[A-Za-z0-9_-]{1,40}", name)
@@ -125,11 +127,10 @@ class Batch:
         else:
             changes = self.provenance.changes(started_with) or self._own.changes(run.made_by)
         if changes and not self.keep_old:
-            how = "pass the same columns as before" if _COLUMNS in changes else "pass keep_old=True"
             raise OperationRejected(
                 f"Batch {self.name!r} has rows from another version of `{self.what.name}` (changed: {changes}), such "
                 f"as run {run.run}. Nothing was started.\nTo run every row again, use another name. To keep the "
-                f"finished rows and run only the others, {how}.",
+                "finished rows and run only the others, pass keep_old=True.",
                 "run_conflict",
             )
         return changes or None
@@ -164,12 +165,15 @@ class Batch:
         return pd.DataFrame(columns).infer_objects().set_axis(index.repeat(self.times))
 
 
-def read_table(inputs: object) -> tuple[Sequence[object], pd.Index[Any], dict[str, object]]:
-    """Return the inputs of `Book.map` as a list, with their index and the `parts` of their `Batch`.
+def fields_of(stored: JsonValue) -> str:
+    """Describe the structure of a serialized input: its keys, and the classes in it with their fields."""
+    classes = [f"{name}({', '.join(sorted(fields))})" for name, fields in sorted(classes_in(stored).items())]
+    keys = sorted(stored) if isinstance(stored, dict) and "$type" not in stored else []
+    return ", ".join([*keys, *classes]) or "a plain value"
 
-    A DataFrame's columns are such a part. Otherwise, storing the outputs in a new column and running the cell again
-    would give every row a new input, and repeat its effects.
-    """
+
+def read_table(inputs: object) -> tuple[Sequence[object], pd.Index[Any]]:
+    """Return the inputs of `Book.map` as a list, with their index."""
     try:
         import pandas as pd
     except ImportError:
@@ -182,9 +186,9 @@ def read_table(inputs: object) -> tuple[Sequence[object], pd.Index[Any], dict[st
     if isinstance(table, pd.DataFrame):
         if table.columns.has_duplicates or (len(table) and table.columns.empty):
             raise ConfigError(f"Invalid columns {list(table.columns)}: expected at least one, with distinct names.")
-        return table.to_dict("records"), table.index, {_COLUMNS: sorted(map(str, table.columns))}
+        return table.to_dict("records"), table.index
     if isinstance(inputs, Mapping):
-        return list(table.values()), pd.Index(list(table)), {}
+        return list(table.values()), pd.Index(list(table))
     values: list[Any] = table.tolist() if hasattr(table, "tolist") else list(table)
     values = [value.item() if getattr(value, "shape", None) == () else value for value in values]  # numpy's scalars
-    return values, table.index if isinstance(inputs, pd.Series) else pd.RangeIndex(len(values)), {}
+    return values, table.index if isinstance(inputs, pd.Series) else pd.RangeIndex(len(values))

@@ -1,6 +1,7 @@
 """`book.map`: a table of runs that continues where it stopped, and never mixes two agents."""
 
 import asyncio
+import dataclasses
 import gc
 import os
 import re
@@ -114,10 +115,34 @@ def test_storing_the_outputs_in_the_input_table_does_not_repeat_its_rows(book):
     orders = pd.DataFrame({"order": [1, 2], "note": ["late", None]})
     orders["output"] = book.map(echo, orders, name="orders")["output"]
     assert orders["output"][0] == {"order": 1, "note": "late"}
-    with pytest.raises(OperationRejected, match="changed: input columns"):
+    with pytest.raises(OperationRejected, match="now: note, order, output"):
         book.map(echo, orders, name="orders")
     book.map(echo, orders[["note", "order"]], name="orders")
     assert len(executed) == 2
+
+
+def _bill(number, **defaults):
+    fields = [("number", int), *((name, str, default) for name, default in defaults.items())]
+    cls = globals()["Bill"] = dataclasses.make_dataclass("Bill", fields, namespace={"__module__": __name__})
+    cls.__module__ = __name__
+    return cls(number)
+
+
+@pytest.mark.parametrize("change", ["a key of one row", "a field of the class"])
+def test_inputs_of_another_structure_do_not_repeat_their_rows(book, change):
+    is_dict = change == "a key of one row"
+    book.map(echo, [{"order": 1}, {"order": 2}] if is_dict else [_bill(1)], name="orders")
+    executed.clear()
+    changed = [{"order": 1, "paid": True}, {"order": 2}] if is_dict else [_bill(1, note="")]
+    with pytest.raises(OperationRejected) as refusal:
+        book.map(echo, changed, name="orders", keep_old=True)
+    assert (refusal.value.reason, executed) == ("run_conflict", [])
+
+
+def test_a_batch_takes_its_rows_in_portions_and_added_rows_of_any_structure(book):
+    for rows in ([{"order": 1}], [{"order": 2}], [{"order": 1}, {"order": 2}, {"order": 3, "note": "late"}]):
+        book.map(echo, rows, name="orders")
+    assert [row["order"] for row in executed] == [1, 2, 3]
 
 
 def test_an_empty_input_gives_an_empty_table_and_an_invalid_one_starts_nothing(book):
