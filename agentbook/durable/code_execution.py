@@ -61,6 +61,7 @@ class CodeExecution:
         left: True once the block of a cell has exited. Tasks that it started may still make calls.
         has_added: True once it has made a call that an ``added`` override has released.
         counts: how often it has made each call, in any task.
+        awaited: the names of the steps and questions that its code is waiting for, oldest first.
         cancelled_calls: the cancelled calls of a cell that are not recorded as such yet.
         failed_agents: the adapters' invocations that have raised, as the prefix of their steps and their identity.
         refusal: why the gate has refused one of its calls. It refuses all later unsafe calls for the same reason,
@@ -69,8 +70,8 @@ class CodeExecution:
 
     __slots__ = (
         "_catch_up_timeout", "_cell", "_clock", "_errors", "_fired", "_marks", "_started", "_started_monotonic",
-        "_tried", "_within", "abandoned", "cancelled_calls", "counts", "failed_agents", "has_added", "left",
-        "matched", "now", "order", "over", "refusal", "root", "run", "since", "tasks", "timers", "unmatched",
+        "_tried", "_within", "abandoned", "awaited", "cancelled_calls", "counts", "failed_agents", "has_added",
+        "left", "matched", "now", "order", "over", "refusal", "root", "run", "since", "tasks", "timers", "unmatched",
     )  # fmt: skip
 
     def __init__(self, writer: Writer, context: ExecutionContext, *, since: int = 0) -> None:
@@ -87,6 +88,7 @@ class CodeExecution:
         self.unmatched = UnmatchedCalls(facts, recorded.steps, turn, in_cell=in_cell)
         self.abandoned = AbandonedCalls(in_cell=in_cell)
         self.counts: Counter[Hashable] = Counter()
+        self.awaited: dict[str, None] = {}
         self.cancelled_calls: tuple[CancelledCall, ...] = ()
         self.failed_agents: tuple[tuple[str, str], ...] = ()
         self.refusal: StepMismatch | None = None

@@ -106,6 +106,8 @@ class QuestionsAndSleeps:
                 if (due := execution.timers.due_for(caller)) is not None:
                     metadata["until"] = timestamp(due)
             self._askers.append(id_)
+            execution.awaited[id_] = None
+            execution.unmatched.match(id_)
             try:
                 if id_ not in self._named.facts.questions:
                     question = self._named.put_question(
@@ -131,6 +133,7 @@ class QuestionsAndSleeps:
                 await execution.receive(answer.seq, answer.at)
             finally:
                 self._askers.remove(id_)
+                execution.awaited.pop(id_, None)
             return answer if raw else answer_value(answer, schema)
 
     def _question_digest(self, asked: str, prompt: str, schema: JsonValue) -> str:

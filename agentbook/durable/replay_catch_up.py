@@ -4,7 +4,8 @@
 might be the same work under another name, with other arguments, or in another task. The gate makes the call wait, and
 halts the run if the replay does not catch up.
 
-A cell is only part of a program, and never matches the calls of other cells. So in a cell only related calls count.
+A cell is only part of a program, and never matches the calls of other cells. So in a cell only related calls count,
+and those that started while the cell was waiting for a call that it has now made again (`StepAttempt.beside`).
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _REPETITION = re.compile(r"·\d+")
 class UnmatchedCalls:
     """The started unsafe steps of the current turn that one execution has not matched, by name in the journal."""
 
-    __slots__ = ("_in_cell", "_started")
+    __slots__ = ("_in_cell", "_matched", "_started")
 
     def __init__(self, facts: Facts, steps: Mapping[str, NamedStep], turn: int, *, in_cell: bool) -> None:
         failed = {step.error.seq: step for step in steps.values() if in_cell and step.error is not None}
@@ -34,6 +35,7 @@ class UnmatchedCalls:
         ]
         started.sort(key=lambda entry: entry[1].seq)
         self._in_cell = in_cell
+        self._matched: dict[str | None, None] = {}
         self._started = {name: (marker, relations) for name, marker, relations in started}
 
     def __len__(self) -> int:
@@ -44,11 +46,14 @@ class UnmatchedCalls:
 
     def match(self, name: str) -> None:
         self._started.pop(name, None)
+        if self._in_cell and self._started:
+            self._matched[name] = None
 
     def any_between(self, first: int | None, seq: int) -> bool:
         """Return whether an unmatched step started before sequence `seq` and, in a cell, after sequence `first`."""
         after = (first or seq) if self._in_cell else 0
-        return next((marker.seq for marker, _ in self._started.values() if marker.seq > after), seq) < seq
+        markers = (marker for marker, _ in self._started.values())
+        return next((each.seq for each in markers if each.seq > after or each.beside in self._matched), seq) < seq
 
     def was_unsafe(self, facts: Facts, call: StepCall) -> bool:
         """Return whether a new safe step has the name of an unmatched unsafe one.
@@ -80,7 +85,7 @@ class UnmatchedCalls:
                 failed_at = step.error.seq  # any later call may have been its fallback, even in another cell
         for recorded, (marker, relations) in self._started.items():
             is_related = related is None or not related.isdisjoint(relations) or marker.seq > failed_at
-            if marker.seq <= after or not is_related:
+            if (marker.seq <= after or not is_related) and marker.beside not in self._matched:
                 continue
             if (not name or is_retry) and not facts.retried.isdisjoint(marker.after):
                 continue  # it followed an error that the user has retried: the code may take another path now

@@ -190,6 +190,8 @@ class StepMatcher:
             fields["after"] = self._pinned_errors(task, spent) if spent else execution.visible_errors(task)
             if self._in_cell:
                 fields |= {"function": function, "work": _work(call)}
+                if call.described is None and (beside := next(iter(execution.awaited), name)) != name:
+                    fields["beside"] = beside
         return call
 
     def match_group(self, asked: str, calls: Sequence[StepCall], task: CodeTask) -> tuple[str, Asked]:

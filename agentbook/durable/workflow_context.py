@@ -489,7 +489,7 @@ class WorkflowContext:
                 return [await agent_calls.outcome(self._steps, self._pausing, call, caller, self._waits.mode)]
             return [await self._steps.run(call, behind=behind)]
 
-        received = False
+        received, execution.awaited[call.name] = False, None
         try:
             async with self._pausing.active_call():
                 (ended,) = await self._outcomes(caller, [call], run)
@@ -502,6 +502,8 @@ class WorkflowContext:
                 # The step may have no record. A repetition must reuse its name, or a replay would confuse the two.
                 take_back([call], caller)
             raise
+        finally:
+            execution.awaited.pop(call.name, None)
 
     async def _outcomes(
         self, caller: CodeTask, calls: Sequence[StepCall], run: Callable[[], Awaitable[list[StepOutcome]]],

@@ -357,6 +357,8 @@ class StepAttempt(_Named, frozen=True):
         unmatched: the intent of the newest unsafe step that the execution had not matched. Used only by the audit.
         function: the called function. Recorded in cells, where steps run in any order, to detect a renamed step.
         work: a digest of the code and the arguments. Recorded in cells, to detect a renamed function or agent.
+        beside: a step or question that the cell was still waiting for. Its replay would answer at once, and so might
+            lead the cell past this step.
         child: the id of the sub-agent that this step runs. It has its own journal, so resuming the step is `safe`.
         within: the enclosing sagas other than `saga`. Their rollbacks also cover this step.
         input: the arguments, if the step's `role` is a tool call.
@@ -370,6 +372,7 @@ class StepAttempt(_Named, frozen=True):
     unmatched: int | None = None
     function: str | None = None
     work: str | None = None
+    beside: str | None = None
     child: str | None = None
     saga: str | None = None
     within: list[str] | None = None

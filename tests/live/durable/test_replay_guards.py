@@ -614,3 +614,26 @@ def test_a_task_does_not_copy_what_earlier_calls_have_counted(book):
             tracemalloc.stop()
 
     assert book.start(many).wait(40) < 3_000_000
+
+
+async def test_a_cell_does_not_take_another_path_because_a_late_result_is_now_recorded(book):
+    bank, quoted = Bank(), asyncio.Event()
+
+    async def quote():
+        await quoted.wait()
+        return "quoted price"
+
+    async def program(run):
+        offer = asyncio.ensure_future(run.step("quote", quote, replay="safe"))
+        done, _ = await asyncio.wait([offer], timeout=30 if quoted.is_set() else 0.05)
+        if done:
+            await run.step("pay the quote", lambda: bank.charge(offer.result()))
+        else:
+            await run.step("pay the list price", bank.charge, "list price")
+        quoted.set()
+        await offer
+
+    await in_cell(book, program)
+    with suppress(StepMismatch):
+        await in_cell(book, program)
+    assert bank.charged == ["list price"]
