@@ -20,12 +20,17 @@ from agentbook.journal.approval_requests import approval_prompt, call_in, change
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.records import ADAPTER, Answer, Question, Role
 from agentbook.journal.workflow_records import Editable
+from agentbook.models.messages import UNKNOWN_CALL
 from agentbook.models.plain_values import as_json
 
 YES = Answer(id="", value=True)
 """The decision for a step that only records a denial, so that the gate does not hold it."""
 
 NOT_STARTED = "The call did not take effect. Call it again."
+OTHER_PROMPT = (
+    "Run {run} was started with another prompt or message history. Pass the same ones to resume it. For a new "
+    "message, also in the same conversation, use a new id."
+)
 PASSED_OVER = (
     "Call {call} was not started: run {run} has continued without it, and its work may have been done since. "
     "Restore the tool and its rules, or start a run with another id."
@@ -73,6 +78,21 @@ def adopted_reply(adopt: Callable[[AdapterReply], object] | None, use: Use) -> U
 def stored_result(result: AdapterResult) -> dict[str, object]:
     error = result.error and {"type": result.error.type, "message": result.error.message}
     return {"output": result.output, "error": error, "payload": result.payload}
+
+
+def loaded_result(stored: Any) -> AdapterResult:
+    match stored:
+        case {"output": output, "error": error, "payload": payload}:
+            return AdapterResult(output, error and ToolError(error["type"], error["message"]), payload)
+        case _:
+            return AdapterResult(stored)  # from a resolution
+
+
+def resolved_failure(error: ToolError, *, is_unknown: bool) -> AdapterResult:
+    """Return what the model is told of a call that was resolved without a value."""
+    if is_unknown:
+        return AdapterResult(error=ToolError("OutcomeUnknown", UNKNOWN_CALL.format(cause=error.message)))
+    return AdapterResult(error=ToolError(error.type, f"{error.type}: {error.message}"))
 
 
 def as_tool(call: AdapterCall, function: Callable[[], Any]) -> WithRole[[], Any]:

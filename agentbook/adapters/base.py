@@ -15,7 +15,7 @@ import threading
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Mapping
 from concurrent import futures
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager, nullcontext, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -85,7 +85,6 @@ from agentbook.journal.repeated_calls import UNSEEN, RepeatCheck, calls_in_faile
 from agentbook.journal.tool_results import denial_text
 from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import keys
-from agentbook.models.messages import UNKNOWN_CALL
 from agentbook.models.model import RECORDED, ToolOrigin, answering, ask, current_answering, report_reply, requesting_for
 from agentbook.models.plain_values import as_json
 from agentbook.worker.event_loops import within_run
@@ -142,6 +141,7 @@ class AgentSession:
         self._denials: dict[str, str | None] = {}
         self._children: dict[str, str] = {}
         self._undelivered: dict[str, int] = {}  # the turn of each unsafe call whose outcome the loop has not received
+        self._returned: dict[str, str] = {}  # the step of each unsafe call that has returned a value, by `name_of`
         self._changed_calls, self._unasked = set[str](), set[str]()
         self._in_flight: dict[asyncio.Task[Any], asyncio.Event] = {}
         self._holds_run, self._closed, self._step_failed = owns_run, False, False
@@ -297,11 +297,7 @@ class AgentSession:
             # Unsafe, so that changed code cannot repeat the agent's calls under another prompt.
             return named_step(name, counted, work)._replace(replay="unsafe", reconcile=as_steps.has_no_effect)
         if not is_allowed and any(step.asked == _OWN and step.marker is None for step in steps):
-            raise OperationRejected(
-                f"Run {self.run_id} was started with another prompt or message history. Pass the same ones to resume "
-                "it. For a new message, also in the same conversation, use a new id.",
-                "run_conflict",
-            )
+            raise OperationRejected(as_steps.OTHER_PROMPT.format(run=self.run_id), "run_conflict")
         return named_step(self._prefix + _OWN, given, work)
 
     async def _begin_child(self, place: str, agent: str, given: str) -> str:
@@ -444,14 +440,10 @@ class AgentSession:
         except ToolError as error:
             if not isinstance(resolution := self._facts.steps[name].final_record, Resolution):  # a halt renews facts
                 raise
-            if resolution.outcome == "unknown":
-                return AdapterResult(error=ToolError("OutcomeUnknown", UNKNOWN_CALL.format(cause=error.message)))
-            return AdapterResult(error=ToolError(error.type, f"{error.type}: {error.message}"))
-        match stored:
-            case {"output": output, "error": error, "payload": payload}:
-                return AdapterResult(output, error and ToolError(error["type"], error["message"]), payload)  # pyright: ignore
-            case _:
-                return AdapterResult(stored)  # from a resolution
+            return as_steps.resolved_failure(error, is_unknown=resolution.outcome == "unknown")
+        if (result := as_steps.loaded_result(stored)).error is None and policy.replay == "unsafe":
+            self._returned[what] = name
+        return result
 
     def _decision(self, name: str) -> Answer | None:
         return self._facts.answers.get(approval_id(self._key(name)))
@@ -597,9 +589,19 @@ class AgentSession:
         """Return the suffix of a step name: ``2`` for turn 2, or ``2.1`` for the first tool call of that turn."""
         return self._label(turn) if position is None else f"{self._label(turn)}.{position}"
 
-    def within_call(self, call: AdapterCall) -> AbstractContextManager[None]:
-        """Treat agents that are started in this block, outside of steps, as nested agents of the tool call."""
-        return self._within(self.name_of(call))
+    @contextmanager
+    def within_call(self, call: AdapterCall) -> Generator[None]:
+        """Wrap the library's hooks around a call. Agents that they start, outside of steps, are nested in the call.
+
+        If the block raises after the tool has returned, the model needs an approval to call that tool again.
+        """
+        try:
+            with self._within(self.name_of(call)):
+                yield
+        except Exception:
+            if (name := self._returned.get(self.name_of(call))) is not None:
+                self._undelivered[name] = call.turn
+            raise
 
     async def step(self, name: str, work: Work[T], *, labelled: bool = False, operation: str | None = None) -> T:
         """Run idempotent work as a safe step, such as listing a server's tools. A replay returns the recorded value.

@@ -8,6 +8,7 @@ import functools
 import inspect
 import os
 import threading
+import traceback
 from collections.abc import Callable, Collection, Generator, Sequence
 from concurrent import futures
 from contextlib import AsyncExitStack, ExitStack, contextmanager
@@ -23,6 +24,8 @@ from agentbook.adapters.any_library.matching import LoopJournal, OnChange
 from agentbook.adapters.base import AgentSession, SessionAgent
 
 T = TypeVar("T")
+
+_GENERATOR = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
 
 
 class journaled:  # noqa: N801 - used as a function
@@ -111,6 +114,7 @@ class journaled:  # noqa: N801 - used as a function
 
     def _join(self, stack: ExitStack, session: AgentSession) -> None:
         self._block = self._options.enter(stack, session)
+        self._block.in_generator = any(frame.f_code.co_flags & _GENERATOR for frame, _ in traceback.walk_stack(None))
         stack.callback(current_block.set, current_block.get())  # a generator may leave the block in another context
         current_block.set(self._block)
 

@@ -35,12 +35,13 @@ class OpenBlock:
     Attributes:
         refusal: the first error of the journal itself. No request or call starts after it.
         is_abandoned: True if the run's book or process has ended while the block was open.
+        in_generator: True if a generator has opened the block. After a ``yield`` it may continue in another context.
     """
 
     def __init__(self, journal: LoopJournal) -> None:
         self.journal = journal
         self.refusal: BaseException | None = None
-        self.is_closed = self.is_abandoned = False
+        self.is_closed = self.is_abandoned = self.in_generator = False
         self._waiting: set[CallerStep[Any]] = set()
 
     def step(self, method: Callable[..., Coroutine[Any, Any, T]], *args: object) -> CallerStep[T]:

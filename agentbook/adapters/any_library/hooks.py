@@ -23,7 +23,7 @@ from typing import Any
 
 from agentbook import ConfigError
 from agentbook.adapters.any_library.context import OpenBlock, current_block, current_tool
-from agentbook.adapters.any_library.matching import Outgoing, RequestFailed
+from agentbook.adapters.any_library.matching import Outgoing, RequestFailed, journaled_names
 from agentbook.adapters.any_library.wire import FORMATS, UNREADABLE, EventReader, WireRequest
 
 _LIBRARIES = ("httpx2", "httpx")
@@ -223,11 +223,11 @@ class HttpExchange:
 
 
 class StreamRelay:
-    """Passes a stream on as it arrives, but its end only after the reply is recorded."""
+    """Passes a stream on as it arrives, but a journaled tool's call and the end only after the reply is recorded."""
 
     def __init__(self, exchange: HttpExchange, live: Any) -> None:
-        self._exchange, self._live, self._reader = exchange, live, EventReader(exchange.outgoing.request.format)
-        self._is_recorded = False
+        self._exchange, self._live, self._is_recorded = exchange, live, False
+        self._reader = EventReader(exchange.outgoing.request.format, journaled_names)
 
     def __iter__(self) -> Iterator[bytes]:
         chunks = self._live.iter_bytes()

@@ -180,27 +180,34 @@ class LoopJournal:
         is_related = number in turn.sent["answers"] or number in self._unseen_turns(turn.number)
         return is_related or (number in self._turns and _extends(self._turns[number], request))
 
-    def _unfinished(self) -> dict[int, _Turn]:
-        """Return the latest turn of each conversation that has not reached its answer, by number."""
+    def _latest_turns(self) -> dict[int, _Turn]:
+        """Return the latest turn of each conversation, by number."""
         answered = {number for turn in self._turns.values() for number in turn.sent["answers"]}
-        latest = (turn for turn in self._turns.values() if turn.number not in answered)
-        return {turn.number: turn for turn in latest if turn.reply is None or any(map(self._is_journaled, turn.calls))}
+        return {number: turn for number, turn in self._turns.items() if number not in answered}
 
-    def _restarted_by(self, request: WireRequest) -> Iterator[list[int]]:
-        """Yield ``[latest turn, turn]`` for each turn of an unfinished conversation whose results a request omits."""
+    def _restarted_by(self, request: WireRequest) -> Iterator[tuple[int, int]]:
+        """Yield the latest turn of a conversation with each of its turns whose results a restarting request omits."""
         quoted = {each["call_id"] for each in request.messages if each["role"] == "tool"}
-        for latest in self._unfinished().values():
+        made = [turn for turn in self._turns.values() if turn.state != "recorded"]
+        repeated = [turn.number for turn in made if turn.reply and turn.sent["conversation"] == request.conversation]
+        for latest in self._latest_turns().values():
             turns = [latest]
             while turns[-1].sent["answers"]:
                 turns.append(self._turns[turns[-1].sent["answers"][0]])
-            unseen = [turn for turn in turns if turn.calls and quoted.isdisjoint(call.id for call in turn.calls)]
-            if any(_extends(turn, request) for turn in unseen):
-                yield from ([latest.number, turn.number] for turn in unseen)
+            unseen = [turn for turn in turns if turn.reply and quoted.isdisjoint(call.id for call in turn.calls)]
+            is_unfinished = latest.reply is None or any(map(self._is_journaled, latest.calls))
+            is_extended = is_unfinished and any(turn.calls and _extends(turn, request) for turn in unseen)
+            if is_extended or (repeated and latest.number >= repeated[0]):
+                yield from ((latest.number, turn.number) for turn in unseen)
+        for turn in made:  # a loop that passes results as user messages continues a restart without answering a call
+            if turn.sent.get("restarts") and _extends(turn, request):
+                yield from map(tuple, turn.sent["restarts"])
 
     def _unseen_turns(self, number: int) -> list[int]:
         """Return the turns that a turn's conversation has restarted. One that has continued since runs alongside it."""
         restarts = self._turns[number].sent.get("restarts", ()) if number else ()
-        return [unseen for latest, unseen in restarts if latest in self._unfinished()]
+        latest_turns = self._latest_turns() if restarts else ()
+        return [unseen for latest, unseen in restarts if latest in latest_turns]
 
     async def _turn_of(self, outgoing: Outgoing) -> _Turn:
         if self._surplus[1]:
@@ -219,7 +226,7 @@ class LoopJournal:
         answered = self._close_answered(request) or next(repeated, list[int]())
         if turn is None or turn.state == "failed":
             restarts = self._turns[answered[0]].sent.get("restarts", ()) if answered else self._restarted_by(request)
-            (turn.sent if turn else sent)["restarts"] = list(restarts)
+            (turn.sent if turn else sent)["restarts"] = [*map(list, sorted(set(map(tuple, restarts))))]
         if turn is not None:
             return turn
         number = max(self._turns, default=0) + 1

@@ -211,6 +211,12 @@ def _call_in_block(
             f"The model of run {other.journal.session.run_id} has asked for this call of {rule.name}, but the calling "
             "thread is outside the run's block. Start the thread with target=contextvars.copy_context().run."
         )
+    for other in (each for each in list(open_blocks) if each.in_generator):
+        raise UsageError(
+            f"Tool {rule.name} was not started: it was called outside of any block while a generator holds the block "
+            f"of run {other.journal.session.run_id}. A generator loses its block if it is resumed in another thread or "
+            "task. Use an async generator that one task iterates, or do not yield inside the block."
+        )
     return None
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import cached_property
 from typing import Any
@@ -50,6 +50,10 @@ class WireFormat(ABC):
         """Return the part of the answer's text that a stream event carries."""
 
     @abstractmethod
+    def started_calls(self, event: Json) -> list[str | None]:
+        """Return the name of the tool of each call that a stream event starts."""
+
+    @abstractmethod
     def is_final(self, event: Json) -> bool:
         """Return True if a client may take this event for the end of the reply."""
 
@@ -86,6 +90,11 @@ class ChatCompletionsFormat(WireFormat):
 
     def text_piece(self, event: Json) -> str:
         return "".join(_text((choice.get("delta") or {}).get("content")) for choice in event.get("choices") or ())
+
+    def started_calls(self, event: Json) -> list[str | None]:
+        deltas = (choice.get("delta") or {} for choice in event.get("choices") or ())
+        calls = (call for delta in deltas for call in delta.get("tool_calls") or ())
+        return [(call.get("function") or call.get("custom") or {}).get("name") for call in calls]
 
     def is_final(self, event: Json) -> bool:
         return any(choice.get("finish_reason") for choice in event.get("choices") or ())
@@ -151,6 +160,9 @@ class ResponsesFormat(WireFormat):
     def text_piece(self, event: Json) -> str:
         return event["delta"] if event.get("type") == "response.output_text.delta" else ""
 
+    def started_calls(self, event: Json) -> list[str | None]:
+        return [event["item"].get("name")] if event.get("item") else []
+
     def is_final(self, event: Json) -> bool:
         return event.get("type") in ("response.completed", "response.incomplete")
 
@@ -192,6 +204,9 @@ class MessagesFormat(WireFormat):
 
     def text_piece(self, event: Json) -> str:
         return event["delta"].get("text", "") if event.get("type") == "content_block_delta" else ""
+
+    def started_calls(self, event: Json) -> list[str | None]:
+        return [event["content_block"].get("name")] if event.get("content_block") else []
 
     def is_final(self, event: Json) -> bool:
         return event.get("type") in ("message_delta", "message_stop")
@@ -338,15 +353,18 @@ _EVENT_END = re.compile(rb"\r\n\r\n|\n\n|\r\r")
 class EventReader:
     """Reads a stream of server-sent events, and holds its end back until the reply can be recorded.
 
+    The end starts with the first call of one of `tools`, because a loop may run a tool as soon as it has the arguments.
+
     Attributes:
         held: the bytes that were received and not yet passed on.
         is_complete: True once the last event has arrived.
     """
 
-    def __init__(self, format_: WireFormat) -> None:
+    def __init__(self, format_: WireFormat, tools: Collection[str] = ()) -> None:
         self.events: list[Json] = []
         self.held, self.is_complete = b"", False
-        self._format, self._read, self._is_ending = format_, 0, False
+        self._format, self._tools, self._read = format_, tools, 0
+        self._is_ending = self._has_call = False
 
     def feed(self, chunk: bytes) -> tuple[bytes, str]:
         """Take the next bytes. Return the bytes that may be passed on, and the answer's text in them."""
@@ -361,9 +379,10 @@ class EventReader:
                 self.events.append(event := json.loads(data))
                 text += self._format.text_piece(event)
                 self._is_ending |= self._format.is_final(event)
+                self._has_call |= any(name in self._tools for name in self._format.started_calls(event))
                 self.is_complete = event.get("type") in ("message_stop", "response.completed", "response.incomplete")
             self._read = end.end()
-            passed = passed if self._is_ending else self._read
+            passed = passed if self._is_ending or self._has_call else self._read
         released, self.held, self._read = self.held[:passed], self.held[passed:], self._read - passed
         return released, text
 

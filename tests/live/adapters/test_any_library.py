@@ -109,6 +109,21 @@ def test_a_stream_arrives_live_and_one_that_was_left_is_requested_again(shop):
     assert shop.provider.replies() == [0, 0]
 
 
+@pytest.mark.parametrize("api", ["chat", "responses", "messages"])
+def test_a_streamed_call_arrives_only_after_its_reply_is_recorded(book, shop, api):
+    setup, messages = shop.setup(), [{"role": "user", "content": "Refund me."}]
+    client = setup.client(anthropic.Anthropic, "") if api == "messages" else setup.client(openai.OpenAI)
+    with journaled("r"), client:
+        if api == "responses":
+            events = client.responses.create(model="gpt-5", input=messages, stream=True)
+        else:
+            endpoint = client.messages if api == "messages" else client.chat.completions
+            events = endpoint.create(model="gpt-5", messages=messages, max_tokens=100, stream=True)
+        with events:
+            next(event for event in events if "lookup" in event.to_json())
+            assert "lookup" in stored(book)
+
+
 @pytest.mark.parametrize("stream", [False, True])
 def test_a_response_is_replayed_with_its_reasoning(shop, stream):
     shop.provider.say(Answer("Let me see.", (Call(*REFUND),), thinking="Hm."))

@@ -17,7 +17,7 @@ from providers.server import KEY, ModelServer
 from pydantic_ai import ModelRetry
 from pydantic_ai.capabilities import AbstractCapability
 
-from agentbook import Durable, SagaAborted, journaled, journaled_tools, workflow
+from agentbook import Durable, SagaAborted, ToolError, UsageError, journaled, journaled_tools, workflow
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -135,12 +135,14 @@ def loop(book, paid):
 
 
 @pytest.mark.parametrize("crashes", [False, True])
-@pytest.mark.parametrize("ending", ["failed", "not sent", "failed later", "with a note"])
+@pytest.mark.parametrize("ending", ["failed", "not sent", "failed later", "with a note", "answered"])
 def test_a_restarted_conversation_needs_an_approval_to_pay_again(loop, paid, ending, crashes):
     def work(*, crashes):
         with journaled("r"):
             history = loop.ask(START)
-            if ending != "not sent":
+            if ending == "answered":  # the loop may reject an answer, such as an empty one
+                loop.ask(loop.ask(history))
+            elif ending != "not sent":
                 loop.fail(loop.ask(history) if ending == "failed later" else history)
             again = [*START, {"role": "user", "content": "Try again."}] if ending == "with a note" else START
             if crashes:
@@ -174,6 +176,34 @@ def test_a_restart_is_recognized_if_it_repeats_a_request_that_failed_before_the_
     assert paid == [42]
 
 
+def test_a_restart_is_recognized_if_calls_and_results_are_plain_text(loop, paid):
+    loop.script = []
+
+    def react(observation):
+        loop.ask([*loop.ask(START), {"role": "user", "content": observation}])
+        loop.tools[0](order=42)
+
+    with journaled("r"):
+        react("It is 10:00.")
+        with pytest.raises(ToolError):
+            react("It is 10:01.")
+    assert paid == [42]
+
+
+def test_a_generator_that_has_lost_its_block_cannot_pay(loop, paid):
+    def progress():
+        with journaled("r"):
+            yield loop.ask(OTHER, "gpt-5")
+            yield loop.ask(START)
+
+    loop.script, steps = [MAIL], progress()
+    contextvars.copy_context().run(next, steps)
+    loop.script = [REFUND]
+    with pytest.raises(UsageError):
+        contextvars.copy_context().run(next, steps)
+    assert paid == []
+
+
 def test_a_restart_is_recognized_while_the_payment_is_in_flight(loop, paid):
     started, released = threading.Event(), threading.Event()
     loop.script, loop.paying = [MAIL, REFUND], lambda: started.is_set() or started.set() or released.wait(20)
@@ -196,8 +226,7 @@ def test_a_conversation_that_is_not_a_restart_needs_no_approval(loop, paid, seco
                 loop.ask(history)
             loop.ask(history)
         elif second == "after the answer":
-            loop.ask(history)
-            loop.ask(START)
+            loop.ask([*START, loop.ask(history)[-1], *OTHER])
         elif second == "alongside":
             history = loop.ask(history)
             equal = loop.ask(START)
@@ -224,6 +253,18 @@ async def test_a_call_that_a_hook_left_running_needs_an_approval(book):
 
     shop = Shop("pay", "pay", capabilities=[Impatient()])
     shop.paying = gate
+    await shop.run(durable=Durable("order", on_unknown="refuse"))
+    assert shop.paid == [5]
+
+
+async def test_a_call_whose_result_a_hook_has_rejected_needs_an_approval(book):
+    class Picky(AbstractCapability):
+        async def after_tool_execute(self, ctx, *, result, **_):
+            if ctx.run_step == 1:
+                raise ModelRetry("Invalid result.")
+            return result
+
+    shop = Shop("pay", "pay", capabilities=[Picky()])
     await shop.run(durable=Durable("order", on_unknown="refuse"))
     assert shop.paid == [5]
 
