@@ -103,3 +103,7 @@ class ExecutionContext:
     prefix: str = ""
     unsafe_tool: str = ""
     ended: str = ""
+
+
+NO_SERVICES = ExecutionContext()
+"""The default context. It is shared, because every turn starts with it and validating its settings takes time."""

@@ -18,7 +18,7 @@ from agentbook.durable import agent_calls, parallel
 from agentbook.durable.code_execution import CodeExecution, execution_of
 from agentbook.durable.code_tasks import CodeTask, active_task, blocks, library
 from agentbook.durable.code_timers import CodeTimer
-from agentbook.durable.execution_context import ExecutionContext
+from agentbook.durable.execution_context import NO_SERVICES, ExecutionContext
 from agentbook.durable.gate import ForkDiverged
 from agentbook.durable.parallel import Completed
 from agentbook.durable.pausing import PauseCoordinator, UsageChecks
@@ -109,7 +109,7 @@ class WorkflowContext:
         self.id, self._step_id, self.iteration, self.attempt = place.run, place.step, place.iteration, place.attempt
         self._journal = journal
         self._loop = asyncio.get_running_loop()
-        self._context = context or ExecutionContext()
+        self._context = context or NO_SERVICES
         self._checks = UsageChecks(journal, self._context)
         self._named = NamedRecords(journal.writer)
         self._steps = Steps(journal, self._named, self._context)

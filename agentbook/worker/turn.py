@@ -21,7 +21,7 @@ from agentbook import codec, tracing
 from agentbook.durable.approvals import answer_for_stop
 from agentbook.durable.claiming import JournalRequest, Limits, open_journal, reopen_journal
 from agentbook.durable.code_tasks import library
-from agentbook.durable.execution_context import AgentsPort, ExecutionContext
+from agentbook.durable.execution_context import NO_SERVICES, AgentsPort, ExecutionContext
 from agentbook.durable.gate import refuse_new_call
 from agentbook.durable.model_concurrency import ModelSlots
 from agentbook.durable.tool_call_types import CallProgress
@@ -152,7 +152,7 @@ class Turn:
         self._preview: PreviewSender | None = self._new_preview()
         self._state = task.snapshot.step.state
         self._signal: Signal | None = None
-        self._durable = ExecutionContext()
+        self._durable = NO_SERVICES
         self._ending = asyncio.Lock()
         self._searching = asyncio.Lock()
         self._paused = 0, ""
@@ -248,7 +248,7 @@ class Turn:
         """Break the reference cycles of a committed turn, so that it is freed without the garbage collector."""
         if self._journal is not None and self._workflow is None and self.code is not None and self.code.over:
             self._journal.unlink()
-            self.code.on_early, self._durable = lambda: None, ExecutionContext()
+            self.code.on_early, self._durable = lambda: None, NO_SERVICES
             self._observe = self._held_elsewhere = self.sub_agents = None
 
     async def resume(self, task: TurnTask, observe: Callable[[CallProgress], None]) -> bool:
