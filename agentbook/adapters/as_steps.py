@@ -4,7 +4,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Container, Iterator
 from dataclasses import replace
 from typing import Any, cast
 
@@ -18,6 +19,7 @@ from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.errors import JournalError, ToolError, UsageError
 from agentbook.journal.approval_requests import approval_prompt, call_in, changed_arguments
 from agentbook.journal.fenced_writer import Writer
+from agentbook.journal.fold import Facts
 from agentbook.journal.records import ADAPTER, Answer, Question, Role
 from agentbook.journal.workflow_records import Editable
 from agentbook.models.messages import UNKNOWN_CALL
@@ -56,6 +58,26 @@ def count_in(run: WorkflowContext, what: str) -> int:
 
 def named_step(name: str, args: str, work: WithRole[[], Any]) -> StepCall:
     return StepCall(name, name, work.function, (), {}, "safe", args, args, None, attached=True, described=work)
+
+
+def in_same_reply(call: AdapterCall, facts: Facts, scope: str, turn: str) -> list[str]:
+    """Return the steps of a reply's other calls. Only these are known to be separate work; a loop's retry is not."""
+    sibling = re.compile(rf"{re.escape(scope)}[^/]+-{turn}\.(\d+)(·\d+)?")
+    found = filter(None, map(sibling.fullmatch, facts.steps if isinstance(call.position, int) else ()))
+    return [match[0] for match in found if int(match[1]) != call.position]
+
+
+def equal_invocations(call: AdapterCall, facts: Facts, unmatched: Container[str], identity: str) -> Iterator[str]:
+    """Yield the scopes of unmatched invocations that had a call's conversation, such as before a cell was edited."""
+    for name, step in facts.steps.items():
+        role = step.marker.role if step.marker and name in unmatched else None
+        if role and (name in call.equal_invocations or step.args == invocation_digest(role.agent, identity, 1)):
+            yield f"{name}/"
+
+
+def invocation_digest(agent: str | None, identity: str, number: int) -> str:
+    """Identify an invocation in a larger run. `number` counts equal ones, from 1."""
+    return codec.digest([agent, identity, number])
 
 
 def stored_reply(reply: AdapterReply) -> dict[str, object]:

@@ -287,7 +287,7 @@ class AgentSession:
         work, name = WithRole(partial(asyncio.sleep, 0, prompt), role), self._prefix + self.agent[:64]
         if is_started:  # its turn identifies it, and its messages may be withdrawn or joined by others
             return named_step(name, digest([self._run.iteration, count_in(self._run, self.agent)]), work)
-        counted = digest([self.agent, given, count_in(self._run, self.agent + given)])
+        counted = as_steps.invocation_digest(self.agent, given, count_in(self._run, self.agent + given))
         known = {step.args for step in steps}
         if isinstance(self._host, CellRun) and not self._prefix:
             # It continues as it started, even if a block was put around it for a takeover, or was removed.
@@ -559,15 +559,14 @@ class AgentSession:
         held = in_fork if isinstance(in_fork, gate.AskApproval) else None
         if call.policy.replay == "safe" or call.policy.on_unknown == "tell_model" or in_fork is not held:
             return held
-        # Only the other calls of the same reply are known to be separate work. A retry by the caller's code is not.
-        sibling = re.compile(rf"{re.escape(self._scope)}[^/]+-{self._label(call.turn)}\.(\d+)(·\d+)?")
-        found = filter(None, map(sibling.fullmatch, self._facts.steps if isinstance(call.position, int) else ()))
-        same_reply = frozenset(self._key(match[0]) for match in found if int(match[1]) != call.position)
-        check = RepeatCheck(codec.encode(as_json(call.input)), same_reply)
+        same_reply = as_steps.in_same_reply(call, self._facts, self._scope, self._label(call.turn))
+        check = RepeatCheck(codec.encode(as_json(call.input)), frozenset(map(self._key, same_reply)))
         new = gate.NewCall("tool", call.name, "unsafe", approval=held and held.reason, repeat_check=check)
         earlier = list((await self._journal.gate_state(new)).earlier_calls)
         earlier += calls_in_failed_sagas(self._journal.writer.fold, self._scope)
         unseen = [(f"{self._scope}{call.name}-{self._label(turn)}.", self._identity) for turn in call.unseen_turns]
+        equal = as_steps.equal_invocations(call, self._facts, self._run._execution.unmatched, self._identity)
+        unseen += [(scope, self._identity) for scope in equal]
         for scope, identity in (*self._run._execution.failed_agents, *unseen):
             earlier += calls_of_invocation(self._journal.writer.fold, scope, is_retried=identity == self._identity)
         is_own = re.compile(rf"{re.escape(self._key(self._scope))}[^/]+").fullmatch
@@ -634,8 +633,9 @@ class AgentSession:
         return (step := self._facts.steps.get(self._peek(name))) is not None and step.value is not None
 
     def values(self, prefix: str, *, whole_run: bool = False) -> list[tuple[str, Any]]:
-        """Return the name and value of each recorded step that starts with `prefix`, in this session or the run."""
-        pattern = re.compile(rf"{'(?:.*/)?' if whole_run else re.escape(self._scope)}({re.escape(prefix)}[^/]*)")
+        """Return the name and value of this session's steps that start with `prefix`, or all with their full names."""
+        scope, invocation = ("", "(?:.*/)?") if whole_run else (re.escape(self._scope), "")
+        pattern = re.compile(rf"{scope}({invocation}{re.escape(prefix)}[^/]*)")
         steps = ((pattern.fullmatch(name), step.value) for name, step in list(self._facts.steps.items()))
         return [(found[1], codec.decode(value.value)) for found, value in steps if found and value]
 

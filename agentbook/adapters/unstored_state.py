@@ -80,7 +80,7 @@ class InvocationCheck:
         given = {name: digest(value)[:12] for name, value in {**options, _COMPUTED: computed}.items()}
         before: Mapping[str, str] = (recorded and recorded.payload["options"]) or {}
         for name in (name for name, value in given.items() if before.get(name, value) != value):
-            first = (reply for step, reply in self._session.values("model-1", whole_run=True) if step == "model-1")
+            first = (reply for step, reply in self._session.values("model-1", whole_run=True) if step.endswith("-1"))
             equal = sum(_prompt_in(reply) == self._prompt for reply in first)
             if name != _COMPUTED or equal > 1:
                 raise OperationRejected(self._message(name), "run_conflict")

@@ -187,14 +187,13 @@ class LoopJournal:
 
     def _restarted_by(self, request: WireRequest) -> Iterator[tuple[int, int]]:
         """Yield the latest turn of a conversation with each of its turns whose results a restarting request omits."""
-        quoted = {each["call_id"] for each in request.messages if each["role"] == "tool"}
         made = [turn for turn in self._turns.values() if turn.state != "recorded"]
         repeated = [turn.number for turn in made if turn.reply and turn.sent["conversation"] == request.conversation]
         for latest in self._latest_turns().values():
             turns = [latest]
             while turns[-1].sent["answers"]:
                 turns.append(self._turns[turns[-1].sent["answers"][0]])
-            unseen = [turn for turn in turns if turn.reply and quoted.isdisjoint(call.id for call in turn.calls)]
+            unseen = [turn for turn in turns if turn.reply and not _has_results_of(turn, request)]
             is_unfinished = latest.reply is None or any(map(self._is_journaled, latest.calls))
             is_extended = is_unfinished and any(turn.calls and _extends(turn, request) for turn in unseen)
             if is_extended or (repeated and latest.number >= repeated[0]):
@@ -382,6 +381,8 @@ class LoopJournal:
         call = replace(
             call, parameters=rule.parameters, unseen_turns=self._unseen_turns(call.turn), offered=journaled_names
         )
+        if rule.policy.replay == "unsafe" and self.session.shares_run and call.turn in self._turns:
+            call = replace(call, equal_invocations=self._blocks_with_conversation(self._turns[call.turn]))
         if (rule.approve or unseen) and not self.session.started_step(call):
             reason = f"It may repeat {unseen}, whose result the model has not seen." if unseen else ""
             await self.session.approval(call, reason)  # `tool` reports a denial
@@ -397,6 +398,14 @@ class LoopJournal:
             except GraphSuspended:
                 if live:
                     raise
+
+    def _blocks_with_conversation(self, turn: _Turn) -> set[str]:
+        """Return the blocks of a larger run that have had a turn's conversation, possibly after other requests."""
+        while turn.sent["answers"]:
+            turn = self._turns[turn.sent["answers"][0]]
+        requests = ((name.rpartition("/"), sent) for name, sent in self.session.values("sent-", whole_run=True))
+        start = turn.sent["conversation"]
+        return {block for (block, _, name), sent in requests if name[5:].isdigit() and sent["conversation"] == start}
 
     def _place(self, rule: ToolRule, given: dict[str, Any], id_: str | None) -> AdapterCall:
         """Identify a call by its place in a reply. If no reply asks for it, identify it by its arguments."""
@@ -550,6 +559,12 @@ def _added_items(turn: _Turn, request: WireRequest) -> list[Any]:
 def _extends(turn: _Turn, request: WireRequest) -> bool:
     start = request.with_items(request.items[: turn.sent["items"]])
     return turn.sent["conversation"] in (request.conversation, start.conversation)  # another API has other items
+
+
+def _has_results_of(turn: _Turn, request: WireRequest) -> bool:
+    """Return True if a request answers a turn's calls. Its older history is ignored, since providers reuse ids."""
+    later = request.with_items(request.items[turn.sent["items"] :]).messages
+    return any(each["role"] == "tool" and each["call_id"] == call.id for each in later for call in turn.calls)
 
 
 def _added_line(message: dict[str, Any]) -> str:

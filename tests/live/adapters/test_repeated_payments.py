@@ -12,7 +12,7 @@ import pytest
 from library_shop import FINAL, MAIL, REFUND, Crash, calls
 from live.adapters.test_pydantic_ai_durable import Gate, Shop, no_answer
 from processes import wait_until
-from providers.script import Answer, Refusal
+from providers.script import Answer, Call, Refusal
 from providers.server import KEY, ModelServer
 from pydantic_ai import ModelRetry
 from pydantic_ai.capabilities import AbstractCapability
@@ -118,6 +118,8 @@ def loop(book, paid):
         if body["model"] == "down" or (loop.outages and loop.outages.pop()):
             return Refusal(500)
         wanted = loop.script[sum(each["role"] == "tool" for each in body["messages"]) :]
+        if wanted and isinstance(wanted[0], Call):
+            return Answer(calls=(wanted[0],))
         return calls(wanted[0])([]) if wanted else Answer(FINAL)
 
     def refund(order: int) -> str:
@@ -188,6 +190,39 @@ def test_a_restart_is_recognized_if_calls_and_results_are_plain_text(loop, paid)
         with pytest.raises(ToolError):
             react("It is 10:01.")
     assert paid == [42]
+
+
+def test_a_restart_is_recognized_if_the_provider_reuses_the_id_of_an_older_call(loop, paid):
+    older = {"id": "call_0", "type": "function", "function": {"name": "mail", "arguments": "{}"}}
+    result = {"role": "tool", "tool_call_id": "call_0", "content": "sent"}
+    start = [*OTHER, {"role": "assistant", "tool_calls": [older]}, result, *START]
+    loop.script = [MAIL, Call(*REFUND, "call_0")]
+    with journaled("r"):
+        loop.fail(loop.ask(start))
+        loop.ask(start)
+    assert paid == [42]
+
+
+@pytest.mark.parametrize("greets", [(False, True), (True, False)], ids=["added", "removed"])
+def test_a_cell_that_has_another_request_before_its_loop_needs_an_approval_to_pay_again(book, loop, paid, greets):
+    async def cell(*, greeting):
+        async with book.run("r"), journaled():
+            if greeting:
+                await asyncio.to_thread(loop.client.chat.completions.create, model="gpt-5", messages=OTHER)
+            await asyncio.to_thread(loop.ask, START)
+
+    for greeting in greets:
+        asyncio.run(cell(greeting=greeting))
+    assert paid == [42]
+
+
+@pytest.mark.parametrize(("prompt", "payments"), [("go", [5]), ("another order", [5, 5])])
+async def test_a_renamed_agent_in_a_cell_needs_an_approval_to_pay_for_the_same_prompt(book, prompt, payments):
+    shop = Shop("pay")
+    for name, given in (("old", "go"), ("new", prompt)):
+        async with book.run("r"):
+            await shop.run(given, Durable(name=name, on_unknown="refuse"))
+    assert shop.paid == payments
 
 
 def test_a_generator_that_has_lost_its_block_cannot_pay(loop, paid):
