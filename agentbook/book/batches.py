@@ -278,6 +278,7 @@ async def _refuse_changed_fields(connection: Connection, batch: Batch, existing:
     missing = existing.difference(row.run for row in batch.rows)
     fields = {row.run: fields_of(codec.encode(row.input)) for row in batch.rows} if missing else {}
     new = set(fields.values()).difference(fields[run] for run in existing.intersection(fields))
+    before = ""
     for run in sorted(missing):
         stored = await storage.with_input(connection, (await storage.require(connection, run)).snapshot)
         new.discard(before := fields_of(stored.input))
