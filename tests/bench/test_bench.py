@@ -20,10 +20,12 @@ def test_a_step_costs_a_few_times_the_floor(tmp_path) -> None:
     assert 0.5 < figures["w1_cpu_unsafe_process"].ratio < 8
 
 
+@pytest.mark.exhaustive  # tests/live/journal/test_memo.py also checks the storage per turn
 def test_a_conversation_stores_each_result_once(tmp_path) -> None:
     assert 1 < median(w12(tmp_path, turns=60, rounds=1, size=16_384)["w12_stored"].values) < 1.8
 
 
+@pytest.mark.exhaustive
 def test_a_resumed_run_repeats_nothing(tmp_path) -> None:
     assert median(w3(tmp_path, n=50, rounds=1)["w3_again"].values) == 0
 

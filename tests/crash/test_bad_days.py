@@ -8,14 +8,15 @@ from functools import partial
 import pytest
 from crash.bad_days import Day, play
 from crash.outages import NO_ROOT, OF_THE_DISK, can_isolate
+from repetitions import nightly
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
 
 short = partial(Day, seconds=8, deadline=5, runs=10, patience=60)
 DAYS = [
     short("disk-full", kill_supervisor=True),
-    short("disk-read-only"),
-    short("disk-gone"),
+    nightly(short("disk-read-only")),
+    nightly(short("disk-gone")),
     short("server-gone", scripts=2),
     short("network-cut"),
 ]

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from processes import naming, wait_until
-from repetitions import EXHAUSTIVE
+from repetitions import EXHAUSTIVE, nightly
 
 from agentbook.failpoints import TURN_FAILPOINTS
 
@@ -99,7 +99,7 @@ def test_demo_whose_agent_repeats_the_refund_exits_1_and_names_the_guarantee(tmp
     nothing_left(tmp_path)
 
 
-@pytest.mark.parametrize("failpoint", ["after_spill", "after_claim@9", "inside_tool:nobody"])
+@pytest.mark.parametrize("failpoint", ["after_spill", nightly("after_claim@9"), nightly("inside_tool:nobody")])
 def test_unreached_failpoint_is_an_error(tmp_path, failpoint):
     code, said, _ = demo(tmp_path, "--crash", failpoint)
     assert code == 2
@@ -107,7 +107,7 @@ def test_unreached_failpoint_is_an_error(tmp_path, failpoint):
     nothing_left(tmp_path)
 
 
-@pytest.mark.parametrize("wrong", ["nowhere", "after_claim@x"])
+@pytest.mark.parametrize("wrong", ["nowhere", nightly("after_claim@x")])
 def test_unknown_failpoint_error_lists_the_valid_ones(tmp_path, wrong):
     code, said, _ = demo(tmp_path, "--crash", wrong)
     assert code == 2

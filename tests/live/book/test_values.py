@@ -18,6 +18,7 @@ from processes import environment
 from pydantic import AfterValidator, BaseModel, SecretStr
 from pydantic_core import PydanticCustomError
 from reasons import raises_reason
+from repetitions import nightly
 from typer.testing import CliRunner
 
 import agentbook
@@ -313,7 +314,9 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.parametrize("shop", ["load_source('shop.py')", "load_source('shop.ipynb')", "vars(__import__('shop'))"])
+@pytest.mark.parametrize(
+    "shop", ["load_source('shop.py')", nightly("load_source('shop.ipynb')"), nightly("vars(__import__('shop'))")]
+)
 def test_the_classes_of_a_script_are_those_of_its_code_in_any_other_process(book, tmp_path, monkeypatch, shop):
     def python(*arguments):
         done = subprocess.run([sys.executable, *arguments], cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -14,10 +14,12 @@ import psutil
 import pytest
 from live.project.test_documented_code import blocks
 from processes import wait_until
+from repetitions import nightly
 
 from agentbook import system
+from agentbook.book.code_loading import load_source
 from agentbook.book.starting import first_snapshot
-from agentbook.errors import UsageError
+from agentbook.errors import ConfigError, UsageError
 from agentbook.jetstream.streams import HISTORY, TASKS
 from agentbook.journal.records import Claim
 
@@ -188,7 +190,7 @@ def test_import_error_is_reported_once_for_all_processes(book, folder):
     assert [Path(line.split('"')[1]).name for line in text.splitlines() if 'File "' in line] == ["bad.py"]
 
 
-@pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.parametrize("processes", [nightly(1), 2])
 def test_import_error_exits_despite_a_running_thread(book, folder, processes):
     (folder / "bad.py").write_text("import threading\nthreading.Thread(target=threading.Event().wait).start()\n1 / 0")
     with a_worker(book, folder, "bad.py", processes=processes) as worker:
@@ -283,6 +285,17 @@ def test_of_a_notebook_only_the_tagged_cells_run_and_its_agent_has_the_notebooks
         ([("print?", ["agentbook"])], r"print\? needs IPython"),
         ([("x = (", ["agentbook"])], r"cell 1, line 1: invalid Python"),
         ([("x = 1", [])], "cell of bad.ipynb is tagged 'agentbook'"),
+    ],
+)
+def test_cells_that_a_worker_cannot_execute_are_refused(tmp_path, cells, said):
+    with pytest.raises(ConfigError, match=said):
+        load_source(str(tmp_path / a_notebook(tmp_path / "bad.ipynb", *cells)))
+
+
+@pytest.mark.parametrize(
+    ("cells", "said"),
+    [
+        ([("x = 1\n%matplotlib inline\n", ["agentbook"])], r"cell 1, line 2: %matplotlib needs IPython"),
         ([("x = 1", ["agentbook"])], "defines nothing to run"),
         ([("import pydantic_ai as p\nshop = p.Agent('test', deps_type=int)", ["agentbook"])], "shop needs deps"),
     ],
@@ -300,8 +313,8 @@ def test_invalid_notebook_source_is_rejected_with_advice(book, folder, cells, sa
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["nothing_here"], "module 'nothing_here'"),
-        (["nothing.py"], "no file nothing.py"),
+        nightly(["nothing_here"], "module 'nothing_here'"),
+        nightly(["nothing.py"], "no file nothing.py"),
         (["agents.py", "--types", "typist"], "has no type typist; it has: clerk, count"),
     ],
 )
@@ -310,6 +323,13 @@ def test_a_source_or_type_that_is_not_there_is_named(book, folder, arguments, sa
         text, _ = worker.communicate(timeout=30)
     assert worker.returncode == 2
     assert said in text
+
+
+@pytest.mark.parametrize(("source", "said"), [("nothing_here", "module 'nothing_here'"), ("no.py", "no file no.py")])
+def test_loading_a_missing_source_names_it(monkeypatch, source, said):
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    with pytest.raises(ConfigError, match=said):
+        load_source(source)
 
 
 def test_a_worker_serves_the_example_of_the_readme_and_starts_no_run_of_its_own(book, folder, provider):
@@ -358,7 +378,7 @@ def test_worker_recreates_its_deleted_consumer(book, folder, start):
     wait_until(lambda: book.worker.healthy)
 
 
-@pytest.mark.parametrize("processes", [1, 2])
+@pytest.mark.parametrize("processes", [nightly(1), 2])
 def test_worker_that_cannot_pull_exits_with_the_reason(new_book, folder, processes):
     book = new_book()
     with a_worker(book, folder, "agents.py", "--no-engine", "--broken", "1", processes=processes) as worker:

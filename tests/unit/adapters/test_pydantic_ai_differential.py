@@ -15,13 +15,15 @@ import re
 import pytest
 from generated_agents import Design, GeneratedAgent
 from program_hosts import RUN, InCell, Process, World
-from repetitions import EXHAUSTIVE, times
+from repetitions import EXHAUSTIVE
 
 from agentbook import Durable, workflow
 from agentbook.book.run_blocks import InCells
 from agentbook.journal.check import check
 
-AGENTS = int(os.environ.get("GENERATED_AGENTS") or times(20))
+AGENTS = int(os.environ.get("GENERATED_AGENTS") or (20 if EXHAUSTIVE else 0))
+"""The number of agents besides those that have found a difference, which cover every host."""
+
 FOUND_DIFFERENCES = (57, 68, 114, 115, 132, 135, 144, 173) if EXHAUSTIVE else (114, 115, 132, 173)
 SEEDS = [int(os.environ["SEED"])] if os.environ.get("SEED") else sorted({*range(AGENTS), *FOUND_DIFFERENCES})
 

@@ -99,8 +99,9 @@ def test_the_code_digest_is_the_same_in_every_process():
         environment = {**os.environ, "PYTHONHASHSEED": seed}
         return subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
 
-    assert len(digest("1").strip()) == 64
-    assert digest("1") == digest("2") == digest("3")
+    first = digest("1")
+    assert len(first.strip()) == 64
+    assert first == digest("2") == digest("3")
 
 
 def test_code_without_source_is_known_by_its_bytecode():

@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from made_up_programs import a_program, perform
-from repetitions import EXHAUSTIVE
+from repetitions import times
 
 from agentbook.book.loop_thread import LoopThread
 from agentbook.durable.claiming import JournalRequest, Limits, open_journal, reopen_journal
@@ -31,7 +31,7 @@ from agentbook.journal.records import Pause, decode
 from agentbook.settings import Settings
 from agentbook.worker.user_code import UserCode
 
-PROGRAMS = int(os.environ.get("PROGRAMS") or (15 if EXHAUSTIVE else 6))
+PROGRAMS = int(os.environ.get("PROGRAMS") or times(15))
 """Per kind of program; `make programs` runs hundreds."""
 
 BEGAN = datetime(2026, 1, 1, tzinfo=UTC)
@@ -322,7 +322,7 @@ FOUND = {
 
 @pytest.mark.parametrize("name", FOUND)
 def test_regressions_found_by_generated_programs(loop, name):
-    for seed in range(8):
+    for seed in range(times(8)):
         loop.call(kill_everywhere, FOUND[name], random.Random(seed))
 
 

@@ -222,6 +222,7 @@ def test_every_history_terminates_and_keeps_the_invariants(shape, saga, seed):
     History(random.Random(seed), shape, saga).play()
 
 
+@pytest.mark.exhaustive  # a benchmark of the histories that the previous test samples
 def test_a_hundred_thousand_transitions_of_whole_histories_take_seconds(record_property):
     started, moves, seed = time.perf_counter(), 0, 0
     while moves < 100_000:
