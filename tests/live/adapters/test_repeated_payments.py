@@ -164,7 +164,7 @@ def test_a_restart_is_recognized_after_a_fallback_to_another_model(loop, paid):
     with journaled("r"):
         loop.fail(history := loop.ask(START))
         loop.fail(loop.ask(history))
-        loop.ask(loop.ask(START))
+        loop.ask(loop.ask([*START, {"role": "user", "content": "Try again."}]))
     assert paid == [42]
 
 
