@@ -47,7 +47,7 @@ class ToolPolicy:
         try:
             implied: Any = {"replay": "safe"} if options.get("read_only") else {}
             return replace(self, **{"read_only": hinted and "replay" not in options, **implied, **options})
-        except (TypeError, ConfigError) as error:
+        except (AttributeError, TypeError, ConfigError) as error:
             raise ConfigError(
                 f"Invalid metadata {{'agentbook': {options!r}}} of tool {tool}: expected a dict with any of replay, "
                 f"on_unknown, reconcile and read_only, as for agentbook.tool. {error}"

@@ -388,11 +388,12 @@ class Run(Readable):
         evidence: str | None = None,
         by: str | None = None,
         min_age: float | timedelta | None = None,
+        revision: int | None = None,
     ) -> None:
         """Record the outcome of a call whose outcome is unknown. The run resumes once all such calls are resolved.
 
-        The first resolution is final, and repeating it has no effect. A call that was reported to the model as unknown
-        can be resolved whenever the run is waiting or halted; that neither executes it nor answers a pending approval.
+        The first resolution of an attempt is final. A call that was reported to the model as unknown can be resolved
+        whenever the run is waiting or halted; that neither executes it nor answers a pending approval.
 
         Args:
             subject: the call's key, as shown by the halt.
@@ -403,6 +404,8 @@ class Run(Readable):
             by: who resolved it; defaults to your user name.
             min_age: refuse if the call started less than this many seconds ago. Choose more than the tool's longest
                 duration, so that a call in flight is not mistaken for a lost one.
+            revision: as for `resume`. Pass it with `did_not_happen` if your code may run again: the call's next attempt
+                has the same `subject`, and may be unknown too.
 
         Raises:
             UsageError: not exactly one of `value`, `error` and `did_not_happen` was passed.
@@ -418,6 +421,7 @@ class Run(Readable):
         execute(
             self, operations.resolve, subject, value=value, error=error, did_not_happen=did_not_happen, by=by,
             evidence=evidence, min_age=min_age.total_seconds() if isinstance(min_age, timedelta) else min_age,
+            revision=revision,
         )  # fmt: skip
 
     def steer(self, content: object, *, request_id: str | None = None, by: str | None = None) -> Input:

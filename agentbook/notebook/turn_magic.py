@@ -74,8 +74,13 @@ class TurnCell:
         """Resume the newest run that this cell started with this text, or start one. `again` asks for a new run.
 
         A purged run is only displayed: running the notebook again must not repeat its calls.
+
+        Raises:
+            UsageError: An agent of another name has made unsafe calls for this text, and `again` is not set.
         """
         run = self._newest()
+        if run is None and not again:
+            self._refuse_renamed_agent()
         if run is None or again:
             try:
                 return self.new_run(), "new"
@@ -83,6 +88,14 @@ class TurnCell:
                 echo(f"--again did not start a new run. {refusal}")
         assert run is not None
         return (Run(self.book, run.run), "purged") if run.status == "purged" else self._resume(run)
+
+    def _refuse_renamed_agent(self) -> None:
+        for run in (each for each in self._tries() if each.run.startswith(self._stem_for(each.type))):
+            if self.book.service.call(made_unsafe_call, self.book.connection, run):
+                raise UsageError(
+                    f"This cell has run with agent `{run.type}`, which made unsafe calls in run {run.run}. Restore "
+                    f"that name to resume the run, or pass --again to let `{self.agent.name}` make its own calls."
+                )
 
     def _newest(self) -> RunSnapshot | None:
         runs = [run for name in self._ids().values() if (run := self._load(name)) is not None]
@@ -233,8 +246,11 @@ class TurnCell:
 
     @property
     def _stem(self) -> str:
+        return self._stem_for(self.agent.name)
+
+    def _stem_for(self, agent: str) -> str:
         cell = self.origin.trail if self.origin.cell is None else self.origin.cell
-        return f"{self.agent.name[:40]}-{text_token(f'{cell} {self.agent.name} {self.text}')[:10]}"
+        return f"{agent[:40]}-{text_token(f'{cell} {agent} {self.text}')[:10]}"
 
     def _ids(self) -> dict[int, str]:
         pattern = re.compile(rf"{self._stem}(?:-(\d+))?")

@@ -168,6 +168,16 @@ def test_crashed_cell_resumes_but_leaves_a_later_cells_message_alone(kernel, led
     assert ran(kernel, "%resume --wait").result["text/plain"] == "'early | late'"
 
 
+def test_a_cell_whose_agent_was_renamed_pays_again_only_if_asked(kernel, ledger):
+    def cell(name, options=""):
+        ran(kernel, f"payer = Agent({name!r}, model=holder.model, tools=holder.tools)")
+        kernel.execute(f"%%turn payer --wait {options}\nrenamed", 60, cellId="a")
+        return ledger.count("pay")
+
+    kernel.open_gate("renamed")
+    assert [cell("old"), cell("new"), cell("new", "--again"), cell("new")] == [1, 1, 2, 2]
+
+
 def test_a_cell_whose_agent_has_lost_a_called_tool_halts_its_run(kernel):
     ran(kernel, "mailer = Agent('mailer', model=ScriptedModel([ToolCall('hold', {'gate': '.'}), 'ok']), tools=[hold])")
     cell = "%%turn mailer --wait\nmail"

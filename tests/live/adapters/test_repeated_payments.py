@@ -225,6 +225,14 @@ async def test_a_renamed_agent_in_a_cell_needs_an_approval_to_pay_for_the_same_p
     assert shop.paid == payments
 
 
+async def test_a_renamed_agent_in_a_cell_needs_an_approval_for_its_renamed_tool(book):
+    old, new = Shop("pay"), Shop("charge", tool={"name": "charge"})
+    for name, shop in (("old", old), ("new", new)):
+        async with book.run("r"):
+            await shop.run("go", Durable(name=name, on_unknown="refuse"))
+    assert (old.paid, new.paid) == ([5], [])
+
+
 def test_a_generator_that_has_lost_its_block_cannot_pay(loop, paid):
     def progress():
         with journaled("r"):

@@ -1,17 +1,19 @@
 """Exceptions of steps and tools: which chain decides the outcome, and what a replay restores."""
 
 import sys
+from functools import partial
 
 import httpx2
 import openai
 import pytest
 import requests
 from compose_runs import Runs, outcome
+from reasons import raises_reason
 
 import agentbook
 from agentbook import Agent, AgentbookWarning, ScriptedModel, ToolCall, tool
 from agentbook.durable.step_functions import call
-from agentbook.errors import JournalError, ResumeHalt, RunHalted
+from agentbook.errors import JournalError, OperationRejected, ResumeHalt, RunHalted
 from agentbook.journal.error_outcomes import classify
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -118,3 +120,25 @@ async def test_a_local_exception_class_is_reported_when_recorded_and_found_once_
     run = await runs.holder("pauses")
     error = await outcome(run.step("pay", runs.does("pay")))
     assert (type(error), error.args, runs.starts) == (moved, ("no",), ["pay", "invoice"])
+
+
+def test_a_repeated_resolution_with_a_revision_does_not_apply_to_the_next_attempt(book):
+    attempts = []
+
+    def pay():
+        attempts.append(None)
+        raise TimeoutError
+
+    @agentbook.workflow()
+    async def checkout(run, _):
+        await run.step("pay", pay)
+
+    with pytest.raises(RunHalted) as halted:
+        (run := book.start(checkout)).wait(20)
+    resolve = partial(run.resolve, halted.value.halt.subject, did_not_happen=True, revision=run.revision)
+    resolve()
+    with pytest.raises(RunHalted):
+        run.wait(20)
+    with raises_reason(OperationRejected, "moved_on"):
+        resolve()
+    assert len(attempts) == 2
