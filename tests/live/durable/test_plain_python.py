@@ -1033,6 +1033,7 @@ async def test_a_race_in_a_cell_has_the_same_winner_in_every_rerun(book, first_o
         offer = offers_to(bank)
         tasks = [asyncio.create_task(run.step("ask", offer, who, replay="safe")) for who in ("slow", "slower", "quick")]
         winner = await first_of(tasks)
+        assert winner == "quick"
         await run.step(f"pay {winner}", bank.charge, winner)
         await asyncio.gather(*tasks)
 

@@ -10,7 +10,7 @@ import time
 import pytest
 
 from agentbook import Agent, RunCancelledError, RunHalted, ScriptedModel, ToolCall, ValueNotJournalable, tool
-from agentbook.runs.liveness import Holder, ask_holder
+from agentbook.runs.liveness import Holder
 
 pytestmark = pytest.mark.live
 
@@ -113,11 +113,10 @@ def test_a_holder_that_was_fenced_does_not_pass_for_a_live_one(new_book):
     assert holding.wait(20)
     newest = [record.claim for record in run.journal() if record.kind == "claim"][-1]
     end, alone = time.monotonic() + 15, 0
-    while alone < 20:
-        answer = second.service.call(ask_holder, second.connection, "r", "agent")
-        alone = alone + 1 if isinstance(answer, Holder) and answer.claim == newest else 0
+    while alone < 3:
+        answers = second.service.call(second.connection.survey, second.connection.names.holder("r", "agent"), 0.2)
+        alone = alone + 1 if [Holder.model_validate_json(each).claim for each in answers] == [newest] else 0
         assert time.monotonic() < end, "the fenced holder still answers for the run"
-        time.sleep(0.02)
     release.set()
     assert run.wait(20) == "answered"
 
