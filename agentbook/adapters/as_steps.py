@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, cast
 
@@ -65,19 +65,6 @@ def in_same_reply(call: AdapterCall, facts: Facts, scope: str, turn: str) -> lis
     sibling = re.compile(rf"{re.escape(scope)}[^/]+-{turn}\.(\d+)(·\d+)?")
     found = filter(None, map(sibling.fullmatch, facts.steps if isinstance(call.position, int) else ()))
     return [match[0] for match in found if int(match[1]) != call.position]
-
-
-def equal_invocations(call: AdapterCall, facts: Facts, unmatched: Container[str], identity: str) -> Iterator[str]:
-    """Yield the scopes of unmatched invocations that had a call's conversation, such as before a cell was edited."""
-    for name, step in facts.steps.items():
-        role = step.marker.role if step.marker and name in unmatched else None
-        if role and (name in call.equal_invocations or step.args == invocation_digest(role.agent, identity, 1)):
-            yield f"{name}/"
-
-
-def invocation_digest(agent: str | None, identity: str, number: int) -> str:
-    """Identify an invocation in a larger run. `number` counts equal ones, from 1."""
-    return codec.digest([agent, identity, number])
 
 
 def stored_reply(reply: AdapterReply) -> dict[str, object]:

@@ -287,7 +287,7 @@ class AgentSession:
         work, name = WithRole(partial(asyncio.sleep, 0, prompt), role), self._prefix + self.agent[:64]
         if is_started:  # its turn identifies it, and its messages may be withdrawn or joined by others
             return named_step(name, digest([self._run.iteration, count_in(self._run, self.agent)]), work)
-        counted = as_steps.invocation_digest(self.agent, given, count_in(self._run, self.agent + given))
+        counted = digest([self.agent, given, count_in(self._run, self.agent + given)])
         known = {step.args for step in steps}
         if isinstance(self._host, CellRun) and not self._prefix:
             # It continues as it started, even if a block was put around it for a takeover, or was removed.
@@ -565,11 +565,11 @@ class AgentSession:
         earlier = list((await self._journal.gate_state(new)).earlier_calls)
         earlier += calls_in_failed_sagas(self._journal.writer.fold, self._scope)
         unseen = [(f"{self._scope}{call.name}-{self._label(turn)}.", self._identity) for turn in call.unseen_turns]
-        equal = [*as_steps.equal_invocations(call, self._facts, self._run._execution.unmatched, self._identity)]
+        equal = [f"{name}/" for name in call.equal_invocations if name in self._run._execution.unmatched]
         unseen += [(scope, self._identity) for scope in equal]
         for scope, identity in (*self._run._execution.failed_agents, *unseen):
             earlier += calls_of_invocation(self._journal.writer.fold, scope, is_retried=identity == self._identity)
-        is_own = re.compile("|".join(f"{re.escape(self._key(each))}[^/]+" for each in (self._scope, *equal))).fullmatch
+        is_own = re.compile(rf"{re.escape(self._key(self._scope))}[^/]+").fullmatch
         own_tools = {other.intent.name for other in earlier if other.intent and is_own(other.key)}
         removed = () if call.offered is None else own_tools.difference(call.offered)
         decision = gate.admit(new, gate.GateState(earlier_calls=earlier, removed_tools=removed))

@@ -216,23 +216,6 @@ def test_a_cell_that_has_another_request_before_its_loop_needs_an_approval_to_pa
     assert paid == [42]
 
 
-@pytest.mark.parametrize(("prompt", "payments"), [("go", [5]), ("another order", [5, 5])])
-async def test_a_renamed_agent_in_a_cell_needs_an_approval_to_pay_for_the_same_prompt(book, prompt, payments):
-    shop = Shop("pay")
-    for name, given in (("old", "go"), ("new", prompt)):
-        async with book.run("r"):
-            await shop.run(given, Durable(name=name, on_unknown="refuse"))
-    assert shop.paid == payments
-
-
-async def test_a_renamed_agent_in_a_cell_needs_an_approval_for_its_renamed_tool(book):
-    old, new = Shop("pay"), Shop("charge", tool={"name": "charge"})
-    for name, shop in (("old", old), ("new", new)):
-        async with book.run("r"):
-            await shop.run("go", Durable(name=name, on_unknown="refuse"))
-    assert (old.paid, new.paid) == ([5], [])
-
-
 def test_a_generator_that_has_lost_its_block_cannot_pay(loop, paid):
     def progress():
         with journaled("r"):
