@@ -172,8 +172,9 @@ def test_a_cell_whose_agent_was_renamed_pays_again_only_if_asked(kernel, ledger)
     def cell(name, options=""):
         ran(kernel, f"payer = Agent({name!r}, model=holder.model, tools=holder.tools)")
         kernel.execute(f"%%turn payer --wait {options}\nrenamed", 60, cellId="a")
-        return ledger.count("pay")
+        return ledger.count("pay") - before
 
+    before = ledger.count("pay")
     kernel.open_gate("renamed")
     assert [cell("old"), cell("new"), cell("new", "--again"), cell("new")] == [1, 1, 2, 2]
 
