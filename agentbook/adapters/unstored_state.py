@@ -218,7 +218,7 @@ def warn_changed_deps(tool: str) -> None:
     """Warn that a replayed call had changed the `DepsSnapshot` when it ran."""
     warn(
         f"Tool {tool} changed the agent's deps when it ran. It is not run again, so the new deps lack "
-        "that change. Return such state from the tool, or keep it in a data"
+        "that change. Return such state from the tool, or keep it in a database."
     )
 
 
