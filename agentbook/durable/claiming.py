@@ -114,7 +114,7 @@ async def open_journal(
         expected = None
         check_delivery(request, fold)
         # A server that failed to store its delivery count can issue the same number twice.
-        before = fold.holder if parent is None else None
+        before = fold.holder if parent is None and fold.iteration == place.iteration else None
         same_delivery = before and (before.dispatch, before.delivery) == (request.dispatch, request.delivery)
         same_worker = request.remote and before is not None and before.worker == request.worker
         if before is not None and same_delivery and not same_worker and held is not None and await held():

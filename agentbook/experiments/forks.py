@@ -145,6 +145,7 @@ class ForkInterceptor:
         self._sources = dict(_recorded(fold, place.run, place.step, place.attempt))
         self._used = Counter(self._sources.values())
         self._permitted: set[str] = set()
+        self._has_copied = self._has_new_call = False
         self.stop = original.stops.get(f"{self._journal}{place.iteration}")
         # The point, or the call whose sub-agent leads to it, until this journal has reached that call.
         self._ahead = next(filter(self._is_own, original.path), None)
@@ -157,6 +158,8 @@ class ForkInterceptor:
             return None
         # What happens inside a tool or a step belongs to that call, which is running for real.
         decision = None if call.within else self._from_original(call)
+        self._has_copied |= isinstance(decision, Use)
+        self._has_new_call |= not isinstance(decision, Use)
         if self.stop is not None and not isinstance(decision, Use):
             decision = refuse_new_call(call)
         if decision is not None:
@@ -173,6 +176,11 @@ class ForkInterceptor:
         if call.read_only or (call.kind == "model" and call.replay == "safe"):
             return None
         return AskApproval(FOR_REAL)
+
+    @property
+    def only_copies(self) -> bool:
+        """True if this turn has made calls, and the original has answered all of them."""
+        return self._has_copied and not self._has_new_call
 
     def inputs(self, where: str, *, diverged: bool) -> list[dict[str, Any]]:
         """Return the messages that the original read at a place: before the point, or until a model is asked again."""

@@ -191,7 +191,7 @@ async def release(connection: Connection, run: str) -> None:
 async def _refuse_torn(connection: Connection, run: RunSnapshot) -> None:
     fold = await read_fold(connection, run.run, run.step_name, run.step.head, FoldCache())
     ahead = fold.holder is not None and fold.holder.dispatch > run.step.dispatch
-    if ahead or fold.upto < (run.step.accepted_seq or 0):
+    if ahead or fold.iteration > run.step.iteration or fold.upto < (run.step.accepted_seq or 0):
         raise JournalTruncated(
             f"Cannot resume run {run.run} in this copy: the run advanced while its folder was being copied. Cancel it "
             "here, or copy the book with `agentbook backup`, which is safe while runs are executing."

@@ -302,6 +302,20 @@ def continued(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot:
     return schedule_dispatch(run, at)
 
 
+def continued_in_place(run: RunSnapshot, event: StepEvent, at: str) -> RunSnapshot | None:
+    """Return the run at its next turn under the same dispatch, or None if the event needs an engine.
+
+    An engine is needed unless a dispatch is the only effect of the new snapshot (runs/README.md, Copied turns).
+    """
+    decision = advance(run, event, at=at)
+    if not isinstance(decision, Accepted) or decision.snapshot.status != "running":
+        return None
+    step = decision.snapshot.step
+    if step.placed or step.times_out or run.step.stop:
+        return None
+    return decision.snapshot.with_step(dispatch=run.step.dispatch)
+
+
 def schedule_dispatch(
     run: RunSnapshot,
     at: str,

@@ -35,6 +35,7 @@ from agentbook.errors import (
     Signal,
     Stale,
 )
+from agentbook.failpoints import failpoint
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.jetstream.outages import be_patient
@@ -46,6 +47,7 @@ from agentbook.journal.records import Record
 from agentbook.notices import notify
 from agentbook.runs import storage
 from agentbook.runs.consumer import SERVER_ERRORS
+from agentbook.runs.dispatching import dispatch_of
 from agentbook.runs.events import Dispatch
 from agentbook.runs.liveness import (
     ASK_AGAIN,
@@ -61,7 +63,7 @@ from agentbook.runs.liveness import (
 from agentbook.runs.snapshots import OTHER_CODE, RunSnapshot, StopRequest
 from agentbook.runs.storage import Versioned, input_of
 from agentbook.runs.timers import now_of
-from agentbook.runs.transitions import halted
+from agentbook.runs.transitions import continued_in_place, halted
 from agentbook.settings import Settings
 from agentbook.worker.attempt import attempt, end_raised
 from agentbook.worker.event_loops import Loops, enter_run
@@ -184,6 +186,8 @@ class Execution:
         versioned = await storage.load(self._loops.service, self.run)
         if versioned is None or self._is_done(versioned.snapshot):
             return Settlement.ACK
+        if versioned.snapshot.step.iteration > self.dispatch.iteration:
+            self.dispatch = dispatch_of(versioned.snapshot)  # an earlier delivery has executed copied turns
         self._stop = self._stop or versioned.snapshot.step.stop
         task = await self._code_for(versioned, handed)
         if isinstance(task, Settlement):
@@ -198,9 +202,43 @@ class Execution:
             await self._answer_probes(wait=True)
         elif versioned.snapshot.rolling_back:
             await self._wait_for_previous_holder()
-        beating = asyncio.create_task(self._heartbeats(heartbeat), name=f"heartbeat {self.run}")
+        if versioned.snapshot.fork is not None and versioned.snapshot.fork.of is not None:
+            return await self._run_fork(versioned, heartbeat)
+        return await self._with_heartbeats(versioned.snapshot, heartbeat)
+
+    async def _run_fork(self, current: Versioned, heartbeat: float) -> Settlement:
+        """Execute a fork's turn, and the next one after each copied turn (runs/README.md, Copied turns)."""
+        while (settlement := await self._with_heartbeats(current.snapshot, heartbeat)) is Settlement.ACK:
+            if (following := await self._skip_engine(current)) is None:
+                return Settlement.LEAVE if await self._has_later_turn(current.snapshot) else Settlement.ACK
+            await self._delivery.in_progress()  # copied turns are too short for a heartbeat
+            current = following
+        return settlement
+
+    async def _skip_engine(self, current: Versioned) -> Versioned | None:
+        """Apply the turn's deferred event, if any, and return the saved run. If that fails, publish the event."""
+        if self._context is None or (event := self._context.deferred) is None:
+            return None
+        self._context.deferred, service = None, self._loops.service
+        following = continued_in_place(current.snapshot, event, now_of(service))
+        if following is not None and self._signal is None and not self._stopping:
+            # Before the save: once that is stored, a notice about the next turn must not supersede this delivery.
+            self.dispatch = dispatch_of(following)
+            if (saved := await storage.save(service, following, current.seq)) is not None:
+                failpoint("after_save", event.iteration)
+                return saved
+        await storage.publish_event(service, event, current.snapshot.trace)
+        return None
+
+    async def _has_later_turn(self, run: RunSnapshot) -> bool:
+        """Return True if this dispatch has moved on from the turn of `run`, so that its task is still needed."""
+        now = await storage.load(self._loops.service, self.run)
+        return now is not None and not self._is_done(now.snapshot) and now.snapshot.step.iteration > run.step.iteration
+
+    async def _with_heartbeats(self, snapshot: RunSnapshot, every: float) -> Settlement:
+        beating = asyncio.create_task(self._heartbeats(every), name=f"heartbeat {self.run}")
         try:
-            return await self._run_turn(versioned.snapshot)
+            return await self._run_turn(snapshot)
         finally:
             # Stop heartbeats first: one sent after the outcome could extend a successor's delivery.
             beating.cancel()

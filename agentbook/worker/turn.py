@@ -102,8 +102,9 @@ class Turn:
     Attributes:
         connection: The user loop's connection.
         cache: The folds of journals that this worker wrote recently.
-        ended: True once the turn's last record (a commit or a pause) is stored and its event is published.
+        ended: True once the turn's last record (a commit or a pause) is stored and its event published or deferred.
         outcome: The type of that event; empty until then.
+        deferred: The event, if the `Execution` must apply or publish it (runs/README.md, Copied turns).
         halted_by: The signal with which `halt` halted the run, or None.
         code: The user's code, once it runs.
     """
@@ -111,8 +112,8 @@ class Turn:
     __slots__ = (
         "_durable", "_ending", "_held_elsewhere", "_journal", "_make_sub_agents", "_observe", "_parent_writer",
         "_paused", "_placement", "_preview", "_searching", "_signal", "_state", "_streamed", "_tally", "_workflow",
-        "answered", "attempt", "cache", "code", "connection", "ended", "halted_by", "input", "iteration", "outcome",
-        "redactor", "run", "slots", "step", "sub_agents", "task", "traced", "woken",
+        "answered", "attempt", "cache", "code", "connection", "deferred", "ended", "halted_by", "input", "iteration",
+        "outcome", "redactor", "run", "slots", "step", "sub_agents", "task", "traced", "woken",
     )  # fmt: skip
 
     def __init__(
@@ -137,6 +138,7 @@ class Turn:
         self.run, self.step, self.iteration, self.attempt = place.run, place.step, place.iteration, place.attempt
         self.ended = False
         self.outcome: StepEventType | Literal[""] = ""
+        self.deferred: StepEvent | None = None
         self.traced = tracing.TurnSpan()
         self.sub_agents: SubAgentsPort | None = None
         self.code: UserCode | None = None
@@ -431,6 +433,11 @@ class Turn:
         self.ended = True
 
     async def _publish(self, event: StepEvent, data: bytes) -> None:
+        fork = self._journal and self._journal.fork
+        is_copied = isinstance(fork, ForkInterceptor) and fork.only_copies
+        if is_copied and event.type == "step.continue" and self.task.snapshot.what == "agent":
+            self.deferred, self.outcome = event, event.type
+            return
         await store(
             self.connection,
             self.connection.names.history(self.run),

@@ -1586,6 +1586,13 @@ _FORKS = (
         "live/experiments/test_forks.py::test_a_fork_that_leaves_its_original_before_its_point_halts",
     ),
     Guard(
+        "fork: a task is not acknowledged while a later turn of its dispatch needs it",
+        "worker/task_delivery.py",
+        "if await self._has_later_turn(current.snapshot) else",
+        "if False else",
+        "live/experiments/test_copied_turns.py::test_a_holder_that_was_overtaken_leaves_the_task_for_the_later_turns",
+    ),
+    Guard(
         "fork: the proof of an answered call says that it was not executed",
         "proofs/statements.py",
         "if call.source is not None:",

@@ -210,7 +210,7 @@ def test_release_includes_child_runs_and_keeps_the_code(book):
     assert book.service.call(storage.load, book.connection, "above").snapshot.pin == payer.pin
 
 
-@pytest.mark.parametrize("torn", [{"dispatch": 0}, {"accepted_seq": 1000}])
+@pytest.mark.parametrize("torn", [{"dispatch": 0}, {"iteration": -1}, {"accepted_seq": 1000}])
 def test_inconsistently_copied_run_cannot_be_released(book, torn):
     waiting(book, "asks")
     step = book.service.call(storage.load, book.connection, "asks").snapshot.step

@@ -1,0 +1,149 @@
+"""A fork's copied turns follow each other without an engine (agentbook/runs/README.md, Copied turns)."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import contextmanager
+
+import pytest
+
+from agentbook import Agent, ToolCall, crashlab, failpoints, tool
+from agentbook.book import operations
+from agentbook.errors import LimitReached, RunCancelledError
+from agentbook.experiments.forks import ForkChange
+from agentbook.jetstream.streams import HISTORY
+from agentbook.runs import control, storage
+from agentbook.runs.events import decode
+from agentbook.runs.timers import now_of
+from agentbook.runs.transitions import continued_in_place
+
+TURNS = 6
+
+
+@tool(read_only=True)
+async def look(number: int) -> int:
+    return number
+
+
+async def model(request):
+    return ToolCall("look", {"number": request.replies}) if request.replies < TURNS - 1 else "Done."
+
+
+looker = Agent("looker", model=model, tools=[look])
+
+
+def finished(book, **options):
+    run = book.start(looker, "Go.", run_id="original", **options)
+    assert run.wait(30) == "Done."
+    return run
+
+
+def claims(run):
+    return [record for record in run.journal() if record.kind == "claim"]
+
+
+def announced_turns(book, run):
+    """Return the iterations whose end the engine was told of."""
+
+    async def read():
+        history = book.connection.read(HISTORY, book.connection.names.history(run.id))
+        return [decode(stored.data) async for stored in history]
+
+    return [event.iteration for event in book.service.call(read) if event.type.startswith("step.")]
+
+
+@contextmanager
+def held_after_commit(iteration):
+    """Block the holder after a commit until the block ends. Yield the event that is set when it gets there."""
+    reached, released = threading.Event(), threading.Event()
+
+    def hook(point):
+        if (point.name, point.iteration) == ("after_commit", iteration):
+            reached.set()
+            assert released.wait(30)
+
+    failpoints.set_hook(hook)
+    try:
+        yield reached
+    finally:
+        failpoints.set_hook(None)
+        released.set()
+
+
+@pytest.mark.filterwarnings("ignore:Fork .* made no new call")
+@pytest.mark.parametrize(("at", "announced"), [(-1, [5]), (None, [5]), (4, [2, 5])])
+def test_only_a_turn_with_a_new_call_needs_an_event_and_a_dispatch(at, announced, new_book):
+    book = new_book(ack_wait=30)
+    run = finished(book)
+    fork = run.fork(at=at, code=looker)
+    assert fork.wait(30) == "Done."
+
+    assert announced_turns(book, fork) == announced
+    assert claims(fork)[-1].dispatch == len(announced)
+    assert announced_turns(book, run) == list(range(TURNS))
+    assert [record.kind for record in fork.journal()] == [record.kind for record in run.journal()]
+    assert fork.info.turns == TURNS
+
+
+def test_a_limit_that_is_set_between_copied_turns_halts_the_fork(book):
+    run = finished(book)
+    with held_after_commit(1) as reached:
+        fork = run.fork(at=-1, code=looker)
+        assert reached.wait(30)
+        book.service.call(control.allow, book.connection, fork.id, {"max_iterations": 4})
+    with pytest.raises(LimitReached):
+        fork.wait(30)
+    assert claims(fork)[-1].iteration == 3
+
+
+def test_a_cancellation_between_copied_turns_starts_no_further_turn(book):
+    run = finished(book)
+    with held_after_commit(1) as reached:
+        fork = run.fork(at=-1, code=looker)
+        assert reached.wait(30)
+        fork.cancel()
+    with pytest.raises(RunCancelledError):
+        fork.wait(30)
+    assert book.service.call(book.worker.drain, 30)
+    assert claims(fork)[-1].iteration == 1
+
+
+@pytest.mark.filterwarnings("ignore:Fork .* ended without reaching")
+def test_a_stop_between_copied_turns_ends_the_answer_in_the_next_turn(book):
+    run = finished(book, conversation=True)
+    with held_after_commit(1) as reached:
+        fork = run.fork(at=-1, code=looker)
+        assert reached.wait(30)
+        assert fork.stop()
+    fork.wait(30)
+    assert [record.iteration for record in fork.journal() if record.kind == "stopped"] == [2]
+
+
+def test_a_holder_that_was_overtaken_leaves_the_task_for_the_later_turns(book):
+    async def overtake():
+        current = await storage.require(book.connection, "fork")
+        event = await storage.unaccepted_event(book.connection, current.snapshot)
+        following = continued_in_place(current.snapshot, event, now_of(book.connection))
+        assert await storage.save(book.connection, following, current.seq)
+
+    run = finished(book)
+    with held_after_commit(1) as reached:
+        fork = run.fork("fork", at=-1, code=looker)
+        assert reached.wait(30)
+        book.service.call(overtake)
+    assert fork.wait(30) == "Done."
+    assert next(claim for claim in claims(fork) if claim.iteration == 2).delivery > 1
+
+
+@pytest.mark.crash
+@pytest.mark.parametrize("failpoint", ["after_save", "after_commit"])
+def test_a_redelivery_resumes_a_killed_fork_in_a_later_turn_of_its_dispatch(failpoint, new_book):
+    with new_book() as first:
+        finished(first)
+    book = new_book()
+    book.service.call(operations.fork, book, "original", ForkChange("fork", at=-1), elsewhere=True)
+    with crashlab.holder(looker, settings=book.settings, fault=f"{failpoint}@2") as child:
+        child.wait()
+    with crashlab.holder(looker, settings=book.settings):
+        assert book.get("fork").wait(30) == "Done."
+    assert [claim.iteration for claim in claims(book.get("fork"))] == list(range(TURNS))
