@@ -155,8 +155,11 @@ def _traceback(run: Run) -> str | None:
 
 def attach(book: Book, run: RunId, force: Force = False) -> None:
     """Watch a run until it ends, resuming it if it has no holder. Exit 1 if it fails, halts or is cancelled."""
-    handle = book.attach(run, force=force)
-    info = handle.info
+    _watch(book.attach(run, force=force))
+
+
+def _watch(handle: Run) -> None:
+    book, run, info = handle.book, handle.id, handle.info
     state = f": {LEFT_TO_CALLER}" if info.waiting_for == FOR_CALLER else f" is {info.status}"
     say(f"run {run}{state}" + (". Ctrl-C stops watching, not the run" if info.ended is None else ""))
     try:
@@ -215,7 +218,7 @@ def fork(
     result = book.service.call(operations.fork, book, original, change, elsewhere=True)
     say(result.text)
     if code is not None:
-        attach(book, result.value[0])
+        _watch(Run(book, result.value[0], is_fork=True))  # a fork's handle reports held calls even without a terminal
 
 
 def override(

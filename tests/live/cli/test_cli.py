@@ -460,3 +460,21 @@ def test_fork_runs_the_code_of_a_file_and_verify_calls_the_result_an_experiment(
     proof = book.get("f").prove("look").save(tmp_path / "look.tlog-proof")
     statement = cli.json("verify", str(proof), "--key", book.key())["statement"]
     assert (statement["experiment"], statement["status"]) == (True, "not_executed")
+
+
+def test_fork_reports_a_held_call_without_a_terminal(book, cli, tmp_path):
+    two_turns(book)
+    (code := tmp_path / "other.py").write_text(
+        "from agentbook import Agent, ScriptedModel, ToolCall, tool\n"
+        "@tool(replay='safe')\n"
+        "def mail() -> None: 'Mail.'\n"
+        "other = Agent('looker', model=ScriptedModel([ToolCall('mail', {}), 'mailed']), tools=[mail])\n"
+    )
+    command, errors = [*COMMAND, "fork", "r", "--id", "f", "--code", f"{code}:other"], tmp_path / "errors"
+    with errors.open("w") as stderr:
+        child = subprocess.Popen(command, env=environment(cli.settings), stdout=subprocess.DEVNULL, stderr=stderr)
+    try:
+        wait_until(lambda: "May mail()" in errors.read_text(), 30)
+    finally:
+        child.kill()
+        child.wait()
