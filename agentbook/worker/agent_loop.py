@@ -61,6 +61,7 @@ from agentbook.models.model import ask as ask_model
 from agentbook.models.plain_values import Sent, of_stored
 from agentbook.models.retries_and_fallbacks import exhausted_error, following
 from agentbook.runs.inputs import MODES, Placed
+from agentbook.worker.attempt import how_to_restart
 from agentbook.worker.history_hook import edited_history
 from agentbook.worker.stopping import end_stopped, original_stop, record_stop
 from agentbook.worker.sub_agents import SubAgents
@@ -133,7 +134,7 @@ async def agent_turn(ctx: Turn, agent: Agent, sub_agents: SubAgents) -> None:
         messages += [
             _tool_message(agent, tool_call.id, outcome) for tool_call, outcome in zip(calls, outcomes, strict=True)
         ]
-    if agent.output is not None and not stopping and (refusals := _retries_exhausted(agent, messages)) is not None:
+    if agent.output is not None and not stopping and (refusals := _retries_exhausted(ctx, agent, messages)):
         raise await journal.block([HaltSignal(ctx.run, refusals)])
     await _continue(ctx, messages, removed, stopping=stopping)
 
@@ -190,7 +191,7 @@ async def _halt_for_missing_tools(
         alternative = f" Or repeat the model request without that tool: run.retry(), or `agentbook retry {root}`."
         cause = (
             f"The model called the tool {', '.join(map(repr, sorted(removed)))}, which was removed from agent "
-            f"{agent.name!r}.\nAdd it to tools=[…] again, and restart run {root} with the same id and input."
+            f"{agent.name!r}.\nAdd it to tools=[…] again, and {how_to_restart(ctx.root)}."
             f"{alternative if root == ctx.run else ''}"
         )
         raise await journal.block([HaltSignal(ctx.run, cause)])
@@ -269,7 +270,7 @@ def _tool_message(agent: Agent, call_id: str, outcome: ToolOutcome) -> ToolMessa
 def _prepared(ctx: Turn, agent: Agent, sub_agents: SubAgents, request: ToolRequest, *, alone: bool) -> PreparedCall:
     call = ToolCall(request.name, request.input, request.id or None)
     if agent.output is not None and request.name == agent.output.spec.name:
-        return _validating_call(agent.output, call, alone=alone)
+        return _validating_call(ctx, agent.output, call, alone=alone)
     tool = agent.toolbox.get(request.name)
     if isinstance(tool, SubAgent):
         return PreparedCall(call, "safe", sub_agents.runs(tool), child=True, durable=False)
@@ -382,7 +383,7 @@ def calls_of(agent: Agent, reply: ModelReply) -> list[ToolRequest]:
     return [ToolRequest(id="", name=FINAL_ANSWER, input=agent.output.of_text(reply.text or ""))]
 
 
-def _validating_call(output: Output, call: ToolCall, *, alone: bool) -> PreparedCall:
+def _validating_call(ctx: Turn, output: Output, call: ToolCall, *, alone: bool) -> PreparedCall:
     async def check(call: ToolCall) -> object:
         if not alone:
             raise UsageError("Do not call final_answer together with other tools. Read their results first.")
@@ -391,12 +392,8 @@ def _validating_call(output: Output, call: ToolCall, *, alone: bool) -> Prepared
             codec.encode(answer, "the model's answer")
         except ValueNotJournalable as error:
             # Not the model's fault, so there is no new request. The reply is validated again once the type is fixed.
-            assert call.binding is not None, "a call that runs is bound"
-            raise HaltSignal(
-                call.binding.run,
-                f"{error}. Fix the agent's output= type or its validators, then restart the run with the same id and "
-                "input.",
-            ) from error
+            cause = f"{error}. Fix the agent's output= type or its validators, then {how_to_restart(ctx.root)}."
+            raise HaltSignal(ctx.run, cause) from error
         return answer
 
     return PreparedCall(call, "safe", check, durable=False, read_only=True)
@@ -412,7 +409,7 @@ def _retry_prompt(outcome: ToolOutcome) -> UserMessage:
     return UserMessage(content=prompt, source="note")
 
 
-def _retries_exhausted(agent: Agent, messages: Sequence[Message]) -> str | None:
+def _retries_exhausted(ctx: Turn, agent: Agent, messages: Sequence[Message]) -> str | None:
     """Return the halt reason if the model has used all its `output_retries` since the last user message."""
     reasons: list[str] = []
     for message in reversed(messages):
@@ -426,8 +423,8 @@ def _retries_exhausted(agent: Agent, messages: Sequence[Message]) -> str | None:
         return None
     return (
         f"Model {agent.model.name} gave no valid final answer in {len(reasons)} tries: {reasons[0]}\nRaise "
-        f"output_retries of agent {agent.name} (now {agent.output_retries}) and restart the run with the same id and "
-        "input, or end it with run.fail()."
+        f"output_retries of agent {agent.name} (now {agent.output_retries}) and {how_to_restart(ctx.root)}, or end "
+        "the run with run.fail()."
     )
 
 

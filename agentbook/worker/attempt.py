@@ -25,9 +25,10 @@ from agentbook.errors import (
     Signal,
     UsageError,
 )
-from agentbook.ids import root_of
+from agentbook.experiments.batch import CODE_LABEL, NAME_LABEL
 from agentbook.journal.error_locations import place_in_user_code
 from agentbook.journal.tool_results import as_written, error_info
+from agentbook.runs.snapshots import RunSnapshot
 from agentbook.worker.time_limits import in_time
 from agentbook.worker.turn import Turn
 
@@ -106,13 +107,32 @@ async def _end(context: Turn, error: BaseException) -> None:
     again = " (also rerun the cell with `Agent(…)`)" if where and where.startswith("cell [") else ""
     cause = (
         f"{f'{info.type}: {info.message}'.removesuffix(': ')}{f' · raised at {where}' if where else ''}\n"
-        f"Fix the error{again}, then restart run {root_of(context.run)} with the same id and input. It resumes where "
-        "it stopped, and completed calls are not repeated."
+        f"Fix the error{again}, then {how_to_restart(context.root)}. It resumes where it stopped, and completed calls "
+        "are not repeated."
     )
     unread = (await context.journal()).writer.fold.unread_inputs() if context.claim is not None else ()
     if unread:
         cause += f" If the message is the cause, withdraw it, then resume: run.withdraw({unread[-1]!r})."
     await context.halt(error, cause, info)
+
+
+def how_to_restart(root: RunSnapshot, ordinary: str = "") -> str:
+    """Say how a halted run gets its fixed code, as an imperative clause. `book.start` refuses the id of a fork.
+
+    Args:
+        ordinary: another wording for a run that is neither a fork nor a row of a batch.
+    """
+    if CODE_LABEL in root.labels:
+        method = "map" if root.fork is None else "evaluate"
+        return f"call book.{method}() again with name={root.labels[NAME_LABEL]!r} and keep_old=True"
+    if root.fork is None or root.driver == "cell":
+        return ordinary or f"restart run {root.run} with the same id and input"
+    if root.fork.of is None:  # a fork has started it, and no other process may change its code (`Book.renew`)
+        return (
+            f"pass the new code to book.register() and call book.get({root.run!r}).resume() in the process that "
+            "started it (if that has ended, cancel the run)"
+        )
+    return f"fork run {root.fork.of} again with the id {root.run}, the same change and the new code"
 
 
 def _halts_run(context: Turn, error: BaseException) -> bool:

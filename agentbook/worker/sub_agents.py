@@ -90,6 +90,10 @@ class SubAgentTurn(Turn):
         self._parent = parent
 
     @property
+    def root(self) -> RunSnapshot:
+        return self._parent.root
+
+    @property
     def in_unsafe_call(self) -> bool:
         works = not (self.ended or self.code is None or self.code.over or self.code.suspended)
         return works and any(writer.fold.has_unsafe_in_flight() for writer in self.writers())

@@ -65,7 +65,7 @@ from agentbook.runs.storage import Versioned, input_of
 from agentbook.runs.timers import now_of
 from agentbook.runs.transitions import continued_in_place, halted
 from agentbook.settings import Settings
-from agentbook.worker.attempt import attempt, end_raised
+from agentbook.worker.attempt import attempt, end_raised, how_to_restart
 from agentbook.worker.event_loops import Loops, enter_run
 from agentbook.worker.registry import Registration, registration_of, sub_agents_of
 from agentbook.worker.stopping import record_stop
@@ -317,12 +317,12 @@ class Execution:
             return Settlement.LEAVE
         if not serves and (current.snapshot.origin is not None or not self._known.is_named(current.snapshot)):
             return Settlement.LEAVE  # not an error: the run waits for its script, its cell or a worker
+        how = how_to_restart(current.snapshot, f"call book.start(…, run_id={self.run!r}), or rerun its cell")
         why = (
             f"{OTHER_CODE} {name!r} than any running process has (the code or its captured values differ), and the "
             f"process that started it is gone.\nRestart it with the same input and the {name!r} that should finish "
-            f"it, old or changed: call book.start(…, run_id={self.run!r}), or rerun its cell. If your workers "
-            f"(`agentbook worker`, book.register) now have the right code, run `agentbook resume {self.run}`. "
-            "Completed calls are not repeated."
+            f"it, old or changed: {how}. If your workers (`agentbook worker`, book.register) now have the right code, "
+            f"run `agentbook resume {self.run}`. Completed calls are not repeated."
         )
         if not await self._save_halted(current, why):
             return Settlement.DECLINE

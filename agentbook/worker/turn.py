@@ -769,6 +769,11 @@ class Turn:
         return None
 
     @property
+    def root(self) -> RunSnapshot:
+        """The snapshot of this run or, in a sub-agent, of its root."""
+        return self.task.snapshot
+
+    @property
     def conversation(self) -> bool:
         return self.task.snapshot.conversation
 
