@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
+from itertools import islice, takewhile
 from typing import Any, cast
 
 from pydantic import JsonValue, TypeAdapter, ValidationError
@@ -25,7 +26,7 @@ from agentbook.experiments.originals import EDITED, Original, OriginalCall, Sign
 from agentbook.history.calls import Call
 from agentbook.ids import call_key, outside_key, root_of, step_key, text_token
 from agentbook.jetstream.connection import Connection
-from agentbook.journal.fenced_writer import Writer
+from agentbook.journal.fenced_writer import Place, Writer
 from agentbook.journal.fold import Fold
 from agentbook.journal.payloads import fetch_value
 from agentbook.journal.redaction import Redactor
@@ -142,8 +143,10 @@ class ForkInterceptor:
         self._fork, self._original, self._redactor = fork, original, writer.redactor
         self._run, self._journal = place.run, journal_of(place.run)
         self._keys = outside_key(writer.book, f"{root_of(place.run)}.")
-        self._sources = dict(_recorded(fold, place.run, place.step, place.attempt))
+        answered = _answered_in_turn(fold, place)
+        self._sources = dict(_recorded(fold, place, answered))
         self._used = Counter(self._sources.values())
+        self._used.update(islice(fold.sources.values(), len(fold.sources) - len(answered)))
         self._permitted: set[str] = set()
         self._has_copied = self._has_new_call = False
         self.stop = original.stops.get(f"{self._journal}{place.iteration}")
@@ -285,12 +288,18 @@ def _use(found: OriginalCall) -> Use:
     return Use(value, error, found.source, found.ended)
 
 
-def _recorded(fold: Fold, run: str, step: str, attempt: int) -> Iterable[tuple[str, str]]:
-    """Yield the place and source of the named calls, of this attempt's calls, and of all answered calls."""
-    facts = fold.facts
-    for position in fold.attempt(attempt).calls:
+def _answered_in_turn(fold: Fold, place: Place) -> dict[str, str]:
+    """Return the last entries of `Fold.sources`, which belong to this turn. No earlier call is made again."""
+    turn = call_key(place.run, place.step, place.iteration, 0).removesuffix("0")
+    return dict(takewhile(lambda entry: entry[0].startswith(turn), reversed(fold.sources.items())))
+
+
+def _recorded(fold: Fold, place: Place, answered: Mapping[str, str]) -> Iterable[tuple[str, str]]:
+    """Yield the place and source of the named calls, of this attempt's calls, and of the `answered` calls."""
+    facts, run, step = fold.facts, place.run, place.step
+    for position in fold.attempt(place.attempt).calls:
         yield place_of(run, "tool", call_key(run, step, fold.iteration, position)), ""
-    yield from ((place_of(run, "tool", key), source) for key, source in fold.sources.items())
+    yield from ((place_of(run, "tool", key), source) for key, source in answered.items())
     for name, named in facts.steps.items():
         yield place_of(run, "step", step_key(run, step, name)), named.first_record.source or ""
     yield from ((place_of(run, "question", id_), answer.source or "") for id_, answer in facts.answers.items())

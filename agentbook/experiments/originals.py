@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Any, Literal, cast
 
 from pydantic import BaseModel, ConfigDict, JsonValue
@@ -117,7 +117,6 @@ def journal_of(run: str) -> str:
     return f"{run.removeprefix(root_of(run))}|"
 
 
-@lru_cache(maxsize=4096)  # every turn of a fork asks for the places of all earlier calls
 def place_of(run: str, kind: str, key: str) -> str:
     """Return a call's key without the run's id. It is the same in a fork, as long as the fork takes the same path."""
     return journal_of(run) + {"question": "?", "sleep": "~", "input": "+"}.get(kind, "") + key.removeprefix(f"{run}.")

@@ -48,7 +48,7 @@ from agentbook.notices import notify
 from agentbook.runs import storage
 from agentbook.runs.consumer import SERVER_ERRORS
 from agentbook.runs.dispatching import dispatch_of
-from agentbook.runs.events import Dispatch
+from agentbook.runs.events import Dispatch, StepEvent
 from agentbook.runs.liveness import (
     ASK_AGAIN,
     FencedNotice,
@@ -202,43 +202,22 @@ class Execution:
             await self._answer_probes(wait=True)
         elif versioned.snapshot.rolling_back:
             await self._wait_for_previous_holder()
-        if versioned.snapshot.fork is not None and versioned.snapshot.fork.of is not None:
-            return await self._run_fork(versioned, heartbeat)
-        return await self._with_heartbeats(versioned.snapshot, heartbeat)
-
-    async def _run_fork(self, current: Versioned, heartbeat: float) -> Settlement:
-        """Execute a fork's turn, and the next one after each copied turn (runs/README.md, Copied turns)."""
-        while (settlement := await self._with_heartbeats(current.snapshot, heartbeat)) is Settlement.ACK:
-            if (following := await self._skip_engine(current)) is None:
-                return Settlement.LEAVE if await self._has_later_turn(current.snapshot) else Settlement.ACK
-            await self._delivery.in_progress()  # copied turns are too short for a heartbeat
-            current = following
+        settlement, fork = await self._with_heartbeats(versioned, heartbeat), versioned.snapshot.fork
+        if settlement is Settlement.ACK and fork is not None and fork.of is not None and await self._has_later_turn():
+            return Settlement.LEAVE
         return settlement
 
-    async def _skip_engine(self, current: Versioned) -> Versioned | None:
-        """Apply the turn's deferred event, if any, and return the saved run. If that fails, publish the event."""
-        if self._context is None or (event := self._context.deferred) is None:
-            return None
-        self._context.deferred, service = None, self._loops.service
-        following = continued_in_place(current.snapshot, event, now_of(service))
-        if following is not None and self._signal is None and not self._stopping:
-            # Before the save: once that is stored, a notice about the next turn must not supersede this delivery.
-            self.dispatch = dispatch_of(following)
-            if (saved := await storage.save(service, following, current.seq)) is not None:
-                failpoint("after_save", event.iteration)
-                return saved
-        await storage.publish_event(service, event, current.snapshot.trace)
-        return None
+    async def _has_later_turn(self) -> bool:
+        """Return True if this dispatch has a turn after this holder's, so that its task is still needed."""
+        now, turn = await storage.load(self._loops.service, self.run), self._context
+        if now is None or turn is None or self._is_done(now.snapshot):
+            return False
+        return now.snapshot.step.iteration > turn.iteration
 
-    async def _has_later_turn(self, run: RunSnapshot) -> bool:
-        """Return True if this dispatch has moved on from the turn of `run`, so that its task is still needed."""
-        now = await storage.load(self._loops.service, self.run)
-        return now is not None and not self._is_done(now.snapshot) and now.snapshot.step.iteration > run.step.iteration
-
-    async def _with_heartbeats(self, snapshot: RunSnapshot, every: float) -> Settlement:
+    async def _with_heartbeats(self, current: Versioned, every: float) -> Settlement:
         beating = asyncio.create_task(self._heartbeats(every), name=f"heartbeat {self.run}")
         try:
-            return await self._run_turn(snapshot)
+            return await self._run_turn(current)
         finally:
             # Stop heartbeats first: one sent after the outcome could extend a successor's delivery.
             beating.cancel()
@@ -411,8 +390,8 @@ class Execution:
             return True
         return await open_claim(connection, run) is not None
 
-    async def _run_turn(self, snapshot: RunSnapshot) -> Settlement:
-        finished = asyncio.run_coroutine_threadsafe(self._on_user_loop(snapshot), self._loops.user_loop)
+    async def _run_turn(self, current: Versioned) -> Settlement:
+        finished = asyncio.run_coroutine_threadsafe(self._on_user_loop(current), self._loops.user_loop)
         try:
             await asyncio.wrap_future(finished)
         except (Fenced, JournalUnavailable, JournalFull) as outcome:
@@ -441,8 +420,32 @@ class Execution:
             return Settlement.NAK if ours else Settlement.LEAVE
         return Settlement.ACK
 
-    async def _on_user_loop(self, snapshot: RunSnapshot) -> None:
-        enter_run(self._loops.book, self.run, snapshot.fork)
+    async def _on_user_loop(self, current: Versioned) -> None:
+        """Execute the turn, and the next one after each copied turn of a fork (runs/README.md, Copied turns)."""
+        enter_run(self._loops.book, self.run, current.snapshot.fork)
+        if (work := asyncio.current_task()) is not None:
+            work.add_done_callback(_take_exception)
+        while (event := await self._execute_turn(current.snapshot)) is not None:
+            # An interruption waits for the save, and then stops the next turn before its claim.
+            self._work = None
+            if (saved := await self._skip_engine(current, event)) is None:
+                await storage.publish_event(self._loops.user, event, current.snapshot.trace)
+                return
+            current = saved
+
+    async def _skip_engine(self, current: Versioned, event: StepEvent) -> Versioned | None:
+        """Apply a copied turn's event and return the saved run, or None if the event needs an engine."""
+        following = continued_in_place(current.snapshot, event, now_of(self._loops.user))
+        if following is None or self._signal is not None or self._stopping:
+            return None
+        # Before the save: once that is stored, a heartbeat that reads the next turn must not supersede this delivery.
+        self.dispatch = dispatch_of(following)
+        if (saved := await storage.save(self._loops.user, following, current.seq)) is not None:
+            failpoint("after_save", event.iteration)
+        return saved
+
+    async def _execute_turn(self, snapshot: RunSnapshot) -> StepEvent | None:
+        """Execute one turn. Return its event if that is deferred."""
         task = await self._task(snapshot)
         context = self._loops.waiting.pop(self.run, None)
         if context is None or not await context.resume(task, self._observe):
@@ -457,8 +460,6 @@ class Execution:
             )
         self._context, self._stopwatch = context, Stopwatch(self._loops.user, context)
         self._work = asyncio.current_task()
-        if self._work is not None:
-            self._work.add_done_callback(_take_exception)
         if self._signal is not None:
             context.stop(self._signal)
         elif self._stopping:
@@ -469,6 +470,7 @@ class Execution:
             context.unlink()
         elif context.halted_by is not None:
             _log_halt(context.halted_by)
+        return context.deferred
 
     async def _attempt(self, context: Turn) -> None:
         try:
@@ -569,8 +571,9 @@ class Execution:
         if versioned is not None:
             self._release_for_stop(versioned.snapshot)
             await end_if_overdue(self._loops.service, versioned.snapshot, self.dispatch, self._stopwatch)
-        tail = await self._tail()
-        if tail is None or tail.claim == self._claim():
+        turn, tail = self._context, await self._tail()
+        # After a copied turn, this holder may have started the next one during the read.
+        if tail is None or tail.claim == self._claim() or self._context is not turn:
             await self._delivery.in_progress()
         else:
             self._interrupt(fenced_by(tail))

@@ -411,7 +411,8 @@ class Turn:
         if not isinstance(record, Commit) or record.action in ("continue", "fail"):
             # Only an unfinished run's journal is opened again.
             self.cache.keep(self.run, self.step, self._journal.writer.fold)
-            await self._journal.writer.remember()
+            if self.deferred is None:  # one memo after the last copied turn is enough
+                await self._journal.writer.remember()
 
     async def _end_without_journal(self, kind: StepEventType, **fields: object) -> None:
         self._raise_signal()

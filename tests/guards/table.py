@@ -519,7 +519,7 @@ _WORKER = (
     Guard(
         "a heartbeat prolongs only one's own claim",
         "worker/task_delivery.py",
-        "        if tail is None or tail.claim == self._claim():\n",
+        "        if tail is None or tail.claim == self._claim() or self._context is not turn:\n",
         "        if True:\n",
         "live/worker/test_stubborn_code.py::test_a_holder_that_was_fenced_does_not_pass_for_a_live_one",
     ),
@@ -1588,8 +1588,8 @@ _FORKS = (
     Guard(
         "fork: a task is not acknowledged while a later turn of its dispatch needs it",
         "worker/task_delivery.py",
-        "if await self._has_later_turn(current.snapshot) else",
-        "if False else",
+        "and await self._has_later_turn():",
+        "and False:",
         "live/experiments/test_copied_turns.py::test_a_holder_that_was_overtaken_leaves_the_task_for_the_later_turns",
     ),
     Guard(

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import threading
 from contextlib import contextmanager
 
 import pytest
+from processes import wait_until
 
 from agentbook import Agent, ToolCall, crashlab, failpoints, tool
 from agentbook.book import operations
@@ -83,6 +85,40 @@ def test_only_a_turn_with_a_new_call_needs_an_event_and_a_dispatch(at, announced
     assert announced_turns(book, run) == list(range(TURNS))
     assert [record.kind for record in fork.journal()] == [record.kind for record in run.journal()]
     assert fork.info.turns == TURNS
+
+
+def test_a_copied_turn_sends_only_its_records_and_a_snapshot(new_book):
+    @tool(read_only=True, name="look")
+    async def look_closely(number: int) -> str:
+        return str(number) * 20_000  # every other turn of an ordinary run stores a memo
+
+    book, subjects = new_book(ack_wait=600), []
+    agent = Agent("looker", model=model, tools=[look_closely])
+    (run := book.start(agent, "Go.")).wait(30)
+
+    async def note(message):
+        subjects.append(message.subject)
+
+    with held_after_commit(0) as reached:
+        fork = run.fork(at=-1, code=agent)
+        assert reached.wait(30)
+        book.service.call(book.connection.subscribe, ">", note)
+    fork.wait(30)
+
+    names = book.connection.names
+    journal, snapshot = names.journal(fork.id, "agent"), names.run(fork.id)
+    wait_until(lambda: subjects.count(snapshot) >= TURNS, 30)
+    written = journal, snapshot, names.memo(fork.id, "agent"), names.history(fork.id)
+    sent = [subject for subject in subjects if subject in written or re.match(r"\$JS\.ACK\..*w-looker", subject)]
+    copied_turn = [snapshot, *[journal] * 5]  # the claim, the reply, the intent, the result and the commit
+    assert sent[: 4 * len(copied_turn)] == 4 * copied_turn
+
+
+def test_a_heartbeat_does_not_mistake_the_next_copied_turn_for_a_takeover(new_book):
+    book = new_book(ack_wait=600, heartbeat=0.0001)
+    fork = finished(book).fork(at=-1, code=looker)
+    assert fork.wait(30) == "Done."
+    assert {(claim.dispatch, claim.delivery) for claim in claims(fork)} == {(1, 1)}
 
 
 def test_a_limit_that_is_set_between_copied_turns_halts_the_fork(book):
