@@ -208,11 +208,13 @@ class Execution:
         return settlement
 
     async def _has_later_turn(self) -> bool:
-        """Return True if this dispatch has a turn after this holder's, so that its task is still needed."""
+        """Return True if this dispatch has or may get a turn after this holder's, so that its task is still needed."""
         now, turn = await storage.load(self._loops.service, self.run), self._context
         if now is None or turn is None or self._is_done(now.snapshot):
             return False
-        return now.snapshot.step.iteration > turn.iteration
+        # The holder that committed this turn may be alive, and about to save the next one.
+        committed_by_other = turn.outcome == "step.continue" and not turn.ended
+        return committed_by_other or now.snapshot.step.iteration > turn.iteration
 
     async def _with_heartbeats(self, current: Versioned, every: float) -> Settlement:
         beating = asyncio.create_task(self._heartbeats(every), name=f"heartbeat {self.run}")

@@ -1593,6 +1593,13 @@ _FORKS = (
         "live/experiments/test_copied_turns.py::test_a_holder_that_was_overtaken_leaves_the_task_for_the_later_turns",
     ),
     Guard(
+        "fork: a task is not acknowledged while another holder may continue its dispatch",
+        "worker/task_delivery.py",
+        "return committed_by_other or ",
+        "return ",
+        "live/experiments/test_copied_turns.py::test_publishing_the_event_of_another_holder_leaves_the_task",
+    ),
+    Guard(
         "fork: the proof of an answered call says that it was not executed",
         "proofs/statements.py",
         "if call.source is not None:",

@@ -13,7 +13,7 @@ from agentbook import Agent, ToolCall, crashlab, failpoints, tool
 from agentbook.book import operations
 from agentbook.errors import LimitReached, RunCancelledError
 from agentbook.experiments.forks import ForkChange
-from agentbook.jetstream.streams import HISTORY
+from agentbook.jetstream.streams import HISTORY, TASKS
 from agentbook.runs import control, storage
 from agentbook.runs.events import decode
 from agentbook.runs.timers import now_of
@@ -183,3 +183,19 @@ def test_a_redelivery_resumes_a_killed_fork_in_a_later_turn_of_its_dispatch(fail
     with crashlab.holder(looker, settings=book.settings):
         assert book.get("fork").wait(30) == "Done."
     assert [claim.iteration for claim in claims(book.get("fork"))] == list(range(TURNS))
+
+
+@pytest.mark.crash
+def test_publishing_the_event_of_another_holder_leaves_the_task(new_book):
+    """That holder may be alive, and about to save the next turn under the same dispatch."""
+    with new_book() as first:
+        finished(first)
+    book = new_book()
+    book.service.call(book.engine.stop)
+    book.service.call(operations.fork, book, "original", ForkChange("fork", at=-1), elsewhere=True)
+    with crashlab.holder(looker, settings=book.settings, engine=False, fault="after_commit@0") as child:
+        child.wait()
+    book.register(looker)
+    wait_until(lambda: announced_turns(book, book.get("fork")) == [0], 30)
+    assert book.service.call(book.worker.drain, 30)
+    assert book.service.call(book.connection.last, TASKS, book.connection.names.task("looker", "fork", "agent", 1))
