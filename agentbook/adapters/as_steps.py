@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, cast
@@ -19,7 +18,6 @@ from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.errors import JournalError, ToolError, UsageError
 from agentbook.journal.approval_requests import approval_prompt, call_in, changed_arguments
 from agentbook.journal.fenced_writer import Writer
-from agentbook.journal.fold import Facts
 from agentbook.journal.records import ADAPTER, Answer, Question, Role
 from agentbook.journal.workflow_records import Editable
 from agentbook.models.messages import UNKNOWN_CALL
@@ -41,6 +39,11 @@ RAISED = (
     "This call raised {error.type}: {error.message}. It was not run again, and may have taken effect before the "
     "error. Check that before you repeat it, or tell the user."
 )
+SHIFTED = (
+    "Run {run} has conversations that differ only in their {part}, and their order has changed. One would get the "
+    "replies of another, and the last would run again. Restore the order, and add new conversations at the end. In a "
+    "new run, put what identifies each, such as a customer's number, into the user's message."
+)
 UNJOURNALED = (
     "Tool {tool} is not journaled, so fork {run} can neither answer nor hold its call. If the tool has no effects, "
     "declare it read-only. To run it for real, fork with live=[{tool!r}]."
@@ -58,13 +61,6 @@ def count_in(run: WorkflowContext, what: str) -> int:
 
 def named_step(name: str, args: str, work: WithRole[[], Any]) -> StepCall:
     return StepCall(name, name, work.function, (), {}, "safe", args, args, None, attached=True, described=work)
-
-
-def in_same_reply(call: AdapterCall, facts: Facts, scope: str, turn: str) -> list[str]:
-    """Return the steps of a reply's other calls. Only these are known to be separate work; a loop's retry is not."""
-    sibling = re.compile(rf"{re.escape(scope)}[^/]+-{turn}\.(\d+)(·\d+)?")
-    found = filter(None, map(sibling.fullmatch, facts.steps if isinstance(call.position, int) else ()))
-    return [match[0] for match in found if int(match[1]) != call.position]
 
 
 def stored_reply(reply: AdapterReply) -> dict[str, object]:

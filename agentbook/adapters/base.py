@@ -24,7 +24,7 @@ from typing import Any, ParamSpec, Self, TypeVar, cast
 from pydantic import JsonValue
 
 from agentbook import codec
-from agentbook.adapters import as_steps
+from agentbook.adapters import as_steps, repetitions
 from agentbook.adapters.as_steps import adopted_reply, as_tool, count_in, fork_decision, named_step, stored_result
 from agentbook.adapters.calls import (
     AdapterCall,
@@ -81,7 +81,7 @@ from agentbook.journal.approval_requests import approval_id, approval_prompt, ca
 from agentbook.journal.error_outcomes import OwnErrorChain, classify, why_unknown
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import ADAPTER, Answer, OnUnknown, Replay, Resolution, Role, StepAttempt, StepValue
-from agentbook.journal.repeated_calls import UNSEEN, RepeatCheck, calls_in_failed_sagas, calls_of_invocation
+from agentbook.journal.repeated_calls import UNSEEN
 from agentbook.journal.tool_results import denial_text
 from agentbook.models import Model, ModelReply, ModelRequest, Sent
 from agentbook.models.api_keys import keys
@@ -145,7 +145,7 @@ class AgentSession:
         self._changed_calls, self._unasked = set[str](), set[str]()
         self._in_flight: dict[asyncio.Task[Any], asyncio.Event] = {}
         self._holds_run, self._closed, self._step_failed = owns_run, False, False
-        self._replied_seq, self._identity = 0, ""
+        self._replied_seq, self._identity, self._is_named = 0, "", False
         self._execution: CodeExecution | None = None
         self._made_by: Provenance | None = None
         self._request: Callable[[], ModelRequest | None] = lambda: None
@@ -259,7 +259,9 @@ class AgentSession:
         if self._journal.tally is None:  # a started agent has this in its snapshot
             self._made_by = provenance_of(agent, model_id=model, settings=settings)
 
-    async def begin(self, prompt: str, identity: object = None, *, continues: Callable[[], bool] = bool) -> None:
+    async def begin(
+        self, prompt: str, identity: object = None, *, continues: Callable[[], bool] = bool, is_named: bool = False
+    ) -> None:
         """Find the recorded invocation that this one replays, or record a new one.
 
         Args:
@@ -267,12 +269,14 @@ class AgentSession:
             identity: all that identifies the invocation, such as the prompt and the history; by default the prompt.
             continues: called if the invocation is new. Returns True if it continues an earlier one of the run, which
                 a run with an id otherwise refuses. It may raise.
+            is_named: True if the user has named this invocation. Otherwise, if a cell has given the same `identity` to
+                an agent of another name, this agent needs an approval to repeat that agent's unsafe calls.
 
         Raises:
             OperationRejected: (``run_conflict``) the run was started with another identity.
             StepMismatch: a workflow's code started the agent with another identity here before.
         """
-        given = digest(prompt if identity is None else identity)
+        given, self._is_named = digest(prompt if identity is None else identity), is_named
         if self._parent is not None:
             name = await self._parent[0]._begin_child(self._parent[1], self.agent, given)
         else:
@@ -287,7 +291,7 @@ class AgentSession:
         work, name = WithRole(partial(asyncio.sleep, 0, prompt), role), self._prefix + self.agent[:64]
         if is_started:  # its turn identifies it, and its messages may be withdrawn or joined by others
             return named_step(name, digest([self._run.iteration, count_in(self._run, self.agent)]), work)
-        counted = digest([self.agent, given, count_in(self._run, self.agent + given)])
+        counted = repetitions.invocation_digest(self.agent, given, count_in(self._run, self.agent + given))
         known = {step.args for step in steps}
         if isinstance(self._host, CellRun) and not self._prefix:
             # It continues as it started, even if a block was put around it for a takeover, or was removed.
@@ -330,6 +334,20 @@ class AgentSession:
             if at["what"] == "model" and step.value and int(at["retries"] or 0) == self._retries[int(at["turn"])]:
                 self._replies[int(at["turn"])] = step.value
                 self._replied_seq = max(self._replied_seq, step.value.seq)
+
+    def check_order(self, kind: str, given: Mapping[str, str], recorded: Mapping[str, str] | None) -> None:
+        """Check a request that is matched with equal ones by its order, for example in a loop over customers.
+
+        Args:
+            kind: equal for the requests that are matched by their order.
+            given: a digest of each part of the request that matching ignores, such as its instructions, by name.
+            recorded: those digests for the recorded request that it matches; None if it is new.
+
+        Raises:
+            OperationRejected: (``run_conflict``) another request has received the reply that was recorded for this one.
+        """
+        if self._execution and (part := self._execution.matched.shifts.shifted(kind, given, recorded)):
+            raise OperationRejected(as_steps.SHIFTED.format(run=self.run_id, part=part), "run_conflict")
 
     def recorded_reply(self, turn: int) -> AdapterReply | None:
         """Return the reply that an earlier execution recorded for a turn."""
@@ -559,21 +577,8 @@ class AgentSession:
         held = in_fork if isinstance(in_fork, gate.AskApproval) else None
         if call.policy.replay == "safe" or call.policy.on_unknown == "tell_model" or in_fork is not held:
             return held
-        same_reply = as_steps.in_same_reply(call, self._facts, self._scope, self._label(call.turn))
-        check = RepeatCheck(codec.encode(as_json(call.input)), frozenset(map(self._key, same_reply)))
-        new = gate.NewCall("tool", call.name, "unsafe", approval=held and held.reason, repeat_check=check)
-        earlier = list((await self._journal.gate_state(new)).earlier_calls)
-        earlier += calls_in_failed_sagas(self._journal.writer.fold, self._scope)
-        unseen = [(f"{self._scope}{call.name}-{self._label(turn)}.", self._identity) for turn in call.unseen_turns]
-        equal = [f"{name}/" for name in call.equal_invocations if name in self._run._execution.unmatched]
-        unseen += [(scope, self._identity) for scope in equal]
-        for scope, identity in (*self._run._execution.failed_agents, *unseen):
-            earlier += calls_of_invocation(self._journal.writer.fold, scope, is_retried=identity == self._identity)
-        is_own = re.compile(rf"{re.escape(self._key(self._scope))}[^/]+").fullmatch
-        own_tools = {other.intent.name for other in earlier if other.intent and is_own(other.key)}
-        removed = () if call.offered is None else own_tools.difference(call.offered)
-        decision = gate.admit(new, gate.GateState(earlier_calls=earlier, removed_tools=removed))
-        return decision if isinstance(decision, gate.AskApproval) else None
+        own = repetitions.Invocation(self._scope, self._identity, self._is_named, self._label)
+        return await repetitions.approval_for(self._run, own, call, held and held.reason)
 
     async def check_unjournaled(self, call: AdapterCall) -> None:
         """Call this before a tool runs outside of `tool`. Raises UsageError in a fork, unless the call is allowed."""
@@ -787,6 +792,7 @@ class AgentSession:
         except BaseException:
             if self._execution is not None:
                 self._execution.failed_agents += ((self._scope, self._identity),)
+                self._execution.unmatched.give_up(self._scope.removesuffix("/"))
             raise
 
     async def _is_new_try(self, name: str, pinned_before: int) -> bool:

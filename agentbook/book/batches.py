@@ -29,6 +29,7 @@ from agentbook.runs import control, storage
 from agentbook.runs.budgets import Budget
 from agentbook.runs.children import children_in
 from agentbook.runs.pending import asked_by, waiting_in
+from agentbook.runs.retention import made_unsafe_call
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
 from agentbook.runs.timers import now_of
 from agentbook.runs.wake_conditions import later
@@ -56,7 +57,8 @@ class Batches(InCells, Starting):
 
     def map(
         self, what: Runnable | ForeignAgent, inputs: Iterable[object], *, name: str, times: int = 1, limit: int = 8,
-        per_minute: float | None = None, budget: Budget | None = None, keep_old: bool = False, progress: bool = True,
+        per_minute: float | None = None, budget: Budget | None = None, keep_old: bool = False, append: bool = False,
+        progress: bool = True,
     ) -> pd.DataFrame:  # fmt: skip
         """Run an agent or workflow once for each input, and return the results as a DataFrame. The runs are real.
 
@@ -75,6 +77,7 @@ class Batches(InCells, Starting):
             per_minute: The maximum number of rows started per minute, evenly spaced. A row may make several requests.
             budget: The limit on each row's model usage.
             keep_old: Accept rows from an earlier version of the agent, and say in the column ``changed`` what differs.
+            append: Declare that new rows are new work, although `inputs` omits earlier rows that made unsafe calls.
             progress: Show a card in a notebook, or a bar on a terminal.
 
         Returns:
@@ -83,7 +86,7 @@ class Batches(InCells, Starting):
 
         Raises:
             OperationRejected: (``run_conflict``) The agent or the structure of the inputs has changed since `name` was
-                used. Nothing was started.
+                used, or a new row may be an edited one that made unsafe calls. Nothing was started.
             ValueNotJournalable: An input cannot be serialized. Nothing was started.
             ConfigError: An argument is invalid, or pandas is not installed.
 
@@ -92,7 +95,7 @@ class Batches(InCells, Starting):
             ...     return tickets.assign(topic=book.map(agent, tickets["text"], name="topics-v1")["output"])
         """
         refuse_on_our_loops("book.map()")
-        batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old)
+        batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old, append)
         with self._executing(batch, budget, progress) as execution:
             try:
                 waited(execution)
@@ -102,13 +105,14 @@ class Batches(InCells, Starting):
 
     async def amap(
         self, what: Runnable | ForeignAgent, inputs: Iterable[object], *, name: str, times: int = 1, limit: int = 8,
-        per_minute: float | None = None, budget: Budget | None = None, keep_old: bool = False, progress: bool = True,
+        per_minute: float | None = None, budget: Budget | None = None, keep_old: bool = False, append: bool = False,
+        progress: bool = True,
     ) -> pd.DataFrame:  # fmt: skip
         """Run a batch without blocking the event loop. See `map`.
 
         Cancelling this call starts no further rows. The rows in flight continue.
         """
-        batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old)
+        batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old, append)
         with self._executing(batch, budget, progress) as execution:
             await awaited(execution, _stopped(batch))
         return batch.frame(index)
@@ -116,7 +120,7 @@ class Batches(InCells, Starting):
     async def evaluate(
         self, name: str, dataset: Dataset[Any, Any, Any], what: Runnable | ForeignAgent, *, live: Iterable[str] = (),
         pretend: Mapping[str, object] | None = None, times: int = 1, limit: int = 8, per_minute: float | None = None,
-        budget: Budget | None = None, keep_old: bool = False, progress: bool = True,
+        budget: Budget | None = None, keep_old: bool = False, append: bool = False, progress: bool = True,
     ) -> EvaluationReport[Any, Any, Any]:  # fmt: skip
         """Run an agent or workflow on a pydantic-evals dataset without its effects, and return the scored report.
 
@@ -133,7 +137,7 @@ class Batches(InCells, Starting):
             what: An agent, a workflow, or another library's agent.
             live: The names of the tools and steps that run for real.
             pretend: The values that tools and steps return instead of running, by name.
-            times: As in `map`, like `limit`, `per_minute`, `budget`, `keep_old` and `progress`.
+            times: As in `map`, like `limit`, `per_minute`, `budget`, `keep_old`, `append` and `progress`.
 
         Raises:
             OperationRejected: (``run_conflict``) The agent, `live` or `pretend` has changed since `name` was used.
@@ -152,7 +156,7 @@ class Batches(InCells, Starting):
         fork = fork_of_nothing(self.redactor, live, pretend)
         batch = Batch(
             name, check_startable(what, budget=budget), inputs_of(dataset), times=times, limit=limit,
-            per_minute=per_minute, keep_old=keep_old, fork=fork,
+            per_minute=per_minute, keep_old=keep_old, append=append, fork=fork,
             parts={"live": fork.live, "pretend": codec.digest(fork.pretend)},
         )  # fmt: skip
         with self._executing(batch, budget, progress) as execution, stop_button(_stopped(batch)):
@@ -201,11 +205,11 @@ class Batches(InCells, Starting):
 
 def _table_batch(
     what: Runnable | ForeignAgent, inputs: Iterable[object], name: str, times: int, limit: int,
-    per_minute: float | None, budget: Budget | None, keep_old: bool,
+    per_minute: float | None, budget: Budget | None, keep_old: bool, append: bool,
 ) -> tuple[Batch, pd.Index[Any]]:  # fmt: skip
     values, index = read_table(inputs)
     code = check_startable(what, budget=budget)
-    batch = Batch(name, code, values, times=times, limit=limit, per_minute=per_minute, keep_old=keep_old)
+    batch = Batch(name, code, values, times=times, limit=limit, per_minute=per_minute, keep_old=keep_old, append=append)
     return batch, index
 
 
@@ -264,22 +268,26 @@ async def _read_existing(connection: Connection, batch: Batch) -> list[BatchRow]
     await _for_each(found, _READERS, read)
     if existing and not found:  # other inputs under the same name
         batch.check((await storage.require(connection, min(existing))).snapshot)
-    if existing and (batch.fork is None or batch.fork.live):
-        await _refuse_changed_fields(connection, batch, existing)
+    omitted = sorted(existing.difference(row.run for row in found))
+    new = [row for row in batch.rows if row.run not in existing]
+    if omitted and new and (batch.fork is None or batch.fork.live):
+        await _refuse_changed_fields(connection, batch, omitted, found, new)
+        if not batch.append:
+            await _refuse_edited_rows(connection, batch, omitted)
     # Interrupted rows come first: the worker declines their queued tasks until they are started here.
     return sorted((row for row in batch.rows if row.status is None), key=lambda row: row.run not in interrupted)
 
 
-async def _refuse_changed_fields(connection: Connection, batch: Batch, existing: set[str]) -> None:
+async def _refuse_changed_fields(
+    connection: Connection, batch: Batch, omitted: Sequence[str], found: Sequence[BatchRow], rows: Sequence[BatchRow]
+) -> None:
     """Refuse new rows of a new structure if earlier rows are missing: they may be those rows, with another field.
 
     That happens if the outputs are stored in a new column, or the class of the inputs is edited.
     """
-    missing = existing.difference(row.run for row in batch.rows)
-    fields = {row.run: fields_of(codec.encode(row.input)) for row in batch.rows} if missing else {}
-    new = set(fields.values()).difference(fields[run] for run in existing.intersection(fields))
+    new = {fields_of(codec.encode(row.input)) for row in rows} - {fields_of(codec.encode(row.input)) for row in found}
     before = ""
-    for run in sorted(missing):
+    for run in omitted:
         stored = await storage.with_input(connection, (await storage.require(connection, run)).snapshot)
         new.discard(before := fields_of(stored.input))
         if not new:
@@ -291,6 +299,20 @@ async def _refuse_changed_fields(connection: Connection, batch: Batch, existing:
             "Pass the inputs in their earlier form. To run every row again, use another name.",
             "run_conflict",
         )
+
+
+async def _refuse_edited_rows(connection: Connection, batch: Batch, omitted: Sequence[str]) -> None:
+    """Refuse new rows if an omitted row has made an unsafe call: one of them may be that row, with another value."""
+    for name in omitted:
+        run = (await storage.require(connection, name)).snapshot
+        if run.reserved or await made_unsafe_call(connection, run):
+            raise OperationRejected(
+                f"The inputs of batch {batch.name!r} omit the row of run {name}, which made unsafe calls, and have new "
+                "rows. If one of them is that row with another value or type, its work would be done twice. Nothing "
+                "was started.\nPass the earlier rows too, unchanged. Or, if all new rows are new work, pass "
+                "append=True.",
+                "run_conflict",
+            )
 
 
 async def _until_idle(connection: Connection, run: str, is_new: bool) -> RunSnapshot:

@@ -25,7 +25,7 @@ from agentbook.durable.journal_port import JournalPort
 from agentbook.durable.replay_catch_up import UnmatchedCalls
 from agentbook.durable.replay_order import ReplayOrder
 from agentbook.durable.step_functions import StepCall
-from agentbook.durable.step_identity import Digests, MutableValues
+from agentbook.durable.step_identity import Digests, MutableValues, ShiftedCalls
 from agentbook.errors import StepMismatch
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Facts
@@ -336,6 +336,7 @@ class MatchedSteps:
 
     Attributes:
         values: identifies the mutable and unserializable values of its calls.
+        shifts: detects that calls which differ only in such values have changed their order.
         requests: how it asked for each step, by name in the journal.
         first_callers: the task that made a safe call first.
         first_variants: the first call with mutable values among equal ones: its name in the journal, and its values.
@@ -343,10 +344,11 @@ class MatchedSteps:
         finished: the tasks that have received the outcome of each unsafe step.
     """
 
-    __slots__ = ("finished", "first_callers", "first_variants", "mutating", "requests", "values")
+    __slots__ = ("finished", "first_callers", "first_variants", "mutating", "requests", "shifts", "values")
 
     def __init__(self, *, in_cell: bool) -> None:
         self.values = MutableValues(in_cell=in_cell)
+        self.shifts = ShiftedCalls()
         self.requests: dict[str, StepRequest] = {}
         self.first_callers: dict[Hashable, CodeTask] = {}
         self.first_variants: dict[tuple[str, str], tuple[str, Digests]] = {}

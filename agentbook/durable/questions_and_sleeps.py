@@ -293,6 +293,7 @@ class QuestionsAndSleeps:
         """Remember that a cell's call was cancelled. A rerun waits for it again, unless `pin_cancelled_calls` ran."""
         if self._context.waiting == "in_place":
             execution_of(caller).cancelled_calls += (CancelledCall(name, caller, execution_of(caller).age),)
+            execution_of(caller).unmatched.give_up(name)
 
     async def pin_cancelled_calls(self, caller: CodeTask) -> None:
         """Record a cell's cancelled calls and close their questions, because the next call may depend on them."""

@@ -5,7 +5,8 @@ might be the same work under another name, with other arguments, or in another t
 halts the run if the replay does not catch up.
 
 A cell is only part of a program, and never matches the calls of other cells. So in a cell only related calls count,
-and those that started while the cell was waiting for a call that it has now made again (`StepAttempt.beside`).
+and those on a branch that the cell may have left: it has now made again a call that it was waiting for when they
+started (`StepAttempt.beside`), or that it had given up (`StepAttempt.instead_of`).
 """
 
 from __future__ import annotations
@@ -22,9 +23,13 @@ _REPETITION = re.compile(r"·\d+")
 
 
 class UnmatchedCalls:
-    """The started unsafe steps of the current turn that one execution has not matched, by name in the journal."""
+    """The started unsafe steps of the current turn that one execution has not matched, by name in the journal.
 
-    __slots__ = ("_in_cell", "_matched", "_started")
+    Attributes:
+        given_up: the names, in the code, of the calls that the execution has cancelled and of its agents that raised.
+    """
+
+    __slots__ = ("_asked", "_in_cell", "_matched", "_started", "given_up")
 
     def __init__(self, facts: Facts, steps: Mapping[str, NamedStep], turn: int, *, in_cell: bool) -> None:
         failed = {step.error.seq: step for step in steps.values() if in_cell and step.error is not None}
@@ -36,6 +41,8 @@ class UnmatchedCalls:
         started.sort(key=lambda entry: entry[1].seq)
         self._in_cell = in_cell
         self._matched: dict[str | None, None] = {}
+        self._asked: set[str] = set()
+        self.given_up: frozenset[str] = frozenset()
         self._started = {name: (marker, relations) for name, marker, relations in started}
 
     def __len__(self) -> int:
@@ -48,6 +55,11 @@ class UnmatchedCalls:
         self._started.pop(name, None)
         if self._in_cell and self._started:
             self._matched[name] = None
+            self._asked.add(_REPETITION.sub("", name))
+
+    def give_up(self, name: str) -> None:
+        """Note that the code continues without the result of a call. `name` is the call's name in the journal."""
+        self.given_up |= {_REPETITION.sub("", name)}
 
     def any_between(self, first: int | None, seq: int) -> bool:
         """Return whether an unmatched step started before sequence `seq` and, in a cell, after sequence `first`."""
@@ -83,9 +95,11 @@ class UnmatchedCalls:
                 after = first or writer.fold.upto
             elif (step := facts.steps.get(call.name)) and step.error and step.error.outcome == "failed":
                 failed_at = step.error.seq  # any later call may have been its fallback, even in another cell
+        made_again = self._asked - self.given_up if related else set[str]()
         for recorded, (marker, relations) in self._started.items():
             is_related = related is None or not related.isdisjoint(relations) or marker.seq > failed_at
-            if (marker.seq <= after or not is_related) and marker.beside not in self._matched:
+            is_other_branch = marker.beside in self._matched or not made_again.isdisjoint(marker.instead_of or ())
+            if (marker.seq <= after or not is_related) and not is_other_branch:
                 continue
             if (not name or is_retry) and not facts.retried.isdisjoint(marker.after):
                 continue  # it followed an error that the user has retried: the code may take another path now

@@ -125,6 +125,39 @@ class MutableValues:
         return self._met[id(value)][1:]
 
 
+class ShiftedCalls:
+    """Detects that calls which are matched by their order have moved, for example because one was inserted.
+
+    A mutable value that differs from the record proves nothing, because it may be a new client. But if it is the value
+    of a neighboring call, that call's result has gone to another one, and the last of them would run again.
+    """
+
+    __slots__ = ("_given", "_recorded")
+
+    def __init__(self) -> None:
+        self._given: set[Hashable] = set()
+        self._recorded: set[Hashable] = set()
+
+    def shifted(self, kind: Hashable, given: Mapping[str, str], recorded: Mapping[str, str] | None) -> str | None:
+        """Note a call, and return the name of a value which shows that it has moved; otherwise None.
+
+        Args:
+            kind: equal for calls that could be confused.
+            given: the digests of the call's values, by name.
+            recorded: those of the recorded call that it matches, if any.
+        """
+        found = None
+        for name, digest in given.items():
+            if (before := recorded.get(name) if recorded else None) == digest:
+                continue
+            if (kind, name, digest) in self._recorded or (kind, name, before) in self._given:
+                found = name
+            if before is not None:
+                self._given.add((kind, name, digest))
+                self._recorded.add((kind, name, before))
+        return found
+
+
 def _instance_dict(value: object) -> dict[str, object]:
     """Return an object's `__dict__` if that is its entire state; otherwise an empty dictionary."""
     kind = type(value)

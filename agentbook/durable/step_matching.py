@@ -168,6 +168,8 @@ class StepMatcher:
         position = len(spent) if counter is None else execution.counts.get(counter, 0)
         name = names[position] if position < len(names) else self._new_name(call, request, task, matched)
 
+        if digests:
+            self._refuse_shifted(call, name, (function, call.digest), digests, matched)
         if digests and counter is None and execution.since:
             self._refuse_other_object(call, name, digests)
         if call.agent is not None and name in matched.requests and name not in matched.finished:
@@ -192,6 +194,8 @@ class StepMatcher:
                 fields |= {"function": function, "work": _work(call)}
                 if call.described is None and (beside := next(iter(execution.awaited), name)) != name:
                     fields["beside"] = beside
+                if execution.unmatched.given_up and call.role in (None, "tool"):
+                    fields["instead_of"] = sorted(execution.unmatched.given_up)
         return call
 
     def match_group(self, asked: str, calls: Sequence[StepCall], task: CodeTask) -> tuple[str, Asked]:
@@ -341,6 +345,18 @@ class StepMatcher:
         recorded = step.first_record.held or {}
         changed = (key for key in digests if key.startswith(ARGUMENT) and recorded.get(key) != digests[key])
         return next(changed, None)
+
+    def _refuse_shifted(
+        self, call: StepCall, name: str, kind: Hashable, digests: Digests, matched: MatchedSteps
+    ) -> None:
+        """Raise ConfigError if a call has the mutable value of a step whose result another call has received."""
+        step = self._named.facts.steps.get(name)
+        if value := matched.shifts.shifted(kind, digests, step and step.first_record.held):
+            raise ConfigError(
+                f"Step {self._shown(call)!r} differs from its neighbors only in {value}, and their order has changed. "
+                "One would get the result of another, and the last would run again. Restore the order, and add new "
+                f"calls at the end. In a new run, pass {value} or its id as an argument of the step."
+            )
 
     def _refuse_other_object(self, call: StepCall, name: str, digests: Digests) -> None:
         """Raise ConfigError if a cell's unsafe step has only unserializable arguments, and one of them has changed."""

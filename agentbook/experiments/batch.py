@@ -67,7 +67,7 @@ class Batch:
 
     def __init__(
         self, name: str, what: Runnable, inputs: Iterable[object], *, times: int, limit: int, per_minute: float | None,
-        keep_old: bool, parts: Mapping[str, object] | None = None, fork: Fork | None = None,
+        keep_old: bool, append: bool, parts: Mapping[str, object] | None = None, fork: Fork | None = None,
     ) -> None:  # fmt: skip
         """Derive the run ids. `parts` are options that count as part of the agent, by their names for users."""
         if not isinstance(name, str) or not name:  # pyright: ignore[reportUnnecessaryIsInstance] - user code
@@ -78,7 +78,7 @@ class Batch:
         if per_minute is not None and not 0 < per_minute < math.inf:
             raise ConfigError(f"Invalid per_minute={per_minute!r}: expected a positive number, or None for no limit.")
         self.name, self.what, self.times, self.keep_old = name, what, times, keep_old
-        self.limit, self.per_minute, self.fork = limit, per_minute, fork
+        self.limit, self.per_minute, self.append, self.fork = limit, per_minute, append, fork
         self.provenance = provenance_of(what, entries=True, **(parts or {}))
         self.labels = {NAME_LABEL: name, CODE_LABEL: self.provenance.stored}
         self._own = provenance_of(what)

@@ -359,6 +359,7 @@ class StepAttempt(_Named, frozen=True):
         work: a digest of the code and the arguments. Recorded in cells, to detect a renamed function or agent.
         beside: a step or question that the cell was still waiting for. Its replay would answer at once, and so might
             lead the cell past this step.
+        instead_of: the calls that the cell had cancelled, and its agents that had raised. This may be their fallback.
         child: the id of the sub-agent that this step runs. It has its own journal, so resuming the step is `safe`.
         within: the enclosing sagas other than `saga`. Their rollbacks also cover this step.
         input: the arguments, if the step's `role` is a tool call.
@@ -373,6 +374,7 @@ class StepAttempt(_Named, frozen=True):
     function: str | None = None
     work: str | None = None
     beside: str | None = None
+    instead_of: list[str] | None = None
     child: str | None = None
     saga: str | None = None
     within: list[str] | None = None

@@ -1275,10 +1275,45 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
-        "second payments: a restarted conversation needs an approval",
+        "second payments: a step that has moved is refused",
+        "durable/step_identity.py",
+        "(kind, name, digest) in self._recorded or ",
+        "",
+        "live/durable/test_replay_guards.py::test_steps_that_have_moved_to_another_position_are_not_repeated[b-ab-cell]",
+    ),
+    Guard(
+        "second payments: a conversation that has moved is refused",
         "adapters/base.py",
-        ", *unseen)",
-        ",)",
+        "if self._execution and (part :=",
+        "if False and (part :=",
+        "live/adapters/test_repeated_payments.py::test_a_conversation_that_has_moved_to_another_position_does_not_pay_again[openai]",
+    ),
+    Guard(
+        "second payments: a cell waits for the fallback of a call that it makes again",
+        "durable/replay_catch_up.py",
+        " or not made_again.isdisjoint(marker.instead_of or ())",
+        "",
+        "live/durable/test_replay_guards.py::test_a_cell_does_not_leave_its_fallback_because_a_question_is_reworded[True]",
+    ),
+    Guard(
+        "second payments: a renamed agent in a cell needs an approval",
+        "adapters/repetitions.py",
+        "if is_renamed or name",
+        "if name",
+        "live/adapters/test_repeated_payments.py::test_a_renamed_agent_in_a_cell_needs_an_approval_to_pay_for_the_same_prompt[go-None-payments0]",
+    ),
+    Guard(
+        "second payments: a batch refuses a row that may be an edited one",
+        "book/batches.py",
+        "if not batch.append:",
+        "if False:",
+        "live/experiments/test_map.py::test_an_edited_row_that_made_an_unsafe_call_is_not_repeated[spelling]",
+    ),
+    Guard(
+        "second payments: a restarted conversation needs an approval",
+        "adapters/repetitions.py",
+        "(*restarted, *equal)",
+        "equal",
         "live/adapters/test_repeated_payments.py::test_a_restarted_conversation_needs_an_approval_to_pay_again[failed-True]",
     ),
     Guard(
@@ -1332,9 +1367,9 @@ _SECOND_PAYMENTS = (
     ),
     Guard(
         "second payments: an edited cell does not repeat a conversation's payment",
-        "adapters/base.py",
-        "for scope in equal]",
-        "for scope in ()]",
+        "adapters/repetitions.py",
+        "(*restarted, *equal)",
+        "restarted",
         "live/adapters/test_repeated_payments.py::test_a_cell_that_has_another_request_before_its_loop_needs_an_approval_to_pay_again[added]",
     ),
     Guard(
@@ -1347,7 +1382,7 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a batch refuses rows of a new structure",
         "book/batches.py",
-        "await _refuse_changed_fields(connection, batch, existing)",
+        "await _refuse_changed_fields(connection, batch, omitted, found, new)",
         "pass",
         "live/experiments/test_map.py::test_inputs_of_another_structure_do_not_repeat_their_rows[a key of one row]",
     ),
@@ -1374,9 +1409,9 @@ _SECOND_PAYMENTS = (
     ),
     Guard(
         "second payments: an adapter's calls in a failed saga count",
-        "adapters/base.py",
-        "earlier += calls_in_failed_sagas(self._journal.writer.fold, self._scope)",
-        "pass",
+        "adapters/repetitions.py",
+        ", *calls_in_failed_sagas(fold, own.scope)]",
+        "]",
         "live/adapters/test_repeated_payments.py::test_an_agent_of_a_failed_saga_needs_an_approval_to_pay_again[False]",
     ),
     Guard(

@@ -214,6 +214,7 @@ class LoopJournal:
         request, is_first, self._is_first = outgoing.request, self._is_first, False
         sent = self._describe(request)
         turn = self._recorded_turn(sent)
+        self.session.check_order(request.conversation, sent["parts"], turn and turn.reply and turn.sent["parts"])
         if is_first and (resumed_at := turn.number if turn else self._continued_turn(request)):
             await self._skip_before(resumed_at, request)
         if turn is None and self._on_change == "replay" and (turn := self._next_turn(request)):

@@ -76,7 +76,7 @@ class Durable(BaseDurabilityCapability[Any]):
         ask: whether approvals and deferred calls wait for the user (`Run.approve`, `Run.answer`). By default they do,
             unless the agent has `DeferredToolRequests` in its `output_type`. Pass False if only ``agent.run`` has it.
         stream: stream replies to those who watch the run, even if the caller has not asked for a stream.
-        name: the agent's name in the journal; by default its own.
+        name: the agent's name in the journal; by default its own. In a cell, a new name declares new work.
         check_deps: in a block or workflow, refuse a result that was recorded for the same prompt with other deps,
             or with other `instructions`, `model` or `metadata` for ``agent.run``.
 
@@ -108,7 +108,7 @@ class Durable(BaseDurabilityCapability[Any]):
     ) -> None:  # fmt: skip
         super().__init__(name=name)
         self.run_id = None if run_id is None else base.check_run_id(run_id)
-        self.policy = ToolPolicy(replay, on_unknown)
+        self.policy, self._is_named = ToolPolicy(replay, on_unknown), name is not None
         self._book, self._ask, self._stream, self._check_deps = book, ask, stream, check_deps
         self._backend = _Backend(self._execute, self.policy)
 
@@ -187,7 +187,7 @@ class Durable(BaseDurabilityCapability[Any]):
         async with AgentSession.open(self.name, self.run_id, book=self._book) as session:
             steps = AgentSteps(session, ctx, self.policy, check_deps=self._check_deps)
             try:
-                if (recorded := await steps.begin(ctx)) is not None:
+                if (recorded := await steps.begin(ctx, is_named=self._is_named)) is not None:
                     return recorded
                 _running.set((*outer, (self._backend, ctx.run_id, steps)))
                 self._register(ctx, cast("Model", ctx.model))

@@ -119,7 +119,7 @@ def identity_of(ctx: RunContext[Any]) -> object:
         if isinstance(part, theirs.UserPromptPart | theirs.TextPart | theirs.ToolCallPart)
         or (isinstance(part, theirs.ToolReturnPart) and part.outcome == "success")
     ]
-    return [history, ctx.prompt]
+    return [history, [ctx.prompt] if isinstance(ctx.prompt, str) else ctx.prompt]
 
 
 def prompt_text(ctx: RunContext[Any]) -> str:

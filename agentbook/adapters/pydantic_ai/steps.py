@@ -73,10 +73,11 @@ class AgentSteps:
         self._servers = base.ServerSessions()
         self._steered_turn = 0
 
-    async def begin(self, ctx: RunContext[Any]) -> AgentRunResult[Any] | None:
+    async def begin(self, ctx: RunContext[Any], *, is_named: bool) -> AgentRunResult[Any] | None:
         """Match this ``agent.run`` with the journal. Return its result if the loop need not run again."""
-        await self.session.begin(messages.prompt_text(ctx), identity_of(ctx), continues=self.deferred.continues)
-        await self._check.check_deps(identity_of(ctx), ctx.deps)
+        prompt, identity = messages.prompt_text(ctx), identity_of(ctx)
+        await self.session.begin(prompt, identity, continues=self.deferred.continues, is_named=is_named)
+        await self._check.check_deps(identity, ctx.deps)
         if any(not stored["needs_replay"] for _, stored in self.session.values(_RESULT)):
             await self.session.skip()
             return await self._result(ctx, None)

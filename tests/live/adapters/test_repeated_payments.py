@@ -14,10 +14,20 @@ from live.adapters.test_pydantic_ai_durable import Gate, Shop, no_answer
 from processes import wait_until
 from providers.script import Answer, Call, Refusal
 from providers.server import KEY, ModelServer
-from pydantic_ai import ModelRetry
+from pydantic_ai import ModelRetry, UsageLimitExceeded, UsageLimits
 from pydantic_ai.capabilities import AbstractCapability
 
-from agentbook import Durable, SagaAborted, ToolError, UsageError, journaled, journaled_tools, workflow
+from agentbook import (
+    Durable,
+    OperationRejected,
+    SagaAborted,
+    StepMismatch,
+    ToolError,
+    UsageError,
+    journaled,
+    journaled_tools,
+    workflow,
+)
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -214,6 +224,57 @@ def test_a_cell_that_has_another_request_before_its_loop_needs_an_approval_to_pa
     for greeting in greets:
         asyncio.run(cell(greeting=greeting))
     assert paid == [42]
+
+
+@pytest.mark.parametrize(
+    ("prompt", "name", "payments"), [("go", None, [5]), ("another order", None, [5, 5]), ("go", "declared", [5, 5])]
+)
+async def test_a_renamed_agent_in_a_cell_needs_an_approval_to_pay_for_the_same_prompt(book, prompt, name, payments):
+    old, new = Shop("pay"), Shop("charge", tool={"name": "charge"}, name="billing")
+    for shop, given in ((old, "go"), (new, prompt)):
+        async with book.run("r"):
+            await shop.run(given, Durable(name=name if shop is new else None, on_unknown="refuse"))
+    assert old.paid + new.paid == payments
+
+
+async def test_a_prompt_in_a_list_is_the_same_prompt(book):
+    shop = Shop("pay")
+    for prompt in ("go", ["go"]):
+        async with book.run("r"):
+            await shop.run(prompt, Durable())
+    assert shop.paid == [5]
+
+
+async def test_an_agent_in_a_cell_does_not_pay_after_its_fallback(book):
+    shop = Shop("pay")
+    for limit in (0, 5):
+        with suppress(StepMismatch):
+            async with book.run("r") as run:
+                try:
+                    await shop.run("go", Durable(), usage_limits=UsageLimits(tool_calls_limit=limit))
+                except UsageLimitExceeded:
+                    await run.step("fallback", shop.pay, 7)
+    assert shop.paid == [7]
+
+
+@pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
+@pytest.mark.parametrize("library", ["pydantic_ai", "openai"])
+async def test_a_conversation_that_has_moved_to_another_position_does_not_pay_again(book, loop, paid, library):
+    shop = Shop("pay", deps_type=list)
+    shop.agent.instructions(lambda ctx: f"You serve {ctx.deps[0]}.")
+
+    async def serve(customer):
+        if library == "pydantic_ai":
+            return await shop.run("go", Durable(), deps=[customer])
+        async with journaled():
+            return await asyncio.to_thread(loop.ask, [{"role": "system", "content": f"You serve {customer}."}, *START])
+
+    for customers in (["bob"], ["ann", "bob"]):
+        with suppress(OperationRejected):
+            async with book.run("r"):
+                for customer in customers:
+                    await serve(customer)
+    assert len(paid + shop.paid) == 1
 
 
 def test_a_generator_that_has_lost_its_block_cannot_pay(loop, paid):

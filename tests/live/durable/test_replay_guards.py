@@ -15,7 +15,7 @@ from live.durable.test_plain_python import Bank, asked, halted, of
 from processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, handler, tool, workflow
-from agentbook.errors import ConfigError, RunWaiting, StepMismatch
+from agentbook.errors import ConfigError, RunHalted, RunWaiting, StepMismatch
 from agentbook.journal.records import StepAttempt
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -637,3 +637,69 @@ async def test_a_cell_does_not_take_another_path_because_a_late_result_is_now_re
     with suppress(StepMismatch):
         await in_cell(book, program)
     assert bank.charged == ["list price"]
+
+
+def bills(bank, *cards):
+    """Return a program whose steps differ only in their position and in a captured dictionary."""
+
+    async def program(run):
+        for position, bill in enumerate({"card": card} for card in cards):
+            with suppress(ConfigError):  # a loop that logs errors and continues must not get past the refusal
+                await run.step(f"pay {position}", lambda: bank.charge(bill["card"]))  # noqa: B023 - called at once
+
+    return program
+
+
+@pytest.mark.parametrize("host", ["cell", "workflow"])
+@pytest.mark.parametrize(("before", "after"), [("b", "ab"), ("bcd", "bacd"), ("bc", "xybc")])
+async def test_steps_that_have_moved_to_another_position_are_not_repeated(book, host, before, after):
+    bank = Bank()
+    if host == "cell":
+        for cards in (before, after):
+            await in_cell(book, bills(bank, *cards))
+    else:
+        run = await asyncio.to_thread(run_twice, book, bills(bank, *before), bills(bank, *after))
+        with suppress(RunHalted):
+            await run
+    assert bank.charged == [*before]
+
+
+async def test_a_step_does_not_get_the_result_of_a_removed_neighbor(book):
+    async def program(run):
+        return [await run.step(f"read {at}", lambda: page["text"], replay="safe") for at, page in enumerate(pages)]  # noqa: B023 - called at once
+
+    pages = [{"text": text} for text in "abc"]
+    await in_cell(book, program)
+    del pages[0]
+    with pytest.raises(ConfigError):
+        await in_cell(book, program)
+
+
+async def test_steps_that_are_added_at_the_end_run(book):
+    bank = Bank()
+    for cards in ("ab", "abc"):
+        await in_cell(book, bills(bank, *cards))
+    assert bank.charged == [*"abc"]
+
+
+@pytest.mark.parametrize("is_answered", [True, False])
+async def test_a_cell_does_not_leave_its_fallback_because_a_question_is_reworded(book, is_answered):
+    bank = Bank()
+
+    async def cell(prompt, timeout, *extra):
+        async with book.run("cell") as run:
+            try:
+                card = await run.ask("card", prompt, str, timeout=timeout)
+            except TimeoutError:
+                await charges(bank, *extra, name="extra")(run)
+                return await run.step("invoice", bank.charge, "invoice")
+            return await run.step("charge", bank.charge, card)
+
+    await cell("Which card", 0.05)
+    again = asyncio.create_task(cell("Which card?", 30 if is_answered else 0.05, "reminder"))
+    if is_answered:
+        await asyncio.to_thread(wait_until, book.pending)
+        await asyncio.to_thread(book.get("cell").answer, "card·2", "visa")
+    with suppress(StepMismatch):
+        await again
+    assert bank.charged == (["invoice"] if is_answered else ["invoice", "reminder"])

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import threading
 import time
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pandas as pd
@@ -135,14 +136,29 @@ def test_inputs_of_another_structure_do_not_repeat_their_rows(book, change):
     executed.clear()
     changed = [{"order": 1, "paid": True}, {"order": 2}] if is_dict else [_bill(1, note="")]
     with pytest.raises(OperationRejected) as refusal:
-        book.map(echo, changed, name="orders", keep_old=True)
+        book.map(echo, changed, name="orders", keep_old=True, append=True)
     assert (refusal.value.reason, executed) == ("run_conflict", [])
 
 
 def test_a_batch_takes_its_rows_in_portions_and_added_rows_of_any_structure(book):
-    for rows in ([{"order": 1}], [{"order": 2}], [{"order": 1}, {"order": 2}, {"order": 3, "note": "late"}]):
-        book.map(echo, rows, name="orders")
+    book.map(echo, [{"order": 1}], name="orders")
+    book.map(echo, [{"order": 2}], name="orders", append=True)
+    book.map(echo, [{"order": 1}, {"order": 2}, {"order": 3, "note": "late"}], name="orders")
+    book.map(echo, [{"order": 2}], name="orders")
     assert [row["order"] for row in executed] == [1, 2, 3]
+
+
+@pytest.mark.parametrize("edited", [{"to": "Ada"}, {"to": "ada", "note": None}], ids=["spelling", "nested key"])
+def test_an_edited_row_that_made_an_unsafe_call_is_not_repeated(book, edited):
+    book.map(echo, [{"bill": {"to": "ada"}}, {"bill": 2}], name="orders")
+    with suppress(OperationRejected):
+        book.map(echo, [{"bill": edited}, {"bill": 2}], name="orders")
+    assert len(executed) == 2
+
+
+def test_an_edited_row_that_made_no_unsafe_call_runs(book):
+    book.map(prompted, ["teh cat"], name="texts")
+    assert book.map(prompted, ["the cat"], name="texts")["output"][0].endswith("the cat")
 
 
 def test_an_empty_input_gives_an_empty_table_and_an_invalid_one_starts_nothing(book):

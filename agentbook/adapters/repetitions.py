@@ -1,0 +1,79 @@
+"""Which earlier calls an adapter's new tool call may repeat (README.md, and journal/README.md, Repetitions).
+
+The gate knows the calls with an unknown outcome. This module adds the finished calls whose results the model of the new
+call has not seen, because another conversation received them.
+"""
+
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from agentbook import codec
+from agentbook.adapters.calls import AdapterCall
+from agentbook.durable import gate
+from agentbook.durable.workflow_context import WorkflowContext
+from agentbook.ids import step_key
+from agentbook.journal.repeated_calls import RepeatCheck, calls_in_failed_sagas, calls_of_invocation
+from agentbook.models.plain_values import as_json
+
+
+class Invocation(NamedTuple):
+    """One invocation of an agent loop.
+
+    Attributes:
+        scope: the prefix of the names of its steps.
+        identity: the digest of its prompt and history.
+        is_named: True if the user has named it, to separate it from other agents with the same prompt.
+        label: returns a turn's label in the names of its steps.
+    """
+
+    scope: str
+    identity: str
+    is_named: bool
+    label: Callable[[int], str]
+
+
+def invocation_digest(agent: str | None, identity: str, number: int) -> str:
+    """Identify an invocation in a larger run. `number` counts equal ones, from 1."""
+    return codec.digest([agent, identity, number])
+
+
+async def approval_for(
+    run: WorkflowContext, own: Invocation, call: AdapterCall, reason: str | None
+) -> gate.AskApproval | None:
+    """Return an approval request if a new unsafe call may repeat an earlier one, or if there is another `reason`."""
+    fold, key = run._journal.writer.fold, lambda name: step_key(run.id, run._step_id, name)
+    check = RepeatCheck(codec.encode(as_json(call.input)), frozenset(map(key, _same_reply(run, own, call))))
+    new = gate.NewCall("tool", call.name, "unsafe", approval=reason, repeat_check=check)
+    earlier = [*(await run._journal.gate_state(new)).earlier_calls, *calls_in_failed_sagas(fold, own.scope)]
+    for scope, identity in run._execution.failed_agents:
+        earlier += calls_of_invocation(fold, scope, is_retried=identity == own.identity)
+    equal = list(_equal_invocations(run, own, call))
+    restarted = [f"{own.scope}{call.name}-{own.label(turn)}." for turn in call.unseen_turns]
+    for prefix in (*restarted, *equal):
+        earlier += calls_of_invocation(fold, prefix, is_retried=True)
+    is_own = re.compile("|".join(f"{re.escape(key(scope))}[^/]+" for scope in (own.scope, *equal))).fullmatch
+    own_tools = {other.intent.name for other in earlier if other.intent and is_own(other.key)}
+    removed = () if call.offered is None else own_tools.difference(call.offered)
+    decision = gate.admit(new, gate.GateState(earlier_calls=earlier, removed_tools=removed))
+    return decision if isinstance(decision, gate.AskApproval) else None
+
+
+def _same_reply(run: WorkflowContext, own: Invocation, call: AdapterCall) -> list[str]:
+    """Return the steps of a reply's other calls. Only these are known to be separate work; a loop's retry is not."""
+    sibling = re.compile(rf"{re.escape(own.scope)}[^/]+-{own.label(call.turn)}\.(\d+)(·\d+)?")
+    found = filter(None, map(sibling.fullmatch, run._named.facts.steps if isinstance(call.position, int) else ()))
+    return [match[0] for match in found if int(match[1]) != call.position]
+
+
+def _equal_invocations(run: WorkflowContext, own: Invocation, call: AdapterCall) -> Iterator[str]:
+    """Yield the scopes of unmatched invocations that had a call's conversation, such as before a cell was edited."""
+    for name, step in run._named.facts.steps.items():
+        if name in run._execution.unmatched and step.marker and (role := step.marker.role):
+            is_renamed = not own.is_named and step.args == invocation_digest(role.agent, own.identity, 1)
+            if is_renamed or name in call.equal_invocations:
+                yield f"{name}/"
