@@ -186,9 +186,10 @@ class Execution:
         versioned = await storage.load(self._loops.service, self.run)
         if versioned is None or self._is_done(versioned.snapshot):
             return Settlement.ACK
-        if versioned.snapshot.step.iteration > self.dispatch.iteration:
+        step = versioned.snapshot.step
+        if step.dispatch == self.dispatch.dispatch and step.iteration > self.dispatch.iteration:
             self.dispatch = dispatch_of(versioned.snapshot)  # an earlier delivery has executed copied turns
-        self._stop = self._stop or versioned.snapshot.step.stop
+        self._stop = self._stop or step.stop
         task = await self._code_for(versioned, handed)
         if isinstance(task, Settlement):
             return task

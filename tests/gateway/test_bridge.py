@@ -195,6 +195,17 @@ def test_each_request_of_a_turn_is_recorded_once_and_the_next_turn_has_its_state
     assert task.post("complete", output="done") == 204
 
 
+def test_a_request_that_is_repeated_late_does_not_end_the_next_turn(worker):
+    first = worker.start()
+    assert first.once("POST", "continue", {"state": 1}) == 204
+    second = worker.take()
+    assert first.once("POST", "continue", {"state": 1}, at=-1) == 204
+    assert first.once("PUT", "calls/0/tools", [PAY], at=-1) == (410, "committed")
+    assert worker.kinds() == ["commit"]
+    assert second.post("complete", output="done") == 204
+    assert worker.run.wait(20) == "done"
+
+
 def test_the_calls_of_a_remote_worker_pass_the_gate(alone, intercept):
     task = alone.start()
     intercept("model", Use(REPLY["output"]))

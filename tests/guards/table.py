@@ -1635,6 +1635,13 @@ _FORKS = (
         "live/experiments/test_copied_turns.py::test_publishing_the_event_of_another_holder_leaves_the_task",
     ),
     Guard(
+        "fork: a task continues at a later turn only within its own dispatch",
+        "worker/task_delivery.py",
+        "if step.dispatch == self.dispatch.dispatch and step.iteration >",
+        "if step.iteration >",
+        "gateway/test_bridge.py::test_a_request_that_is_repeated_late_does_not_end_the_next_turn",
+    ),
+    Guard(
         "fork: the proof of an answered call says that it was not executed",
         "proofs/statements.py",
         "if call.source is not None:",
