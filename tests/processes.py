@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
+import sys
 import time
 from contextlib import contextmanager
 from pathlib import Path
@@ -48,6 +50,17 @@ def wait_until(condition, seconds: float = 30.0) -> None:
     while not condition():
         assert time.monotonic() < end, f"not within {seconds:g} s"
         time.sleep(0.01)
+
+
+def suspend(pid: int) -> None:
+    """Send SIGSTOP, and wait until it has taken effect. Each thread continues until the kernel has stopped it too."""
+    os.kill(pid, signal.SIGSTOP)
+
+    def is_stopped() -> bool:
+        tasks = [thread.id for thread in psutil.Process(pid).threads()] if sys.platform == "linux" else [pid]
+        return all(psutil.Process(task).status() == psutil.STATUS_STOPPED for task in tasks)
+
+    wait_until(is_stopped)
 
 
 @contextmanager

@@ -10,7 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from processes import environment, python, wait_until
+from processes import environment, python, suspend, wait_until
 from reasons import raises_reason
 
 import agentbook
@@ -72,7 +72,7 @@ async def test_async_code_goes_on_while_runs_are_started(own_server):
     settings = replace(own_server.settings, namespace="many")
     async with agentbook.open(own_server.target.url, settings=settings) as book:
         book.register(greeter())
-        os.kill(own_server.pid, signal.SIGSTOP)
+        suspend(own_server.pid)
         # Should a start block this loop, the server answers all the same, and the test ends.
         answers = threading.Timer(3, os.kill, (own_server.pid, signal.SIGCONT))
         answers.start()

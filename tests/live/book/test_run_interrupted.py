@@ -6,6 +6,7 @@ import os
 import signal
 
 import pytest
+from processes import suspend
 
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import RUNS
@@ -37,7 +38,7 @@ async def test_cancelling_a_subscription_never_breaks_the_connection(server, set
 
 async def test_the_connection_recovers_from_a_server_stall_longer_than_a_flush(own_server):
     connection = await connect(own_server.target, own_server.settings, provision=True)
-    os.kill(own_server.pid, signal.SIGSTOP)
+    suspend(own_server.pid)
     await connection._transport.flush(1)
     os.kill(own_server.pid, signal.SIGCONT)
     hears = False

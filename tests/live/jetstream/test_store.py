@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 from nats_servers import NatsServer
-from processes import python, wait_until
+from processes import python, suspend, wait_until
 from reasons import raises_reason
 from typer.testing import CliRunner
 
@@ -142,7 +142,7 @@ def test_suspended_server_does_not_count_as_hung(tmp_path):
     try:
         state = Folder(tmp_path).read_state()
         with ThreadPoolExecutor() as pool:
-            os.kill(state["server"], signal.SIGSTOP)
+            suspend(state["server"])
             try:
                 verdict = pool.submit(hangs, Login(state["port"], state["password"]), list, 1.5)
                 assert not wait([verdict], 3).done

@@ -12,6 +12,7 @@ from contextlib import aclosing
 
 import pytest
 from engine_driver import Holder, a_run, ends, eventually, newest_task, reached, serving, tasks_of
+from processes import suspend
 
 from agentbook import failpoints
 from agentbook.errors import JournalFull, UsageError
@@ -395,7 +396,7 @@ async def test_an_engine_stops_promptly_while_the_server_does_not_answer(own_ser
 
     def stall(reached):
         failpoints.set_hook(None)
-        os.kill(pid, signal.SIGSTOP)
+        suspend(pid)
         stalled.set()
 
     failpoints.set_hook(stall)
