@@ -34,6 +34,7 @@ from agentbook.adapters.calls import (
     RunningCall,
     ToolPolicy,
     digest,
+    on_loop,
     running_call,
     stream_proxy,
 )
@@ -453,7 +454,7 @@ class AgentSession:
             stored = await self._run_step(
                 name, described, replay=policy.replay, on_unknown=policy.on_unknown,
                 read_only=policy.read_only, decision=decision,
-                reconcile=policy.reconcile and self._on_session_loop(partial(self._reconcile, name, call)),
+                reconcile=policy.reconcile and on_loop(self._loop, partial(self._reconcile, name, call)),
             )  # fmt: skip
         except ToolError as error:
             if not isinstance(resolution := self._facts.steps[name].final_record, Resolution):  # a halt renews facts
@@ -809,7 +810,7 @@ class AgentSession:
 
         If the step failed and the model has replied since, a replay raises the recorded error instead of retrying.
         """
-        bound = replace(work, function=self._on_session_loop(work.function))
+        bound = replace(work, function=on_loop(self._loop, work.function))
         call = named_step(name, digest(name), bound)._replace(**{"pinned_before": self._replied_seq, **options})
         try:
             _, value = await self._perform(lambda: call)
@@ -841,16 +842,6 @@ class AgentSession:
             # Not detached: tools use what the caller holds open, such as the connection to an MCP server.
             return await self._host._make(partial(method, *args, **kwargs), can_detach=False)
         return await method(*args, **kwargs)
-
-    def _on_session_loop(self, function: Callable[..., Any]) -> Callable[..., Awaitable[object]]:
-        """Bind an async function to the session's loop, to which the agent's clients and connections belong."""
-
-        async def call(*args: object) -> object:
-            if asyncio.get_running_loop() is self._loop:
-                return await function(*args)
-            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(function(*args), self._loop))
-
-        return call
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> futures.Future[T]:
         return self._context.copy().run(asyncio.run_coroutine_threadsafe, work, self._loop)

@@ -291,3 +291,14 @@ def stream_proxy(stream: T, events: AsyncIterator[object], **overrides: object) 
 def digest(value: object) -> str:
     """Return a digest of any value's JSON form. NaN and infinity count as their names."""
     return codec.digest(json.loads(json.dumps(as_json(value)), parse_constant=str))
+
+
+def on_loop(loop: asyncio.AbstractEventLoop, function: Callable[..., Any]) -> Callable[..., Awaitable[object]]:
+    """Bind an async function to a session's loop, to which the agent's clients and connections belong."""
+
+    async def call(*args: object) -> object:
+        if asyncio.get_running_loop() is loop:
+            return await function(*args)
+        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(function(*args), loop))
+
+    return call

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import NamedTuple
 
 from agentbook import codec
@@ -46,7 +47,7 @@ async def approval_for(
     run: WorkflowContext, own: Invocation, call: AdapterCall, reason: str | None
 ) -> gate.AskApproval | None:
     """Return an approval request if a new unsafe call may repeat an earlier one, or if there is another `reason`."""
-    fold, key = run._journal.writer.fold, lambda name: step_key(run.id, run._step_id, name)
+    fold, key = run._journal.writer.fold, partial(step_key, run.id, run._step_id)
     check = RepeatCheck(codec.encode(as_json(call.input)), frozenset(map(key, _same_reply(run, own, call))))
     new = gate.NewCall("tool", call.name, "unsafe", approval=reason, repeat_check=check)
     earlier = [*(await run._journal.gate_state(new)).earlier_calls, *calls_in_failed_sagas(fold, own.scope)]

@@ -201,7 +201,7 @@ class CellRun(_Proxy):
         """See `WorkflowContext.as_completed`."""
         with code_of(self._task):
             order = self._cell.plain.as_completed(name, *tasks)
-        while (done := await self._awaited(_next(order))) is not None:
+        while (done := await self._called(_next, order)) is not None:
             yield done
 
     def saga(self, name: str = "saga") -> CellSaga:

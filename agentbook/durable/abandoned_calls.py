@@ -31,12 +31,14 @@ class _WatchedCall:
 
     Attributes:
         cancellations: how often its caller had been cancelled before the call.
+        is_iterated: True for a step of `as_completed`, whose caller does not wait for it when it is cancelled.
         receivers: after a cancellation, the tasks that pass its result on, innermost first. None while it is in flight.
     """
 
     name: str
     caller: CodeTask
     cancellations: int
+    is_iterated: bool = False
     started: int = field(default_factory=logical_time)
     receivers: tuple[asyncio.Task[Any], ...] | None = None
 
@@ -95,18 +97,23 @@ class AbandonedCalls:
         ]
         return new + [StepAbandoned(name=name, received=True) for name in facts.abandoned if name not in names]
 
-    def calls_started(self, names: Iterable[str], caller: CodeTask) -> None:
+    def calls_started(self, names: Iterable[str], caller: CodeTask, *, is_iterated: bool = False) -> None:
         """Start watching unsafe steps for `caller`. Calling an abandoned step again clears its abandoned state."""
         cancellations = 0 if caller.asyncio_task is None else caller.asyncio_task.cancelling()
         for name in names:
             calls, block = self._calls.get(name, ()), caller.execution
             in_flight = [call for call in calls if call.receivers is None and call.caller.execution is block]
-            self._calls[name] = [*in_flight, _WatchedCall(name, caller, cancellations)]
+            self._calls[name] = [*in_flight, _WatchedCall(name, caller, cancellations, is_iterated)]
 
     def timeout_fired(self, owner: asyncio.Task[Any] | None) -> None:
         """Record that a timeout of `owner` fires. A cell calls this on its kernel's thread."""
         for call in [call for calls in list(self._calls.values()) for call in calls]:
-            if owner and call.receivers is None and owner in _receivers(call.caller.asyncio_task, cancelled=False)[1:]:
+            waiting = _receivers(call.caller.asyncio_task, cancelled=False) if call.receivers is None else ()
+            is_block = self._in_cell and call.caller.parent is None  # its asyncio task is not known
+            if call.is_iterated and (is_block or owner in waiting):
+                call.receivers = ()
+                self._interrupted.add(call.caller)
+            elif owner and owner in waiting[1:]:
                 self._timed_out[call] = owner
 
     def calls_ended(

@@ -22,7 +22,7 @@ from agentbook.durable.code_timers import CodeTimer, CodeTimers
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.gate import CAUGHT_UP, ReplayState
 from agentbook.durable.journal_port import JournalPort
-from agentbook.durable.replay_catch_up import UnmatchedCalls
+from agentbook.durable.replay_catch_up import UnmatchedCalls, may_have_effect
 from agentbook.durable.replay_order import ReplayOrder
 from agentbook.durable.step_functions import StepCall
 from agentbook.durable.step_identity import Digests, MutableValues, ShiftedCalls
@@ -66,12 +66,14 @@ class CodeExecution:
         failed_agents: the adapters' invocations that have raised, as the prefix of their steps and their identity.
         refusal: why the gate has refused one of its calls. It refuses all later unsafe calls for the same reason,
             because code that caught the error might try a fallback.
+        withheld: an unsafe step that has taken effect, and the error that the code received instead of its result.
     """
 
     __slots__ = (
         "_catch_up_timeout", "_cell", "_clock", "_errors", "_fired", "_marks", "_started", "_started_monotonic",
         "_tried", "_within", "abandoned", "awaited", "cancelled_calls", "counts", "failed_agents", "has_added",
         "left", "matched", "now", "order", "over", "refusal", "root", "run", "since", "tasks", "timers", "unmatched",
+        "withheld",
     )  # fmt: skip
 
     def __init__(self, writer: Writer, context: ExecutionContext, *, since: int = 0) -> None:
@@ -92,6 +94,7 @@ class CodeExecution:
         self.cancelled_calls: tuple[CancelledCall, ...] = ()
         self.failed_agents: tuple[tuple[str, str], ...] = ()
         self.refusal: StepMismatch | None = None
+        self.withheld: tuple[str, Exception] | None = None
         self._catch_up_timeout = context.settings.catch_up_timeout
         patience = self._catch_up_timeout / 3 if context.undoing is None else 0
         self.order = ReplayOrder((record.seq for record in recorded.results), self._unmatched_before, patience)
@@ -129,6 +132,11 @@ class CodeExecution:
         """Record that `task` observed the error, timeout or closed question at `seq`."""
         self._errors.append((seq, task))
 
+    def withhold(self, facts: Facts, call: StepCall, error: Exception) -> None:
+        """Note that a step could not be matched or decoded. Code that catches the error must not start a fallback."""
+        if call.replay == "unsafe" and may_have_effect(facts, call.name):
+            self.withheld = self.withheld or (call.asked, error)
+
     def was_observed(self, seq: int) -> bool:
         return any(observed == seq for observed, _ in self._errors)
 
@@ -141,12 +149,20 @@ class CodeExecution:
         """True if no other task or timer of the code could receive a result first."""
         return len(self.tasks) == 1 and not self.timers and self.order.empty
 
-    async def receive(self, seq: int, at: str = "") -> None:
-        """Wait until the result at `seq`, recorded at the time `at`, is released. Call it from library code."""
+    async def receive(self, seq: int, at: str = "", is_shielded: Callable[[], bool] | None = None) -> None:
+        """Wait until the result at `seq`, recorded at the time `at`, is released. Call it from library code.
+
+        A cancellation is ignored while `is_shielded` returns True.
+        """
         if self.alone and (self._cell is None or self._cell.all_known or not self.order.has_earlier(seq)):
             self.order.release(seq)
         else:
-            await self.order.wait_for(seq)
+            released = self.order.wait_for(seq, is_shielded)
+            try:
+                await released
+            except asyncio.CancelledError:
+                if is_shielded is None or not is_shielded():
+                    raise
         if at:
             self.advance_time(datetime.fromisoformat(at))
 

@@ -29,6 +29,17 @@ _POLL = 0.005
 """Seconds between two checks whether an unsafe call has been matched."""
 
 
+class _ShieldedWait(asyncio.Future[None]):
+    """A wait that keeps its place in the order if its task is cancelled. anyio cancels in each loop iteration."""
+
+    def __init__(self, is_shielded: Callable[[], bool]) -> None:
+        super().__init__()
+        self._is_shielded = is_shielded
+
+    def cancel(self, msg: object = None) -> bool:
+        return not self._is_shielded() and super().cancel(msg)
+
+
 class ReplayOrder:
     """The results that the tasks of one execution wait for.
 
@@ -81,8 +92,9 @@ class ReplayOrder:
         self.first_released = min(self.first_released or seq, seq)
         self._unreleased.discard(seq)
 
-    def wait_for(self, seq: int) -> asyncio.Future[None]:
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    def wait_for(self, seq: int, is_shielded: Callable[[], bool] | None = None) -> asyncio.Future[None]:
+        """Return a future for the release of a result. It cannot be cancelled while `is_shielded` returns True."""
+        future = asyncio.Future[None]() if is_shielded is None else _ShieldedWait(is_shielded)
         self.note_call()
         heapq.heappush(self._waiting, (seq, self._calls, future))
         if self._releasing is None:

@@ -135,7 +135,11 @@ class Steps:
         """Return a step's recorded value, decoded as the return type of its function."""
         record = self.facts.steps[call.name].final_record
         assert record is not None, "it has a value"
-        return codec.decode(record.value, call.returns)
+        try:
+            return codec.decode(record.value, call.returns)
+        except Exception as error:
+            execution_behind(call).withhold(self.facts, call, error)
+            raise
 
     async def run(self, call: StepCall, *, behind: bool = False) -> StepOutcome:
         """Return the recorded outcome of a step, wait for the step if it is running, or run it.

@@ -606,17 +606,11 @@ class WorkflowContext:
         """
         execution = execution_of(caller)
         last = ends[0] if len(ends) == 1 else max(ends, key=lambda end: end.seq, default=StepOutcome())
-        released = not last.seq
-        if released and last.at:
+        if last.seq:
+            await execution.receive(last.seq, last.at, (lambda: not self._journal.stopped) if shielded else None)
+        elif last.at:
             execution.advance_time(datetime.fromisoformat(last.at))  # write-behind: the value is not stored yet
             _ahead_of.set((self._journal.writer, asyncio.get_running_loop()))
-        while not released:
-            try:
-                await execution.receive(last.seq, last.at)
-                released = True
-            except asyncio.CancelledError:
-                if not shielded or self._journal.stopped:
-                    raise
         for call in calls:
             if call.replay == "unsafe":
                 execution.matched.finished.setdefault(call.name, []).append(caller)
@@ -634,7 +628,12 @@ class WorkflowContext:
 
     def _matched(self, call: StepCall) -> StepCall:
         """Return a call under its name in the journal. Raise ConfigError or RunEnded if it cannot be made."""
-        call = self._matcher.match(call, self._caller())
+        caller = self._caller()
+        try:
+            call = self._matcher.match(call, caller)
+        except ConfigError as error:
+            execution_of(caller).withhold(self._named.facts, call, error)
+            raise
         if self._lazy_sagas is not None:
             call = self._lazy_sagas.enlist(call)
         facts, name = self._named.facts, call.asked.removeprefix(self._context.prefix)
@@ -648,6 +647,11 @@ class WorkflowContext:
                 self._changes.check_step(name, call.made_by, step.value)
             if step.final_record or facts.seen_error(call.name, call.since, call.pinned_before):
                 return call
+        if call.replay == "unsafe" and (withheld := execution_of(caller).withheld) is not None:
+            raise ConfigError(
+                f"Step {name!r} was not started: it may be a fallback for step {withheld[0]!r}, which is recorded but "
+                f"has raised this error instead of returning its result: {withheld[1]}"
+            ) from withheld[1]
         if not facts.failed or facts.failed.keys().isdisjoint(call.sagas):
             self._checks.not_ended()
         return call
@@ -668,7 +672,7 @@ class WorkflowContext:
         yielded: set[str] = set()
         abandoned, unsafe = execution_of(caller).abandoned, [call.name for call in calls if call.replay == "unsafe"]
         order = parallel.in_order(self._steps, self._named, name, calls, ends, metadata)
-        abandoned.calls_started(unsafe, caller)
+        abandoned.calls_started(unsafe, caller, is_iterated=True)
         try:
             while True:
                 # The call is not active between items, because the caller may stop iterating.
@@ -688,8 +692,12 @@ class WorkflowContext:
                     record = self._named.facts.steps[done.name].final_record
                     assert record is not None, "it has a value"
                     await execution_of(caller).receive(record.seq, record.at)
+                    abandoned.calls_started([done.name], caller)  # the loop may have continued after a timeout
                     abandoned.calls_ended([done.name], caller, returned=True, cancelled=False)
                 yield Completed(done.asked.removeprefix(self._context.prefix), self._steps.value(done))
+        except asyncio.CancelledError:
+            abandoned.calls_ended(unsafe, caller, returned=False, cancelled=True)
+            raise
         finally:
             abandoned.calls_ended(unsafe, caller, returned=False, cancelled=False)
 

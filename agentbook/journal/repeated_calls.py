@@ -106,10 +106,10 @@ class StepCheck(NamedTuple):
 
     def may_repeat(self, earlier: EarlierCall, recorded: Iterable[NamedStep]) -> bool:
         """Return True if this step may do the work of an earlier tool call, and the user has not decided yet."""
-        if earlier.intent is None or earlier.status == "unmatched":
-            return False
+        if earlier.intent is None or (earlier.status == "unmatched" and not isinstance(earlier.call, PastCall)):
+            return False  # a step inside a tool is guarded by the approval of that tool
         is_namesake = not earlier.names.isdisjoint(self.aliases)
-        if not is_namesake and (earlier.status == "unseen" or earlier.intent.on_unknown == "tell_model"):
+        if not is_namesake and (earlier.status in ("unseen", "unmatched") or earlier.intent.on_unknown == "tell_model"):
             return False
         since = (earlier.call.resolution or start_of(earlier.call)).seq
         for other in recorded if earlier.status != "unknown" else ():
@@ -225,11 +225,11 @@ def calls_in_failed_sagas(fold: Fold, scope: str) -> Iterator[EarlierCall]:
 
 
 def _retried_agents(fold: Fold) -> set[str | None]:
-    """Return the run ids of failed or rolled-back `run.agent` calls that an equal call is now repeating."""
+    """Return the run ids of failed or rolled-back `run.agent` calls whose agent and input a running call has again."""
     agents = [step for step in fold.facts.steps.values() if step.marker and step.marker.child] if fold.children else []
-    running = {(step.asked, step.args) for step in agents if step.open_child}
+    running = {step.args for step in agents if step.open_child}
     spent = [step for step in agents if step.error or step.start_record.seq in fold.facts.compensated]
-    return {step.marker and step.marker.child for step in spent if (step.asked, step.args) in running}
+    return {step.marker and step.marker.child for step in spent if step.args in running}
 
 
 def _approved_in(fold: Fold) -> Iterator[tuple[str, int]]:

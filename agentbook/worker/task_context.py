@@ -108,8 +108,17 @@ class TaskContext:
             JournalError: Records of the run are missing, or the server is unavailable.
         """
         claimed = await self._target.journal()
-        self._journal = self._journal or Journal(claimed)
+        if self._journal is None:
+            self._journal = Journal(claimed)
+            if self._has_unsafe_steps(claimed):
+                await self._target.durable_run()  # an unsafe tool call must wait until the replay has matched them
         return self._journal
+
+    def _has_unsafe_steps(self, journal: TurnJournal) -> bool:
+        """Return True if the handler itself, not one of its tools, has started an unsafe step in this turn."""
+        steps, of_tools = journal.writer.fold.facts.steps, f"{self.run}.{self.step}."
+        markers = (step.marker for name, step in steps.items() if not name.startswith(of_tools))
+        return any(marker is not None and marker.iteration == self.iteration for marker in markers)
 
     async def workflow(self) -> WorkflowContext:
         """Return the named steps, sleeps and questions of a workflow, for use in this handler.

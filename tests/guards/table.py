@@ -1031,8 +1031,8 @@ _GROUPS = (
     Guard(
         "groups: the code's clock goes on as in a replay",
         "durable/workflow_context.py",
-        "if released and last.at:",
-        "if False:",
+        "elif last.at:",
+        "elif False:",
         "live/journal/test_groups.py::test_replay_sees_the_same_values_and_times_without_secrets",
     ),
 )
@@ -1275,6 +1275,41 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: no fallback follows a recorded step that could not be returned",
+        "durable/code_execution.py",
+        "self.withheld = self.withheld or (call.asked, error)",
+        "pass",
+        "live/durable/test_second_payments.py::test_a_cell_does_not_fall_back_if_a_recorded_payment_cannot_be_returned",
+    ),
+    Guard(
+        "second payments: a timeout abandons the steps of as_completed",
+        "durable/abandoned_calls.py",
+        "if call.is_iterated and (",
+        "if False and (",
+        "live/durable/test_second_payments.py::test_a_timeout_around_as_completed_does_not_start_a_fallback",
+    ),
+    Guard(
+        "second payments: a handler's tool waits for its recorded steps",
+        "worker/task_context.py",
+        "if self._has_unsafe_steps(claimed):",
+        "if False:",
+        "live/durable/test_second_payments.py::test_a_handler_does_not_pay_again_after_its_payment_has_changed_its_kind[step-tool]",
+    ),
+    Guard(
+        "second payments: a step does not repeat the tool call of an earlier attempt",
+        "journal/repeated_calls.py",
+        " and not isinstance(earlier.call, PastCall)):",
+        "):",
+        "live/durable/test_second_payments.py::test_a_handler_does_not_pay_again_after_its_payment_has_changed_its_kind[tool-step]",
+    ),
+    Guard(
+        "second payments: a loop that repeats a call of a reply gets its result",
+        "adapters/any_library/matching.py",
+        'if not fitting and rule.policy.replay == "unsafe":',
+        "if False:",
+        "live/adapters/test_repeated_payments.py::test_a_loop_that_repeats_the_calls_of_a_reply_does_not_pay_again",
+    ),
+    Guard(
         "second payments: a step that has moved is refused",
         "durable/step_identity.py",
         "(kind, name, digest) in self._recorded or ",
@@ -1515,7 +1550,7 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: an unknown call blocks steps of any name",
         "journal/repeated_calls.py",
-        'earlier.status == "unseen" or ',
+        'earlier.status in ("unseen", "unmatched") or ',
         "True or ",
         "live/durable/test_repetitions.py::test_a_step_with_another_name_halts_until_the_user_executes_one[False]",
     ),

@@ -373,6 +373,8 @@ class LoopJournal:
                 except GraphSuspended:
                     del results[call.position]
                     raise
+            elif not self._turns[call.turn].was_skipped:
+                self.warn(f"The loop calls {rule.name} again for the same request of the model. It is not repeated.")
             return result
 
     async def _run(
@@ -418,6 +420,9 @@ class LoopJournal:
         if not fitting:  # a checkpoint may have been older than the turn that its first call was taken for
             skipped = (turn for turn in turns if turn.was_skipped and not turn.is_answered)
             fitting = _fitting([call for turn in skipped for call in turn.made_calls(rule.name)], given, id_)
+        if not fitting and rule.policy.replay == "unsafe":  # the loop retries the calls of a reply
+            made = [call for turn in turns if not turn.is_answered for call in turn.made_calls(rule.name)]
+            fitting = _fitting([call for call in made if self._turns[call.turn].results[call.position]], given, id_)
         if not fitting:
             number = max((turn.number for turn in turns if turn.state in ("replied", "passed")), default=0)
             return AdapterCall(rule.name, given, number, f"#{base.digest(given)[:8]}", id_, rule.policy, is_open=True)

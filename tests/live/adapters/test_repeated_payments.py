@@ -369,3 +369,20 @@ async def test_an_approval_names_the_parameter_of_an_output_function(book):
     running.cancel()
     await asyncio.wait([running])
     assert asked.prompt.startswith("May send(cents=5) run?")
+
+
+@pytest.mark.parametrize(("again", "payments"), [(42, [42]), (43, [42, 43])])
+def test_a_loop_that_repeats_the_calls_of_a_reply_does_not_pay_again(book, provider, recwarn, again, payments):
+    paid = []
+
+    def refund(order: int) -> str:
+        paid.append(order)
+        return f"refunded {order}"
+
+    (tool,) = journaled_tools([refund])
+    provider.say(calls(REFUND))
+    with openai.OpenAI() as client, journaled("r"):
+        client.chat.completions.create(model="gpt-5", messages=[{"role": "user", "content": "Refund me."}])
+        assert [tool(order=42), tool(order=again)] == ["refunded 42", f"refunded {again}"]
+    assert paid == payments
+    assert any("not repeated" in str(warning.message) for warning in recwarn) == (again == 42)

@@ -105,13 +105,14 @@ async def test_a_cells_saga_accounts_for_every_unsafe_call_inside_it_and_repeats
     assert len(world.held) == len(set(world.held))
 
 
-def test_an_agent_that_is_called_again_after_a_rollback_repeats_only_what_was_compensated(book, world):
+@pytest.mark.parametrize("names", [("clerk", "clerk"), ("try 1", "try 2")])
+def test_an_agent_that_is_called_again_after_a_rollback_repeats_only_what_was_compensated(book, world, names):
     @workflow()
     async def trip(run, _):
-        for _ in range(2):
+        for name in names:
             with suppress(SagaAborted):
                 async with run.saga():
-                    await run.agent("clerk", world.clerk(FLIGHT, MAIL), "go")
+                    await run.agent(name, world.clerk(FLIGHT, MAIL), "go")
                     declined()
 
     with suppress(RunWaiting):

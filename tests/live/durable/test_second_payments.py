@@ -4,13 +4,15 @@ import asyncio
 import functools
 from contextlib import suppress
 
+import anyio
+import pydantic
 import pytest
 from live.durable.test_plain_python import Bank
 from live.durable.test_replay_guards import LIMIT, Photo, charges, gathered, in_cell, left_running, single_task
 from processes import wait_until
 
-from agentbook import Agent, AgentbookWarning, ScriptedModel, ToolCall, handler, tool, workflow
-from agentbook.errors import ConfigError, OutcomeUnknown, ResumeHalt, RunHalted, StepMismatch
+from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, handler, tool, workflow
+from agentbook.errors import ConfigError, JournalError, OutcomeUnknown, ResumeHalt, RunHalted, StepMismatch
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -268,3 +270,92 @@ async def test_a_paid_step_is_not_repeated_by_declaring_it_safe_with_other_argum
     with pytest.raises(RunHalted):
         await run
     assert bank.charged == ["card"]
+
+
+@pytest.mark.parametrize("error", [JournalError, ConfigError])
+async def test_a_cell_does_not_fall_back_if_a_recorded_payment_cannot_be_returned(book, error):
+    bank = Bank()
+
+    def pays(id_type, order):
+        receipt = pydantic.create_model("Receipt", __module__=__name__, id=(id_type, ...))
+        globals()["Receipt"] = receipt
+
+        async def program(run):
+            try:
+                await run.step("card", lambda _: receipt(id=bank.charge("card")), order)
+            except error:
+                await invoice(bank)(run)
+
+        return program
+
+    await in_cell(book, pays(str, Photo("ada")))
+    edited = pays(str, Photo("ben")) if error is ConfigError else pays(int, Photo("ada"))
+    refusal = await outcome(book, edited)
+    assert bank.charged == ["card"]
+    assert isinstance(refusal.__cause__, error)
+    await in_cell(book, charges(bank, "later", name="later"))
+    assert bank.charged == ["card", "later"]
+
+
+@pytest.mark.parametrize("host", ["workflow", "cell"])
+@pytest.mark.parametrize("timer_fires", ["between items", "in the loop's body"])
+async def test_a_timeout_around_as_completed_does_not_start_a_fallback(book, host, timer_fires):
+    bank = Bank()
+
+    async def sells(run, _=None):
+        tasks = Task("card", bank.charge, "card", LIMIT + 0.7), Task("look up", str, replay="safe")
+        try:
+            async with asyncio.timeout(LIMIT):
+                async for _ in run.as_completed("all", *tasks):
+                    await asyncio.sleep(0 if timer_fires == "between items" else 30)
+        except TimeoutError:
+            await invoice(bank)(run)
+
+    with suppress(RunHalted):
+        await (outcome(book, sells) if host == "cell" else await book.astart(workflow()(sells)))
+    assert bank.asked == ["card"]
+
+
+def test_a_cancel_scope_of_anyio_halts_the_run_before_a_fallback(book):
+    bank = Bank()
+
+    @workflow()
+    async def sells(run, _):
+        with anyio.move_on_after(LIMIT):
+            async with anyio.create_task_group() as group:
+                group.start_soon(run.step, "card", bank.charge, "card", LIMIT + 0.7)
+        await invoice(bank)(run)
+
+    with pytest.raises(RunHalted, match="abandon"):
+        book.start(sells).wait(20)
+    assert bank.charged == ["card"]
+
+
+@pytest.mark.parametrize(("old", "new"), [("step", "tool"), ("tool", "step")])
+async def test_a_handler_does_not_pay_again_after_its_payment_has_changed_its_kind(book, new_book, old, new):
+    bank = Bank()
+
+    def version(kind):
+        @handler("clerk")
+        async def clerk(ctx):
+            journal = await ctx.journal()
+            if kind == "tool":
+                await journal.tool(ToolCall("pay", {}), "unsafe", lambda _: bank.charge("card"))
+            else:
+                await (await ctx.workflow()).step("pay", bank.charge, "card")
+            await (ctx.pause() if kind == old else ctx.complete(None))
+
+        return clerk
+
+    run = await book.astart(version(old), run_id="order")
+    await asyncio.to_thread(wait_until, lambda: run.status not in ("queued", "running"))
+    book = await reopened(book, functools.partial(new_book, catch_up_timeout=0.3))
+    run = await book.astart(version(new), run_id="order")
+    await asyncio.to_thread(run.resume)
+    with suppress(RunHalted):
+        await run
+    if new == "step":
+        await asyncio.to_thread(run.retry)
+        with suppress(RunHalted):
+            await run
+    assert (bank.charged, run.status) == (["card"], "halted")
