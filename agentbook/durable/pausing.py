@@ -137,6 +137,8 @@ class PauseCoordinator:
         while self._signal is not None or self._pausing is not None:
             if self._signal is None:
                 await self.next_change()
+            elif self.journal.cancelled:
+                raise asyncio.CancelledError("the run was cancelled")  # nothing would resume it
             else:
                 await self.journal.suspend(self._signal, early=True)
 

@@ -7,6 +7,7 @@ import pytest
 from processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
+from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import ResumeHalt, RunCancelledError, RunHalted, RunWaiting, SagaAborted, StepMismatch, UsageError
 
 pytestmark = pytest.mark.live
@@ -175,6 +176,30 @@ def test_a_rollback_does_not_wait_for_an_agents_question_in_another_task(book, w
             return "stayed at home"
 
     assert (book.start(trip, None).wait(20), world.undone) == ("stayed at home", ["flight"])
+
+
+def test_a_rollback_cancels_an_agent_that_is_storing_its_pause(book, world, monkeypatch):
+    block, stored = TurnJournal.block, asyncio.Event()
+
+    async def slow_to_confirm(journal, signals):
+        signal = await block(journal, signals)
+        stored.set()
+        await asyncio.to_thread(wait_until, journal.host._task.cancelling)
+        return signal
+
+    async def declined_during_the_pause():
+        await stored.wait()
+        declined()
+
+    @workflow()
+    async def trip(run, _):
+        async with run.saga() as saga:
+            clerk = run.agent("clerk", world.clerk(FLIGHT, SEAT), "go")
+            await asyncio.gather(clerk, saga.do("card", declined_during_the_pause))
+
+    monkeypatch.setattr(TurnJournal, "block", slow_to_confirm)
+    aborted(book.start(trip, None))
+    assert world.undone == ["flight"]
 
 
 def test_a_failed_saga_aborts_its_workflow_although_a_sibling_asks_a_question(book, world):
