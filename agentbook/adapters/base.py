@@ -76,6 +76,7 @@ from agentbook.errors import (
     ToolError,
     UsageError,
 )
+from agentbook.experiments.forks import refuse_in_fork
 from agentbook.failpoints import substituted
 from agentbook.ids import check_run_id, step_key
 from agentbook.journal.approval_requests import approval_id, approval_prompt, call_text, changed_arguments, verdict
@@ -204,6 +205,7 @@ class AgentSession:
     @contextmanager
     def open_sync(cls, agent: str, run_id: str, *, book: Book | None = None) -> Generator[Self]:
         """Like `open`, for synchronous code. The session gets an event loop in a thread of its own."""
+        refuse_in_fork(f"enter run {run_id}", run_id)  # the thread does not inherit the caller's context
         opened, released, closed = futures.Future[Self](), futures.Future[None](), futures.Future[None]()
         caller = contextvars.copy_context()
 

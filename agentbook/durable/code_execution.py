@@ -66,7 +66,7 @@ class CodeExecution:
         failed_agents: the adapters' invocations that have raised, as the prefix of their steps and their identity.
         refusal: why the gate has refused one of its calls. It refuses all later unsafe calls for the same reason,
             because code that caught the error might try a fallback.
-        withheld: an unsafe step that has taken effect, and the error that the code received instead of its result.
+        withheld: the name of an unsafe step that has taken effect, and the error that the code received for it.
     """
 
     __slots__ = (
@@ -133,7 +133,7 @@ class CodeExecution:
         self._errors.append((seq, task))
 
     def withhold(self, facts: Facts, call: StepCall, error: Exception) -> None:
-        """Note that a step could not be matched or decoded. Code that catches the error must not start a fallback."""
+        """Note that a step could not be matched, decoded or compensated, so that no fallback starts after `error`."""
         if call.replay == "unsafe" and may_have_effect(facts, call.name):
             self.withheld = self.withheld or (call.asked, error)
 

@@ -125,15 +125,7 @@ def may_have_effect(facts: Facts, name: str) -> bool:
 
 
 def _counts(facts: Facts, name: str) -> bool:
-    step = facts.steps[name]
-    for override in facts.rulings:
-        if (
-            override.ruling == "removed"
-            and override.name in (name, step.asked)
-            and override.seq > step.start_record.seq
-        ):
-            return False
-    return may_have_effect(facts, name)
+    return not facts.is_removed(name) and may_have_effect(facts, name)
 
 
 def _recorded_relations(step: NamedStep, failed: Mapping[int, NamedStep]) -> set[Hashable]:

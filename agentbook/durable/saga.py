@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import Self, TypeVar, overload
 
 from agentbook import codec
+from agentbook.durable.code_execution import execution_behind
 from agentbook.durable.code_tasks import is_cancelled
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.pausing import PauseCoordinator, UsageChecks
@@ -317,6 +318,8 @@ class Sagas:
                 result = await shielded(self._undo(saga, cause), self.journal.check)
             aborted = await self._aborted(saga, result)
             if result.halted or result.error is not None:
+                for call in self.known[saga].steps.values():
+                    execution_behind(call).withhold(facts, call, aborted)  # a second try would repeat the effect
                 raise aborted from self._cause(saga, error)
             await self._over(saga)  # inside the block, or a sibling's question would pause the run first
         if cancelled_by_code:

@@ -180,15 +180,16 @@ class Steps:
         return running.outcome
 
     def _note_matched(self, call: StepCall) -> None:
-        """Record that the code still makes a step that ``added`` excuses, so that an edit of that step halts the run.
+        """Record that the code still makes a step that an override excuses, so that an edit of it halts the run.
 
-        In a cell this counts only after an added call, because the added calls of a later cell may be yet to come.
+        In a cell, ``added`` lapses only after an added call, because those of a later cell may be yet to come.
         """
         execution, marker = execution_behind(call), self.facts.steps[call.name].marker
         if marker is None or self._context.ended:
             return
         execution.has_added |= marker.seq > self.facts.added_at(None)
-        if (execution.has_added or not self._in_cell) and self.facts.excuses(None, marker):
+        ends_added = (execution.has_added or not self._in_cell) and self.facts.excuses(None, marker)
+        if ends_added or self.facts.is_removed(call.name):
             self._writer.append_soon(Observed(matched=call.name))  # waiting would change the order of the results
 
     async def _leave(self, call: StepCall, running: InFlightStep) -> None:

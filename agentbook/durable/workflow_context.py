@@ -649,8 +649,8 @@ class WorkflowContext:
                 return call
         if call.replay == "unsafe" and (withheld := execution_of(caller).withheld) is not None:
             raise ConfigError(
-                f"Step {name!r} was not started: it may be a fallback for step {withheld[0]!r}, which is recorded but "
-                f"has raised this error instead of returning its result: {withheld[1]}"
+                f"Step {name!r} was not started: it may be a fallback for step {withheld[0]!r}, which has taken "
+                f"effect. Fix this error first: {withheld[1]}"
             ) from withheld[1]
         if not facts.failed or facts.failed.keys().isdisjoint(call.sagas):
             self._checks.not_ended()

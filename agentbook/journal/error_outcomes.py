@@ -30,12 +30,13 @@ UNKNOWN_ERRORS = frozenset(
         "botocore.IncompleteReadError", "concurrent.BrokenExecutor", "concurrent.CancelledError", "grpc.RpcError",
         "http.client.HTTPException", "httpcore.ProtocolError", "httpcore2.ProtocolError", "psycopg.InterfaceError",
         "psycopg.OperationalError", "psycopg2.InterfaceError", "psycopg2.OperationalError", "redis.InvalidResponse",
-        "requests.ChunkedEncodingError", "ssl.SSLError", "urllib.URLError", "urllib3.HTTPError",
+        "requests.ChunkedEncodingError", "ssl.SSLError", "urllib.URLError", "urllib3.HTTPError", "zmq.Again",
+        "_queue.Empty",
     }
 )  # fmt: skip
 """Transport errors whose names do not match `_TRANSPORT`. `Settings.unknown_errors` adds to them."""
 
-_TIMEOUT = re.compile("Time[Oo]ut|TimedOut|DeadlineExceeded")
+_TIMEOUT = re.compile("Time[Oo]ut|TIMEOUT|TimedOut|DeadlineExceeded")
 _TRANSPORT = re.compile(
     f"{_TIMEOUT.pattern}|Disconnect|(Connect|Connection|Network|Transport)(Error|Exception|Fail|Lost|Closed|Reset)"
 )

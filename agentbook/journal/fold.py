@@ -575,7 +575,7 @@ class Facts:
         abandoned: the unsafe steps whose results a cell has not received, by name.
         refused_fallbacks: maps each call that was rejected as a fallback to the abandoned step.
         rulings: the user's overrides for changed code.
-        matched: the newest record that a step was matched after an ``added`` override, by name.
+        matched: the newest record that a step was matched after an override, by name.
         code_changed: sequence of the newest claim whose code differs from that of the claim before it.
         placed: the inputs that named steps have read.
         stopped: the newest stop of an answer.
@@ -716,6 +716,13 @@ class Facts:
         """
         matched = self.matched.get(start.name)
         return self.added_at(name) > max(start.seq, self.code_changed, matched.seq if matched else 0)
+
+    def is_removed(self, name: str) -> bool:
+        """Return whether a ``removed`` override covers a step. It lapses if the code turns out to make the call."""
+        step = self.steps[name]
+        since = max(step.start_record.seq, self.matched.get(name, step.start_record).seq)
+        removals = (each for each in self.rulings if each.ruling == "removed" and each.name in (name, step.asked))
+        return any(each.seq > since for each in removals)
 
     def seen_error(self, name: str, tried: int = 0, pinned_before: int = 0) -> StepError | None:
         """Return the recorded error that replay must raise for a step, or None if the step should run.

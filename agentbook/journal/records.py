@@ -460,7 +460,7 @@ class Observed(Envelope, frozen=True):
 
     Attributes:
         after: as in `StepAttempt`, for code that is about to start another run.
-        matched: a step that the code has matched after an ``added`` override, which no longer excuses it.
+        matched: a step that the code has matched after an override, which no longer excuses it.
     """
 
     kind: Literal["observed"] = "observed"

@@ -90,6 +90,8 @@ class RepeatCheck(NamedTuple):
             return False
         if replay == "safe" and isinstance(earlier.call, PastCall):
             return False  # a safe tool can only repeat an unsafe step inside it
+        if isinstance(earlier.call, PastCall) and earlier.call.abandoned and earlier.call.result is None:
+            return True  # a handler has cancelled it, so any tool may be its fallback
         if earlier.status == "resolved" and not (
             codec.equal(intent.input, self.input) or was_requested(intent, self.input)
         ):

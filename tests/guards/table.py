@@ -1275,6 +1275,27 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: removed lapses for a step that has been matched",
+        "durable/steps.py",
+        "if ends_added or self.facts.is_removed(call.name):",
+        "if ends_added:",
+        "live/durable/test_other_runs_and_overrides.py::test_removed_does_not_excuse_a_step_that_has_been_matched_since",
+    ),
+    Guard(
+        "second payments: a call that a handler has cancelled blocks every unsafe tool",
+        "journal/repeated_calls.py",
+        " and earlier.call.abandoned and ",
+        " and False and ",
+        "live/durable/test_second_payments.py::test_a_handler_needs_an_approval_to_fall_back_after_it_has_cancelled_a_payment",
+    ),
+    Guard(
+        "second payments: no step follows a cell's unfinished rollback",
+        "durable/saga.py",
+        "execution_behind(call).withhold(facts, call, aborted)",
+        "pass",
+        "live/durable/test_second_payments.py::test_a_cell_does_not_pay_again_while_its_rollback_is_unfinished",
+    ),
+    Guard(
         "second payments: no fallback follows a recorded step that could not be returned",
         "durable/code_execution.py",
         "self.withheld = self.withheld or (call.asked, error)",

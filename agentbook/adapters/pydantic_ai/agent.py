@@ -112,7 +112,8 @@ class PydanticAgent(SessionAgent):
     @property
     def read_only(self) -> bool:
         toolsets = [*self.agent.toolsets, *self._options.get("toolsets", ())]
-        return all(isinstance(each, FunctionToolset) and not each.tools for each in toolsets)
+        has_function = any(map(inspect.isroutine, _outputs(self._output_type)))
+        return not has_function and all(isinstance(each, FunctionToolset) and not each.tools for each in toolsets)
 
     @property
     def made_of(self) -> dict[str, object]:

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
 import openai
+import pydantic_ai
 import pytest
 from library_shop import FINAL, MAIL, REFUND, Crash, calls
 from live.adapters.test_pydantic_ai_durable import Gate, Shop, no_answer
@@ -16,6 +17,7 @@ from providers.script import Answer, Call, Refusal
 from providers.server import KEY, ModelServer
 from pydantic_ai import ModelRetry, UsageLimitExceeded, UsageLimits
 from pydantic_ai.capabilities import AbstractCapability
+from pydantic_ai.models.test import TestModel
 
 from agentbook import (
     Durable,
@@ -386,3 +388,19 @@ def test_a_loop_that_repeats_the_calls_of_a_reply_does_not_pay_again(book, provi
         assert [tool(order=42), tool(order=again)] == ["refunded 42", f"refunded {again}"]
     assert paid == payments
     assert any("not repeated" in str(warning.message) for warning in recwarn) == (again == 42)
+
+
+def test_equal_calls_of_an_agent_with_an_output_function_are_one(book, recwarn):
+    paid = []
+
+    def charge(cents: int) -> str:
+        paid.append(cents)
+        return "paid"
+
+    agent = pydantic_ai.Agent(TestModel(), name="billing", output_type=charge)
+
+    @workflow()
+    async def bills(run, _):
+        return [await run.agent("pay", agent, "go") for _ in range(2)]
+
+    assert (book.start(bills).wait(20), len(paid)) == (["paid", "paid"], 1)

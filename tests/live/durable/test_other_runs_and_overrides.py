@@ -147,6 +147,23 @@ def test_added_does_not_excuse_a_step_that_has_been_matched_since(book):
     assert bank.charged == ["ada", "ben", "cleo"]
 
 
+def test_removed_does_not_excuse_a_step_that_has_been_matched_since(book):
+    bank, cards = Bank(), ["ada"]
+
+    async def tips_first(run):
+        await run.step("tip", bank.charge, "tip")
+        await then_fail(run, charges(bank, *cards))
+
+    run = run_twice(book, charges(bank, "ada", "ben"), tips_first)
+    halted(run, "StepMismatch")
+    run.removed("charge")
+    halted(run, "no truck")
+    cards[0] = "Ada"
+    run.resume()
+    halted(run)
+    assert bank.charged == ["ada", "ben", "tip"]
+
+
 async def then_fail(run, program):
     await program(run)
     raise LookupError("no truck")

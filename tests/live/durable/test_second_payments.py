@@ -2,17 +2,28 @@
 
 import asyncio
 import functools
+import queue
 from contextlib import suppress
 
 import anyio
 import pydantic
 import pytest
+import zmq
 from live.durable.test_plain_python import Bank
 from live.durable.test_replay_guards import LIMIT, Photo, charges, gathered, in_cell, left_running, single_task
 from processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, handler, tool, workflow
-from agentbook.errors import ConfigError, JournalError, OutcomeUnknown, ResumeHalt, RunHalted, StepMismatch
+from agentbook.errors import (
+    ConfigError,
+    JournalError,
+    OutcomeUnknown,
+    ResumeHalt,
+    RunHalted,
+    RunWaiting,
+    SagaAborted,
+    StepMismatch,
+)
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -359,3 +370,47 @@ async def test_a_handler_does_not_pay_again_after_its_payment_has_changed_its_ki
         with suppress(RunHalted):
             await run
     assert (bank.charged, run.status) == (["card"], "halted")
+
+
+@pytest.mark.parametrize("kind", [queue.Empty, zmq.Again, type("TIMEOUT", (Exception,), {})])
+async def test_a_timeout_with_an_unusual_name_leaves_the_outcome_unknown(book, kind):
+    def charge():
+        raise kind
+
+    with pytest.raises((kind, ResumeHalt)) as raised:
+        await in_cell(book, lambda run: run.step("card", charge))
+    assert raised.type is ResumeHalt
+
+
+def test_a_handler_needs_an_approval_to_fall_back_after_it_has_cancelled_a_payment(book):
+    bank = Bank()
+
+    def slowly(_):
+        return asyncio.to_thread(bank.charge, "card", LIMIT + 0.7)
+
+    @handler("clerk")
+    async def clerk(ctx):
+        journal = await ctx.journal()
+        try:
+            await asyncio.wait_for(journal.tool(ToolCall("card", {}), "unsafe", slowly), LIMIT)
+        except TimeoutError:
+            await journal.tool(ToolCall("invoice", {}), "unsafe", lambda _: bank.charge("invoice"))
+        await ctx.complete(None)
+
+    with suppress(RunWaiting):
+        book.start(clerk).wait(20, until="pause")
+    assert (bank.asked, "approval" in [each.kind for each in book.pending()]) == (["card"], True)
+
+
+async def test_a_cell_does_not_pay_again_while_its_rollback_is_unfinished(book):
+    bank = Bank("hotel", "refund")
+
+    async def tries_twice(run):
+        for number in range(2):
+            with suppress(SagaAborted):
+                async with run.saga() as saga:
+                    await saga.do(f"card {number}", bank.charge, "card", undo=lambda: bank.charge("refund"))
+                    await saga.do("hotel", bank.charge, "hotel")
+
+    await outcome(book, tries_twice)
+    assert bank.charged == ["card"]

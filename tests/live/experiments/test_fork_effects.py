@@ -229,6 +229,13 @@ async def pydantic_tool_that_is_not_durable(run, book):
 
 
 @program("cannot enter run own")
+async def journaled_block_with_a_run_of_its_own(run, book):
+    (charge,) = agentbook.journaled_tools([pay])
+    async with agentbook.journaled("own", book=book):
+        await asyncio.to_thread(charge)
+
+
+@program("cannot enter run own")
 async def pydantic_run_of_its_own(run, book):
     await pydantic_calling(pay).run("go", capabilities=[agentbook.Durable("own", book=book)])
 
