@@ -74,6 +74,9 @@ _SWITCHED_OFF = (
 _PORTS = {"nats": 4222, "tls": 4222, "ws": 80, "wss": 443}
 _URL_FORMAT = "Expected nats://user:password@host:4222 (or tls, ws, wss), with commas between servers."
 
+QUIET = "Agentbook-Quiet"
+"""Header of a message that `Connection.notices` ignores, because it changes nothing that anyone waits for."""
+
 
 class Connection:
     """A NATS connection, bound to the event loop that opened it.
@@ -306,10 +309,16 @@ class Connection:
     ) -> AsyncGenerator[asyncio.Event]:
         """Yield an event that is set by each `wanted` message on a core subject, and by a disconnect, which loses some.
 
-        The subscription is active once the server has answered the next request on this connection.
+        The subscription is active once the server has answered the next request on this connection. Messages with the
+        header `QUIET` are ignored.
         """
         noticed = asyncio.Event()
-        subscription = await self._transport.receive(subject, lambda got: noticed.set() if wanted(got.data) else None)
+
+        def receive(message: Message) -> None:
+            if QUIET.encode() not in message.block and wanted(message.data):
+                noticed.set()
+
+        subscription = await self._transport.receive(subject, receive)
         self._transport.on_drop.add(noticed.set)
         try:
             yield noticed

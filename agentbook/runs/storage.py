@@ -23,7 +23,7 @@ from agentbook.errors import (
     RunNotFound,
 )
 from agentbook.ids import FORMAT_VERSION, other_format
-from agentbook.jetstream.connection import Connection
+from agentbook.jetstream.connection import QUIET, Connection
 from agentbook.jetstream.refusals import (
     Ack,
     PermissionDenied,
@@ -183,17 +183,23 @@ def decode_snapshot(data: bytes, run: str) -> RunSnapshot:
 
 
 async def save(
-    connection: Connection, snapshot: RunSnapshot, expect: int, *, ttl: str | None = None
+    connection: Connection, snapshot: RunSnapshot, expect: int, *, ttl: str | None = None, quiet: bool = False
 ) -> Versioned | None:
-    """Store a run's next snapshot, or return None on a conflict. `ttl` is its time to live; None means no expiry."""
+    """Store a run's next snapshot, or return None on a conflict.
+
+    Args:
+        ttl: its time to live; None means no expiry.
+        quiet: spare those who wait for the run from decoding it. They see it only when they poll.
+    """
     subject, what = connection.names.run(snapshot.run), f"the snapshot of run {snapshot.run}"
-    seq = await compare_and_swap(connection, RUNS, subject, snapshot.encode(), expect, what=what, ttl=ttl)
+    seq = await compare_and_swap(connection, RUNS, subject, snapshot.encode(), expect, what=what, ttl=ttl, quiet=quiet)
     return None if seq is None else Versioned(snapshot, seq)
 
 
 async def compare_and_swap(
-    connection: Connection, stream: str, subject: str, data: bytes, expect: int, *, what: str, ttl: str | None = None
-) -> int | None:
+    connection: Connection, stream: str, subject: str, data: bytes, expect: int, *, what: str, ttl: str | None = None,
+    quiet: bool = False,
+) -> int | None:  # fmt: skip
     """Write to a subject if its last sequence is `expect` (0: the subject is empty).
 
     If several writers have read the same state, the server accepts only one, so no update is lost or based on stale
@@ -206,9 +212,10 @@ async def compare_and_swap(
         JournalUnavailable: the outcome stayed undecided. Also raises the errors of `store`.
     """
     write = os.urandom(8).hex()
+    headers = {_WRITE: write, QUIET: "1"} if quiet else {_WRITE: write}
     for pause in _RETRY_SECONDS:
         try:
-            ack = await store(connection, subject, data, what=what, expect=expect, ttl=ttl, headers={_WRITE: write})
+            ack = await store(connection, subject, data, what=what, expect=expect, ttl=ttl, headers=headers)
             return ack.seq
         except WrongLastSequence:
             stored = await connection.last(stream, subject)

@@ -443,7 +443,7 @@ class Execution:
             return None
         # Before the save: once that is stored, a heartbeat that reads the next turn must not supersede this delivery.
         self.dispatch = dispatch_of(following)
-        if (saved := await storage.save(self._loops.user, following, current.seq)) is not None:
+        if (saved := await storage.save(self._loops.user, following, current.seq, quiet=True)) is not None:
             failpoint("after_save", event.iteration)
         return saved
 

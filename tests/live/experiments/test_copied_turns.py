@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import threading
 from contextlib import contextmanager
@@ -112,6 +113,23 @@ def test_a_copied_turn_sends_only_its_records_and_a_snapshot(new_book):
     sent = [subject for subject in subjects if subject in written or re.match(r"\$JS\.ACK\..*w-looker", subject)]
     copied_turn = [snapshot, *[journal] * 5]  # the claim, the reply, the intent, the result and the commit
     assert sent[: 4 * len(copied_turn)] == 4 * copied_turn
+
+
+def test_a_waiter_decodes_no_snapshot_between_copied_turns(new_book):
+    book = new_book(ack_wait=600)
+    run, turns = finished(book), []
+
+    def has_ended(snapshot):
+        turns.append(storage.decode_snapshot(snapshot, "fork").step.turns)
+        return turns[-1] == TURNS
+
+    async def watch():
+        async with book.connection.notices(book.connection.names.run("fork"), has_ended) as ended:
+            await asyncio.to_thread(run.fork, "fork", at=-1, code=looker)
+            await asyncio.wait_for(ended.wait(), 30)
+
+    book.service.call(watch)
+    assert set(turns) == {0, TURNS}
 
 
 def test_a_heartbeat_does_not_mistake_the_next_copied_turn_for_a_takeover(new_book):
