@@ -349,7 +349,7 @@ class AgentSession:
         Raises:
             OperationRejected: (``run_conflict``) another request has received the reply that was recorded for this one.
         """
-        if self._execution and (part := self._execution.matched.shifts.shifted(kind, given, recorded)):
+        if self._execution and (part := repetitions.note_request(self._execution, self._scope, kind, given, recorded)):
             raise OperationRejected(as_steps.SHIFTED.format(run=self.run_id, part=part), "run_conflict")
 
     def recorded_reply(self, turn: int) -> AdapterReply | None:

@@ -9,13 +9,14 @@ call has not seen, because another conversation received them.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
 from agentbook import codec
 from agentbook.adapters.calls import AdapterCall
 from agentbook.durable import gate
+from agentbook.durable.code_execution import CodeExecution
 from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.ids import step_key
 from agentbook.journal.repeated_calls import RepeatCheck, calls_in_failed_sagas, calls_of_invocation
@@ -41,6 +42,14 @@ class Invocation(NamedTuple):
 def invocation_digest(agent: str | None, identity: str, number: int) -> str:
     """Identify an invocation in a larger run. `number` counts equal ones, from 1."""
     return codec.digest([agent, identity, number])
+
+
+def note_request(
+    execution: CodeExecution, scope: str, kind: str, given: Mapping[str, str], recorded: Mapping[str, str] | None
+) -> str | None:
+    """Note a request of the invocation `scope`. Takes the arguments of `ShiftedCalls.shifted`, and returns the same."""
+    execution.matched.first_requests.setdefault(scope, (kind, *sorted(given.items())))
+    return execution.matched.shifts.shifted(kind, given, recorded)
 
 
 async def approval_for(
@@ -72,7 +81,9 @@ def _same_reply(run: WorkflowContext, own: Invocation, call: AdapterCall) -> lis
 
 
 def _equal_invocations(run: WorkflowContext, own: Invocation, call: AdapterCall) -> Iterator[str]:
-    """Yield the scopes of unmatched invocations that had a call's conversation, such as before a cell was edited."""
+    """Yield the scopes of other invocations that had a call's conversation: in a retry, or before a cell was edited."""
+    requests = run._execution.matched.first_requests
+    yield from (scope for scope, first in requests.items() if scope != own.scope and first == requests.get(own.scope))
     for name, step in run._named.facts.steps.items():
         if name in run._execution.unmatched and step.marker and (role := step.marker.role):
             is_renamed = not own.is_named and step.args == invocation_digest(role.agent, own.identity, 1)

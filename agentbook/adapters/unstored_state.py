@@ -59,13 +59,15 @@ class InvocationCheck:
     """
 
     def __init__(self, session: Session, advice: str, *, enabled: bool = True) -> None:
-        self._session, self._advice, self._enabled, self._prompt = session, advice, enabled, ""
+        self._session, self._advice, self._enabled = session, advice, enabled
+        self._prompt = self._deps = ""
 
     async def check_deps(self, identity: object, deps: object) -> None:
         """Compare the plain values in deps. Call this right after `AgentSession.begin`, with the same `identity`."""
         self._enabled &= self._session.shares_run
         self._prompt = digest([self._session.agent, identity]) if self._enabled else ""
-        if self._enabled and (given := _deps_digest(deps)) and given != await self._session.record("deps", given):
+        self._deps = _deps_digest(deps) if self._enabled else ""
+        if self._deps and self._deps != await self._session.record("deps", self._deps):
             raise OperationRejected(self._message("deps"), "run_conflict")
 
     def check_options(self, recorded: AdapterReply | None, options: Mapping[str, object], computed: object) -> object:
@@ -86,7 +88,7 @@ class InvocationCheck:
             if name != _COMPUTED or equal > 1:
                 raise OperationRejected(self._message(name), "run_conflict")
             warn(self._message(f"{name}. Its recorded replies are returned"))
-        self._session.check_order(self._prompt, given, before)
+        self._session.check_order(self._prompt, {**given, "deps": self._deps}, before)
         return {**given, "prompt": self._prompt}
 
     def _message(self, what: str) -> str:

@@ -302,14 +302,16 @@ async def _refuse_changed_fields(
 
 
 async def _refuse_edited_rows(connection: Connection, batch: Batch, omitted: Sequence[str]) -> None:
-    """Refuse new rows if an omitted row has made an unsafe call: one of them may be that row, with another value."""
+    """Refuse new rows if an omitted row has made an unsafe call, or still may: one of them may be that row, edited."""
     for name in omitted:
         run = (await storage.require(connection, name)).snapshot
-        if run.reserved or await made_unsafe_call(connection, run):
+        has_effect = run.reserved or await made_unsafe_call(connection, run)
+        if has_effect or not (run.ended or run.status == "halted"):
+            what, advice = ("made unsafe calls", "") if has_effect else ("is unfinished", ", or cancel that run")
             raise OperationRejected(
-                f"The inputs of batch {batch.name!r} omit the row of run {name}, which made unsafe calls, and have new "
+                f"The inputs of batch {batch.name!r} omit the row of run {name}, which {what}, and have new "
                 "rows. If one of them is that row with another value or type, its work would be done twice. Nothing "
-                "was started.\nPass the earlier rows too, unchanged. Or, if all new rows are new work, pass "
+                f"was started.\nPass the earlier rows too, unchanged{advice}. Or, if all new rows are new work, pass "
                 "append=True.",
                 "run_conflict",
             )

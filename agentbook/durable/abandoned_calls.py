@@ -85,8 +85,13 @@ class AbandonedCalls:
             if role and role.on_unknown not in (None, "halt") and name not in facts.abandoned:
                 continue  # a model is told about its own call, and the gate then guards against a repetition
             if name in facts.abandoned or step.outcome_unknown:
-                self._calls[name] = [_WatchedCall(name, root, 0, receivers=())]
-                self._interrupted.add(root)
+                self.abandon([name], root)
+
+    def abandon(self, names: Iterable[str], caller: CodeTask) -> None:
+        """Record that `caller` continues without the results of steps that an earlier execution has abandoned."""
+        for name in names:
+            self._calls[name] = [_WatchedCall(name, caller, 0, receivers=())]
+            self._interrupted.add(caller)
 
     def unrecorded(self, facts: Facts, root: CodeTask) -> list[StepAbandoned]:
         """Return the `StepAbandoned` records that a cell's journal lacks. An undecided step counts as abandoned."""

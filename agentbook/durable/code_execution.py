@@ -70,10 +70,10 @@ class CodeExecution:
     """
 
     __slots__ = (
-        "_catch_up_timeout", "_cell", "_clock", "_errors", "_fired", "_marks", "_started", "_started_monotonic",
-        "_tried", "_within", "abandoned", "awaited", "cancelled_calls", "counts", "failed_agents", "has_added",
-        "left", "matched", "now", "order", "over", "refusal", "root", "run", "since", "tasks", "timers", "unmatched",
-        "withheld",
+        "_catch_up_timeout", "_cell", "_clock", "_errors", "_fired", "_fired_before", "_marks", "_started",
+        "_started_monotonic", "_tried", "_within", "abandoned", "awaited", "cancelled_calls", "counts",
+        "failed_agents", "has_added", "left", "matched", "now", "order", "over", "refusal", "root", "run", "since",
+        "tasks", "timers", "unmatched", "withheld",
     )  # fmt: skip
 
     def __init__(self, writer: Writer, context: ExecutionContext, *, since: int = 0) -> None:
@@ -104,6 +104,7 @@ class CodeExecution:
         tried = datetime.fromisoformat(facts.tried_at) if facts.tried_at else self.now
         self._tried = max(tried, self._marks[0].at if self._marks else self.now)
         self._fired = {name.removeprefix(context.prefix): record.seq for name, record in recorded.fired.items()}
+        self._fired_before = recorded.fired_before
         self._cell: CellTasks | None = None
         self._within: dict[str, CodeTask] = {}
         self._errors: list[tuple[int, CodeTask]] = []
@@ -248,6 +249,7 @@ class CodeExecution:
             self.mark_observed(seq, timer.owner)
             if not timer.sleeps:
                 self.abandoned.timeout_fired(timer.owner.asyncio_task)
+                self.abandoned.abandon(self._fired_before.get(timer.name, ()), timer.owner)
         timer.fire()
 
     def advance_time(self, instant: datetime) -> None:
@@ -286,6 +288,7 @@ class _OwnRecords:
     Attributes:
         steps: its steps, by name.
         fired: its own timers that fire again, by name.
+        fired_before: for each timer that fired before a retry, the unsafe steps that were in flight then.
         results: every record that it may receive as a result.
     """
 
@@ -297,6 +300,11 @@ class _OwnRecords:
         self.fired = {
             name: record for name, record in self._own(facts.fired).items() if facts.replays_timeout(record, turn)
         }
+        self.fired_before = {
+            name.removeprefix(prefix): self._in_flight_at(record.seq)
+            for name, record in self._own(facts.fired).items()
+            if record.iteration == turn and name not in self.fired
+        }
         outcomes = [step.final_record or facts.seen_error(name, since) for name, step in self.steps.items()]
         self.results: list[Record] = [
             *(record for record in outcomes if record is not None),
@@ -305,6 +313,10 @@ class _OwnRecords:
             *self._own(facts.slept).values(),
             *self.fired.values(),
         ]
+
+    def _in_flight_at(self, seq: int) -> list[str]:
+        ended = ((name, step.marker, step.final_record) for name, step in self.steps.items())
+        return [name for name, start, end in ended if start and end and start.seq < seq < end.seq]
 
     def _own(self, named: Mapping[str, T]) -> dict[str, T]:
         return {name: value for name, value in named.items() if self._owns(name)}
@@ -353,6 +365,7 @@ class MatchedSteps:
     Attributes:
         values: identifies the mutable and unserializable values of its calls.
         shifts: detects that calls which differ only in such values have changed their order.
+        first_requests: what identifies the first model request of each adapter's invocation, by its steps' prefix.
         requests: how it asked for each step, by name in the journal.
         first_callers: the task that made a safe call first.
         first_variants: the first call with mutable values among equal ones: its name in the journal, and its values.
@@ -360,12 +373,15 @@ class MatchedSteps:
         finished: the tasks that have received the outcome of each unsafe step.
     """
 
-    __slots__ = ("finished", "first_callers", "first_variants", "mutating", "requests", "shifts", "values")
+    __slots__ = (
+        "finished", "first_callers", "first_requests", "first_variants", "mutating", "requests", "shifts", "values",
+    )  # fmt: skip
 
     def __init__(self, *, in_cell: bool) -> None:
         self.values = MutableValues(in_cell=in_cell)
         self.shifts = ShiftedCalls()
         self.requests: dict[str, StepRequest] = {}
+        self.first_requests: dict[str, Hashable] = {}
         self.first_callers: dict[Hashable, CodeTask] = {}
         self.first_variants: dict[tuple[str, str], tuple[str, Digests]] = {}
         self.mutating: dict[Hashable, StepCall] = {}

@@ -5,6 +5,15 @@ class Refused extends Error {}
 const wellFormed = (_, value) => (typeof value === "string" ? value.toWellFormed() : value);
 const described = (error) => ({ type: error?.name || "Error", message: String(error?.message ?? error) });
 
+/** Return true if an error, or any error that it wraps, is a timeout or a lost connection: the outcome is then unknown. */
+function isLost(error, seen = new Set()) {
+  if (!(error instanceof Object) || seen.has(error)) return false;
+  seen.add(error);
+  if (/Timeout|Abort|ABORT|TIMEOUT|ETIMEDOUT|ECONNRESET|EPIPE|SOCKET|LENGTH_MISMATCH|PREMATURE_CLOSE/.test([error.name, error.constructor?.name, error.code])) return true;
+  if ([error.status, error.statusCode, error.response?.status].some((status) => status === 502 || status === 504)) return true;
+  return [error.cause, error.errors].flat().some((inner) => isLost(inner, seen));
+}
+
 /** Execute the runs of `agents` forever, one turn at a time. Call it several times for concurrency. */
 export async function work({ url, token, agents }) {
   const headers = { authorization: `Bearer ${token}`, "content-type": "application/json" };
@@ -86,9 +95,7 @@ async function turn(task, { model, name: modelName, tools = {} }, ask, say, sign
       return { output: await tool.run(calls[i].input ?? {}, { key: instruction[i].key, emit, signal }) };
     } catch (error) {
       if (error instanceof Refused) throw error;
-      // After a timeout or a lost connection, the outcome is unknown.
-      const lost = /Timeout|Abort|TIMEOUT|ETIMEDOUT|ECONNRESET|EPIPE|SOCKET/.test([error?.name, error?.code, error?.cause?.code]);
-      if (!lost || tool.replay === "safe") return { error: described(error) };
+      if (!isLost(error) || tool.replay === "safe") return { error: described(error) };
       return tool.on_unknown === "halt" ? null : { interrupted: { cause: String(error) } };
     }
   })));

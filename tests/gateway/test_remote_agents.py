@@ -22,11 +22,20 @@ FOLDER = Path(agentbook.__file__).parent / "gateway"
 OTHERS = """
 let asked = 0;
 const run = async () => { throw new DOMException("the bank is silent", "TimeoutError"); };
+const lost = Object.assign(new Error("other side closed"), { code: "UND_ERR_SOCKET" });
+const errors = {
+  wrapped: new Error("payment failed", { cause: new TypeError("terminated", { cause: lost }) }),
+  raced: new AggregateError([new Error("declined"), lost]),
+  proxied: Object.assign(new Error("bad gateway"), { status: 502 }),
+  declined: new Error("payment failed", { cause: Object.assign(new Error("no funds"), { status: 402 }) }),
+};
+const failing = Object.entries(errors).map(([name, error]) => [name, { run: () => Promise.reject(error) }]);
 const calling = async ({ messages: [first, , result] }) =>
   result ? { text: JSON.stringify(result) } : { tool_calls: [{ id: "1", name: first.content }] };
 work({ url: process.env.GATEWAY, token: process.env.TOKEN, agents: {
   echo: { model: async ({ messages }) => ({ text: messages.flatMap((each) => each.content ?? []).join() }) },
   flaky: { model: async () => { if (!asked++) throw new Error("no key"); return { text: "mended" }; } },
+  client: { model: calling, tools: Object.fromEntries(failing) },
   bank: { model: calling, tools: { pay: { run }, wire: { run, on_unknown: "halt" }, find: { run, replay: "safe" } } },
 } });
 """
@@ -54,7 +63,7 @@ def remote(gateway, tmp_path_factory):
     env = os.environ | {"GATEWAY": gateway.url, "TOKEN": gateway.issue("node", "work")}
     with subprocess.Popen(["node", "billing.mjs"], cwd=folder, env=env) as process:
         try:
-            wait_until(lambda: {"billing", "bank"} <= set(gateway.book.agents()))
+            wait_until(lambda: {"billing", "bank", "client"} <= set(gateway.book.agents()))
             yield gateway.book
         finally:
             process.kill()
@@ -100,6 +109,11 @@ def test_a_time_out_leaves_an_unsafe_call_in_doubt(remote):
         wire.wait(30)
     wire.resolve(halted.value.halt.subject, value="wired")
     assert "wired" in wire.wait(30)
+
+
+@pytest.mark.parametrize("tool", ["wrapped", "raced", "proxied", "declined"])
+def test_a_lost_connection_anywhere_in_an_errors_chain_leaves_the_outcome_unknown(remote, tool):
+    assert ('"interrupted"' in remote.start("client", tool).wait(30)) == (tool != "declined")
 
 
 def test_poll_for_several_agents_releases_extra_tasks(gateway):

@@ -1275,6 +1275,27 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: a timer that fires again abandons the same steps",
+        "durable/code_execution.py",
+        "self._fired_before.get(timer.name, ())",
+        "()",
+        "live/durable/test_second_payments.py::test_a_timeout_that_fires_again_in_a_new_attempt_still_abandons_its_payment",
+    ),
+    Guard(
+        "second payments: an equal invocation of an agent needs an approval",
+        "adapters/repetitions.py",
+        "if scope != own.scope and first ==",
+        "if False and first ==",
+        "live/adapters/test_repeated_payments.py::test_an_agent_that_is_asked_the_same_again_needs_an_approval_to_pay_again",
+    ),
+    Guard(
+        "second payments: a result is recognized by its call, not only by its id",
+        "adapters/any_library/wire.py",
+        "return is_equal and any(",
+        "return any(",
+        "live/adapters/test_repeated_payments.py::test_a_reused_call_id_does_not_show_that_the_model_has_seen_a_result",
+    ),
+    Guard(
         "second payments: removed lapses for a step that has been matched",
         "durable/steps.py",
         "if ends_added or self.facts.is_removed(call.name):",
@@ -1326,7 +1347,7 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a loop that repeats a call of a reply gets its result",
         "adapters/any_library/matching.py",
-        'if not fitting and rule.policy.replay == "unsafe":',
+        "if isinstance(new.position, str) and arguments in self._finished:",
         "if False:",
         "live/adapters/test_repeated_payments.py::test_a_loop_that_repeats_the_calls_of_a_reply_does_not_pay_again",
     ),

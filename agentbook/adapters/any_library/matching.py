@@ -121,6 +121,7 @@ class LoopJournal:
         self._waiting, self._progress_at = 0, 0.0
         self._surplus: tuple[int, list[Any]] = (0, [])
         self._unseen: dict[str, str] = {}
+        self._finished: dict[tuple[str, str], AdapterResult] = {}  # the models' calls, by tool and arguments
         self._warned: set[str] = set()
 
     async def request(
@@ -282,15 +283,14 @@ class LoopJournal:
 
     async def _skip_before(self, number: int, request: WireRequest | None = None) -> None:
         """Accept that the loop resumes at a turn, because its own checkpoint covers the earlier ones."""
-        quoted = {each["call_id"] for each in request.messages if each["role"] == "tool"} if request else None
         beside: list[int] = self._turns[number].sent["beside"] if number in self._turns else []
         for turn in (turn for turn in self._turns.values() if turn.number < number and turn.number not in beside):
-            await self._skip(turn, quoted)
+            await self._skip(turn, request)
 
-    async def _skip(self, turn: _Turn, quoted: set[str] | None) -> None:
+    async def _skip(self, turn: _Turn, request: WireRequest | None) -> None:
         turn.state, turn.was_skipped = "passed", True
         for call in turn.calls:
-            if self._on_change == "continue" and quoted is not None and call.id not in quoted:
+            if self._on_change == "continue" and request is not None and not request.has_result_of(call):
                 self._unseen |= {call.name: step} if (step := self.session.started_step(call)) else {}
             await self.session.skip(self.session.name_of(call))
         for name in (name for name, _ in self.session.values("") if f"-{turn.number}.#" in name):
@@ -357,8 +357,12 @@ class LoopJournal:
             if self._is_first:
                 self._is_first = False
                 await self._resume_at_call(rule, given, id_)
+            arguments = rule.name, base.digest(given)
             if rule.policy.replay == "unsafe":
                 new = self._place(rule, given, id_)
+                if isinstance(new.position, str) and arguments in self._finished:
+                    self.warn(f"The loop calls {rule.name} again, but the model has not asked to. It is not repeated.")
+                    return self._finished[arguments]
                 await self._catch_up(lambda: self._is_recorded(self._place(rule, given, id_)), call=new)
             call = self._place(rule, given, id_)
             if isinstance(call.position, str):
@@ -373,8 +377,7 @@ class LoopJournal:
                 except GraphSuspended:
                     del results[call.position]
                     raise
-            elif not self._turns[call.turn].was_skipped:
-                self.warn(f"The loop calls {rule.name} again for the same request of the model. It is not repeated.")
+            self._finished[arguments] = result
             return result
 
     async def _run(
@@ -420,9 +423,6 @@ class LoopJournal:
         if not fitting:  # a checkpoint may have been older than the turn that its first call was taken for
             skipped = (turn for turn in turns if turn.was_skipped and not turn.is_answered)
             fitting = _fitting([call for turn in skipped for call in turn.made_calls(rule.name)], given, id_)
-        if not fitting and rule.policy.replay == "unsafe":  # the loop retries the calls of a reply
-            made = [call for turn in turns if not turn.is_answered for call in turn.made_calls(rule.name)]
-            fitting = _fitting([call for call in made if self._turns[call.turn].results[call.position]], given, id_)
         if not fitting:
             number = max((turn.number for turn in turns if turn.state in ("replied", "passed")), default=0)
             return AdapterCall(rule.name, given, number, f"#{base.digest(given)[:8]}", id_, rule.policy, is_open=True)

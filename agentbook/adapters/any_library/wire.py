@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
-from agentbook.adapters.base import AdapterReply, Sent, digest
+from agentbook.adapters.base import AdapterCall, AdapterReply, Sent, digest
 from agentbook.models import ModelRequest, ToolSpec
 
 Json = dict[str, Any]
@@ -293,6 +293,12 @@ class WireRequest:
         """The ids of the calls whose results follow the model's latest message."""
         latest = max((at for at, each in enumerate(self.messages) if each["role"] == "assistant"), default=0)
         return {each["call_id"] for each in self.messages[latest:] if each["role"] == "tool"}
+
+    def has_result_of(self, call: AdapterCall) -> bool:
+        """Return True if the history has a call's result. Some providers reuse ids, so the call must be equal too."""
+        asked = [other for each in self.messages for other in each.get("tool_calls", ()) if other["id"] == call.id]
+        is_equal = not asked or any((other["name"], other["input"]) == (call.name, call.input) for other in asked)
+        return is_equal and any(each["call_id"] == call.id for each in self.messages if each["role"] == "tool")
 
     @cached_property
     def conversation(self) -> str:

@@ -382,12 +382,16 @@ def test_a_loop_that_repeats_the_calls_of_a_reply_does_not_pay_again(book, provi
         return f"refunded {order}"
 
     (tool,) = journaled_tools([refund])
-    provider.say(calls(REFUND))
+    provider.say(calls(REFUND), Answer(FINAL))
+    asked = {"role": "user", "content": "Refund me."}
     with openai.OpenAI() as client, journaled("r"):
-        client.chat.completions.create(model="gpt-5", messages=[{"role": "user", "content": "Refund me."}])
+        reply = client.chat.completions.create(model="gpt-5", messages=[asked]).choices[0].message
         assert [tool(order=42), tool(order=again)] == ["refunded 42", f"refunded {again}"]
+        result = {"role": "tool", "tool_call_id": reply.tool_calls[0].id, "content": "refunded"}
+        client.chat.completions.create(model="gpt-5", messages=[asked, reply, result])
+        assert tool(order=42) == "refunded 42"  # as after a restart whose first reply comes from a cache
     assert paid == payments
-    assert any("not repeated" in str(warning.message) for warning in recwarn) == (again == 42)
+    assert any("not repeated" in str(warning.message) for warning in recwarn)
 
 
 def test_equal_calls_of_an_agent_with_an_output_function_are_one(book, recwarn):
@@ -404,3 +408,64 @@ def test_equal_calls_of_an_agent_with_an_output_function_are_one(book, recwarn):
         return [await run.agent("pay", agent, "go") for _ in range(2)]
 
     assert (book.start(bills).wait(20), len(paid)) == (["paid", "paid"], 1)
+
+
+@pytest.mark.parametrize(("customers", "payments"), [((1, 1), [5]), ((1, 2), [5, 5])])
+async def test_an_agent_that_is_asked_the_same_again_needs_an_approval_to_pay_again(book, customers, payments):
+    shop = Shop("pay")
+    async with book.run("r"):
+        for customer in customers:
+            await shop.run("go", Durable(on_unknown="refuse"), deps=customer)
+    assert shop.paid == payments
+
+
+@pytest.mark.parametrize(("again", "payments"), [("You serve Ada.", [42]), ("You serve Ben.", [42, 42])])
+async def test_a_block_that_repeats_a_conversation_needs_an_approval_to_pay_again(book, provider, again, payments):
+    paid = []
+
+    async def refund(order: int) -> str:
+        paid.append(order)
+        return "refunded"
+
+    (tool,) = journaled_tools([refund], on_unknown="refuse")
+    provider.say(calls(REFUND))
+    async with book.run("r"), openai.AsyncOpenAI() as client:
+        for system in ("You serve Ada.", again):
+            async with journaled():
+                messages = [{"role": "system", "content": system}, {"role": "user", "content": "Refund me."}]
+                await client.chat.completions.create(model="gpt-5", messages=messages)
+                await tool(order=42)
+    assert paid == payments
+
+
+def test_a_reused_call_id_does_not_show_that_the_model_has_seen_a_result(book, provider):
+    paid = []
+
+    def refund(order: int) -> str:
+        paid.append(order)
+        return "refunded"
+
+    (tool,) = journaled_tools([refund])
+
+    def loop(messages):
+        with openai.OpenAI() as client, journaled("r", on_change="continue", book=book):
+            reply = client.chat.completions.create(model="gpt-5", messages=messages).choices[0].message
+            tool(order=42)
+            raise Crash(reply.tool_calls[0].id)
+
+    provider.say(calls(REFUND), calls(REFUND))
+    with pytest.raises(Crash) as first:
+        loop([{"role": "user", "content": "Refund me."}])
+    lookup = {"id": first.value.args[0], "type": "function", "function": {"name": "lookup", "arguments": "{}"}}
+    history = [
+        {"role": "user", "content": "Where is it?"},
+        {"role": "assistant", "tool_calls": [lookup]},
+        {"role": "tool", "tool_call_id": lookup["id"], "content": "late"},
+        {"role": "user", "content": "Refund me now."},
+    ]
+    with ThreadPoolExecutor() as pool:
+        second = pool.submit(loop, history)
+        wait_until(lambda: second.done() or book.pending())
+        for asked in book.pending():
+            book.get("r").deny(asked.subject)
+    assert paid == [42]

@@ -13,7 +13,7 @@ from live.durable.test_plain_python import Bank
 from live.durable.test_replay_guards import LIMIT, Photo, charges, gathered, in_cell, left_running, single_task
 from processes import wait_until
 
-from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, handler, tool, workflow
+from agentbook import Agent, AgentbookWarning, RetryPolicy, ScriptedModel, Task, ToolCall, handler, tool, workflow
 from agentbook.errors import (
     ConfigError,
     JournalError,
@@ -414,3 +414,20 @@ async def test_a_cell_does_not_pay_again_while_its_rollback_is_unfinished(book):
 
     await outcome(book, tries_twice)
     assert bank.charged == ["card"]
+
+
+def test_a_timeout_that_fires_again_in_a_new_attempt_still_abandons_its_payment(book):
+    bank = Bank("log")
+
+    @workflow(retry=RetryPolicy(delay=0.01))
+    async def sells(run, _):
+        try:
+            async with run.timeout("limit", LIMIT):
+                await asyncio.gather(run.step("card", bank.charge, "card", LIMIT + 0.7), run.sleep("rest", 60))
+        except TimeoutError:
+            await run.step("log", bank.charge, "log", replay="safe")
+            await invoice(bank)(run)
+
+    with suppress(RunHalted):
+        book.start(sells).wait(20)
+    assert bank.charged == ["card", "log"]

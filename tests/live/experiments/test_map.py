@@ -15,7 +15,7 @@ from types import SimpleNamespace
 import pandas as pd
 import pydantic_ai
 import pytest
-from processes import environment
+from processes import environment, wait_until
 from pydantic_ai.models.test import TestModel
 
 from agentbook import (
@@ -154,6 +154,19 @@ def test_an_edited_row_that_made_an_unsafe_call_is_not_repeated(book, edited):
     with suppress(OperationRejected):
         book.map(echo, [{"bill": edited}, {"bill": 2}], name="orders")
     assert len(executed) == 2
+
+
+def test_an_edited_row_does_not_start_while_the_old_one_may_continue(book):
+    @workflow()
+    async def confirmed(run, _):
+        await run.ask("stock", "In stock?", bool)
+
+    (old,) = book.map(confirmed, ["Adda"], name="orders")["run"]
+    with pytest.raises(OperationRejected):
+        book.map(confirmed, ["Ada"], name="orders")
+    book.get(old).cancel()
+    wait_until(lambda: book.get(old).status == "cancelled")
+    assert book.map(confirmed, ["Ada"], name="orders")["status"][0] == "waiting"
 
 
 def test_an_edited_row_that_made_no_unsafe_call_runs(book):
