@@ -597,6 +597,9 @@ class WorkflowContext:
         details = Mismatch.of(mismatch).model_copy(update={"after": after})
         await self._pausing.wait(HaltSignal(self.id, f"{type(mismatch).__name__}: {mismatch}", mismatch=details))
 
+    def _delivers_results(self) -> bool:
+        return not (self._journal.stopped or self._main.over)
+
     async def _deliver(
         self, caller: CodeTask, calls: Sequence[StepCall], ends: Sequence[StepOutcome], *, shielded: bool = False
     ) -> None:
@@ -607,7 +610,7 @@ class WorkflowContext:
         execution = execution_of(caller)
         last = ends[0] if len(ends) == 1 else max(ends, key=lambda end: end.seq, default=StepOutcome())
         if last.seq:
-            await execution.receive(last.seq, last.at, (lambda: not self._journal.stopped) if shielded else None)
+            await execution.receive(last.seq, last.at, self._delivers_results if shielded else None)
         elif last.at:
             execution.advance_time(datetime.fromisoformat(last.at))  # write-behind: the value is not stored yet
             _ahead_of.set((self._journal.writer, asyncio.get_running_loop()))

@@ -249,3 +249,18 @@ async def test_a_forked_child_is_told_to_open_its_own_book_and_neither_closes_no
         async with asyncio.timeout(10), book.run("r") as run:  # while the second child lives
             await run.complete()
         assert parent.communicate() == ("", "")
+
+
+@pytest.mark.anyio
+async def test_a_task_that_waits_for_an_unsafe_result_ends_when_the_book_closes(new_book):
+    book, started, proceed = new_book(), threading.Event(), threading.Event()
+
+    async with book.run("r") as run:
+        charge = asyncio.create_task(run.step("charge", lambda: (started.set(), proceed.wait(20))))
+        rest = asyncio.create_task(run.sleep("rest", 60))
+        await asyncio.to_thread(started.wait, 20)
+    proceed.set()
+    book.close()  # blocks this loop, so the result is never released
+    ended, _ = await asyncio.wait([charge, rest], timeout=PROMPT)
+    await asyncio.gather(*ended, return_exceptions=True)
+    assert ended == {charge, rest}
