@@ -22,6 +22,9 @@ from agentbook.ids import step_key
 from agentbook.journal.repeated_calls import RepeatCheck, calls_in_failed_sagas, calls_of_invocation
 from agentbook.models.plain_values import as_json
 
+_MEANS = ("model", "settings", "tools")
+"""The parts of a request that say how the work is done, not what it is. A fallback may change them."""
+
 
 class Invocation(NamedTuple):
     """One invocation of an agent loop.
@@ -48,7 +51,8 @@ def note_request(
     execution: CodeExecution, scope: str, kind: str, given: Mapping[str, str], recorded: Mapping[str, str] | None
 ) -> str | None:
     """Note a request of the invocation `scope`. Takes the arguments of `ShiftedCalls.shifted`, and returns the same."""
-    execution.matched.first_requests.setdefault(scope, (kind, *sorted(given.items())))
+    work = sorted((name, digest) for name, digest in given.items() if name not in _MEANS)
+    execution.matched.first_requests.setdefault(scope, (kind, *work))
     return execution.matched.shifts.shifted(kind, given, recorded)
 
 

@@ -11,7 +11,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from agentbook import codec, system
-from agentbook.authoring import Runnable
+from agentbook.authoring import BaseAgent, Runnable
 from agentbook.authoring.runnables import prepare
 from agentbook.book.loop_thread import awaited, interrupted, process_kind, refuse_on_our_loops, stop_button, waited
 from agentbook.book.outcome import info_of, settled, summary, until
@@ -306,7 +306,7 @@ async def _refuse_edited_rows(connection: Connection, batch: Batch, omitted: Seq
     for name in omitted:
         run = (await storage.require(connection, name)).snapshot
         has_effect = run.reserved or await made_unsafe_call(connection, run)
-        if has_effect or not (run.ended or run.status == "halted"):
+        if has_effect or not (run.ended or (isinstance(batch.what, BaseAgent) and batch.what.read_only)):
             what, advice = ("made unsafe calls", "") if has_effect else ("is unfinished", ", or cancel that run")
             raise OperationRejected(
                 f"The inputs of batch {batch.name!r} omit the row of run {name}, which {what}, and have new "

@@ -31,7 +31,7 @@ UNKNOWN_ERRORS = frozenset(
         "http.client.HTTPException", "httpcore.ProtocolError", "httpcore2.ProtocolError", "psycopg.InterfaceError",
         "psycopg.OperationalError", "psycopg2.InterfaceError", "psycopg2.OperationalError", "redis.InvalidResponse",
         "requests.ChunkedEncodingError", "ssl.SSLError", "urllib.URLError", "urllib3.HTTPError", "zmq.Again",
-        "_queue.Empty",
+        "imaplib.IMAP4.abort", "_queue.Empty",
     }
 )  # fmt: skip
 """Transport errors whose names do not match `_TRANSPORT`. `Settings.unknown_errors` adds to them."""
@@ -174,7 +174,7 @@ def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> b
     if type(error).__name__.endswith("RemoteTraceback"):
         # a process pool passes on only the outermost error, so a chain may have held anything
         return str(error).count("Traceback (most recent call last)") > 1
-    if http_status(error) in _GATEWAY_STATUSES:
+    if http_status(error) in _GATEWAY_STATUSES or vars(error).get("connection_invalidated") is True:  # SQLAlchemy
         return True
     names = set(_names_of(error))
     killed = "subprocess.CalledProcessError" in names and vars(error).get("returncode", 0) < 0

@@ -17,6 +17,7 @@ from providers.script import Answer, Call, Refusal
 from providers.server import KEY, ModelServer
 from pydantic_ai import ModelRetry, UsageLimitExceeded, UsageLimits
 from pydantic_ai.capabilities import AbstractCapability
+from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 
 from agentbook import (
@@ -414,8 +415,8 @@ def test_equal_calls_of_an_agent_with_an_output_function_are_one(book, recwarn):
 async def test_an_agent_that_is_asked_the_same_again_needs_an_approval_to_pay_again(book, customers, payments):
     shop = Shop("pay")
     async with book.run("r"):
-        for customer in customers:
-            await shop.run("go", Durable(on_unknown="refuse"), deps=customer)
+        for customer, model in zip(customers, (None, FunctionModel(shop.reply, model_name="fallback")), strict=True):
+            await shop.run("go", Durable(on_unknown="refuse"), deps=customer, model=model)
     assert shop.paid == payments
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import imaplib
 import queue
 from contextlib import suppress
 
@@ -372,7 +373,14 @@ async def test_a_handler_does_not_pay_again_after_its_payment_has_changed_its_ki
     assert (bank.charged, run.status) == (["card"], "halted")
 
 
-@pytest.mark.parametrize("kind", [queue.Empty, zmq.Again, type("TIMEOUT", (Exception,), {})])
+class DatabaseError(Exception):
+    def __init__(self):
+        self.connection_invalidated = True  # as SQLAlchemy reports a lost connection
+
+
+@pytest.mark.parametrize(
+    "kind", [queue.Empty, zmq.Again, imaplib.IMAP4.abort, DatabaseError, type("TIMEOUT", (Exception,), {})]
+)
 async def test_a_timeout_with_an_unusual_name_leaves_the_outcome_unknown(book, kind):
     def charge():
         raise kind

@@ -156,17 +156,18 @@ def test_an_edited_row_that_made_an_unsafe_call_is_not_repeated(book, edited):
     assert len(executed) == 2
 
 
-def test_an_edited_row_does_not_start_while_the_old_one_may_continue(book):
+@pytest.mark.parametrize("status", ["waiting", "halted"])
+def test_an_edited_row_does_not_start_while_the_old_one_may_continue(book, status):
     @workflow()
     async def confirmed(run, _):
-        await run.ask("stock", "In stock?", bool)
+        await (run.ask("stock", "In stock?", bool) if status == "waiting" else run.step("bug", int, "x", replay="safe"))
 
     (old,) = book.map(confirmed, ["Adda"], name="orders")["run"]
     with pytest.raises(OperationRejected):
         book.map(confirmed, ["Ada"], name="orders")
     book.get(old).cancel()
     wait_until(lambda: book.get(old).status == "cancelled")
-    assert book.map(confirmed, ["Ada"], name="orders")["status"][0] == "waiting"
+    assert book.map(confirmed, ["Ada"], name="orders")["status"][0] == status
 
 
 def test_an_edited_row_that_made_no_unsafe_call_runs(book):
