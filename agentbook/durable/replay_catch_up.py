@@ -90,6 +90,7 @@ class UnmatchedCalls:
         if self._in_cell and call is not None:
             role = call.described and call.described.role
             related = _relations(call.asked, call.digest, identity(call.function), call.metadata.get("work"), role)
+            related.add(("renamed", identity(call.function)))
             if (role and role.form) or (call.agent and call.agent.read_only):
                 # Until the block has replayed something, this is a new message to the agent and not a replay.
                 after = first or writer.fold.upto
@@ -137,6 +138,9 @@ def _recorded_relations(step: NamedStep, failed: Mapping[int, NamedStep]) -> set
             relations |= _relations(
                 related.asked, related.args, related.marker.function, related.marker.work, related.marker.role
             )
+            if related.renamed is not None:  # its present arguments are not recorded, so any may be the same work
+                first = related.marker
+                relations |= {("name", first.asked or first.name), ("renamed", first.function)}
     return relations
 
 

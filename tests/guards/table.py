@@ -1275,6 +1275,20 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: a loop's own call may be a fallback for any tool",
+        "adapters/any_library/matching.py",
+        " if isinstance(call.position, int) else ()",
+        "",
+        "live/adapters/test_repeated_payments.py::test_a_loop_needs_an_approval_for_its_own_fallback_after_an_unknown_outcome",
+    ),
+    Guard(
+        "second payments: a cell waits for a renamed step of the same function",
+        "durable/replay_catch_up.py",
+        "if related.renamed is not None:",
+        "if False:",
+        "live/durable/test_other_runs_and_overrides.py::test_a_cell_notices_another_edit_of_a_step_that_was_declared_renamed",
+    ),
+    Guard(
         "second payments: a timer that fires again abandons the same steps",
         "durable/code_execution.py",
         "self._fired_before.get(timer.name, ())",

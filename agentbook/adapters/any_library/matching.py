@@ -384,9 +384,9 @@ class LoopJournal:
         self, rule: ToolRule, call: AdapterCall, work: Callable[[], Awaitable[AdapterResult]]
     ) -> AdapterResult:
         unseen = rule.policy.replay == "unsafe" and self._unseen.get(rule.name)
-        call = replace(
-            call, parameters=rule.parameters, unseen_turns=self._unseen_turns(call.turn), offered=journaled_names
-        )
+        # A call that no model has asked for may be the loop's fallback for any tool.
+        offered = journaled_names if isinstance(call.position, int) else ()
+        call = replace(call, parameters=rule.parameters, unseen_turns=self._unseen_turns(call.turn), offered=offered)
         if rule.policy.replay == "unsafe" and self.session.shares_run and call.turn in self._turns:
             call = replace(call, equal_invocations=self._blocks_with_conversation(self._turns[call.turn]))
         if (rule.approve or unseen) and not self.session.started_step(call):

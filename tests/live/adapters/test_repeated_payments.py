@@ -470,3 +470,26 @@ def test_a_reused_call_id_does_not_show_that_the_model_has_seen_a_result(book, p
         for asked in book.pending():
             book.get("r").deny(asked.subject)
     assert paid == [42]
+
+
+@pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
+async def test_a_loop_needs_an_approval_for_its_own_fallback_after_an_unknown_outcome(book):
+    paid, started = [], asyncio.Event()
+
+    async def card() -> None:
+        paid.append("card")
+        started.set()
+        await asyncio.Event().wait()
+
+    async def wire() -> None:
+        paid.append("wire")
+
+    by_card, by_wire = journaled_tools([card, wire], on_unknown="refuse")
+    async with journaled("r"):
+        paying = asyncio.create_task(by_card())
+        await started.wait()
+        paying.cancel()
+        await asyncio.gather(paying, return_exceptions=True)
+        with suppress(ToolError):
+            await by_wire()
+    assert paid == ["card"]

@@ -226,3 +226,18 @@ async def test_added_holds_for_a_later_cell_when_all_cells_are_run_again(book):
         for cards in cells[:count]:
             await in_cell(book, charges(bank, *cards))
     assert bank.charged == ["ada", "ben", "cleo", "dan"]
+
+
+@pytest.mark.parametrize(("declared", "edited"), [(("pay", 0.0), ("charge", 0.0)), (("charge",), ("pay", 0.0))])
+async def test_a_cell_notices_another_edit_of_a_step_that_was_declared_renamed(book, declared, edited):
+    bank = Bank()
+
+    async def execute(name, *more):
+        with suppress(StepMismatch):
+            await in_cell(book, lambda run: run.step(name, bank.charge, "card", *more))
+
+    await execute("pay")
+    await asyncio.to_thread(book.get("cell").renamed, "pay", declared[0])
+    await execute(*declared)
+    await execute(*edited)
+    assert bank.charged == ["card"]
