@@ -86,9 +86,14 @@ def _same_reply(run: WorkflowContext, own: Invocation, call: AdapterCall) -> lis
 
 def _equal_invocations(run: WorkflowContext, own: Invocation, call: AdapterCall) -> Iterator[str]:
     """Yield the scopes of other invocations that had a call's conversation: in a retry, or before a cell was edited."""
-    requests = run._execution.matched.first_requests
-    yield from (scope for scope, first in requests.items() if scope != own.scope and first == requests.get(own.scope))
-    for name, step in run._named.facts.steps.items():
+    requests, steps = run._execution.matched.first_requests, run._named.facts.steps
+    equal = (scope for scope, first in requests.items() if scope != own.scope and first == requests.get(own.scope))
+    for scope in equal:
+        # Invocations that start together are separate work, whichever of them makes its call first.
+        reply, prompt = steps.get(f"{scope}model-1"), steps.get(own.scope.removesuffix("/"))
+        if not (reply and reply.value and prompt and prompt.first_record.seq < reply.value.seq):
+            yield scope
+    for name, step in steps.items():
         if name in run._execution.unmatched and step.marker and (role := step.marker.role):
             is_renamed = not own.is_named and step.args == invocation_digest(role.agent, own.identity, 1)
             if is_renamed or name in call.equal_invocations:

@@ -46,7 +46,11 @@ class _WatchedCall:
         """Return whether the result is delivered, abandoned or still undecided when the task `asker` makes a call."""
         if self.receivers is None:
             task = self.caller.asyncio_task
-            return "undecided" if task is not None and task.cancelling() > self.cancellations else "delivered"
+            is_cancelled = task is not None and task.cancelling() > self.cancellations
+            # A `TaskGroup` passes the cancellation of its task on to its children in a later loop iteration.
+            above = (each for each in self.caller.lineage() if each.asyncio_task and each.asyncio_task.cancelling())
+            is_cancelled |= any(each is not self.caller and each not in asker.lineage() for each in above)
+            return "undecided" if is_cancelled else "delivered"
         for task in self.receivers:
             # `asyncio.timeout` takes its cancellation back, and `wait_for` of Python 3.11 cancels only the inner task.
             if task is asker.asyncio_task or not task.cancelling():

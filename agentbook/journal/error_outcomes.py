@@ -106,6 +106,11 @@ def why_unknown(error: BaseException, unknown_errors: Collection[str]) -> str | 
     return f"{info.type}: {info.message}" if info.message else info.type
 
 
+def names_interruption(error_type: str) -> bool:
+    """Return True if the type of an error that another process has reported names a timeout or a lost connection."""
+    return _TRANSPORT.search(error_type) is not None
+
+
 def _names_of(error: BaseException) -> Iterator[str]:
     for kind in type(error).__mro__:
         yield f"{kind.__module__}.{kind.__qualname__}"

@@ -309,7 +309,10 @@ async def rule(connection: Connection, run: str, ruling: StepRuling, *, redactor
     snapshot = current.snapshot
     if snapshot.status != "halted":
         raise OperationRejected(f"Cannot override a step: run {run} is {snapshot.status}, not halted.", "not_halted")
-    await resolutions.rule(connection, (run, snapshot.step_name), ruling, head=snapshot.step.head, redactor=redactor)
+    if ruling.name.startswith(f"{root_of(run)}~"):  # a step inside a sub-agent's tool is named after that call's key
+        snapshot = (await storage.require(connection, run_of(ruling.name))).snapshot
+    journal = snapshot.run, snapshot.step_name
+    await resolutions.rule(connection, journal, ruling, head=snapshot.step.head, redactor=redactor)
     await resume(connection, run)
 
 

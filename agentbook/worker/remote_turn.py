@@ -24,6 +24,7 @@ from agentbook.errors import ConfigError, HaltSignal, InputsQueued, OperationRej
 from agentbook.failpoints import failpoint
 from agentbook.ids import outside_key
 from agentbook.journal import approval_requests, replay_by_position
+from agentbook.journal.error_outcomes import names_interruption
 from agentbook.journal.fold import PastCall
 from agentbook.journal.model_requests import RequestPart, digest_of, parts_of
 from agentbook.journal.payloads import filled
@@ -317,6 +318,9 @@ class RemoteTurn:
         fields: dict[str, object] = {"position": call.position, "intent": intent, "ms": self._ms(call.position)}
         if result.interrupted is not None:
             fields["interrupted"] = Interruption(partial=list(call.partial), cause=result.interrupted.cause)
+        elif result.error is not None and call.intent.replay == "unsafe" and names_interruption(result.error.type):
+            cause = f"{result.error.type}: {result.error.message}"
+            fields["interrupted"] = Interruption(partial=list(call.partial), cause=cause)
         elif result.error is not None:
             fields["error"] = error_info(result.error.raised)
         else:

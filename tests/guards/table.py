@@ -1275,6 +1275,13 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: a cancellation on its way through a task group holds a fallback",
+        "durable/abandoned_calls.py",
+        "is_cancelled |= any(",
+        "is_cancelled |= False and any(",
+        "live/durable/test_second_payments.py::test_no_fallback_starts_while_a_task_group_passes_on_a_cancellation",
+    ),
+    Guard(
         "second payments: a loop's own call may be a fallback for any tool",
         "adapters/any_library/matching.py",
         " if isinstance(call.position, int) else ()",

@@ -1,6 +1,7 @@
 """Starting another run pins the errors before it, and an ``added`` override does not cover a later change."""
 
 import asyncio
+import re
 import threading
 from contextlib import suppress
 
@@ -9,9 +10,9 @@ from live.durable.test_plain_python import Bank, asked, halted, of
 from live.durable.test_replay_guards import charges, in_cell, run_twice
 from processes import wait_until
 
-from agentbook import journaled, workflow
+from agentbook import Agent, ScriptedModel, ToolCall, journaled, tool, workflow
 from agentbook.adapters.base import AgentSession
-from agentbook.errors import StepMismatch
+from agentbook.errors import RunHalted, StepMismatch
 from agentbook.journal.records import Pause, Question, QuestionClosed
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -241,3 +242,30 @@ async def test_a_cell_notices_another_edit_of_a_step_that_was_declared_renamed(b
     await execute(*declared)
     await execute(*edited)
     assert bank.charged == ["card"]
+
+
+def test_the_override_that_a_halt_names_reaches_a_step_in_a_sub_agents_tool(book):
+    bank, cards = Bank(), ["ada"]
+
+    @tool(replay="safe")
+    async def checkout(*, call: ToolCall) -> str:
+        """Pay."""
+        await charges(bank, *cards)(call)
+        return await call.ask("Close?", str)
+
+    clerk = Agent("clerk", model=ScriptedModel([ToolCall("checkout", {}), "Done."]), tools=[checkout])
+
+    @workflow()
+    async def shop(run, _):
+        return await run.agent("clerk", clerk, "go")
+
+    run = book.start(shop)
+    (asked,) = run.pending(30)
+    cards.insert(0, "tip")
+    run.answer(asked.subject, "yes")
+    with pytest.raises(RunHalted) as halt:
+        run.wait(30)
+    run.added(re.search(r"run\.added\('(.*?)'\)", str(halt.value))[1])
+    with suppress(RunHalted):
+        run.wait(30)
+    assert (run.status, bank.charged) == ("completed", ["ada", "tip"])

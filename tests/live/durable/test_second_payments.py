@@ -439,3 +439,21 @@ def test_a_timeout_that_fires_again_in_a_new_attempt_still_abandons_its_payment(
     with suppress(RunHalted):
         book.start(sells).wait(20)
     assert bank.charged == ["card", "log"]
+
+
+def test_no_fallback_starts_while_a_task_group_passes_on_a_cancellation(book):
+    bank = Bank()
+
+    @workflow()
+    async def sells(run, _):
+        async def in_group():
+            async with asyncio.TaskGroup() as group:
+                group.create_task(run.step("card", bank.charge, "card", LIMIT + 0.7))
+
+        await asyncio.wait([paying := asyncio.create_task(in_group())], timeout=LIMIT)
+        paying.cancel()
+        await invoice(bank)(run)
+
+    with suppress(RunHalted):
+        book.start(sells).wait(20)
+    assert bank.asked == ["card"]
