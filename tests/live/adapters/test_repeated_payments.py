@@ -41,10 +41,10 @@ async def test_an_agent_of_a_failed_saga_needs_an_approval_to_pay_again(book, as
 
     @workflow()
     async def trip(run, _):
-        for _ in range(2):
+        for number in range(2):  # other deps, because an equal invocation needs the approval even without a saga
             with suppress(SagaAborted):
                 async with run.saga():
-                    await (run.agent("fee", shop.agent, "go") if as_child else shop.run("go", Durable()))
+                    await (run.agent("fee", shop.agent, "go") if as_child else shop.run("go", Durable(), deps=number))
                     raise ValueError("full")
 
     with suppress(Exception):
