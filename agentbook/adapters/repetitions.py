@@ -22,7 +22,7 @@ from agentbook.ids import step_key
 from agentbook.journal.repeated_calls import RepeatCheck, calls_in_failed_sagas, calls_of_invocation
 from agentbook.models.plain_values import as_json
 
-_MEANS = ("model", "settings", "tools")
+_IGNORED_PARTS = ("model", "settings", "tools")
 """The parts of a request that say how the work is done, not what it is. A fallback may change them."""
 
 
@@ -51,7 +51,7 @@ def note_request(
     execution: CodeExecution, scope: str, kind: str, given: Mapping[str, str], recorded: Mapping[str, str] | None
 ) -> str | None:
     """Note a request of the invocation `scope`. Takes the arguments of `ShiftedCalls.shifted`, and returns the same."""
-    work = sorted((name, digest) for name, digest in given.items() if name not in _MEANS)
+    work = sorted((name, digest) for name, digest in given.items() if name not in _IGNORED_PARTS)
     execution.matched.first_requests.setdefault(scope, (kind, *work))
     return execution.matched.shifts.shifted(kind, given, recorded)
 

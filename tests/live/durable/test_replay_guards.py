@@ -642,10 +642,13 @@ async def test_a_cell_does_not_take_another_path_because_a_late_result_is_now_re
 def bills(bank, *cards):
     """Return a program whose steps differ only in their position and in a captured dictionary."""
 
+    def paying(bill):
+        return lambda: bank.charge(bill["card"])
+
     async def program(run):
         for position, bill in enumerate({"card": card} for card in cards):
             with suppress(ConfigError):  # a loop that logs errors and continues must not get past the refusal
-                await run.step(f"pay {position}", lambda: bank.charge(bill["card"]))  # noqa: B023 - called at once
+                await run.step(f"pay {position}", paying(bill))
 
     return program
 
@@ -665,8 +668,11 @@ async def test_steps_that_have_moved_to_another_position_are_not_repeated(book, 
 
 
 async def test_a_step_does_not_get_the_result_of_a_removed_neighbor(book):
+    def reading(page):
+        return lambda: page["text"]
+
     async def program(run):
-        return [await run.step(f"read {at}", lambda: page["text"], replay="safe") for at, page in enumerate(pages)]  # noqa: B023 - called at once
+        return [await run.step(f"read {at}", reading(page), replay="safe") for at, page in enumerate(pages)]
 
     pages = [{"text": text} for text in "abc"]
     await in_cell(book, program)
