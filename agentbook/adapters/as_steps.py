@@ -11,7 +11,6 @@ from typing import Any, cast
 from agentbook import codec
 from agentbook.adapters.calls import AdapterCall, AdapterReply, AdapterResult
 from agentbook.durable.gate import Decision, Use
-from agentbook.durable.reconcilers import did_not_happen
 from agentbook.durable.step_functions import StepCall
 from agentbook.durable.step_roles import WithRole
 from agentbook.durable.workflow_context import WorkflowContext
@@ -155,7 +154,3 @@ async def fork_decision(run: WorkflowContext, name: str, call: AdapterCall, with
     new = run._steps._for_gate(named_step(name, "", as_tool(call, bool))._replace(read_only=call.policy.read_only))
     new = new._replace(within=within or new.within)
     return next(filter(None, (hold(new) for hold in run._journal.holds)), None)
-
-
-async def has_no_effect(*_: object) -> object:
-    return did_not_happen

@@ -61,11 +61,11 @@ from agentbook.durable.approvals import REFUSED
 from agentbook.durable.code_execution import CodeExecution
 from agentbook.durable.code_tasks import UserLoop
 from agentbook.durable.provenance import Provenance, provenance_of
-from agentbook.durable.reconcilers import fence_argument
+from agentbook.durable.reconcilers import fence_argument, has_no_effect
 from agentbook.durable.step_functions import Reconcile, StepCall
 from agentbook.durable.step_identity import is_serializable
 from agentbook.durable.step_roles import WithRole
-from agentbook.durable.workflow_context import WorkflowContext, pin_before_run
+from agentbook.durable.workflow_context import WorkflowContext, admit_run, pin_before_run
 from agentbook.errors import (
     CancelSignal,
     ConfigError,
@@ -95,10 +95,10 @@ from agentbook.wrappers import reduce_state, reducers, register_wrapper
 __all__ = [
     "RECORDED", "AdapterCall", "AdapterReply", "AdapterResult", "AgentSession", "AnswerStopped", "CallerStep",
     "ConversationTurn", "DeferredCalls", "DepsSnapshot", "InvocationCheck", "MissingExtra", "OnUnknown", "Replay",
-    "RequestLimitReached", "RunningCall", "Sent", "ServerSessions", "SessionAgent", "ToolPolicy", "as_json",
-    "check_run_id", "digest", "is_serializable", "is_table_or_picture", "reduce_state", "reducers", "register_wrapper",
-    "running_call", "schema_of", "stream_proxy", "typed_fields", "variable_name", "warn", "warn_changed_deps",
-    "warn_lost_type", "with_changes", "without_journal",
+    "RequestLimitReached", "RunningCall", "Sent", "ServerSessions", "SessionAgent", "ToolPolicy", "admit_run",
+    "as_json", "check_run_id", "digest", "is_serializable", "is_table_or_picture", "reduce_state", "reducers",
+    "register_wrapper", "running_call", "schema_of", "stream_proxy", "typed_fields", "variable_name", "warn",
+    "warn_changed_deps", "warn_lost_type", "with_changes", "without_journal",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -302,7 +302,7 @@ class AgentSession:
         is_allowed = (given if self.owns_run else counted) in known or continues()
         if not self.owns_run:
             # Unsafe, so that changed code cannot repeat the agent's calls under another prompt.
-            return named_step(name, counted, work)._replace(replay="unsafe", reconcile=as_steps.has_no_effect)
+            return named_step(name, counted, work)._replace(replay="unsafe", reconcile=has_no_effect)
         if not is_allowed and any(step.asked == _OWN and step.marker is None for step in steps):
             raise OperationRejected(as_steps.OTHER_PROMPT.format(run=self.run_id), "run_conflict")
         return named_step(self._prefix + _OWN, given, work)

@@ -17,6 +17,7 @@ from agentbook.book.loop_thread import awaited, interrupted, process_kind, refus
 from agentbook.book.outcome import info_of, settled, summary, until
 from agentbook.book.run_blocks import InCells
 from agentbook.book.starting import Starting, check_startable
+from agentbook.durable.workflow_context import admit_run
 from agentbook.errors import JournalError, MissingExtra, OperationRejected
 from agentbook.experiments.batch import Batch, BatchRow, fields_of, read_table
 from agentbook.experiments.forks import fork_of_nothing, refuse_in_fork
@@ -77,7 +78,8 @@ class Batches(InCells, Starting):
             per_minute: The maximum number of rows started per minute, evenly spaced. A row may make several requests.
             budget: The limit on each row's model usage.
             keep_old: Accept rows from an earlier version of the agent, and say in the column ``changed`` what differs.
-            append: Declare that new rows are new work, although `inputs` omits earlier rows that made unsafe calls.
+            append: Declare that new rows are new work, although `inputs` omits earlier rows that have made unsafe
+                calls or are unfinished.
             progress: Show a card in a notebook, or a bar on a terminal.
 
         Returns:
@@ -113,6 +115,7 @@ class Batches(InCells, Starting):
         Cancelling this call starts no further rows. The rows in flight continue.
         """
         batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old, append)
+        await admit_run(name)
         with self._executing(batch, budget, progress) as execution:
             await awaited(execution, _stopped(batch))
         return batch.frame(index)

@@ -34,7 +34,7 @@ from agentbook.durable.pausing import raise_overdue
 from agentbook.durable.questions_and_sleeps import seconds_of
 from agentbook.durable.saga import Saga
 from agentbook.durable.step_functions import StepCall, Task, identity, step_call
-from agentbook.durable.workflow_context import WorkflowContext, pin_before_run
+from agentbook.durable.workflow_context import WorkflowContext, admit_run, pin_before_run
 from agentbook.durable.workflow_control import WorkflowControl
 from agentbook.errors import ConfigError, HeldElsewhere, JournalError, RollingBack
 from agentbook.experiments.forks import refuse_in_fork, running_fork
@@ -385,6 +385,7 @@ def enclosing_run() -> CellRun | WorkflowContext | None:
 @asynccontextmanager
 async def visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellRun]:
     """Like `Book.run`, but admit one caller in this process at a time, and release the run afterwards."""
+    await admit_run(run)
     await pin_before_run(run)  # while the caller is still known
     visits, own = book.cells.visits, Future[None]()
     own.set_running_or_notify_cancel()  # so that a waiter cannot cancel it
@@ -411,6 +412,7 @@ async def visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellRun]
 async def _when_free(
     book: BookBase, run: str, enter: Callable[[], Coroutine[Any, Any, T]], takeover: str, *, wait: bool
 ) -> T:
+    await admit_run(run)
     await pin_before_run(run)
     while True:
         try:

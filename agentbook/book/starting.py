@@ -25,7 +25,7 @@ from agentbook.book.notebook_origin import here, name_now, warn_if_foreign, whos
 from agentbook.book.run import Run
 from agentbook.clock import SystemClock
 from agentbook.durable.provenance import ChangeWarnings, provenance_of, warn
-from agentbook.durable.workflow_context import pin_before_run
+from agentbook.durable.workflow_context import admit_run, pin_before_run
 from agentbook.errors import ConfigError, MissingExtra, NotFound, OperationRejected, UsageError
 from agentbook.experiments.forks import started_in_fork
 from agentbook.ids import check_run_id, new_run_id, root_of
@@ -373,6 +373,8 @@ class Starting(BookBase):
             with suppress(ConfigError, MissingExtra):  # `_first` raises these, unless the run has ended
                 await asyncio.to_thread(prepare, what, self.redactor)
         with self._first(what, input, run_id, labels, title, modes) as first:
+            if not (isinstance(what, BaseAgent) and what.read_only):
+                await admit_run(run_id or first.run)
             starting = self.service.submit(self._start(first, self._as_started(what), detached))
             # Shielded: a cancellation between its two writes would leave a run that no worker executes.
             created = await asyncio.shield(asyncio.wrap_future(starting))

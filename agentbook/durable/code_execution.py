@@ -26,7 +26,7 @@ from agentbook.durable.replay_catch_up import UnmatchedCalls, may_have_effect
 from agentbook.durable.replay_order import ReplayOrder
 from agentbook.durable.step_functions import StepCall
 from agentbook.durable.step_identity import Digests, MutableValues, ShiftedCalls
-from agentbook.errors import StepMismatch
+from agentbook.errors import ConfigError, StepMismatch
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import Record
@@ -66,7 +66,7 @@ class CodeExecution:
         failed_agents: the adapters' invocations that have raised, as the prefix of their steps and their identity.
         refusal: why the gate has refused one of its calls. It refuses all later unsafe calls for the same reason,
             because code that caught the error might try a fallback.
-        withheld: the name of an unsafe step that has taken effect, and the error that the code received for it.
+        withheld: the same for an unsafe step that has taken effect, but for which the code has received an error.
     """
 
     __slots__ = (
@@ -94,7 +94,7 @@ class CodeExecution:
         self.cancelled_calls: tuple[CancelledCall, ...] = ()
         self.failed_agents: tuple[tuple[str, str], ...] = ()
         self.refusal: StepMismatch | None = None
-        self.withheld: tuple[str, Exception] | None = None
+        self.withheld: ConfigError | None = None
         self._catch_up_timeout = context.settings.catch_up_timeout
         patience = self._catch_up_timeout / 3 if context.undoing is None else 0
         self.order = ReplayOrder((record.seq for record in recorded.results), self._unmatched_before, patience)
@@ -135,8 +135,12 @@ class CodeExecution:
 
     def withhold(self, facts: Facts, call: StepCall, error: Exception) -> None:
         """Note that a step could not be matched, decoded or compensated, so that no fallback starts after `error`."""
-        if call.replay == "unsafe" and may_have_effect(facts, call.name):
-            self.withheld = self.withheld or (call.asked, error)
+        if self.withheld is None and call.replay == "unsafe" and may_have_effect(facts, call.name):
+            self.withheld = ConfigError(
+                f"The call was not started: it may be a fallback for step {call.asked!r}, which has taken effect. "
+                f"Fix this error first: {error}"
+            )
+            self.withheld.__cause__ = error
 
     def was_observed(self, seq: int) -> bool:
         return any(observed == seq for observed, _ in self._errors)
@@ -186,8 +190,8 @@ class CodeExecution:
 
         def state() -> ReplayState:
             facts = journal.writer.fold.facts
-            if self.refusal is not None:
-                return ReplayState(refusal=self.refusal)
+            if refusal := self.refusal or (name and self.withheld):
+                return ReplayState(refusal=refusal)
             if name and (found := self.abandoned_before(facts, caller, name, call.name if call else "")):
                 deadline = deadlines.setdefault(None, clock() + self._catch_up_timeout)
                 may_be_received = found[1] == "undecided" or (found[0] in self.unmatched and self._can_catch_up)

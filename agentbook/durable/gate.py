@@ -142,14 +142,14 @@ class ReplayState(NamedTuple):
         unmatched: a recorded unsafe call that the execution has not made yet (`replay_catch_up.py`).
         stalled: True if the execution cannot make progress, or has made none for `Settings.catch_up_timeout`.
         abandoned: an unsafe call whose result a timeout or a cancellation kept from the caller (`abandoned_calls.py`).
-        refusal: why an earlier call of the execution was refused.
+        refusal: why an earlier call of the execution was refused, or did not return its recorded result.
     """
 
     name: str = ""
     unmatched: str | None = None
     stalled: bool = False
     abandoned: str | None = None
-    refusal: StepMismatch | None = None
+    refusal: Exception | None = None
 
 
 CAUGHT_UP = ReplayState()

@@ -114,3 +114,8 @@ async def _verdict(reconcile: Reconcile, value: JsonValue, key: str, fence: int)
         if isinstance(error, Signal) or (isinstance(error, asyncio.CancelledError) and is_cancelled()):
             raise
         return verdict_of(None, error)
+
+
+async def has_no_effect(*_: object) -> Verdict:
+    """Reconcile a step that only marks a place in the journal, and is unsafe so that it passes the gate."""
+    return did_not_happen

@@ -222,7 +222,7 @@ class Steps:
         code = execution_behind(call)
         if call.replay == "safe":
             return code.unmatched.was_unsafe(self.facts, call)
-        in_doubt = code.unmatched or code.abandoned or code.refusal or self.facts.refused_fallbacks
+        in_doubt = code.unmatched or code.abandoned or code.refusal or code.withheld or self.facts.refused_fallbacks
         return bool(in_doubt or len(code.tasks) > 1 or self._has_tool_calls)
 
     @property

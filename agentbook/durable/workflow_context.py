@@ -24,6 +24,7 @@ from agentbook.durable.parallel import Completed
 from agentbook.durable.pausing import PauseCoordinator, UsageChecks
 from agentbook.durable.provenance import ChangeWarnings
 from agentbook.durable.questions_and_sleeps import QuestionsAndSleeps, checked_instant, instant_after, seconds_of
+from agentbook.durable.reconcilers import has_no_effect
 from agentbook.durable.saga import Saga, Sagas
 from agentbook.durable.step_functions import (
     AgentLike,
@@ -39,6 +40,7 @@ from agentbook.durable.step_functions import (
     step_stack,
 )
 from agentbook.durable.step_matching import StepMatcher, take_back
+from agentbook.durable.step_roles import WithRole
 from agentbook.durable.steps import HeldStep, StepOutcome, Steps
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import ConfigError, HaltSignal, JournalError, ResumeHalt, Signal, StepMismatch
@@ -46,12 +48,14 @@ from agentbook.ids import step_key
 from agentbook.journal.approval_requests import approval_id, approval_prompt
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fenced_writer import Writer
-from agentbook.journal.records import Answer, Mismatch, Observed, Replay, StepAbandoned
+from agentbook.journal.records import Answer, Mismatch, Observed, Replay, Role, StepAbandoned
 from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.journal.workflow_records import Asked, NamedRecords
 from agentbook.wrappers import ForeignAgent
 
 T = TypeVar("T")
+
+_OTHER_RUN = "start of another run"
 
 _OVERDUE = 0.05
 """The delay, in seconds, of a timeout that has already expired. Without one, asyncio sets no timer to record."""
@@ -82,6 +86,19 @@ async def pin_before_run(other: str) -> None:
     for execution, task in (*cells, *((execution_of(task), task) for task in tasks if task)):
         if (run := cast("WorkflowContext", execution.run)).id != other:
             await run._pin(execution, task)  # pyright: ignore[reportPrivateUsage] - of one module
+
+
+async def admit_run(other: str) -> None:
+    """Pass the start of the run or batch `other` through the gate, if the code of a workflow or a handler starts it.
+
+    That run may pay, so it is recorded as an unsafe step, which a replay must match. Raises as `WorkflowContext.step`.
+    """
+    if (task := active_task.get()) is not None and not step_stack.get():
+        await cast("WorkflowContext", execution_of(task).run)._admit_run(other)  # pyright: ignore[reportPrivateUsage] - of one module
+
+
+async def _mark_run(run: str) -> str:
+    return run
 
 
 class WorkflowContext:
@@ -170,6 +187,14 @@ class WorkflowContext:
 
         if (execution.cancelled_calls or unpinned()) and not (self._checks.ended or self._journal.cancelled):
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(record(), self._loop))
+
+    async def _admit_run(self, other: str) -> None:
+        execution, key = self._execution, (_OTHER_RUN, other)
+        is_own_code = self._journal.execution is execution and asyncio.get_running_loop() is self._loop
+        cleans_up = execution.over or self._journal.stopped or self._context.undoing is not None
+        if is_own_code and not (cleans_up or other == self.id or execution.counts[key]):
+            await self.step(_OTHER_RUN, WithRole(_mark_run, Role(kind="internal")), other, reconcile=has_no_effect)
+            execution.counts[key] = 1
 
     @property
     def _execution(self) -> CodeExecution:
@@ -650,11 +675,6 @@ class WorkflowContext:
                 self._changes.check_step(name, call.made_by, step.value)
             if step.final_record or facts.seen_error(call.name, call.since, call.pinned_before):
                 return call
-        if call.replay == "unsafe" and (withheld := execution_of(caller).withheld) is not None:
-            raise ConfigError(
-                f"Step {name!r} was not started: it may be a fallback for step {withheld[0]!r}, which has taken "
-                f"effect. Fix this error first: {withheld[1]}"
-            ) from withheld[1]
         if not facts.failed or facts.failed.keys().isdisjoint(call.sagas):
             self._checks.not_ended()
         return call

@@ -18,7 +18,7 @@ from agentbook.codec import schemas
 from agentbook.durable.step_functions import check_name
 from agentbook.durable.tool_call_types import SubmittedAnswer
 from agentbook.errors import NotFound, OperationRejected, RunEnded, UsageError
-from agentbook.ids import check_any_run_id, root_of, run_of, subject_of
+from agentbook.ids import check_any_run_id, root_of, run_of, step_key, subject_of
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.messages import Message
 from agentbook.journal import resolutions
@@ -270,10 +270,10 @@ async def resolve(
     if snapshot.status == "purged":
         raise RunEnded(f"Run {run} was purged.")
     name = snapshot.step_name
+    if "." not in subject:
+        subject = step_key(run, name, subject)
     if subject.split(".")[:2] != [run, name]:
-        raise OperationRejected(
-            f"Run {run} has no call {subject!r}. A call key looks like {run}.{name}.0.1", "not_halted"
-        )
+        raise OperationRejected(f"Run {run} has no call {subject!r}. `pending()` lists the keys.", "not_halted")
     root = await storage.load(connection, root_of(run)) if snapshot.parent is not None else current
 
     async def is_idle() -> bool:

@@ -1331,6 +1331,27 @@ _SECOND_PAYMENTS = (
         "live/durable/test_second_payments.py::test_a_handler_needs_an_approval_to_fall_back_after_it_has_cancelled_a_payment",
     ),
     Guard(
+        "second payments: a workflow's start of another run passes the gate",
+        "durable/workflow_context.py",
+        "if is_own_code and not (",
+        "if False and not (",
+        "live/durable/test_other_runs_and_overrides.py::test_a_payment_that_moves_out_of_another_run_halts_the_workflow",
+    ),
+    Guard(
+        "second payments: no tool follows a step that could not be returned",
+        "durable/code_execution.py",
+        "(name and self.withheld)",
+        "(call and self.withheld)",
+        "live/durable/test_second_payments.py::test_a_handler_does_not_fall_back_to_a_tool_if_a_payment_cannot_be_returned",
+    ),
+    Guard(
+        "second payments: a new attempt of changed code waits for a handler's step",
+        "durable/replay_catch_up.py",
+        " and is_same_code:",
+        ":",
+        "live/durable/test_second_payments.py::test_a_retry_does_not_let_a_handler_repeat_its_step_as_a_tool",
+    ),
+    Guard(
         "second payments: no step follows a cell's unfinished rollback",
         "durable/saga.py",
         "execution_behind(call).withhold(facts, call, aborted)",
@@ -1340,8 +1361,8 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: no fallback follows a recorded step that could not be returned",
         "durable/code_execution.py",
-        "self.withheld = self.withheld or (call.asked, error)",
-        "pass",
+        "if self.withheld is None and ",
+        "if False and ",
         "live/durable/test_second_payments.py::test_a_cell_does_not_fall_back_if_a_recorded_payment_cannot_be_returned",
     ),
     Guard(

@@ -84,6 +84,7 @@ class journaled:  # noqa: N801 - used as a function
                 self._enclosed = AsyncExitStack()
                 session = await self._enclosed.enter_async_context(AgentSession.open(self._name))
             else:
+                await base.admit_run(self._run_id)
                 # The session gets a loop of its own, so that this one may also call synchronous tools and clients.
                 caller = contextvars.copy_context()
                 holding = _in_thread(lambda: caller.run(self._hold))

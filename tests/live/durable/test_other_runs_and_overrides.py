@@ -1,4 +1,4 @@
-"""Starting another run pins the errors before it, and an ``added`` override does not cover a later change."""
+"""Starting another run passes the gate and pins earlier errors. An ``added`` override does not cover a later change."""
 
 import asyncio
 import re
@@ -7,12 +7,12 @@ from contextlib import suppress
 
 import pytest
 from live.durable.test_plain_python import Bank, asked, halted, of
-from live.durable.test_replay_guards import charges, in_cell, run_twice
+from live.durable.test_replay_guards import LIMIT, charges, in_cell, run_twice
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, journaled, tool, workflow
 from agentbook.adapters.base import AgentSession
-from agentbook.errors import RunHalted, StepMismatch
+from agentbook.errors import RunHalted, SagaAborted, StepMismatch
 from agentbook.journal.records import Pause, Question, QuestionClosed
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -80,6 +80,95 @@ async def test_an_error_is_pinned_by_a_fallback_in_another_run(book, way, host):
         run.resume()
         run.wait(20)
     assert (bank.charged, truck.charged) == (["invoice"], ["parcel"])
+
+
+IN_ITS_OWN_CODE = pytest.mark.parametrize("way", ["astart", "once", "map", "block", "session", "journaled"])
+
+
+def redeployed(book, bank, before, after):
+    """Run a workflow that pays with `before` and then fails, and resume it with `after` in that place."""
+    truck, code = Bank("parcel"), [before]
+
+    @workflow()
+    async def checkout(run, _):
+        await code[-1](run)
+        await run.step("ship", truck.charge, "parcel", replay="safe")
+
+    run = book.start(checkout)
+    halted(run, "parcel")
+    assert len(bank.charged) == 1
+    code.append(after)
+    run.resume()
+    with suppress(RunHalted):
+        run.wait(20)
+    return run
+
+
+@pytest.mark.filterwarnings("ignore:No model request was recorded")
+@IN_ITS_OWN_CODE
+def test_a_payment_that_moves_into_another_run_halts_the_workflow(book, way):
+    bank = Bank()
+    run = redeployed(book, bank, charges(bank, "card", name="card"), fallback(way, book, bank))
+    assert (bank.charged, len(book.runs()), run.status) == (["card"], 1, "halted")
+    run.removed("card")
+    run.wait(20)
+
+
+@pytest.mark.filterwarnings("ignore:No model request was recorded")
+@IN_ITS_OWN_CODE
+def test_a_payment_that_moves_out_of_another_run_halts_the_workflow(book, way):
+    bank = Bank()
+    redeployed(book, bank, fallback(way, book, bank), charges(bank, "card", name="card"))
+    assert bank.charged == ["invoice"]
+
+
+def test_a_replay_does_not_start_a_second_run_with_a_random_id(book):
+    bank = Bank()
+
+    @workflow()
+    async def by_card(run, _):
+        await run.step("card", bank.charge, "card")
+
+    async def start(_):
+        await (await book.astart(by_card))
+
+    run = redeployed(book, bank, start, start)
+    assert bank.charged == ["card"]
+    halted(run, "start of another run")
+
+
+def test_another_run_is_no_fallback_for_a_payment_that_a_timeout_has_abandoned(book):
+    bank = Bank()
+
+    @workflow()
+    async def checkout(run, _):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LIMIT):
+                await asyncio.gather(run.step("card", bank.charge, "card", LIMIT + 0.7), run.sleep("rest", 60))
+        await book.once("invoice", bank.charge, "invoice")
+
+    with suppress(RunHalted):
+        book.start(checkout).wait(20)
+    assert bank.charged == ["card"]
+
+
+def test_a_workflow_may_deliver_an_event_twice_and_from_a_compensation(book):
+    bank = Bank("hotel")
+
+    async def refund():
+        await book.once("refund", bank.charge, "refund")
+
+    @workflow()
+    async def checkout(run, _):
+        for _ in range(2):
+            await book.once("fee", bank.charge, "fee")
+        with suppress(SagaAborted):
+            async with run.saga() as saga:
+                await saga.do("card", bank.charge, "card", undo=refund)
+                await saga.do("hotel", bank.charge, "hotel")
+
+    book.start(checkout).wait(20)
+    assert bank.charged == ["fee", "card", "refund"]
 
 
 async def test_another_run_closes_the_question_that_a_cell_has_stopped_waiting_for(book):

@@ -5,6 +5,7 @@ import functools
 import imaplib
 import queue
 from contextlib import suppress
+from datetime import datetime
 
 import anyio
 import pydantic
@@ -307,6 +308,62 @@ async def test_a_cell_does_not_fall_back_if_a_recorded_payment_cannot_be_returne
     assert isinstance(refusal.__cause__, error)
     await in_cell(book, charges(bank, "later", name="later"))
     assert bank.charged == ["card", "later"]
+
+
+def test_a_halted_step_of_a_workflow_is_resolved_by_its_name(book):
+    def charge():
+        raise TimeoutError
+
+    @workflow()
+    async def sells(run, _):
+        return await run.step("card", charge)
+
+    with pytest.raises(RunHalted):
+        (run := book.start(sells)).wait(20)
+    run.resolve("card", value="receipt")
+    assert run.wait(20) == "receipt"
+
+
+@pytest.mark.parametrize("name", ["card", "invoice"])
+def test_a_retry_does_not_let_a_handler_repeat_its_step_as_a_tool(new_book, name):
+    bank, book = Bank(), new_book(catch_up_timeout=0.3)
+
+    @handler("clerk")
+    async def before(ctx):
+        await (await ctx.workflow()).step("card", bank.charge, "card")
+        raise KeyError("a typo")
+
+    @handler("clerk")
+    async def after(ctx):
+        await (await ctx.journal()).tool(ToolCall(name, {}), "unsafe", lambda _: bank.charge("card"))
+        await ctx.complete(None)
+
+    for code in (before, after):
+        with pytest.raises(RunHalted):
+            (run := book.start(code, run_id="order")).wait(20)
+    run.retry()
+    with pytest.raises(RunHalted):
+        run.wait(20)
+    assert bank.charged == ["card"]
+
+
+def test_a_handler_does_not_fall_back_to_a_tool_if_a_payment_cannot_be_returned(book):
+    bank = Bank()
+
+    def by_card() -> datetime:
+        return bank.charge("card")  # a string, which cannot be restored as a time
+
+    @handler("clerk")
+    async def clerk(ctx):
+        try:
+            await (await ctx.workflow()).step("card", by_card)
+        except (JournalError, ValueError):
+            await (await ctx.journal()).tool(ToolCall("invoice", {}), "unsafe", lambda _: bank.charge("invoice"))
+        await ctx.complete(None)
+
+    with suppress(RunHalted):
+        book.start(clerk).wait(20)
+    assert bank.charged == ["card"]
 
 
 @pytest.mark.parametrize("host", ["workflow", "cell"])
