@@ -104,7 +104,8 @@ class SubAgentTurn(Turn):
             if self.code is not None and self.code.suspended and not self.code.over:
                 await self.cancel_waiting(CancelSignal(f"run {self.run} was cancelled"))
         elif self._journal is not None:
-            with suppress(Paused, Committed):
+            # This turn's own cancellation must not reach the parent, which would take it for its own.
+            with suppress(Paused, Committed, CancelSignal):
                 await self._journal.writer.decide_pending()
                 if self._journal.writer.fold.closed_by is None:
                     await super().close_interrupted_calls()
