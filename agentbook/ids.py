@@ -17,6 +17,9 @@ _TYPE = re.compile(r"[A-Za-z0-9_-]{1,64}\Z")
 FORMAT_VERSION = 3
 """The storage format version of books, messages, backups and exported runs."""
 
+OTHER_RUN = "start of another run"
+"""The name of the step that records that a workflow's code has started or entered another run."""
+
 AGENT_STEP = "agent"
 """The ``{step}`` in the subjects, keys and URLs of an agent's run."""
 

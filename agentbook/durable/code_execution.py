@@ -137,8 +137,8 @@ class CodeExecution:
         """Note that a step could not be matched, decoded or compensated, so that no fallback starts after `error`."""
         if self.withheld is None and call.replay == "unsafe" and may_have_effect(facts, call.name):
             self.withheld = ConfigError(
-                f"The call was not started: it may be a fallback for step {call.asked!r}, which has taken effect. "
-                f"Fix this error first: {error}"
+                f"The call was not started: it may be a fallback for step {call.asked!r}, which may have taken "
+                f"effect. Fix this error first: {error}"
             )
             self.withheld.__cause__ = error
 

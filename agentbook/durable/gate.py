@@ -17,6 +17,7 @@ from functools import partial
 from typing import Literal, NamedTuple
 
 from agentbook.errors import AnswerStopped, JournalError, StepMismatch, ToolError
+from agentbook.ids import OTHER_RUN
 from agentbook.journal.approval_requests import SUPPLIED, supplied_value
 from agentbook.journal.fold import NamedStep
 from agentbook.journal.records import Answer, Replay, Role
@@ -258,6 +259,12 @@ def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
         return (
             f"step {recorded!r} is recorded, and this code ends without calling it: its effect would go unnoticed. "
             f"Restore the old code and resume, or confirm the change, with run = book.get(…):\n{removed}"
+        )
+    if OTHER_RUN in (recorded.partition("·")[0], attempted):
+        return (
+            f"step {recorded!r} is recorded, and this code asks for {attempted!r} instead: that might do the same work "
+            "twice, so nothing was started. A run that a workflow starts needs the same run_id in every execution. "
+            f"Restore the old code and resume, or confirm the change, with run = book.get(…):\n{added}\n{removed}"
         )
     if recorded.partition("·")[0] == attempted:
         what = "is recorded with other arguments, and this code asks for it with these instead"

@@ -330,7 +330,7 @@ class QuestionsAndSleeps:
         if not shielded:
             raise UsageError(
                 f"Non-deterministic replay: {name!r} timed out in the recorded run, but has no such timeout now. "
-                "Restore the timeout, or give the call another name."
+                "Restore the timeout. Or, if the call has had no effect, give it another name to start it again."
             )
 
 

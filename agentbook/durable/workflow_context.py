@@ -44,7 +44,7 @@ from agentbook.durable.step_roles import WithRole
 from agentbook.durable.steps import HeldStep, StepOutcome, Steps
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import ConfigError, HaltSignal, JournalError, ResumeHalt, Signal, StepMismatch
-from agentbook.ids import step_key
+from agentbook.ids import OTHER_RUN, step_key
 from agentbook.journal.approval_requests import approval_id, approval_prompt
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fenced_writer import Writer
@@ -54,8 +54,6 @@ from agentbook.journal.workflow_records import Asked, NamedRecords
 from agentbook.wrappers import ForeignAgent
 
 T = TypeVar("T")
-
-_OTHER_RUN = "start of another run"
 
 _OVERDUE = 0.05
 """The delay, in seconds, of a timeout that has already expired. Without one, asyncio sets no timer to record."""
@@ -189,11 +187,11 @@ class WorkflowContext:
             await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(record(), self._loop))
 
     async def _admit_run(self, other: str) -> None:
-        execution, key = self._execution, (_OTHER_RUN, other)
+        execution, key = self._execution, (OTHER_RUN, other)
         is_own_code = self._journal.execution is execution and asyncio.get_running_loop() is self._loop
         cleans_up = execution.over or self._journal.stopped or self._context.undoing is not None
         if is_own_code and not (cleans_up or other == self.id or execution.counts[key]):
-            await self.step(_OTHER_RUN, WithRole(_mark_run, Role(kind="internal")), other, reconcile=has_no_effect)
+            await self.step(OTHER_RUN, WithRole(_mark_run, Role(kind="internal")), other, reconcile=has_no_effect)
             execution.counts[key] = 1
 
     @property

@@ -16,7 +16,7 @@ from pydantic import JsonValue
 from agentbook import codec
 from agentbook.clock import Clock
 from agentbook.errors import OperationRejected, RunEnded, UsageError
-from agentbook.ids import new_claim_id, step_key
+from agentbook.ids import OTHER_RUN, new_claim_id, step_key
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.fenced_writer import Place, TailMoved, Writer
 from agentbook.journal.fold import Fold, NamedStep
@@ -146,6 +146,8 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
         if not is_repeated and ruling.name not in fold.unread_inputs():
             raise OperationRejected(f"Cannot withdraw input {ruling.name!r}: a model has read it.", "not_halted")
         return ruling
+    if ruling.ruling == "renamed" and any((name or "").startswith(OTHER_RUN) for name in (ruling.name, ruling.was)):
+        raise UsageError(f"Cannot rename {OTHER_RUN!r}: no recorded result replaces a run. Restore the old code.")
     if ruling.ruling == "added":
         refused = fold.closed_by.mismatch if isinstance(fold.closed_by, Pause) else None
         pins = refused is not None and refused.attempted == ruling.name and refused.after

@@ -1342,7 +1342,7 @@ _SECOND_PAYMENTS = (
         "durable/code_execution.py",
         "(name and self.withheld)",
         "(call and self.withheld)",
-        "live/durable/test_second_payments.py::test_a_handler_does_not_fall_back_to_a_tool_if_a_payment_cannot_be_returned",
+        "live/durable/test_second_payments.py::test_a_handler_does_not_fall_back_to_a_tool_if_a_payment_cannot_be_matched",
     ),
     Guard(
         "second payments: a new attempt of changed code waits for a handler's step",

@@ -12,7 +12,7 @@ from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, journaled, tool, workflow
 from agentbook.adapters.base import AgentSession
-from agentbook.errors import RunHalted, SagaAborted, StepMismatch
+from agentbook.errors import RunHalted, SagaAborted, StepMismatch, UsageError
 from agentbook.journal.records import Pause, Question, QuestionClosed
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -110,6 +110,8 @@ def test_a_payment_that_moves_into_another_run_halts_the_workflow(book, way):
     bank = Bank()
     run = redeployed(book, bank, charges(bank, "card", name="card"), fallback(way, book, bank))
     assert (bank.charged, len(book.runs()), run.status) == (["card"], 1, "halted")
+    with pytest.raises(UsageError, match="Cannot rename"):
+        run.renamed("card", "start of another run")
     run.removed("card")
     run.wait(20)
 

@@ -5,7 +5,6 @@ import functools
 import imaplib
 import queue
 from contextlib import suppress
-from datetime import datetime
 
 import anyio
 import pydantic
@@ -15,7 +14,18 @@ from live.durable.test_plain_python import Bank
 from live.durable.test_replay_guards import LIMIT, Photo, charges, gathered, in_cell, left_running, single_task
 from processes import wait_until
 
-from agentbook import Agent, AgentbookWarning, RetryPolicy, ScriptedModel, Task, ToolCall, handler, tool, workflow
+from agentbook import (
+    Agent,
+    AgentbookWarning,
+    RetryPolicy,
+    ScriptedModel,
+    Task,
+    ToolCall,
+    handler,
+    sub_agent,
+    tool,
+    workflow,
+)
 from agentbook.errors import (
     ConfigError,
     JournalError,
@@ -310,6 +320,32 @@ async def test_a_cell_does_not_fall_back_if_a_recorded_payment_cannot_be_returne
     assert bank.charged == ["card", "later"]
 
 
+def test_a_timeout_reaches_the_workflow_while_the_sub_agent_of_its_agent_pays(book):
+    bank, paying = Bank(), asyncio.Event()
+
+    @tool(replay="unsafe")
+    async def pay():
+        paying.set()
+        return await asyncio.to_thread(bank.charge, "card", LIMIT + 0.7)
+
+    clerk = Agent("clerk", model=ScriptedModel([ToolCall("pay", {}), "Paid."]), tools=[pay])
+    replies = [ToolCall("clerk", {"input": "Pay."}), "Done."]
+    manager = Agent("manager", model=ScriptedModel(replies), tools=[sub_agent("clerk", "Pays.", clerk)])
+
+    @workflow()
+    async def sells(run, _):
+        working = asyncio.create_task(run.agent("pay", manager, "Pay."))
+        await paying.wait()
+        with suppress(TimeoutError):
+            await asyncio.wait_for(working, LIMIT)
+        await invoice(bank)(run)
+
+    run = book.start(sells)
+    with suppress(RunHalted, TimeoutError):
+        run.wait(20)
+    assert (bank.charged, run.status) == (["card"], "halted")
+
+
 def test_a_halted_step_of_a_workflow_is_resolved_by_its_name(book):
     def charge():
         raise TimeoutError
@@ -347,17 +383,16 @@ def test_a_retry_does_not_let_a_handler_repeat_its_step_as_a_tool(new_book, name
     assert bank.charged == ["card"]
 
 
-def test_a_handler_does_not_fall_back_to_a_tool_if_a_payment_cannot_be_returned(book):
+def test_a_handler_does_not_fall_back_to_a_tool_if_a_payment_cannot_be_matched(book):
     bank = Bank()
-
-    def by_card() -> datetime:
-        return bank.charge("card")  # a string, which cannot be restored as a time
 
     @handler("clerk")
     async def clerk(ctx):
+        run = await ctx.workflow()
         try:
-            await (await ctx.workflow()).step("card", by_card)
-        except (JournalError, ValueError):
+            await run.step("card", bank.charge, "card")
+            await run.step("card", str, "card")  # another function under the same name
+        except ConfigError:
             await (await ctx.journal()).tool(ToolCall("invoice", {}), "unsafe", lambda _: bank.charge("invoice"))
         await ctx.complete(None)
 

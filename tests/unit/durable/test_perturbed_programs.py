@@ -32,6 +32,7 @@ JUSTIFIED_BY = {
     "compensating .* the code no longer calls": {PERTURBED},
     "UsageError: Cannot complete .* saga": {PERTURBED, UNKNOWN_OUTCOME},
     "ConfigError: Saga .* has ended": {PERTURBED},
+    "ConfigError: The call was not started: .* first: Saga": {UNKNOWN_OUTCOME},  # its rollback has halted
     "UsageError: Non-deterministic replay": {PERTURBED, NEW_TRY, UNKNOWN_OUTCOME},
     "The model called the tool": {PERTURBED},
 }
