@@ -42,6 +42,9 @@ _TRANSPORT = re.compile(
 )
 """Matches the class names that libraries give to timeouts and connection errors."""
 
+_REPORTED = re.compile(rf"{_TRANSPORT.pattern}|timed out|connection.(reset|closed|lost)|ECONNRESET|EPIPE|abort", re.I)
+"""Matches the type or the message of such an error in any language."""
+
 _NOT_TRANSPORT = frozenset({"urllib.HTTPError", "urllib3.LocationValueError"})
 """Subclasses of transport errors that report a response or an invalid URL."""
 
@@ -106,9 +109,9 @@ def why_unknown(error: BaseException, unknown_errors: Collection[str]) -> str | 
     return f"{info.type}: {info.message}" if info.message else info.type
 
 
-def names_interruption(error_type: str) -> bool:
-    """Return True if the type of an error that another process has reported names a timeout or a lost connection."""
-    return _TRANSPORT.search(error_type) is not None
+def names_interruption(error: str) -> bool:
+    """Return True if the text of an error that another process has reported names a timeout or a lost connection."""
+    return _REPORTED.search(error) is not None
 
 
 def _names_of(error: BaseException) -> Iterator[str]:
@@ -182,5 +185,6 @@ def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> b
     if http_status(error) in _GATEWAY_STATUSES or vars(error).get("connection_invalidated") is True:  # SQLAlchemy
         return True
     names = set(_names_of(error))
-    killed = "subprocess.CalledProcessError" in names and vars(error).get("returncode", 0) < 0
+    status = vars(error).get("returncode", 0) if "subprocess.CalledProcessError" in names else 0
+    killed = status < 0 or status > 128 or status == 124  # a shell adds 128 to the signal, and timeout(1) returns 124
     return killed or not names.isdisjoint(unknown_errors)

@@ -316,10 +316,10 @@ class RemoteTurn:
         assert call.intent is not None
         intent = call.intent.seq if result.interrupted and call.open else self._running(call)
         fields: dict[str, object] = {"position": call.position, "intent": intent, "ms": self._ms(call.position)}
+        cause = "" if result.error is None else f"{result.error.type}: {result.error.message}"
         if result.interrupted is not None:
             fields["interrupted"] = Interruption(partial=list(call.partial), cause=result.interrupted.cause)
-        elif result.error is not None and call.intent.replay == "unsafe" and names_interruption(result.error.type):
-            cause = f"{result.error.type}: {result.error.message}"
+        elif call.intent.replay == "unsafe" and names_interruption(cause):
             fields["interrupted"] = Interruption(partial=list(call.partial), cause=cause)
         elif result.error is not None:
             fields["error"] = error_info(result.error.raised)

@@ -206,12 +206,20 @@ def test_a_request_that_is_repeated_late_does_not_end_the_next_turn(worker):
     assert worker.run.wait(20) == "done"
 
 
-@pytest.mark.parametrize(("kind", "is_unknown"), [("ReadTimeout", True), ("ConnectionRefusedError", False)])
-def test_a_reported_timeout_leaves_the_outcome_of_an_unsafe_call_unknown(alone, kind, is_unknown):
+@pytest.mark.parametrize(
+    ("kind", "message", "is_unknown"),
+    [
+        ("ReadTimeout", "no answer", True),
+        ("ETIMEDOUT", "no answer", True),
+        ("Error", "read: connection reset by peer", True),
+        ("ConnectionRefusedError", "no answer", False),
+    ],
+)
+def test_a_reported_timeout_leaves_the_outcome_of_an_unsafe_call_unknown(alone, kind, message, is_unknown):
     task = alone.start()
     task.put("calls/0/tools", [PAY, FIND])
     for n in (0, 1):
-        assert task.put(f"calls/{n}/result", {"error": {"type": kind, "message": "no answer"}}) == 204
+        assert task.put(f"calls/{n}/result", {"error": {"type": kind, "message": message}}) == 204
     results = [record for record in alone.run.journal() if record.kind == "tool.result"]
     assert [record.interrupted is not None for record in results] == [is_unknown, False]
 
