@@ -76,11 +76,11 @@ class TurnCell:
         A purged run is only displayed: running the notebook again must not repeat its calls.
 
         Raises:
-            UsageError: An agent of another name has made unsafe calls for this text, and `again` is not set.
+            UsageError: Another run may be this cell's and has made unsafe calls, and `again` is not set.
         """
         run = self._newest()
         if run is None and not again:
-            self._refuse_renamed_agent()
+            self._refuse_repetition()
         if run is None or again:
             try:
                 return self.new_run(), "new"
@@ -89,13 +89,21 @@ class TurnCell:
         assert run is not None
         return (Run(self.book, run.run), "purged") if run.status == "purged" else self._resume(run)
 
-    def _refuse_renamed_agent(self) -> None:
-        for run in (each for each in self._tries() if each.run.startswith(self._stem_for(each.type))):
-            if self.book.service.call(made_unsafe_call, self.book.connection, run):
+    def _refuse_repetition(self) -> None:
+        """Refuse a new run if this text has led to unsafe calls: with another agent, or in an unidentified cell."""
+        for run in reversed(self._tries(everywhere=True)):
+            has_text = run.origin and run.run.startswith(self._stem_for(run.type, run.origin))
+            if not (has_text and self.book.service.call(made_unsafe_call, self.book.connection, run)):
+                continue
+            if run.type != self.agent.name:
                 raise UsageError(
                     f"This cell has run with agent `{run.type}`, which made unsafe calls in run {run.run}. Restore "
                     f"that name to resume the run, or pass --again to let `{self.agent.name}` make its own calls."
                 )
+            raise UsageError(
+                f"Run {run.run} has the same text and has made unsafe calls. This front end does not identify cells, "
+                f"so that run may be this cell's. Pass `--run {run.run}` to resume it, or --again to start a new run."
+            )
 
     def _newest(self) -> RunSnapshot | None:
         runs = [run for name in self._ids().values() if (run := self._load(name)) is not None]
@@ -198,13 +206,17 @@ class TurnCell:
         number = tries.index(shown.id) + 1 if shown.id in tries else 0
         return CellFacts(tries if number else (), number, unfinished, self._changes(shown))
 
-    def _tries(self) -> list[RunSnapshot]:
-        """Return this cell's runs, oldest first. Without cell ids, only those of this agent and text are known."""
+    def _tries(self, *, everywhere: bool = False) -> list[RunSnapshot]:
+        """Return this cell's runs, oldest first.
+
+        Without cell ids, only those of this agent, text and trail are known. `everywhere` adds the notebook's others.
+        """
         connection, cell = self.book.connection, self.origin.cell
 
         async def load() -> list[RunSnapshot]:
             names = filter(_CELL_RUN_ID.fullmatch, await storage.ids(connection))
-            loading = (storage.load(connection, name) for name in names if cell or name.startswith(self._stem))
+            stem = "" if cell or everywhere else self._stem
+            loading = (storage.load(connection, name) for name in names if name.startswith(stem))
             found = await asyncio.gather(*loading, return_exceptions=True)  # an unreadable run is left out
             return [current.snapshot for current in found if isinstance(current, storage.Versioned)]
 
@@ -246,10 +258,10 @@ class TurnCell:
 
     @property
     def _stem(self) -> str:
-        return self._stem_for(self.agent.name)
+        return self._stem_for(self.agent.name, self.origin)
 
-    def _stem_for(self, agent: str) -> str:
-        cell = self.origin.trail if self.origin.cell is None else self.origin.cell
+    def _stem_for(self, agent: str, origin: Origin) -> str:
+        cell = origin.trail if origin.cell is None else origin.cell
         return f"{agent[:40]}-{text_token(f'{cell} {agent} {self.text}')[:10]}"
 
     def _ids(self) -> dict[int, str]:

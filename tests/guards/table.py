@@ -1352,6 +1352,34 @@ _SECOND_PAYMENTS = (
         "live/durable/test_second_payments.py::test_a_retry_does_not_let_a_handler_repeat_its_step_as_a_tool",
     ),
     Guard(
+        "second payments: equal calls of a block's own code are one",
+        "adapters/any_library/matching.py",
+        " or self._finished.get(self.session.name_of(new))",
+        "",
+        "live/adapters/test_repeated_payments.py::test_equal_calls_that_a_block_makes_itself_are_one",
+    ),
+    Guard(
+        "second payments: a call that is dispatched again with a nonce needs an approval",
+        "adapters/any_library/matching.py",
+        " or self._dispatched_again(call)",
+        "",
+        "live/adapters/test_repeated_payments.py::test_a_loop_needs_an_approval_to_repeat_a_call_with_a_new_nonce",
+    ),
+    Guard(
+        "second payments: a block that continues does not repeat its own call",
+        "adapters/any_library/matching.py",
+        "self._unseen[name.rpartition(\"-\")[0]] = name",
+        "pass",
+        "live/adapters/test_repeated_payments.py::test_a_block_that_continues_needs_an_approval_to_repeat_its_own_call",
+    ),
+    Guard(
+        "second payments: a cell without an id does not repeat a text that has paid",
+        "notebook/turn_magic.py",
+        "self._tries(everywhere=True)",
+        "self._tries()",
+        "notebook/test_turn_cells.py::test_a_cell_without_an_id_pays_again_only_if_asked",
+    ),
+    Guard(
         "second payments: no step follows a cell's unfinished rollback",
         "durable/saga.py",
         "execution_behind(call).withhold(facts, call, aborted)",
@@ -1389,7 +1417,7 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a loop that repeats a call of a reply gets its result",
         "adapters/any_library/matching.py",
-        "if isinstance(new.position, str) and arguments in self._finished:",
+        "if isinstance(new.position, str) and earlier:",
         "if False:",
         "live/adapters/test_repeated_payments.py::test_a_loop_that_repeats_the_calls_of_a_reply_does_not_pay_again",
     ),

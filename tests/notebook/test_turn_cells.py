@@ -179,6 +179,19 @@ def test_a_cell_whose_agent_was_renamed_pays_again_only_if_asked(kernel, ledger)
     assert [cell("old"), cell("new"), cell("new", "--again"), cell("new")] == [1, 1, 2, 2]
 
 
+def test_a_cell_without_an_id_pays_again_only_if_asked(kernel, ledger):
+    def cell(options=""):
+        kernel.execute(f"%%turn holder --wait -o run {options}\nunidentified", 60)
+        return ledger.count("pay") - before
+
+    before = ledger.count("pay")
+    kernel.open_gate("unidentified")
+    assert [cell(), cell()] == [1, 1]
+    first = kernel.value("run.id").strip("'")
+    assert f"--run {first}" in kernel.execute("%%turn holder\nunidentified", 60).text
+    assert [cell(f"--run {first}"), cell("--again")] == [1, 2]
+
+
 def test_a_cell_whose_agent_has_lost_a_called_tool_halts_its_run(kernel):
     ran(kernel, "mailer = Agent('mailer', model=ScriptedModel([ToolCall('hold', {'gate': '.'}), 'ok']), tools=[hold])")
     cell = "%%turn mailer --wait\nmail"

@@ -10,7 +10,7 @@ import contextvars
 import difflib
 import textwrap
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterator, Mapping
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Hashable, Iterator, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -121,7 +121,7 @@ class LoopJournal:
         self._waiting, self._progress_at = 0, 0.0
         self._surplus: tuple[int, list[Any]] = (0, [])
         self._unseen: dict[str, str] = {}
-        self._finished: dict[tuple[str, str], AdapterResult] = {}  # the models' calls, by tool and arguments
+        self._finished: dict[Hashable, AdapterResult] = {}  # by tool and arguments; an unasked call by its step
         self._warned: set[str] = set()
 
     async def request(
@@ -294,6 +294,8 @@ class LoopJournal:
                 self._unseen |= {call.name: step} if (step := self.session.started_step(call)) else {}
             await self.session.skip(self.session.name_of(call))
         for name in (name for name, _ in self.session.values("") if f"-{turn.number}.#" in name):
+            if self._on_change == "continue":  # no history shows the result of a call that the code has made itself
+                self._unseen[name.rpartition("-")[0]] = name
             await self.session.skip(name)
 
     def _next_turn(self, request: WireRequest) -> _Turn | None:
@@ -360,14 +362,17 @@ class LoopJournal:
             arguments = rule.name, base.digest(given)
             if rule.policy.replay == "unsafe":
                 new = self._place(rule, given, id_)
-                if isinstance(new.position, str) and arguments in self._finished:
-                    self.warn(f"The loop calls {rule.name} again, but the model has not asked to. It is not repeated.")
-                    return self._finished[arguments]
+                # An unasked call in a later turn may follow a reply that asks for it in plain text.
+                earlier = self._finished.get(arguments) or self._finished.get(self.session.name_of(new))
+                if isinstance(new.position, str) and earlier:
+                    self.warn(f"The code calls {rule.name} again with equal arguments. It is not repeated.")
+                    return earlier
                 await self._catch_up(lambda: self._is_recorded(self._place(rule, given, id_)), call=new)
             call = self._place(rule, given, id_)
             if isinstance(call.position, str):
                 if (result := await self._run(rule, call, work)).error is not None:
                     raise ToolError(result.error.type, result.error.message)
+                self._finished[self.session.name_of(call)] = result
                 return result
             results = self._turns[call.turn].results
             if (result := results.get(call.position)) is None:
@@ -383,7 +388,7 @@ class LoopJournal:
     async def _run(
         self, rule: ToolRule, call: AdapterCall, work: Callable[[], Awaitable[AdapterResult]]
     ) -> AdapterResult:
-        unseen = rule.policy.replay == "unsafe" and self._unseen.get(rule.name)
+        unseen = rule.policy.replay == "unsafe" and (self._unseen.get(rule.name) or self._dispatched_again(call))
         # A call that no model has asked for may be the loop's fallback for any tool.
         offered = journaled_names if isinstance(call.position, int) else ()
         call = replace(call, parameters=rule.parameters, unseen_turns=self._unseen_turns(call.turn), offered=offered)
@@ -404,6 +409,12 @@ class LoopJournal:
             except GraphSuspended:
                 if live:
                     raise
+
+    def _dispatched_again(self, call: AdapterCall) -> str | None:
+        """Return the step of a model's call that an unasked call repeats with more arguments, such as a nonce."""
+        turns = (turn for turn in self._turns.values() if not turn.is_answered and isinstance(call.position, str))
+        made = [each for turn in turns for each in turn.made_calls(call.name)]
+        return next(map(self.session.name_of, _fitting(made, cast("dict[str, Any]", call.input), None)), None)
 
     def _blocks_with_conversation(self, turn: _Turn) -> set[str]:
         """Return the blocks of a larger run that have had a turn's conversation, possibly after other requests."""

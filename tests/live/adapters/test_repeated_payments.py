@@ -395,6 +395,70 @@ def test_a_loop_that_repeats_the_calls_of_a_reply_does_not_pay_again(book, provi
     assert any("not repeated" in str(warning.message) for warning in recwarn)
 
 
+def refunds():
+    """Return a journaled tool, and the list of the orders that it has refunded."""
+    paid = []
+
+    def refund(order: int, nonce: int = 0) -> str:
+        paid.append(order)
+        return f"refunded {order}"
+
+    return *journaled_tools([refund]), paid
+
+
+def approvals_denied(book, work):
+    """Execute `work` in a thread, deny every approval that it asks for, and return their number."""
+    with ThreadPoolExecutor() as pool:
+        done, denied = pool.submit(work), set()
+
+        def deny():
+            for item in (item for item in book.pending() if item.kind == "approval"):
+                book.get("r").deny(item.subject)
+                denied.add(item.subject)
+            return done.done()
+
+        wait_until(deny, 20)
+        with suppress(ToolError):
+            done.result()
+    return len(denied)
+
+
+@pytest.mark.filterwarnings("ignore:.*model request")
+def test_equal_calls_that_a_block_makes_itself_are_one(book, recwarn):
+    tool, paid = refunds()
+    with journaled("r"):
+        assert [tool(42), tool(42), tool(43)] == ["refunded 42", "refunded 42", "refunded 43"]
+    assert paid == [42, 43]
+    assert any("not repeated" in str(warning.message) for warning in recwarn)
+
+
+def test_a_loop_needs_an_approval_to_repeat_a_call_with_a_new_nonce(book, provider):
+    tool, paid = refunds()
+    provider.say(calls(REFUND))
+
+    def loop():
+        with openai.OpenAI() as client, journaled("r"):
+            client.chat.completions.create(model="gpt-5", messages=[{"role": "user", "content": "Refund me."}])
+            tool(order=42, nonce=1)
+            tool(order=42, nonce=2)
+
+    assert (approvals_denied(book, loop), paid) == (1, [42])
+
+
+def test_a_block_that_continues_needs_an_approval_to_repeat_its_own_call(book, provider):
+    tool, paid = refunds()
+    provider.say(Answer(FINAL), Answer(FINAL))
+
+    def block(message):
+        with suppress(Crash), openai.OpenAI() as client, journaled("r", on_change="continue"):
+            client.chat.completions.create(model="gpt-5", messages=[{"role": "user", "content": message}])
+            tool(42)
+            raise Crash
+
+    block("It is 9:00.")
+    assert (approvals_denied(book, lambda: block("It is 9:05.")), paid) == (1, [42])
+
+
 def test_equal_calls_of_an_agent_with_an_output_function_are_one(book, recwarn):
     paid = []
 
