@@ -61,7 +61,7 @@ class Kernel:
             "LEDGER": str(folder / "ledger"),
             **environment,
         }
-        path = [environment.get("PYTHONPATH", ""), str(TESTS.parent), str(TESTS), os.environ.get("PYTHONPATH", "")]
+        path = [environment.get("PYTHONPATH", ""), os.environ.get("PYTHONPATH", ""), str(TESTS.parent), str(TESTS)]
         self._environment["PYTHONPATH"] = os.pathsep.join(filter(None, path))
         if python == sys.executable:
             self._python, self._environment = system.interpreter(self._environment)

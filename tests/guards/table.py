@@ -1419,7 +1419,7 @@ _SECOND_PAYMENTS = (
         "adapters/any_library/matching.py",
         "if isinstance(new.position, str) and earlier:",
         "if False:",
-        "live/adapters/test_repeated_payments.py::test_a_loop_that_repeats_the_calls_of_a_reply_does_not_pay_again",
+        "live/adapters/test_repeated_payments.py::test_a_loop_that_repeats_the_calls_of_a_reply_does_not_pay_again[43-payments1]",
     ),
     Guard(
         "second payments: a step that has moved is refused",
