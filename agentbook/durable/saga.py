@@ -278,8 +278,8 @@ class Sagas:
         if step is not None and (step.final_record is not None or step.outcome_unknown) and step.saga != saga:
             where = f"in saga {step.saga!r}" if step.saga is not None else "outside of a saga"
             raise ConfigError(
-                f"Step {call.name!r} is already recorded {where}, and its effect may remain. If this call is new work, "
-                "give it another name: it is then executed as part of this saga."
+                f"Step {call.name!r} is already recorded {where}, and its effect may remain. If it is the same work, "
+                "move the call back. If it is new work, give it another name: it is then executed in this saga."
             )
         if step is not None and step.final_record is not None:
             return

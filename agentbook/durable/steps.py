@@ -46,6 +46,7 @@ from agentbook.errors import (
     ConfigError,
     HaltSignal,
     InvalidInput,
+    JournalError,
     OutcomeUnknown,
     PayloadTooLarge,
     RollingBack,
@@ -138,6 +139,9 @@ class Steps:
         try:
             return codec.decode(record.value, call.returns)
         except Exception as error:
+            if isinstance(error, JournalError):
+                advice = "Fix the value's class or the function's return annotation, and resume."
+                error.args = (f"Cannot restore the result of step {call.asked!r}. {advice} {error}",)
             execution_behind(call).withhold(self.facts, call, error)
             raise
 

@@ -414,6 +414,11 @@ class PastCall:
         return self.result is None or leaves_unknown(self.result)
 
     @property
+    def is_unsafe(self) -> bool:
+        """True if the call started as unsafe, or ended as interrupted because its tool is no longer declared safe."""
+        return bool((self.intent and self.intent.replay == "unsafe") or (self.result and self.result.interrupted))
+
+    @property
     def happened(self) -> bool:
         if self.resolution is not None:
             return self.resolution.outcome == "happened"

@@ -168,7 +168,7 @@ def _calls_in(fold: Fold, unmatched: Iterable[PastCall], *, is_live: bool, is_re
     # A key has several intents if a call ran again after `did_not_happen`. Only the newest counts.
     for key, call in () if is_settled else (replaced | {call.key: call for call in started_calls(fold)}).items():
         intent = call.intent
-        if intent is None or intent.replay == "safe" or fold.facts.is_compensated(intent.seq):
+        if intent is None or not call.is_unsafe or fold.facts.is_compensated(intent.seq):
             continue
         if call.outcome_unknown:
             if call.result is not None or call.abandoned or intent.claim != running:

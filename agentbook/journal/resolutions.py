@@ -201,7 +201,9 @@ def _calls(fold: Fold, subject: str) -> list[Call]:
 
 
 def _is_unknown(calls: Sequence[Call]) -> bool:
-    return bool(calls) and calls[-1].outcome_unknown and start_of(calls[-1]).replay == "unsafe"
+    if not calls or not (call := calls[-1]).outcome_unknown:
+        return False
+    return start_of(call).replay == "unsafe" if isinstance(call, NamedStep) else call.is_unsafe
 
 
 def _last_resolution(calls: Sequence[Call]) -> Resolution | None:

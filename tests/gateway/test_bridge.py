@@ -402,6 +402,17 @@ def test_a_remote_worker_cannot_repeat_a_call_whose_outcome_is_unknown(worker, o
     assert [task.put(f"calls/{n}/tools", calls)[0]["do"] for n in (0, 1)] == ["use", "run"]
 
 
+def test_a_call_that_was_interrupted_while_declared_safe_blocks_its_unsafe_repetition(worker):
+    worker.start().put("calls/0/tools", [PAY | {"replay": "safe"}])
+    task = worker.take_over()
+    assert task.put("calls/0/tools", [PAY])[0]["why"] == "interrupted"
+    assert task.put("calls/1/tools", [PAY]) == (409, "waiting")
+    (asked,) = worker.run.pending(20)
+    (unknown,) = asked.unknown
+    worker.run.resolve(unknown.subject, did_not_happen=True)
+    assert not worker.run.pending(20)[0].unknown
+
+
 def test_a_call_in_doubt_must_be_resolved_before_a_new_attempt(worker):
     calls = [PAY | {"on_unknown": "halt"}]
     task = worker.start()

@@ -1380,6 +1380,13 @@ _SECOND_PAYMENTS = (
         "notebook/test_turn_cells.py::test_a_cell_without_an_id_pays_again_only_if_asked",
     ),
     Guard(
+        "second payments: a call that is no longer declared safe blocks its repetition",
+        "journal/fold.py",
+        " or (self.result and self.result.interrupted))",
+        ")",
+        "gateway/test_bridge.py::test_a_call_that_was_interrupted_while_declared_safe_blocks_its_unsafe_repetition",
+    ),
+    Guard(
         "second payments: no step follows a cell's unfinished rollback",
         "durable/saga.py",
         "execution_behind(call).withhold(facts, call, aborted)",

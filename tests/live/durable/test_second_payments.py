@@ -360,6 +360,14 @@ def test_a_halted_step_of_a_workflow_is_resolved_by_its_name(book):
     assert run.wait(20) == "receipt"
 
 
+async def test_a_result_of_the_wrong_type_names_its_step(book):
+    def charge() -> dict:
+        return "paid"
+
+    with pytest.raises(JournalError, match="step 'card'"):
+        await in_cell(book, lambda run: run.step("card", charge))
+
+
 @pytest.mark.parametrize("name", ["card", "invoice"])
 def test_a_retry_does_not_let_a_handler_repeat_its_step_as_a_tool(new_book, name):
     bank, book = Bank(), new_book(catch_up_timeout=0.3)
