@@ -121,7 +121,8 @@ class Batch:
         # These make it another run, which could not be resumed.
         if run.type != self.what.name or (not run.ended and run.fork != self.fork):
             other = f"`{run.type}`" if run.type != self.what.name else "other values of live or pretend"
-            raise OperationRejected(f"Batch {self.name!r} was started with {other}. Use another name.", "run_conflict")
+            advice = "Use another name to run every row again, including its unsafe calls."
+            raise OperationRejected(f"Batch {self.name!r} was started with {other}. {advice}", "run_conflict")
         if not self.provenance.is_comparable(started_with):
             changes = "the Python version, so the code cannot be compared"
         else:

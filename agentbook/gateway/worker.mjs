@@ -10,6 +10,7 @@ function isLost(error, seen = new Set()) {
   if (!(error instanceof Object) || seen.has(error)) return false;
   seen.add(error);
   if (/Timeout|Abort|ABORT|TIMEOUT|ETIMEDOUT|ECONNRESET|EPIPE|SOCKET|LENGTH_MISMATCH|PREMATURE_CLOSE/.test([error.name, error.constructor?.name, error.code])) return true;
+  if (error.killed === true || typeof error.signal === "string") return true; // a child process
   if ([error.status, error.statusCode, error.response?.status].some((status) => status === 502 || status === 504)) return true;
   return [error.cause, error.errors].flat().some((inner) => isLost(inner, seen));
 }

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import cast
 
 from agentbook.codec.exceptions import http_status
-from agentbook.errors import NotStarted, OutcomeUnknown
+from agentbook.errors import NotStarted, OutcomeUnknown, ToolError
 from agentbook.journal.records import ErrorOutcome
 from agentbook.journal.tool_results import error_info
 
@@ -174,6 +174,8 @@ def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> b
         return not _members(error)  # cancelled, interrupted, or an agentbook signal
     if isinstance(error, OutcomeUnknown | EOFError) or _is_transport(error):
         return True
+    if isinstance(error, ToolError) and error.type == OutcomeUnknown.__name__:
+        return True  # an inner run has recorded it, and the original error is gone
     if isinstance(error, OSError) and error.errno in _UNREACHED:
         return True
     if type(error) is RuntimeError and "attached to a different loop" in str(error):

@@ -270,10 +270,12 @@ async def resolve(
     if snapshot.status == "purged":
         raise RunEnded(f"Run {run} was purged.")
     name = snapshot.step_name
-    if "." not in subject:
+    if subject not in ("", run) and "." not in subject:
         subject = step_key(run, name, subject)
     if subject.split(".")[:2] != [run, name]:
-        raise OperationRejected(f"Run {run} has no call {subject!r}. `pending()` lists the keys.", "not_halted")
+        raise OperationRejected(
+            f"Run {run} has no call {subject!r}. Pass a step's name, or a key such as {run}.{name}.0.1", "not_halted"
+        )
     root = await storage.load(connection, root_of(run)) if snapshot.parent is not None else current
 
     async def is_idle() -> bool:

@@ -1387,6 +1387,13 @@ _SECOND_PAYMENTS = (
         "gateway/test_bridge.py::test_a_call_that_was_interrupted_while_declared_safe_blocks_its_unsafe_repetition",
     ),
     Guard(
+        "second payments: an unknown outcome of an inner run stays unknown",
+        "journal/error_outcomes.py",
+        "isinstance(error, ToolError) and error.type == ",
+        "False and error.type == ",
+        "unit/durable/test_step_outcomes.py::test_an_interruption_is_unknown",
+    ),
+    Guard(
         "second payments: no step follows a cell's unfinished rollback",
         "durable/saga.py",
         "execution_behind(call).withhold(facts, call, aborted)",

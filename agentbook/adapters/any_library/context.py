@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Coroutine, Generator
 from concurrent import futures
@@ -39,12 +40,14 @@ class OpenBlock:
     """
 
     def __init__(self, journal: LoopJournal) -> None:
-        self.journal = journal
+        self.journal, self._pid = journal, os.getpid()
         self.refusal: BaseException | None = None
         self.is_closed = self.is_abandoned = self.in_generator = False
         self._waiting: set[CallerStep[Any]] = set()
 
     def step(self, method: Callable[..., Coroutine[Any, Any, T]], *args: object) -> CallerStep[T]:
+        if os.getpid() != self._pid:
+            raise UsageError("A forked process cannot use its parent's journaled block. Use a thread pool instead.")
         if self.refusal is not None:
             raise BlockStopped(self.refusal)
         if self.is_closed:

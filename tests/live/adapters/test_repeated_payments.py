@@ -3,6 +3,9 @@
 import asyncio
 import contextvars
 import json
+import os
+import signal
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
@@ -430,6 +433,21 @@ def test_equal_calls_that_a_block_makes_itself_are_one(book, recwarn):
         assert [tool(42), tool(42), tool(43)] == ["refunded 42", "refunded 42", "refunded 43"]
     assert paid == [42, 43]
     assert any("not repeated" in str(warning.message) for warning in recwarn)
+
+
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="this platform cannot fork")
+@pytest.mark.filterwarnings("ignore:.*model request", "ignore:.*use of fork")
+def test_a_forked_process_is_refused_the_tools_of_its_parents_block(book):
+    tool, _ = refunds()
+    with journaled("r"):
+        if (child := os.fork()) == 0:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
+            signal.alarm(10)
+            try:
+                tool(42)
+            finally:
+                os._exit(7 if isinstance(sys.exception(), UsageError) else 0)
+        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
 
 
 def test_a_loop_needs_an_approval_to_repeat_a_call_with_a_new_nonce(book, provider):

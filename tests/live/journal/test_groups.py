@@ -181,7 +181,7 @@ def test_child_run_does_not_count_as_a_task_of_the_workflow(book, registered):
         book.register(child)
     (run := book.start(parent)).wait(20)
     # As in a replay, in which the child does not run again.
-    assert [record.branch for record in run.journal() if record.kind == "step.value"] == [[1]]
+    assert [record.branch for record in run.journal() if getattr(record, "name", "") == "first task"] == [[1]]
 
 
 async def test_fenced_holder_passes_no_lost_value_to_a_book(runs, stuck, book):
