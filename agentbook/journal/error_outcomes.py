@@ -38,7 +38,8 @@ UNKNOWN_ERRORS = frozenset(
 
 _TIMEOUT = re.compile("Time[Oo]ut|TIMEOUT|TimedOut|DeadlineExceeded")
 _TRANSPORT = re.compile(
-    f"{_TIMEOUT.pattern}|Disconnect|(Connect|Connection|Network|Transport)(Error|Exception|Fail|Lost|Closed|Reset)"
+    f"{_TIMEOUT.pattern}|Disconnect|StreamClosed|"
+    "(Connect|Connection|Network|Transport)(Error|Exception|Fail|Lost|Closed|Reset)"
 )
 """Matches the class names that libraries give to timeouts and connection errors."""
 
