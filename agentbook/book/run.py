@@ -396,7 +396,7 @@ class Run(Readable):
         whenever the run is waiting or halted; that neither executes it nor answers a pending approval.
 
         Args:
-            subject: the call's key, as shown by the halt, or the name of a step.
+            subject: the call's key, as shown by the halt, or the name of a step if it contains no dot.
             value: the call succeeded and returned this value, which may be None.
             error: the call failed with this error.
             did_not_happen: the call had no effect, so it runs again with the same idempotency key.

@@ -104,9 +104,9 @@ class UnmatchedCalls:
                 continue
             if (not name or is_retry) and not facts.retried.isdisjoint(marker.after):
                 continue  # it followed an error that the user has retried: the code may take another path now
-            is_same_code = facts.code_changed < marker.seq and name != (marker.asked or marker.name)
-            if name and call is None and marker.attempt != writer.place.attempt and is_same_code:
-                continue  # a new attempt asks the model again, whose tool calls may differ, and the step is yet to come
+            is_yet_to_come = facts.code_changed < marker.seq and name != (marker.asked or marker.name)
+            if name and call is None and marker.attempt != writer.place.attempt and is_yet_to_come:
+                continue  # a new attempt asks the model again, whose tool calls may differ
             if _counts(facts, recorded):
                 yield marker
 

@@ -1347,7 +1347,7 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a new attempt of changed code waits for a handler's step",
         "durable/replay_catch_up.py",
-        " and is_same_code:",
+        " and is_yet_to_come:",
         ":",
         "live/durable/test_second_payments.py::test_a_retry_does_not_let_a_handler_repeat_its_step_as_a_tool",
     ),

@@ -47,7 +47,7 @@ class OpenBlock:
 
     def step(self, method: Callable[..., Coroutine[Any, Any, T]], *args: object) -> CallerStep[T]:
         if os.getpid() != self._pid:
-            raise UsageError("A forked process cannot use its parent's journaled block. Use a thread pool instead.")
+            raise UsageError("A forked process cannot use its parent's journaled block. Use a ThreadPoolExecutor.")
         if self.refusal is not None:
             raise BlockStopped(self.refusal)
         if self.is_closed:

@@ -435,7 +435,6 @@ def test_equal_calls_that_a_block_makes_itself_are_one(book, recwarn):
     assert any("not repeated" in str(warning.message) for warning in recwarn)
 
 
-@pytest.mark.skipif(not hasattr(os, "fork"), reason="this platform cannot fork")
 @pytest.mark.filterwarnings("ignore:.*model request", "ignore:.*use of fork")
 def test_a_forked_process_is_refused_the_tools_of_its_parents_block(book):
     tool, _ = refunds()
