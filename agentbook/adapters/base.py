@@ -60,12 +60,13 @@ from agentbook.durable.approval_edits import schema_of, with_changes
 from agentbook.durable.approvals import REFUSED
 from agentbook.durable.code_execution import CodeExecution
 from agentbook.durable.code_tasks import UserLoop
+from agentbook.durable.other_runs import admit_run, in_run
 from agentbook.durable.provenance import Provenance, provenance_of
 from agentbook.durable.reconcilers import fence_argument, has_no_effect
 from agentbook.durable.step_functions import Reconcile, StepCall
 from agentbook.durable.step_identity import is_serializable
 from agentbook.durable.step_roles import WithRole
-from agentbook.durable.workflow_context import WorkflowContext, admit_run, pin_before_run
+from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.errors import (
     CancelSignal,
     ConfigError,
@@ -95,8 +96,8 @@ from agentbook.wrappers import reduce_state, reducers, register_wrapper
 __all__ = [
     "RECORDED", "AdapterCall", "AdapterReply", "AdapterResult", "AgentSession", "AnswerStopped", "CallerStep",
     "ConversationTurn", "DeferredCalls", "DepsSnapshot", "InvocationCheck", "MissingExtra", "OnUnknown", "Replay",
-    "RequestLimitReached", "RunningCall", "Sent", "ServerSessions", "SessionAgent", "ToolPolicy", "admit_run",
-    "as_json", "check_run_id", "digest", "is_serializable", "is_table_or_picture", "reduce_state", "reducers",
+    "RequestLimitReached", "RunningCall", "Sent", "ServerSessions", "SessionAgent", "ToolPolicy", "as_json",
+    "check_run_id", "digest", "in_run", "is_serializable", "is_table_or_picture", "reduce_state", "reducers",
     "register_wrapper", "running_call", "schema_of", "stream_proxy", "typed_fields", "variable_name", "warn",
     "warn_changed_deps", "warn_lost_type", "with_changes", "without_journal",
 ]  # fmt: skip
@@ -211,7 +212,7 @@ class AgentSession:
 
         async def hold() -> None:
             try:
-                await asyncio.create_task(pin_before_run(run_id), context=caller)
+                await asyncio.create_task(admit_run(run_id), context=caller)
                 async with cls.open(agent, run_id, book=book) as session:
                     opened.set_result(session)
                     await asyncio.wrap_future(released)

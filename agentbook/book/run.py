@@ -25,6 +25,7 @@ from agentbook.book.operations import Command, P, T
 from agentbook.book.outcome import RunInfo, RunResult, check_tree, has_work, info_of, next_pending, result_of, summary
 from agentbook.book.typed_answers import NOT_GIVEN, Input, read
 from agentbook.book.waiting_reasons import outcome_with_reasons
+from agentbook.durable.other_runs import awaiting_run
 from agentbook.durable.provenance import warn
 from agentbook.errors import RunNotFound, RunWaiting, UsageError
 from agentbook.experiments.forks import NO_VALUE, ending_note, refuse_in_fork, running_fork
@@ -138,7 +139,8 @@ class Run(Readable):
             future.cancel()
 
     def __await__(self) -> Generator[object, None, object]:
-        return awaited(self._outcome(), detached(self.id)).__await__()
+        with awaiting_run(self.id):
+            return (yield from awaited(self._outcome(), detached(self.id)).__await__())
 
     def _outcome(self, *, until_pause: bool = False, plain: bool = False) -> concurrent.futures.Future[object]:
         async def outcome() -> object:

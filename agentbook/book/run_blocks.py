@@ -29,12 +29,13 @@ from agentbook.book.waiting_reasons import watch
 from agentbook.durable.agent_calls import CANCELLED_BY_CELL
 from agentbook.durable.code_execution import CodeExecution, execution_of
 from agentbook.durable.code_tasks import CodeTask, active_task, blocks, cell_block, code_of
+from agentbook.durable.other_runs import in_run
 from agentbook.durable.parallel import Completed
 from agentbook.durable.pausing import raise_overdue
 from agentbook.durable.questions_and_sleeps import seconds_of
 from agentbook.durable.saga import Saga
 from agentbook.durable.step_functions import StepCall, Task, identity, step_call
-from agentbook.durable.workflow_context import WorkflowContext, admit_run, pin_before_run
+from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.durable.workflow_control import WorkflowControl
 from agentbook.errors import ConfigError, HeldElsewhere, JournalError, RollingBack
 from agentbook.experiments.forks import refuse_in_fork, running_fork
@@ -268,7 +269,8 @@ class InCells(BookBase):
             ...         await run.step("send", shop.send, invoice)
             ...         await run.complete(invoice)
         """
-        async with _in_block(self, run_id, takeover=takeover, wait=wait) as entered:
+        self.check_open()
+        async with in_run(check_run_id(run_id)), _in_block(self, run_id, takeover=takeover, wait=wait) as entered:
             yield entered
 
     @overload
@@ -316,7 +318,8 @@ class InCells(BookBase):
         delivery = step_call("event", fn, args, in_cell=True)
         event = functools.partial(WorkflowControl.handle_event, fn=fn, args=args, replay=replay, timeout=timeout)
         handle = functools.partial(self.cells.once, run, title, event, takeover=takeover)
-        value, step = await _when_free(self, run, handle, f"book.once({title!r}, …, takeover=True)", wait=wait)
+        async with in_run(run, is_safe=replay == "safe"):
+            value, step = await _when_free(self, run, handle, f"book.once({title!r}, …, takeover=True)", wait=wait)
         if other := _difference(step, delivery):
             warnings.warn(
                 f"Event {title!r} was already handled {other}, so the first result is returned. If this is different "
@@ -385,8 +388,12 @@ def enclosing_run() -> CellRun | WorkflowContext | None:
 @asynccontextmanager
 async def visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellRun]:
     """Like `Book.run`, but admit one caller in this process at a time, and release the run afterwards."""
-    await admit_run(run)
-    await pin_before_run(run)  # while the caller is still known
+    async with in_run(run), _visit(book, run, agent) as entered:
+        yield entered
+
+
+@asynccontextmanager
+async def _visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellRun]:
     visits, own = book.cells.visits, Future[None]()
     own.set_running_or_notify_cancel()  # so that a waiter cannot cancel it
     while (other := visits.setdefault(run, own)) is not own:
@@ -412,8 +419,6 @@ async def visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellRun]
 async def _when_free(
     book: BookBase, run: str, enter: Callable[[], Coroutine[Any, Any, T]], takeover: str, *, wait: bool
 ) -> T:
-    await admit_run(run)
-    await pin_before_run(run)
     while True:
         try:
             return await awaited(book.user.submit(enter()), detached(run))

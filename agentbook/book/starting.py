@@ -24,8 +24,8 @@ from agentbook.book.loop_thread import process_kind, refuse_on_our_loops
 from agentbook.book.notebook_origin import here, name_now, warn_if_foreign, whose
 from agentbook.book.run import Run
 from agentbook.clock import SystemClock
+from agentbook.durable.other_runs import admit_run
 from agentbook.durable.provenance import ChangeWarnings, provenance_of, warn
-from agentbook.durable.workflow_context import admit_run, pin_before_run
 from agentbook.errors import ConfigError, MissingExtra, NotFound, OperationRejected, UsageError
 from agentbook.experiments.forks import started_in_fork
 from agentbook.ids import check_run_id, new_run_id, root_of
@@ -426,7 +426,7 @@ class Starting(BookBase):
         If `started` is None, any worker that has the run's code may execute it.
         """
         self.check_open()
-        await pin_before_run(first.run)
+        await admit_run(first.run)
         started = None if first.by_name else started
         known, within = self.worker.known, None if detached else within_run(self.id)
         if within is not None and await note_start(self.connection, within.run):

@@ -375,10 +375,12 @@ class MatchedSteps:
         first_variants: the first call with mutable values among equal ones: its name in the journal, and its values.
         mutating: the unsafe calls that have changed an argument or still may, by `argument_objects`.
         finished: the tasks that have received the outcome of each unsafe step.
+        runs: the step that records the start of each other run, by the id of that run.
     """
 
     __slots__ = (
-        "finished", "first_callers", "first_requests", "first_variants", "mutating", "requests", "shifts", "values",
+        "finished", "first_callers", "first_requests", "first_variants", "mutating", "requests", "runs", "shifts",
+        "values",
     )  # fmt: skip
 
     def __init__(self, *, in_cell: bool) -> None:
@@ -390,3 +392,4 @@ class MatchedSteps:
         self.first_variants: dict[tuple[str, str], tuple[str, Digests]] = {}
         self.mutating: dict[Hashable, StepCall] = {}
         self.finished: dict[str, list[CodeTask]] = {}
+        self.runs: dict[str, str] = {}

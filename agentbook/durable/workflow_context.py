@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast, overload
 from agentbook import codec
 from agentbook.durable import agent_calls, parallel
 from agentbook.durable.code_execution import CodeExecution, execution_of
-from agentbook.durable.code_tasks import CodeTask, active_task, blocks, library
+from agentbook.durable.code_tasks import CodeTask, active_task, library
 from agentbook.durable.code_timers import CodeTimer
 from agentbook.durable.execution_context import NO_SERVICES, ExecutionContext
 from agentbook.durable.gate import ForkDiverged
@@ -24,7 +24,6 @@ from agentbook.durable.parallel import Completed
 from agentbook.durable.pausing import PauseCoordinator, UsageChecks
 from agentbook.durable.provenance import ChangeWarnings
 from agentbook.durable.questions_and_sleeps import QuestionsAndSleeps, checked_instant, instant_after, seconds_of
-from agentbook.durable.reconcilers import has_no_effect
 from agentbook.durable.saga import Saga, Sagas
 from agentbook.durable.step_functions import (
     AgentLike,
@@ -37,18 +36,16 @@ from agentbook.durable.step_functions import (
     named_arguments,
     running_steps,
     step_call,
-    step_stack,
 )
 from agentbook.durable.step_matching import StepMatcher, take_back
-from agentbook.durable.step_roles import WithRole
 from agentbook.durable.steps import HeldStep, StepOutcome, Steps
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import ConfigError, HaltSignal, JournalError, ResumeHalt, Signal, StepMismatch
-from agentbook.ids import OTHER_RUN, step_key
+from agentbook.ids import step_key
 from agentbook.journal.approval_requests import approval_id, approval_prompt
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fenced_writer import Writer
-from agentbook.journal.records import Answer, Mismatch, Observed, Replay, Role, StepAbandoned
+from agentbook.journal.records import Answer, Mismatch, Replay, StepAbandoned
 from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.journal.workflow_records import Asked, NamedRecords
 from agentbook.wrappers import ForeignAgent
@@ -71,32 +68,6 @@ async def leave_run() -> None:
     writer, loop = ahead_of
     if writer.behind:
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(writer.decide_pending(), loop))
-
-
-async def pin_before_run(other: str) -> None:
-    """Pin the errors that the calling code may have seen, because the run that it starts may be their fallback.
-
-    Call it before the run `other` exists, on any loop. Raises as `Writer.append`.
-    """
-    tasks = active_task.get(), *(caller for _, _, caller in step_stack.get())
-    # A cell cannot tell which of its tasks has started a thread, so the errors of all of them count.
-    cells = [(cast("CodeExecution", block), None) for block in blocks.get() if not block.left]
-    for execution, task in (*cells, *((execution_of(task), task) for task in tasks if task)):
-        if (run := cast("WorkflowContext", execution.run)).id != other:
-            await run._pin(execution, task)  # pyright: ignore[reportPrivateUsage] - of one module
-
-
-async def admit_run(other: str) -> None:
-    """Pass the start of the run or batch `other` through the gate, if the code of a workflow or a handler starts it.
-
-    That run may pay, so it is recorded as an unsafe step, which a replay must match. Raises as `WorkflowContext.step`.
-    """
-    if (task := active_task.get()) is not None and not step_stack.get():
-        await cast("WorkflowContext", execution_of(task).run)._admit_run(other)  # pyright: ignore[reportPrivateUsage] - of one module
-
-
-async def _mark_run(run: str) -> str:
-    return run
 
 
 class WorkflowContext:
@@ -168,31 +139,6 @@ class WorkflowContext:
                 with suppress(asyncio.CancelledError):  # a timeout must not drop the result that the caller has now
                     await asyncio.wait([writing])
             writing.result()
-
-    @library
-    async def _pin(self, execution: CodeExecution, task: CodeTask | None) -> None:
-        """Pin the errors and timeouts that are visible to `task`. Call it on any loop."""
-
-        def unpinned() -> list[int]:
-            return sorted(set(execution.visible_errors(task)) - self._named.facts.pinned_errors)
-
-        async def record() -> None:
-            async with self._pausing.active_call():
-                for cancelled in execution.cancelled_calls:
-                    await self._waits.pin_cancelled_calls(cancelled.task)
-                if after := unpinned():
-                    await self._journal.writer.append(Observed(after=after))
-
-        if (execution.cancelled_calls or unpinned()) and not (self._checks.ended or self._journal.cancelled):
-            await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(record(), self._loop))
-
-    async def _admit_run(self, other: str) -> None:
-        execution, key = self._execution, (OTHER_RUN, other)
-        is_own_code = self._journal.execution is execution and asyncio.get_running_loop() is self._loop
-        cleans_up = execution.over or self._journal.stopped or self._context.undoing is not None
-        if is_own_code and not (cleans_up or other == self.id or execution.counts[key]):
-            await self.step(OTHER_RUN, WithRole(_mark_run, Role(kind="internal")), other, reconcile=has_no_effect)
-            execution.counts[key] = 1
 
     @property
     def _execution(self) -> CodeExecution:

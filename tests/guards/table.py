@@ -1121,14 +1121,14 @@ _REPLAY = (
     Guard(
         "another run pins the errors before it: start",
         "book/starting.py",
-        "        await pin_before_run(first.run)\n",
+        "        await admit_run(first.run)\n",
         "",
         "live/durable/test_other_runs_and_overrides.py::test_an_error_is_pinned_by_a_fallback_in_another_run",
     ),
     Guard(
         "another run pins the errors before it: once and blocks",
-        "book/run_blocks.py",
-        "    await pin_before_run(run)\n",
+        "durable/other_runs.py",
+        "    await admit_run(other)\n",
         "",
         "live/durable/test_other_runs_and_overrides.py::test_an_error_is_pinned_by_a_fallback_in_another_run",
     ),
@@ -1332,9 +1332,9 @@ _SECOND_PAYMENTS = (
     ),
     Guard(
         "second payments: a workflow's start of another run passes the gate",
-        "durable/workflow_context.py",
-        "if is_own_code and not (",
-        "if False and not (",
+        "durable/other_runs.py",
+        "if not (cleans_up or",
+        "if not (True or",
         "live/durable/test_other_runs_and_overrides.py::test_a_payment_that_moves_out_of_another_run_halts_the_workflow",
     ),
     Guard(
@@ -1368,7 +1368,7 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a block that continues does not repeat its own call",
         "adapters/any_library/matching.py",
-        "self._unseen[name.rpartition(\"-\")[0]] = name",
+        'self._unseen[name.rpartition("-")[0]] = name',
         "pass",
         "live/adapters/test_repeated_payments.py::test_a_block_that_continues_needs_an_approval_to_repeat_its_own_call",
     ),
@@ -1392,6 +1392,13 @@ _SECOND_PAYMENTS = (
         "isinstance(error, ToolError) and error.type == ",
         "False and error.type == ",
         "unit/durable/test_step_outcomes.py::test_an_interruption_is_unknown",
+    ),
+    Guard(
+        "second payments: a timeout around another run refuses a fallback",
+        "durable/other_runs.py",
+        "    abandoned.calls_started([step], caller)\n",
+        "",
+        "live/durable/test_other_runs_and_overrides.py::test_a_timeout_around_another_run_halts_the_workflow_before_its_fallback",
     ),
     Guard(
         "second payments: no step follows a cell's unfinished rollback",

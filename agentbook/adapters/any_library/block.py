@@ -79,29 +79,23 @@ class journaled:  # noqa: N801 - used as a function
         self._release(self._leave(), error)
 
     async def __aenter__(self) -> None:
-        with self._entering() as stack:
-            if self._run_id is None:
-                self._enclosed = AsyncExitStack()
-                session = await self._enclosed.enter_async_context(AgentSession.open(self._name))
-            else:
-                await base.admit_run(self._run_id)
-                # The session gets a loop of its own, so that this one may also call synchronous tools and clients.
-                caller = contextvars.copy_context()
-                holding = _in_thread(lambda: caller.run(self._hold))
-                try:
-                    session = await asyncio.wrap_future(holding)
-                except asyncio.CancelledError:
-                    holding.add_done_callback(lambda _: _in_thread(self._held.close))
-                    raise
-            self._join(stack, session)
+        async with AsyncExitStack() as enclosed:
+            with self._entering() as stack:
+                if self._run_id is None:
+                    session = await enclosed.enter_async_context(AgentSession.open(self._name))
+                else:
+                    await enclosed.enter_async_context(base.in_run(self._run_id))
+                    session = await self._hold_in_thread()
+                self._join(stack, session)
+            self._enclosed = enclosed.pop_all()
 
     async def __aexit__(self, kind: Any, error: BaseException | None, traceback: Any) -> None:
         block = self._leave()
-        if self._run_id is not None:
-            await asyncio.wrap_future(_in_thread(self._release, block, error))
-            return
         async with self._enclosed:
-            await _finish(block, error)
+            if self._run_id is None:
+                await _finish(block, error)
+            else:
+                await asyncio.wrap_future(_in_thread(self._release, block, error))
             await self._enclosed.__aexit__(kind, error, traceback)
 
     @contextmanager
@@ -118,6 +112,15 @@ class journaled:  # noqa: N801 - used as a function
         self._block.in_generator = any(frame.f_code.co_flags & _GENERATOR for frame, _ in traceback.walk_stack(None))
         stack.callback(current_block.set, current_block.get())  # a generator may leave the block in another context
         current_block.set(self._block)
+
+    async def _hold_in_thread(self) -> AgentSession:
+        """Open the session on a loop of its own, so that this one may also call synchronous tools and clients."""
+        holding = _in_thread(contextvars.copy_context().run, self._hold)
+        try:
+            return await asyncio.wrap_future(holding)
+        except asyncio.CancelledError:
+            holding.add_done_callback(lambda _: _in_thread(self._held.close))
+            raise
 
     def _hold(self) -> AgentSession:
         self._held = ExitStack()

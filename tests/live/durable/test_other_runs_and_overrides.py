@@ -1,6 +1,7 @@
 """Starting another run passes the gate and pins earlier errors. An ``added`` override does not cover a later change."""
 
 import asyncio
+import contextvars
 import re
 import threading
 from contextlib import suppress
@@ -12,7 +13,7 @@ from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, journaled, tool, workflow
 from agentbook.adapters.base import AgentSession
-from agentbook.errors import RunHalted, SagaAborted, StepMismatch, UsageError
+from agentbook.errors import ResumeHalt, RunHalted, SagaAborted, StepMismatch, UsageError
 from agentbook.journal.records import Pause, Question, QuestionClosed
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -23,12 +24,16 @@ def book(new_book):
     return new_book(replay_waits=True, catch_up_timeout=1.5)
 
 
-def fallback(way, book, bank):
-    """Return a function of a run that pays by invoice in another run."""
+def fallback(way, book, bank, then=lambda: asyncio.sleep(0)):
+    """Return a function of a run that pays by invoice in another run, and awaits `then` before that run ends."""
+
+    async def charge(what):
+        bank.charge(what)
+        await then()
 
     @workflow()
     async def by_invoice(run, _):
-        return await run.step("invoice", bank.charge, "invoice")
+        return await run.step("invoice", charge, "invoice")
 
     def start():
         return book.start(by_invoice, run_id="invoice", detached=True).wait(20)
@@ -39,16 +44,18 @@ def fallback(way, book, bank):
     async def block(_):
         async with book.run("invoice") as other:
             await other.step("invoice", bank.charge, "invoice")
+            await then()
 
     async def within(session):
         async with session:
             bank.charged[:] = bank.charged or ["invoice"]
+            await then()
 
     return {
         "step": lambda run: run.step("start", start, replay="safe"),
         "thread": lambda _: asyncio.to_thread(start),
         "astart": astart,
-        "once": lambda _: book.once("invoice", bank.charge, "invoice"),
+        "once": lambda _: book.once("invoice", charge, "invoice"),
         "map": lambda _: book.amap(by_invoice, [1], name="invoices", progress=False),
         "block": block,
         "session": lambda _: within(AgentSession.open("clerk", "invoice", book=book)),
@@ -137,6 +144,56 @@ def test_a_replay_does_not_start_a_second_run_with_a_random_id(book):
     run = redeployed(book, bank, start, start)
     assert bank.charged == ["card"]
     halted(run, "start of another run")
+
+
+@pytest.mark.filterwarnings("ignore:No model request was recorded")
+@IN_ITS_OWN_CODE
+def test_a_timeout_around_another_run_halts_the_workflow_before_its_fallback(book, way):
+    bank, limits, ended = Bank(), [], threading.Event()
+
+    async def time_out():
+        loop, limit = limits[-1]
+        loop.call_soon_threadsafe(limit.reschedule, 0, context=contextvars.Context())
+        await asyncio.to_thread(ended.wait, 20)
+
+    @workflow()
+    async def checkout(run, _):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(None) as limit:
+                limits.append((asyncio.get_running_loop(), limit))
+                await fallback(way, book, bank, then=time_out)(run)
+        await run.step("wallet", bank.charge, "wallet")
+
+    run = book.start(checkout)
+    with suppress(RunHalted):
+        run.wait(20)
+    ended.set()
+    assert bank.charged == ["invoice"]
+    halted(run, "may be a fallback")
+
+
+@pytest.mark.parametrize("way", ["astart", "once"])
+@pytest.mark.parametrize(("error", "charged"), [(ValueError, ["wallet"]), (ConnectionResetError, [])])
+def test_a_fallback_follows_another_run_only_if_that_run_has_certainly_failed(book, way, error, charged):
+    bank = Bank()
+
+    def card():
+        raise error
+
+    @workflow()
+    async def by_card(run, _):
+        with suppress(ValueError):
+            await run.step("card", card)
+
+    @workflow()
+    async def checkout(run, _):
+        with suppress(Exception, ResumeHalt):
+            await (book.once("card", card) if way == "once" else await book.astart(by_card, run_id="card"))
+        await run.step("wallet", bank.charge, "wallet")
+
+    with suppress(RunHalted):
+        book.start(checkout).wait(20)
+    assert bank.charged == charged
 
 
 def test_another_run_is_no_fallback_for_a_payment_that_a_timeout_has_abandoned(book):

@@ -1,0 +1,113 @@
+"""The rules for code that starts, enters or awaits another run.
+
+That run may pay, and the calling run's journal does not see its calls. So the whole run counts as one unsafe call.
+"""
+
+# pyright: reportPrivateUsage=false
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Generator
+from contextlib import asynccontextmanager, contextmanager, nullcontext
+from typing import cast
+
+from agentbook.durable.code_execution import CodeExecution, execution_of
+from agentbook.durable.code_tasks import CodeTask, active_task, blocks, library
+from agentbook.durable.reconcilers import has_no_effect
+from agentbook.durable.step_functions import step_stack
+from agentbook.durable.step_roles import WithRole
+from agentbook.durable.workflow_context import WorkflowContext
+from agentbook.errors import RunHalted, RunWaiting
+from agentbook.ids import OTHER_RUN
+from agentbook.journal.error_outcomes import classify
+from agentbook.journal.records import Observed, Role
+
+
+async def admit_run(other: str) -> None:
+    """Record in the calling runs that their code starts or enters the run or batch `other`. Call it first, on any loop.
+
+    The own code of a workflow or a handler records an unsafe step, which passes the gate and which a replay must match.
+    Any other code only pins the errors that it may have seen, because the run may be their fallback.
+
+    Raises as `WorkflowContext.step`.
+    """
+    if (task := _workflow_task()) is not None:
+        await _record_start(execution_of(task), other)
+    tasks = active_task.get(), *(caller for _, _, caller in step_stack.get())
+    # A cell cannot tell which of its tasks has started a thread, so the errors of all of them count.
+    cells = [(cast("CodeExecution", block), None) for block in blocks.get() if not block.left]
+    for execution, task in (*cells, *((execution_of(task), task) for task in tasks if task)):
+        if _run_of(execution).id != other:
+            await _pin_errors(execution, task)
+
+
+@contextmanager
+def awaiting_run(other: str) -> Generator[None]:
+    """Wrap a wait for an admitted run. If the wait ends without the run's outcome, the gate refuses a fallback."""
+    caller, task = _workflow_task(), asyncio.current_task()
+    if caller is None or task is None or (step := execution_of(caller).matched.runs.get(other)) is None:
+        yield
+        return
+    abandoned, cancellations, has_outcome = execution_of(caller).abandoned, task.cancelling(), True
+    abandoned.calls_started([step], caller)
+    try:
+        yield
+    except BaseException as error:
+        has_outcome = not isinstance(error, RunHalted | RunWaiting) and classify(error) != "unknown"
+        raise
+    finally:
+        cancelled = task.cancelling() > cancellations
+        abandoned.calls_ended([step], caller, returned=has_outcome, cancelled=cancelled, halted=not has_outcome)
+
+
+@asynccontextmanager
+async def in_run(other: str, *, is_safe: bool = False) -> AsyncGenerator[None]:
+    """Admit a run, and treat the whole block as a wait for it. A fallback may follow a run that `is_safe`."""
+    await admit_run(other)
+    with nullcontext() if is_safe else awaiting_run(other):
+        yield
+
+
+def _run_of(execution: CodeExecution) -> WorkflowContext:
+    return cast("WorkflowContext", execution.run)
+
+
+def _workflow_task() -> CodeTask | None:
+    """Return the calling task if it is the own code of a workflow or a handler: no step, tool, thread or cell."""
+    if (task := active_task.get()) is None or step_stack.get():
+        return None
+    run = _run_of(execution_of(task))
+    return task if run._journal.execution is task.execution and asyncio.get_running_loop() is run._loop else None
+
+
+async def _record_start(execution: CodeExecution, other: str) -> None:
+    run = _run_of(execution)
+    cleans_up = execution.over or run._journal.stopped or run._context.undoing is not None
+    if not (cleans_up or other == run.id or other in execution.matched.runs):
+        call = run._call(OTHER_RUN, WithRole(_mark_run, Role(kind="internal")), (other,), {}, reconcile=has_no_effect)
+        await run._perform(call)
+        execution.matched.runs[other] = call.name
+
+
+async def _mark_run(run: str) -> str:
+    return run
+
+
+@library
+async def _pin_errors(execution: CodeExecution, task: CodeTask | None) -> None:
+    """Pin the errors and timeouts that are visible to `task`, so that every replay raises them again."""
+    run = _run_of(execution)
+
+    def unpinned() -> list[int]:
+        return sorted(set(execution.visible_errors(task)) - run._named.facts.pinned_errors)
+
+    async def record() -> None:
+        async with run._pausing.active_call():
+            for cancelled in execution.cancelled_calls:
+                await run._waits.pin_cancelled_calls(cancelled.task)
+            if after := unpinned():
+                await run._journal.writer.append(Observed(after=after))
+
+    if (execution.cancelled_calls or unpinned()) and not (run._checks.ended or run._journal.cancelled):
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(record(), run._loop))
