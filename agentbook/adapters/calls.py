@@ -67,7 +67,7 @@ class AdapterCall:
         parameters: the JSON Schema of `input`. Set it only if the call's work applies `RunningCall.changes`.
         is_journaled: False if the call will not pass `AgentSession.tool`, so that an approval cannot replace it.
         unseen_turns: the turns whose results the model had not seen. If one called this tool, an approval is needed.
-        equal_invocations: the names of other invocations in the run that have had this call's conversation.
+        equal_invocations: the step prefixes of the invocations in the run that have had this call's conversation.
         offered: the agent's present tools, if known. An earlier call of any other tool may be this one, since renamed.
     """
 

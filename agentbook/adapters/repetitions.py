@@ -93,8 +93,10 @@ def _equal_invocations(run: WorkflowContext, own: Invocation, call: AdapterCall)
         reply, prompt = steps.get(f"{scope}model-1"), steps.get(own.scope.removesuffix("/"))
         if not (reply and reply.value and prompt and prompt.first_record.seq < reply.value.seq):
             yield scope
-    for name, step in steps.items():
-        if name in run._execution.unmatched and step.marker and (role := step.marker.role):
-            is_renamed = not own.is_named and step.args == invocation_digest(role.agent, own.identity, 1)
-            if is_renamed or name in call.equal_invocations:
-                yield f"{name}/"
+    unmatched = {name: step for name, step in steps.items() if name in run._execution.unmatched}
+    for name, step in unmatched.items():
+        role = step.marker and step.marker.role
+        if role and not own.is_named and step.args == invocation_digest(role.agent, own.identity, 1):
+            yield f"{name}/"
+    scopes = {"".join(name.rpartition("/")[:2]) for name in unmatched}
+    yield from sorted(scopes.intersection(call.equal_invocations) - {own.scope})

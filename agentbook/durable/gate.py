@@ -191,9 +191,8 @@ def admit(call: NewCall, state: GateState) -> Decision:
             return Halt(StepRepeatsError(earlier))
     if not call.approved and (check := call.repeat_check) is not None:
         may_repeat = partial(check.may_repeat, call.name, call.replay, state.removed_tools)
-        if repeated := list(filter(may_repeat, state.earlier_calls)):
-            reasons = [call.approval or "", *(earlier.warning for earlier in repeated)]
-            return AskApproval(" ".join(filter(None, reasons)), tuple(earlier.key for earlier in repeated))
+        if warnings := {earlier.key: earlier.warning for earlier in filter(may_repeat, state.earlier_calls)}:
+            return AskApproval(" ".join(filter(None, (call.approval, *warnings.values()))), tuple(warnings))
     if call.approval is not None and not call.approved:
         return AskApproval(call.approval)
     return EXECUTE

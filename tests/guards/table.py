@@ -1401,6 +1401,13 @@ _SECOND_PAYMENTS = (
         "live/durable/test_other_runs_and_overrides.py::test_a_timeout_around_another_run_halts_the_workflow_before_its_fallback",
     ),
     Guard(
+        "second payments: a loop that has moved to another block needs an approval",
+        "adapters/repetitions.py",
+        "scopes.intersection(call.equal_invocations)",
+        "scopes.intersection(())",
+        "live/adapters/test_repeated_payments.py::test_a_loop_that_moves_into_or_out_of_a_block_of_its_run_needs_an_approval_to_pay",
+    ),
+    Guard(
         "second payments: no step follows a cell's unfinished rollback",
         "durable/saga.py",
         "execution_behind(call).withhold(facts, call, aborted)",
@@ -1466,8 +1473,8 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a renamed agent in a cell needs an approval",
         "adapters/repetitions.py",
-        "if is_renamed or name",
-        "if name",
+        "if role and not own.is_named",
+        "if False and not own.is_named",
         "live/adapters/test_repeated_payments.py::test_a_renamed_agent_in_a_cell_needs_an_approval_to_pay_for_the_same_prompt[go-None-payments0]",
     ),
     Guard(

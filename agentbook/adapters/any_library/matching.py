@@ -392,7 +392,7 @@ class LoopJournal:
         # A call that no model has asked for may be the loop's fallback for any tool.
         offered = journaled_names if isinstance(call.position, int) else ()
         call = replace(call, parameters=rule.parameters, unseen_turns=self._unseen_turns(call.turn), offered=offered)
-        if rule.policy.replay == "unsafe" and self.session.shares_run and call.turn in self._turns:
+        if rule.policy.replay == "unsafe" and call.turn in self._turns:
             call = replace(call, equal_invocations=self._blocks_with_conversation(self._turns[call.turn]))
         if (rule.approve or unseen) and not self.session.started_step(call):
             reason = f"It may repeat {unseen}, whose result the model has not seen." if unseen else ""
@@ -417,12 +417,13 @@ class LoopJournal:
         return next(map(self.session.name_of, _fitting(made, cast("dict[str, Any]", call.input), None)), None)
 
     def _blocks_with_conversation(self, turn: _Turn) -> set[str]:
-        """Return the blocks of a larger run that have had a turn's conversation, possibly after other requests."""
+        """Return the step prefixes of the blocks of the run that have had a turn's conversation."""
         while turn.sent["answers"]:
             turn = self._turns[turn.sent["answers"][0]]
         requests = ((name.rpartition("/"), sent) for name, sent in self.session.values("sent-", whole_run=True))
         start = turn.sent["conversation"]
-        return {block for (block, _, name), sent in requests if name[5:].isdigit() and sent["conversation"] == start}
+        equal = (parts for parts, sent in requests if parts[2][5:].isdigit() and sent["conversation"] == start)
+        return {block + slash for block, slash, _ in equal}
 
     def _place(self, rule: ToolRule, given: dict[str, Any], id_: str | None) -> AdapterCall:
         """Identify a call by its place in a reply. If no reply asks for it, identify it by its arguments."""

@@ -8,7 +8,7 @@ import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 
 import openai
 import pydantic_ai
@@ -229,6 +229,16 @@ def test_a_cell_that_has_another_request_before_its_loop_needs_an_approval_to_pa
 
     for greeting in greets:
         asyncio.run(cell(greeting=greeting))
+    assert paid == [42]
+
+
+@pytest.mark.parametrize("own_runs", [(True, False), (False, True)], ids=["into", "out of"])
+async def test_a_loop_that_moves_into_or_out_of_a_block_of_its_run_needs_an_approval_to_pay(book, loop, paid, own_runs):
+    for has_own_run in own_runs:
+        with suppress(Crash):
+            async with nullcontext() if has_own_run else book.run("r"), journaled("r" if has_own_run else None):
+                await asyncio.to_thread(loop.ask, START)
+                raise Crash
     assert paid == [42]
 
 
