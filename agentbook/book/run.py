@@ -236,6 +236,7 @@ class Run(Readable):
 
         Raises:
             RunHalted: the turn has an unsafe call with an unknown outcome, its `halt`. `resolve` that call first.
+            UsageError: `step` is not recorded, or its outcome is unknown.
         """
         execute(self, operations.retry, step, revision=revision)
 

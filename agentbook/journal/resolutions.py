@@ -158,6 +158,8 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
     if target not in steps and not same:
         raise UsageError(f"Run {fold.holder.run if fold.holder else ''} has no recorded step {target!r}.")
     name = target if target in steps and not failed else same[-1] if same else target
+    if failed and steps[name].outcome_unknown:
+        raise UsageError(f"Cannot retry step {target!r}: its outcome is unknown. Resolve it first: see book.pending().")
     return ruling.model_copy(update={"name": name} if failed else {"was": name})
 
 

@@ -196,6 +196,20 @@ def test_a_fallback_follows_another_run_only_if_that_run_has_certainly_failed(bo
     assert bank.charged == charged
 
 
+def test_a_step_with_an_unknown_outcome_cannot_be_retried(book):
+    def card():
+        raise ConnectionResetError
+
+    @workflow()
+    async def checkout(run, _):
+        await run.step("card", card)
+
+    run = book.start(checkout)
+    halted(run, "card")
+    with pytest.raises(UsageError, match="Resolve it first"):
+        run.retry("card")
+
+
 def test_another_run_is_no_fallback_for_a_payment_that_a_timeout_has_abandoned(book):
     bank = Bank()
 
