@@ -373,8 +373,7 @@ class Starting(BookBase):
             with suppress(ConfigError, MissingExtra):  # `_first` raises these, unless the run has ended
                 await asyncio.to_thread(prepare, what, self.redactor)
         with self._first(what, input, run_id, labels, title, modes) as first:
-            if not (isinstance(what, BaseAgent) and what.read_only):
-                await admit_run(run_id or first.run)
+            await admit_run(run_id or first.run, read_only=_is_read_only(what))
             starting = self.service.submit(self._start(first, self._as_started(what), detached))
             # Shielded: a cancellation between its two writes would leave a run that no worker executes.
             created = await asyncio.shield(asyncio.wrap_future(starting))
@@ -426,7 +425,7 @@ class Starting(BookBase):
         If `started` is None, any worker that has the run's code may execute it.
         """
         self.check_open()
-        await admit_run(first.run)
+        await admit_run(first.run, read_only=_is_read_only(started and started.what))
         started = None if first.by_name else started
         known, within = self.worker.known, None if detached else within_run(self.id)
         if within is not None and await note_start(self.connection, within.run):
@@ -538,3 +537,7 @@ def first_snapshot(
 async def has_ended(connection: Connection, run: str) -> bool:
     existing = await storage.load(connection, run)
     return existing is not None and (await effective_snapshot(connection, existing.snapshot)).ended
+
+
+def _is_read_only(what: object) -> bool:
+    return isinstance(what, BaseAgent) and what.read_only

@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import cast
 
+from agentbook.durable import gate
 from agentbook.durable.code_execution import CodeExecution, execution_of
 from agentbook.durable.code_tasks import CodeTask, active_task, blocks, library
 from agentbook.durable.reconcilers import has_no_effect
@@ -24,22 +25,26 @@ from agentbook.journal.error_outcomes import classify
 from agentbook.journal.records import Observed, Role
 
 
-async def admit_run(other: str) -> None:
+async def admit_run(other: str, *, read_only: bool = False) -> None:
     """Record in the calling runs that their code starts or enters the run or batch `other`. Call it first, on any loop.
 
     The own code of a workflow or a handler records an unsafe step, which passes the gate and which a replay must match.
-    Any other code only pins the errors that it may have seen, because the run may be their fallback.
+    A cell or a thread records none, but is refused after a halt or a timeout. Any code pins the errors that it may have
+    seen, because the run may be their fallback. That is all for a run that is `read_only`.
 
     Raises as `WorkflowContext.step`.
     """
-    if (task := _workflow_task()) is not None:
+    if (task := _workflow_task()) is not None and not read_only:
         await _record_start(execution_of(task), other)
     tasks = active_task.get(), *(caller for _, _, caller in step_stack.get())
     # A cell cannot tell which of its tasks has started a thread, so the errors of all of them count.
     cells = [(cast("CodeExecution", block), None) for block in blocks.get() if not block.left]
     for execution, task in (*cells, *((execution_of(task), task) for task in tasks if task)):
-        if _run_of(execution).id != other:
-            await _pin_errors(execution, task)
+        if _run_of(execution).id == other:
+            continue
+        if not (read_only or step_stack.get() or other in execution.matched.runs or _cleans_up(execution)):
+            await _refuse_fallback(execution, task or execution.root)
+        await _pin_errors(execution, task)
 
 
 @contextmanager
@@ -81,10 +86,14 @@ def _workflow_task() -> CodeTask | None:
     return task if run._journal.execution is task.execution and asyncio.get_running_loop() is run._loop else None
 
 
+def _cleans_up(execution: CodeExecution) -> bool:
+    run = _run_of(execution)
+    return execution.over or run._journal.stopped or run._context.undoing is not None
+
+
 async def _record_start(execution: CodeExecution, other: str) -> None:
     run = _run_of(execution)
-    cleans_up = execution.over or run._journal.stopped or run._context.undoing is not None
-    if not (cleans_up or other == run.id or other in execution.matched.runs):
+    if not (_cleans_up(execution) or other == run.id or other in execution.matched.runs):
         call = run._call(OTHER_RUN, WithRole(_mark_run, Role(kind="internal")), (other,), {}, reconcile=has_no_effect)
         await run._perform(call)
         execution.matched.runs[other] = call.name
@@ -92,6 +101,28 @@ async def _record_start(execution: CodeExecution, other: str) -> None:
 
 async def _mark_run(run: str) -> str:
     return run
+
+
+@library
+async def _refuse_fallback(execution: CodeExecution, task: CodeTask) -> None:
+    """Raise if the execution was refused a call, or has itself abandoned one.
+
+    What an earlier block of a cell has abandoned does not count: this start may be part of that block's replay.
+    """
+    run = _run_of(execution)
+
+    async def refuse() -> None:
+        found = execution.abandoned.blocking(run._named.facts, task, "")
+        if refusal := execution.refusal or execution.withheld:
+            raise refusal
+        if found is not None and execution.abandoned.is_of(execution, found[0]):
+            mismatch = gate.mismatch(found[0], OTHER_RUN, abandoned=True)
+            if run._in_cell:
+                await run._refuse(mismatch, task)
+            raise mismatch  # a workflow's thread cannot be suspended
+
+    if execution.abandoned or execution.refusal or execution.withheld:
+        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(refuse(), run._loop))
 
 
 @library

@@ -1121,7 +1121,7 @@ _REPLAY = (
     Guard(
         "another run pins the errors before it: start",
         "book/starting.py",
-        "        await admit_run(first.run)\n",
+        "        await admit_run(first.run, read_only=_is_read_only(started and started.what))\n",
         "",
         "live/durable/test_other_runs_and_overrides.py::test_an_error_is_pinned_by_a_fallback_in_another_run",
     ),
@@ -1333,7 +1333,7 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a workflow's start of another run passes the gate",
         "durable/other_runs.py",
-        "if not (cleans_up or",
+        "if not (_cleans_up(execution) or",
         "if not (True or",
         "live/durable/test_other_runs_and_overrides.py::test_a_payment_that_moves_out_of_another_run_halts_the_workflow",
     ),
@@ -1406,6 +1406,13 @@ _SECOND_PAYMENTS = (
         "scopes.intersection(call.equal_invocations)",
         "scopes.intersection(())",
         "live/adapters/test_repeated_payments.py::test_a_loop_that_moves_into_or_out_of_a_block_of_its_run_needs_an_approval_to_pay",
+    ),
+    Guard(
+        "second payments: a cell starts no run as a fallback for a halted step",
+        "durable/other_runs.py",
+        "if not (read_only or",
+        "if not (True or",
+        "live/durable/test_other_runs_and_overrides.py::test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid",
     ),
     Guard(
         "second payments: no step follows a cell's unfinished rollback",

@@ -196,6 +196,34 @@ def test_a_fallback_follows_another_run_only_if_that_run_has_certainly_failed(bo
     assert bank.charged == charged
 
 
+@pytest.mark.filterwarnings("ignore:No model request was recorded")
+@pytest.mark.parametrize("way", ["thread", "astart", "once", "map", "block", "session", "journaled"])
+async def test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid(book, way):
+    bank = Bank()
+
+    @workflow()
+    async def log(run, _):
+        pass
+
+    def card():
+        bank.charge("card")
+        raise ConnectionResetError
+
+    async def checkout(run):
+        await book.astart(log, run_id="log")  # a replay passes this
+        try:
+            await run.step("card", card)
+        except ResumeHalt:
+            await fallback(way, book, bank)(run)
+
+    with suppress(StepMismatch):
+        await in_cell(book, checkout)
+    assert bank.charged == ["card"]
+    book.get("cell").resolve("card", value=None)
+    await in_cell(book, checkout)
+    assert bank.charged == ["card"]
+
+
 def test_a_step_with_an_unknown_outcome_cannot_be_retried(book):
     def card():
         raise ConnectionResetError
