@@ -98,7 +98,7 @@ class RecordedResponse:
 
 
 def http_status(holder: object) -> int | None:
-    for path in ("status_code", "status", "errcode", "response.status_code", "response.status"):
+    for path in ("status_code", "status", "errcode", "http_status", "response.status_code", "response.status"):
         with suppress(Exception):  # a client's property may raise anything
             if isinstance(status := attrgetter(path)(holder), int):
                 return int(status)

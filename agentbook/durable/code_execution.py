@@ -14,17 +14,17 @@ import time
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 from agentbook.durable.abandoned_calls import AbandonedCalls, Fate, needs_override
-from agentbook.durable.code_tasks import CellTasks, CodeTask, UserLoop, active_task, is_sleep
+from agentbook.durable.code_tasks import CellTasks, CodeTask, UserLoop, active_task, blocks, is_sleep
 from agentbook.durable.code_timers import CodeTimer, CodeTimers
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.gate import CAUGHT_UP, ReplayState
 from agentbook.durable.journal_port import JournalPort
 from agentbook.durable.replay_catch_up import UnmatchedCalls, may_have_effect
 from agentbook.durable.replay_order import ReplayOrder
-from agentbook.durable.step_functions import StepCall
+from agentbook.durable.step_functions import StepCall, step_stack
 from agentbook.durable.step_identity import Digests, MutableValues, ShiftedCalls
 from agentbook.errors import ConfigError, StepMismatch
 from agentbook.journal.fenced_writer import Writer
@@ -148,6 +148,10 @@ class CodeExecution:
     def visible_errors(self, task: CodeTask | None) -> list[int]:
         """Return the sequences of the errors that `task` (None: any) may have seen, on which its calls may depend."""
         return [seq for seq, observer in self._errors if task is None or task.can_see(observer)]
+
+    def unpinned_errors(self, facts: Facts, task: CodeTask | None) -> list[int]:
+        """Return the `visible_errors` that a new try would not raise again."""
+        return sorted(set(self.visible_errors(task)) - facts.pinned_errors)
 
     @property
     def alone(self) -> bool:
@@ -284,6 +288,16 @@ def execution_of(task: CodeTask) -> CodeExecution:
 def execution_behind(call: StepCall) -> CodeExecution:
     """Return the execution that has made a matched call."""
     return call.caller.execution  # pyright: ignore[reportReturnType, reportOptionalMemberAccess] - as above
+
+
+def calling_code() -> list[tuple[CodeExecution, CodeTask | None]]:
+    """Return the executions, each with its task, whose code or step is calling. Call it in any thread.
+
+    A cell cannot tell which of its tasks has started a thread, so its task is None.
+    """
+    tasks = active_task.get(), *(caller for _, _, caller in step_stack.get())
+    cells = [(cast("CodeExecution", block), None) for block in blocks.get() if not block.left]
+    return [*cells, *((execution_of(task), task) for task in tasks if task)]
 
 
 class _OwnRecords:

@@ -235,13 +235,21 @@ def mismatch_of_tool(step: str, recorded: str, instead: str) -> StepMismatch:
     return StepMismatch(message, step, "")
 
 
-def mismatch(recorded: str, attempted: str, *, abandoned: bool = False, arguments: str = "") -> StepMismatch:
-    """Build the `StepMismatch` for a call that the gate has refused."""
+def mismatch(
+    recorded: str, attempted: str, *, abandoned: bool = False, arguments: str = "", result: str = ""
+) -> StepMismatch:
+    """Build the `StepMismatch` for a call that the gate has refused. `result` is what the recorded step returned."""
     message = _explain_mismatch(recorded, attempted, abandoned=abandoned)
+    if result:
+        message += f"\n  The recorded call returned: {_brief(result)}"
     if arguments:
-        brief = arguments.replace("\n", ", ")
-        message += f"\n  The refused call: {attempted}({brief[:120]}{'…' * (len(brief) > 120)})"
+        message += f"\n  The refused call: {attempted}({_brief(arguments)})"
     return StepMismatch(message, recorded, attempted, abandoned=abandoned, arguments=arguments)
+
+
+def _brief(text: str) -> str:
+    line = text.replace("\n", ", ")
+    return line[:120] + "…" * (len(line) > 120)
 
 
 def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:

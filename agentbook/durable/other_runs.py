@@ -13,8 +13,8 @@ from contextlib import asynccontextmanager, contextmanager, nullcontext
 from typing import cast
 
 from agentbook.durable import gate
-from agentbook.durable.code_execution import CodeExecution, execution_of
-from agentbook.durable.code_tasks import CodeTask, active_task, blocks, library
+from agentbook.durable.code_execution import CodeExecution, calling_code, execution_of
+from agentbook.durable.code_tasks import CodeTask, active_task, library
 from agentbook.durable.reconcilers import has_no_effect
 from agentbook.durable.step_functions import step_stack
 from agentbook.durable.step_roles import WithRole
@@ -36,10 +36,7 @@ async def admit_run(other: str, *, read_only: bool = False) -> None:
     """
     if (task := _workflow_task()) is not None and not read_only:
         await _record_start(execution_of(task), other)
-    tasks = active_task.get(), *(caller for _, _, caller in step_stack.get())
-    # A cell cannot tell which of its tasks has started a thread, so the errors of all of them count.
-    cells = [(cast("CodeExecution", block), None) for block in blocks.get() if not block.left]
-    for execution, task in (*cells, *((execution_of(task), task) for task in tasks if task)):
+    for execution, task in calling_code():
         if _run_of(execution).id == other:
             continue
         if not (read_only or step_stack.get() or other in execution.matched.runs or _cleans_up(execution)):
@@ -130,15 +127,13 @@ async def _pin_errors(execution: CodeExecution, task: CodeTask | None) -> None:
     """Pin the errors and timeouts that are visible to `task`, so that every replay raises them again."""
     run = _run_of(execution)
 
-    def unpinned() -> list[int]:
-        return sorted(set(execution.visible_errors(task)) - run._named.facts.pinned_errors)
-
     async def record() -> None:
         async with run._pausing.active_call():
             for cancelled in execution.cancelled_calls:
                 await run._waits.pin_cancelled_calls(cancelled.task)
-            if after := unpinned():
+            if after := execution.unpinned_errors(run._named.facts, task):
                 await run._journal.writer.append(Observed(after=after))
 
-    if (execution.cancelled_calls or unpinned()) and not (run._checks.ended or run._journal.cancelled):
+    has_work = execution.cancelled_calls or execution.unpinned_errors(run._named.facts, task)
+    if has_work and not (run._checks.ended or run._journal.cancelled):
         await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(record(), run._loop))

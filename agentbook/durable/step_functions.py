@@ -85,8 +85,9 @@ class Task:
     """
 
     def __init__(
-        self, name: str, fn: Callable[..., object], *args: object, replay: Replay = "unsafe", read_only: bool = False,
-        **kwargs: object,
+        self, name: str, fn: Callable[..., object], *args: object, replay: Replay = "unsafe",
+        timeout: float | None = None, reconcile: Reconcile | None = None, unknown_on: ErrorTypes | None = None,
+        failed_on: ErrorTypes | None = None, read_only: bool = False, **kwargs: object,
     ) -> None:  # fmt: skip
         self.name = name
         self.replay: Replay = "safe" if read_only else replay
@@ -94,6 +95,10 @@ class Task:
         self.function = fn
         self.args = args
         self.kwargs = kwargs
+        self.options: dict[str, object] = {
+            "replay": replay, "timeout": timeout, "reconcile": reconcile, "unknown_on": unknown_on,
+            "failed_on": failed_on, "read_only": read_only,
+        }  # fmt: skip
 
     def __repr__(self) -> str:
         return f"Task({self.name!r}, replay={self.replay!r})"

@@ -263,12 +263,17 @@ class Steps:
     def _refused(self, call: StepCall, mismatch: StepMismatch) -> StepOutcome:
         if self.is_unknown(call):  # it has to be resolved in any case
             return StepOutcome(halted=self.halted(self._as_approved(call)))
-        abandoned = self.facts.steps.get(mismatch.recorded) if mismatch.abandoned else None
-        if abandoned and abandoned.outcome_unknown and mismatch.recorded not in self.in_flight:
-            return StepOutcome(halted=Halted(abandoned, abandoned.why_unknown))
+        step = self.facts.steps.get(mismatch.recorded)
+        if mismatch.abandoned and step and step.outcome_unknown and mismatch.recorded not in self.in_flight:
+            return StepOutcome(halted=Halted(step, step.why_unknown))
         if mismatch is not execution_behind(call).refusal:  # else it describes an earlier call
-            shown = shown_arguments(call, self._writer.redactor)
-            mismatch = gate.mismatch(mismatch.recorded, call.asked, abandoned=mismatch.abandoned, arguments=shown)
+            # The journal has only a digest of the recorded call's arguments, so its result must identify it.
+            value = step and step.value and step.value.value
+            mismatch = gate.mismatch(
+                mismatch.recorded, call.asked, abandoned=mismatch.abandoned,
+                arguments=shown_arguments(call, self._writer.redactor),
+                result="" if value is None else repr(codec.plain(value)),
+            )  # fmt: skip
         return StepOutcome(refused=mismatch)
 
     async def _admit(self, call: StepCall) -> tuple[gate.Admission, StepCall]:

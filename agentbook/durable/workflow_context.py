@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from datetime import datetime, timedelta
 from typing import Any, TypeVar, cast, overload
 
 from agentbook import codec
 from agentbook.durable import agent_calls, parallel
-from agentbook.durable.code_execution import CodeExecution, execution_of
+from agentbook.durable.code_execution import CodeExecution, calling_code, execution_of
 from agentbook.durable.code_tasks import CodeTask, active_task, library
 from agentbook.durable.code_timers import CodeTimer
 from agentbook.durable.execution_context import NO_SERVICES, ExecutionContext
@@ -45,7 +45,7 @@ from agentbook.ids import step_key
 from agentbook.journal.approval_requests import approval_id, approval_prompt
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fenced_writer import Writer
-from agentbook.journal.records import Answer, Mismatch, Replay, StepAbandoned
+from agentbook.journal.records import Answer, Mismatch, Observed, Replay, StepAbandoned
 from agentbook.journal.unknown_outcomes import Halted, unpaused_halt
 from agentbook.journal.workflow_records import Asked, NamedRecords
 from agentbook.wrappers import ForeignAgent
@@ -107,6 +107,7 @@ class WorkflowContext:
         self._main = CodeExecution(journal.writer, self._context)
         self._main.run = self
         if self._in_cell:
+            self._abandoning = asyncio.Lock()
             self._main.abandoned.restore(self._named.facts, self._main.root)
         self._main.timers.expired = self._expired
         outer = journal.shared if self._context.prefix else None
@@ -133,8 +134,14 @@ class WorkflowContext:
         """Record the steps that a cell has abandoned, because a fallback may run after the book is reopened."""
         if self._checks.ended or self._journal.stopped:
             return
-        for record in self._main.abandoned.unrecorded(self._named.facts, self._main.root):
-            writing = asyncio.ensure_future(self._journal.writer.append(record))
+
+        async def write() -> None:
+            async with self._abandoning:  # or each task of a batch would write the records of all others too
+                for record in self._main.abandoned.unrecorded(self._named.facts, self._main.root):
+                    await self._journal.writer.append(record)
+
+        if self._abandoning.locked() or self._main.abandoned.unrecorded(self._named.facts, self._main.root):
+            writing = asyncio.ensure_future(write())
             while not writing.done():
                 with suppress(asyncio.CancelledError):  # a timeout must not drop the result that the caller has now
                     await asyncio.wait([writing])
@@ -164,13 +171,22 @@ class WorkflowContext:
 
         Inside the function of a step with this name, this is that step's key. Elsewhere it is the key of the first step
         with this name, and a second such step with different arguments then raises `ConfigError`.
+
+        A step with a key may be a fallback. So the steps whose errors the caller has seen are no longer retried.
         """
+        for execution, task in calling_code():
+            if execution.run is self and (after := execution.unpinned_errors(self._named.facts, task)):
+                self._loop.call_soon_threadsafe(self._pin, after, context=Context())
         asked = self._context.prefix + name
         for running in reversed(running_steps(self._journal)):
             if asked in (running, running.rpartition("·")[0]):
                 return self._steps.key(running)
         self._matcher.keys_taken.add(asked)
         return self._steps.key(asked)
+
+    def _pin(self, errors: list[int]) -> None:
+        if not (self._checks.ended or self._journal.stopped):
+            self._journal.writer.append_soon(Observed(after=errors))
 
     def stream(self, text: str) -> None:
         """Show text to everyone who is watching the run. The text is a preview: it may be lost, and is not replayed.
@@ -627,10 +643,7 @@ class WorkflowContext:
         if others and not tasks:
             raise ConfigError(f"{others[0]!r} needs at least one task.")
         check_unique([*(task.name for task in tasks), *others])
-        return [
-            self._call(task.name, task.function, task.args, task.kwargs, replay=task.replay, read_only=task.read_only)
-            for task in tasks
-        ]
+        return [self._call(task.name, task.function, task.args, task.kwargs, **task.options) for task in tasks]
 
     async def _in_order(
         self, name: str, calls: list[StepCall], metadata: Asked, caller: CodeTask

@@ -11,7 +11,7 @@ function isLost(error, seen = new Set()) {
   seen.add(error);
   if (/Timeout|Abort|ABORT|TIMEOUT|ETIMEDOUT|ECONNRESET|EPIPE|SOCKET|LENGTH_MISMATCH|PREMATURE_CLOSE/.test([error.name, error.constructor?.name, error.code])) return true;
   if (error.killed === true || typeof error.signal === "string") return true; // a child process
-  if ([error.status, error.statusCode, error.response?.status].some((status) => status === 502 || status === 504)) return true;
+  if ([error.status, error.statusCode, error.response?.status].some((status) => [502, 504, 520, 524, 599].includes(status))) return true;
   return [error.cause, error.errors].flat().some((inner) => isLost(inner, seen));
 }
 

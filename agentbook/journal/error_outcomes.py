@@ -14,6 +14,7 @@ import re
 import socket
 import sys
 from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
 from typing import cast
 
 from agentbook.codec.exceptions import http_status
@@ -49,8 +50,13 @@ _REPORTED = re.compile(rf"{_TRANSPORT.pattern}|timed out|connection.(reset|close
 _NOT_TRANSPORT = frozenset({"urllib.HTTPError", "urllib3.LocationValueError"})
 """Subclasses of transport errors that report a response or an invalid URL."""
 
-_GATEWAY_STATUSES = (502, 504)
-"""HTTP statuses with which a proxy reports a lost connection or timeout. The service behind it may have acted."""
+_GATEWAY_STATUSES = ("502", "504", "520", "524", "599")
+"""HTTP statuses with which a proxy or a client reports a lost connection or timeout. The service may have acted."""
+
+_GATEWAY_TEXT = re.compile(
+    rf"gateway time.?out|bad gateway|(http|status|code|error)\W{{1,3}}({'|'.join(_GATEWAY_STATUSES)})\b", re.I
+)
+_STATUS_NAME = re.compile("status|code", re.I)
 
 _UNREACHED = frozenset({errno.EHOSTUNREACH, errno.ENETUNREACH, errno.ENETDOWN, errno.ENETRESET})
 
@@ -112,7 +118,7 @@ def why_unknown(error: BaseException, unknown_errors: Collection[str]) -> str | 
 
 def names_interruption(error: str) -> bool:
     """Return True if the text of an error that another process has reported names a timeout or a lost connection."""
-    return _REPORTED.search(error) is not None
+    return bool(_REPORTED.search(error) or _GATEWAY_TEXT.search(error))
 
 
 def _names_of(error: BaseException) -> Iterator[str]:
@@ -170,6 +176,25 @@ def _is_transport(error: BaseException) -> bool:
     return names.isdisjoint(_NOT_TRANSPORT) and (named or not names.isdisjoint(UNKNOWN_ERRORS))
 
 
+def _has_gateway_status(error: Exception) -> bool:
+    """Return whether an error reports such a status. Each client keeps it in another attribute, or only in the text."""
+
+    def is_within(holder: object, depth: int) -> bool:
+        fields: dict[object, object] = {}
+        with suppress(Exception):  # it has no attributes, or is a proxy that may raise anything
+            fields.update(cast("dict[object, object]", holder) if isinstance(holder, dict) else vars(holder))
+        for name, value in fields.items():
+            if isinstance(value, int | str):
+                if _STATUS_NAME.search(str(name)) and str(value) in _GATEWAY_STATUSES:
+                    return True
+            elif depth and not isinstance(value, BaseException) and is_within(value, depth - 1):
+                return True
+        return False
+
+    is_named = _GATEWAY_TEXT.search(error_info(error).message) is not None
+    return is_named or str(http_status(error)) in _GATEWAY_STATUSES or is_within(error, 2)
+
+
 def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> bool:
     if not isinstance(error, Exception):
         return not _members(error)  # cancelled, interrupted, or an agentbook signal
@@ -185,7 +210,7 @@ def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> b
     if type(error).__name__.endswith("RemoteTraceback"):
         # a process pool passes on only the outermost error, so a chain may have held anything
         return str(error).count("Traceback (most recent call last)") > 1
-    if http_status(error) in _GATEWAY_STATUSES or vars(error).get("connection_invalidated") is True:  # SQLAlchemy
+    if _has_gateway_status(error) or vars(error).get("connection_invalidated") is True:  # SQLAlchemy
         return True
     names = set(_names_of(error))
     status = vars(error).get("returncode", 0) if "subprocess.CalledProcessError" in names else 0

@@ -60,7 +60,7 @@ from agentbook.usage import Spent, spent_by
 _READ_OVERHEAD = 200
 """Approximate header bytes per record on a read."""
 
-DIED = "the process died after starting it"
+DIED = "its process died or was replaced after starting it"
 """The reason shown for an unknown outcome when a call's start is recorded but its end is not."""
 
 _RECENT_VALUES = 64

@@ -1415,6 +1415,13 @@ _SECOND_PAYMENTS = (
         "live/durable/test_other_runs_and_overrides.py::test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid",
     ),
     Guard(
+        "second payments: a step with an idempotency key pins the errors before it",
+        "durable/workflow_context.py",
+        "if execution.run is self and (after",
+        "if False and (after",
+        "live/durable/test_other_runs_and_overrides.py::test_an_error_is_pinned_by_a_safe_fallback_that_has_an_idempotency_key",
+    ),
+    Guard(
         "second payments: no step follows a cell's unfinished rollback",
         "durable/saga.py",
         "execution_behind(call).withhold(facts, call, aborted)",

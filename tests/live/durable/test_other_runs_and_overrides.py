@@ -11,10 +11,10 @@ from live.durable.test_plain_python import Bank, asked, halted, of
 from live.durable.test_replay_guards import LIMIT, charges, in_cell, run_twice
 from processes import wait_until
 
-from agentbook import Agent, ScriptedModel, ToolCall, journaled, tool, workflow
+from agentbook import Agent, ScriptedModel, Task, ToolCall, journaled, tool, workflow
 from agentbook.adapters.base import AgentSession
 from agentbook.errors import ResumeHalt, RunHalted, SagaAborted, StepMismatch, UsageError
-from agentbook.journal.records import Pause, Question, QuestionClosed
+from agentbook.journal.records import Pause, Question, QuestionClosed, StepAbandoned
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -87,6 +87,61 @@ async def test_an_error_is_pinned_by_a_fallback_in_another_run(book, way, host):
         run.resume()
         run.wait(20)
     assert (bank.charged, truck.charged) == (["invoice"], ["parcel"])
+
+
+@pytest.mark.parametrize("host", ["cell", "workflow"])
+@pytest.mark.parametrize("where", ["outside the step", "inside the step"])
+async def test_an_error_is_pinned_by_a_safe_fallback_that_has_an_idempotency_key(book, host, where):
+    bank, truck = Bank("card"), Bank("parcel")
+
+    async def checkout(run, _=None):
+        def wallet(key):
+            assert key or run.key("wallet")
+            bank.charge("wallet")
+
+        try:
+            await run.step("card", bank.charge, "card")
+        except ValueError:
+            await run.step("wallet", wallet, where == "outside the step" and run.key("wallet"), replay="safe")
+        await run.step("ship", truck.charge, "parcel", replay="safe")
+
+    if host == "cell":
+        with pytest.raises(ValueError, match="parcel"):
+            await in_cell(book, checkout)
+        await in_cell(book, checkout)
+    else:
+        run = book.start(workflow()(checkout))
+        halted(run, "parcel")
+        run.resume()
+        run.wait(20)
+    assert (bank.charged, truck.charged) == (["wallet"], ["parcel"])
+
+
+async def test_a_task_takes_the_options_of_a_step(book):
+    bank = Bank("card")
+
+    async def pay(run):
+        await run.parallel(Task("card", bank.charge, "card", unknown_on=ValueError))
+
+    with pytest.raises(ResumeHalt, match="may or may not have happened"):
+        await in_cell(book, pay)
+
+
+async def test_a_cell_records_each_halted_step_of_a_batch_once(book):
+    async def card(number):
+        raise ConnectionResetError(number)
+
+    await in_cell(
+        book, lambda run: asyncio.gather(*(run.step("card", card, n) for n in range(20)), return_exceptions=True)
+    )
+    names = [record.name for record in of(book.get("cell"), StepAbandoned) if record.fallback is None]
+    assert 1 < len(names) == len(set(names))
+
+
+def test_a_mismatch_shows_the_recorded_result_beside_the_refused_call(book):
+    bank = Bank()
+    run = run_twice(book, charges(bank, "ada"), charges(bank, "ben"))
+    halted(run, "The recorded call returned: 'receipt for ada'", 'The refused call: charge(card="ben")')
 
 
 IN_ITS_OWN_CODE = pytest.mark.parametrize("way", ["astart", "once", "map", "block", "session", "journaled"])

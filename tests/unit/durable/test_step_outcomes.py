@@ -11,6 +11,7 @@ import subprocess
 import urllib.error
 import urllib.request
 from concurrent import futures
+from types import SimpleNamespace
 
 import aiohttp
 import anthropic
@@ -46,7 +47,14 @@ def handled_after(error, before):
     return error
 
 
+def holding(**attributes):
+    error = RuntimeError(*attributes)
+    vars(error).update(attributes)
+    return error
+
+
 REPORTS_BACK = [
+    holding(order=504), holding(http_status=402), RuntimeError("Order 504 is declined"),
     ValueError("no"), Declined("no funds"), ToolError("Declined", "no"), OSError(errno.ENOENT, "no such file"),
     made("httpx.HTTPStatusError")(), made("requests.exceptions.HTTPError")(),
     urllib.error.HTTPError("", 402, "no funds", {}, None), ZeroDivisionError(),
@@ -84,6 +92,8 @@ CUT = [
     ToolError("OutcomeUnknown", "the call of an inner run timed out"), made("tornado.HTTPStreamClosedError")(),
     urllib.error.HTTPError("", 504, "gateway", {}, None), caused_by(TimeoutError(), ConnectionRefusedError()),
     urllib.error.HTTPError("", 502, "gateway", {}, None), handled_after(ConnectionRefusedError(), TimeoutError()),
+    holding(http_status=504), holding(code=599), holding(response={"ResponseMetadata": {"HTTPStatusCode": 502}}),
+    holding(reply=SimpleNamespace(statusCode="524")), RuntimeError("HTTP 504"), RuntimeError("502 Bad Gateway"),
     # The refusal was caught and the request repeated, so it may have arrived.
     handled_after(TimeoutError(), ConnectionRefusedError()),
     ExceptionGroup("", [ValueError(), TimeoutError()]), ExceptionGroup("", [ConnectionRefusedError(), EOFError()]),
