@@ -22,6 +22,9 @@ from agentbook.journal.workflow_records import Editable
 from agentbook.models.messages import UNKNOWN_CALL
 from agentbook.models.plain_values import as_json
 
+OWN = "agent"
+"""The name of the first step if the agent owns its run. It is fixed, because an inferred agent name may change."""
+
 YES = Answer(id="", value=True)
 """The decision for a step that only records a denial, so that the gate does not hold it."""
 

@@ -106,9 +106,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Work = Callable[[], Awaitable[T]]
 
-_OWN = "agent"
-"""The name of the first step if the agent owns its run. It is fixed, because an inferred agent name may change."""
-
 _TURN_STEP = re.compile(r"(?P<what>model|failed)-(?P<turn>\d+)(r(?P<retries>\d+))?(·\d+)?")
 _INTERNAL = Role(kind="internal")
 
@@ -129,6 +126,7 @@ class AgentSession:
         owns_run: True if the run exists for this agent alone, so that its answer completes the run.
         shares_run: True if the agent is one part of a workflow or of a `Book.run` block.
         turn: the turn of the latest model request; 0 before the first.
+        pinned_turns: the turns whose request failed, and must fail again because a fallback has followed.
     """
 
     def __init__(self, run: CellRun | WorkflowContext, agent: str, *, owns_run: bool) -> None:
@@ -145,7 +143,7 @@ class AgentSession:
         self._children: dict[str, str] = {}
         self._undelivered: dict[str, int] = {}  # the turn of each unsafe call whose outcome the loop has not received
         self._returned: dict[str, str] = {}  # the step of each unsafe call that has returned a value, by `name_of`
-        self._changed_calls, self._unasked = set[str](), set[str]()
+        self._changed_calls, self._unasked, self.pinned_turns = set[str](), set[str](), set[int]()
         self._in_flight: dict[asyncio.Task[Any], asyncio.Event] = {}
         self._holds_run, self._closed, self._step_failed = owns_run, False, False
         self._replied_seq, self._identity, self._is_named = 0, "", False
@@ -285,7 +283,7 @@ class AgentSession:
             name = await self._parent[0]._begin_child(self._parent[1], self.agent, given)
         else:
             name, _ = await self._perform(partial(self._prompt_step, prompt, given, continues))
-        self._scope = self._scope if self.owns_run and name == _OWN else f"{name}/"
+        self._scope = self._scope if self.owns_run and name == as_steps.OWN else f"{name}/"
         self.shares_run, self._identity = not (self.owns_run or self._parent or self._journal.tally), given
         await self._on_run_loop(self._read_turns)
 
@@ -304,9 +302,9 @@ class AgentSession:
         if not self.owns_run:
             # Unsafe, so that changed code cannot repeat the agent's calls under another prompt.
             return named_step(name, counted, work)._replace(replay="unsafe", reconcile=has_no_effect)
-        if not is_allowed and any(step.asked == _OWN and step.marker is None for step in steps):
+        if not is_allowed and any(step.asked == as_steps.OWN and step.marker is None for step in steps):
             raise OperationRejected(as_steps.OTHER_PROMPT.format(run=self.run_id), "run_conflict")
-        return named_step(self._prefix + _OWN, given, work)
+        return named_step(self._prefix + as_steps.OWN, given, work)
 
     async def _begin_child(self, place: str, agent: str, given: str) -> str:
         """Return the step name of a nested agent. Replay matches it by the calling tool or hook, not by its prompt."""
@@ -338,6 +336,8 @@ class AgentSession:
             if at["what"] == "model" and step.value and int(at["retries"] or 0) == self._retries[int(at["turn"])]:
                 self._replies[int(at["turn"])] = step.value
                 self._replied_seq = max(self._replied_seq, step.value.seq)
+            elif at["what"] == "model" and step.error and step.error.seq in self._facts.pinned_errors:
+                self.pinned_turns.add(int(at["turn"]))
 
     def check_order(self, kind: str, given: Mapping[str, str], recorded: Mapping[str, str] | None) -> None:
         """Check a request that is matched with equal ones by its order, for example in a loop over customers.
@@ -761,7 +761,7 @@ class AgentSession:
         return f"{self.run_id}~{self._scope}".rstrip("~/")
 
     def _owns(self, step: str) -> bool:
-        return step.startswith(self._scope) if self._scope else not step.startswith(f"{_OWN}·")
+        return step.startswith(self._scope) if self._scope else not step.startswith(f"{as_steps.OWN}·")
 
     def _key(self, name: str) -> str:
         return step_key(self._run.id, self._run._step_id, name)

@@ -158,7 +158,8 @@ class LoopJournal:
 
         # A recorded error is raised again only if the loop continued without this request, as a fallback does.
         successor = self._turns.get(turn.number + 1)
-        was_given_up = turn.reply is None and successor is not None and successor.sent["after_failure"]
+        has_fallback = turn.number in self.session.pinned_turns or (successor and successor.sent["after_failure"])
+        was_given_up = turn.reply is None and has_fallback
         if turn.reply is None and not was_given_up:
             await self._catch_up(lambda: False)
         await self.session.record(f"sent-{turn.number}", turn.sent)

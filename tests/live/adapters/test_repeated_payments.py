@@ -15,6 +15,7 @@ import pydantic_ai
 import pytest
 from library_shop import FINAL, MAIL, REFUND, Crash, calls
 from live.adapters.test_pydantic_ai_durable import Gate, Shop, no_answer
+from live.durable.test_plain_python import asked, result_or_halt
 from processes import wait_until
 from providers.script import Answer, Call, Refusal
 from providers.server import KEY, ModelServer
@@ -230,6 +231,29 @@ def test_a_cell_that_has_another_request_before_its_loop_needs_an_approval_to_pa
     for greeting in greets:
         asyncio.run(cell(greeting=greeting))
     assert paid == [42]
+
+
+@pytest.mark.parametrize("host", ["cell", "workflow"])
+async def test_a_replay_raises_the_error_of_a_request_that_an_unsafe_fallback_has_followed(new_book, loop, paid, host):
+    book, loop.outages = new_book(replay_waits=True), [True]
+
+    async def refund(run, _=None):
+        try:
+            async with journaled():
+                await asyncio.to_thread(loop.ask, START)
+        except openai.InternalServerError:
+            await run.step("by hand", paid.append, "by hand")
+        return host == "cell" or await run.ask("done", "Done?", bool)
+
+    if host == "cell":
+        for _ in range(2):
+            async with book.run("r") as run:
+                await refund(run)
+    else:
+        run = book.start(workflow()(refund))
+        run.answer(asked(run), True)
+        assert result_or_halt(run) is True
+    assert paid == ["by hand"]
 
 
 @pytest.mark.parametrize("own_runs", [(True, False), (False, True)], ids=["into", "out of"])
@@ -558,8 +582,8 @@ def test_a_reused_call_id_does_not_show_that_the_model_has_seen_a_result(book, p
     with ThreadPoolExecutor() as pool:
         second = pool.submit(loop, history)
         wait_until(lambda: second.done() or book.pending())
-        for asked in book.pending():
-            book.get("r").deny(asked.subject)
+        for approval in book.pending():
+            book.get("r").deny(approval.subject)
     assert paid == [42]
 
 
