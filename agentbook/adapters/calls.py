@@ -66,7 +66,7 @@ class AdapterCall:
         is_open: True if the model has not replied without it. Set it if later turns may be other conversations'.
         parameters: the JSON Schema of `input`. Set it only if the call's work applies `RunningCall.changes`.
         is_journaled: False if the call will not pass `AgentSession.tool`, so that an approval cannot replace it.
-        unseen_turns: the turns whose results the model had not seen. If one called this tool, an approval is needed.
+        repeats: prefixes of the `AgentSession.name_of` of calls that it may repeat. If one ran, an approval is needed.
         equal_invocations: the step prefixes of the invocations in the run that have had this call's conversation.
         offered: the agent's present tools, if known. An earlier call of any other tool may be this one, since renamed.
     """
@@ -80,7 +80,7 @@ class AdapterCall:
     is_open: bool = False
     parameters: JsonValue = None
     is_journaled: bool = True
-    unseen_turns: Sequence[int] = ()
+    repeats: Sequence[str] = ()
     equal_invocations: Collection[str] = ()
     offered: Collection[str] | None = None
 

@@ -67,9 +67,8 @@ async def approval_for(
     for scope, identity in run._execution.failed_agents:
         earlier += calls_of_invocation(fold, scope, is_retried=identity == own.identity)
     equal = list(_equal_invocations(run, own, call))
-    restarted = [f"{own.scope}{call.name}-{own.label(turn)}." for turn in call.unseen_turns]
-    for prefix in (*restarted, *equal):
-        earlier += calls_of_invocation(fold, prefix, is_retried=True)
+    if prefixes := (*(own.scope + name for name in call.repeats), *equal):
+        earlier += calls_of_invocation(fold, prefixes, is_retried=True)
     is_own = re.compile("|".join(f"{re.escape(key(scope))}[^/]+" for scope in (own.scope, *equal))).fullmatch
     own_tools = {other.intent.name for other in earlier if other.intent and is_own(other.key)}
     removed = () if call.offered is None else own_tools.difference(call.offered)

@@ -191,7 +191,10 @@ def admit(call: NewCall, state: GateState) -> Decision:
             return Halt(StepRepeatsError(earlier))
     if not call.approved and (check := call.repeat_check) is not None:
         may_repeat = partial(check.may_repeat, call.name, call.replay, state.removed_tools)
-        if warnings := {earlier.key: earlier.warning for earlier in filter(may_repeat, state.earlier_calls)}:
+        warnings: dict[str, str] = {}
+        for earlier in filter(may_repeat, state.earlier_calls):
+            warnings.setdefault(earlier.key, earlier.warning)
+        if warnings:
             return AskApproval(" ".join(filter(None, (call.approval, *warnings.values()))), tuple(warnings))
     if call.approval is not None and not call.approved:
         return AskApproval(call.approval)

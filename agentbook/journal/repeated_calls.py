@@ -204,14 +204,14 @@ def _adapter_intent(step: NamedStep) -> ToolIntent | None:
     )
 
 
-def calls_of_invocation(fold: Fold, prefix: str, *, is_retried: bool) -> Iterator[EarlierCall]:
-    """Yield the finished unsafe tool calls of an adapter's failed invocation or abandoned turn, by step `prefix`.
+def calls_of_invocation(fold: Fold, prefix: str | tuple[str, ...], *, is_retried: bool) -> Iterator[EarlierCall]:
+    """Yield an adapter's unsafe tool calls that have finished or are in flight, by step `prefix`.
 
     `is_retried` is False if the new invocation has another prompt. Then only equal arguments count as a repetition.
     """
     for name, step in fold.facts.steps.items():
-        is_done = step.marker is not None and step.marker.replay == "unsafe" and step.final_record is not None
-        if is_done and name.startswith(prefix) and step.interruption is None and (intent := _adapter_intent(step)):
+        has_run = step.marker and step.marker.replay == "unsafe" and (step.final_record or step.error is None)
+        if has_run and name.startswith(prefix) and step.interruption is None and (intent := _adapter_intent(step)):
             yield EarlierCall(step, intent, "unseen" if is_retried else "resolved")
 
 

@@ -1361,14 +1361,14 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a call that is dispatched again with a nonce needs an approval",
         "adapters/any_library/matching.py",
-        " or self._dispatched_again(call)",
-        "",
+        "own + dispatched",
+        "own",
         "live/adapters/test_repeated_payments.py::test_a_loop_needs_an_approval_to_repeat_a_call_with_a_new_nonce",
     ),
     Guard(
         "second payments: a block that continues does not repeat its own call",
         "adapters/any_library/matching.py",
-        'self._unseen[name.rpartition("-")[0]] = name',
+        "self._skipped.append(name)",
         "pass",
         "live/adapters/test_repeated_payments.py::test_a_block_that_continues_needs_an_approval_to_repeat_its_own_call",
     ),
@@ -1420,6 +1420,20 @@ _SECOND_PAYMENTS = (
         "if execution.run is self and (after",
         "if False and (after",
         "live/durable/test_other_runs_and_overrides.py::test_an_error_is_pinned_by_a_safe_fallback_that_has_an_idempotency_key",
+    ),
+    Guard(
+        "second payments: a block's own call needs an approval to run again in a later turn",
+        "adapters/any_library/matching.py",
+        "own + dispatched",
+        "dispatched",
+        "live/adapters/test_repeated_payments.py::test_a_block_needs_an_approval_to_repeat_its_own_call_after_a_request",
+    ),
+    Guard(
+        "second payments: a call that Pydantic AI dispatches again needs an approval",
+        "adapters/pydantic_ai/steps.py",
+        "if call.id in self._recorded_ids:",
+        "if False:",
+        "live/adapters/test_repeated_payments.py::test_a_call_that_a_hook_dispatches_again_needs_an_approval",
     ),
     Guard(
         "second payments: no step follows a cell's unfinished rollback",

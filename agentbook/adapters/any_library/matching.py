@@ -120,7 +120,7 @@ class LoopJournal:
         self._tasks: set[asyncio.Task[Any]] = set()
         self._waiting, self._progress_at = 0, 0.0
         self._surplus: tuple[int, list[Any]] = (0, [])
-        self._unseen: dict[str, str] = {}
+        self._skipped: list[str] = []  # under on_change="continue", the calls whose results the history lacks
         self._finished: dict[Hashable, AdapterResult] = {}  # by tool and arguments; an unasked call by its step
         self._warned: set[str] = set()
 
@@ -292,11 +292,11 @@ class LoopJournal:
         turn.state, turn.was_skipped = "passed", True
         for call in turn.calls:
             if self._on_change == "continue" and request is not None and not request.has_result_of(call):
-                self._unseen |= {call.name: step} if (step := self.session.started_step(call)) else {}
+                self._skipped.append(self.session.name_of(call))
             await self.session.skip(self.session.name_of(call))
         for name in (name for name, _ in self.session.values("") if f"-{turn.number}.#" in name):
             if self._on_change == "continue":  # no history shows the result of a call that the code has made itself
-                self._unseen[name.rpartition("-")[0]] = name
+                self._skipped.append(name)
             await self.session.skip(name)
 
     def _next_turn(self, request: WireRequest) -> _Turn | None:
@@ -389,15 +389,13 @@ class LoopJournal:
     async def _run(
         self, rule: ToolRule, call: AdapterCall, work: Callable[[], Awaitable[AdapterResult]]
     ) -> AdapterResult:
-        unseen = rule.policy.replay == "unsafe" and (self._unseen.get(rule.name) or self._dispatched_again(call))
         # A call that no model has asked for may be the loop's fallback for any tool.
         offered = journaled_names if isinstance(call.position, int) else ()
-        call = replace(call, parameters=rule.parameters, unseen_turns=self._unseen_turns(call.turn), offered=offered)
+        call = replace(call, parameters=rule.parameters, repeats=self._may_repeat(call), offered=offered)
         if rule.policy.replay == "unsafe" and call.turn in self._turns:
             call = replace(call, equal_invocations=self._blocks_with_conversation(self._turns[call.turn]))
-        if (rule.approve or unseen) and not self.session.started_step(call):
-            reason = f"It may repeat {unseen}, whose result the model has not seen." if unseen else ""
-            await self.session.approval(call, reason)  # `tool` reports a denial
+        if rule.approve and not self.session.started_step(call):
+            await self.session.approval(call)  # `tool` reports a denial
         live: list[None] = []
 
         async def run() -> AdapterResult:
@@ -411,11 +409,17 @@ class LoopJournal:
                 if live:
                     raise
 
-    def _dispatched_again(self, call: AdapterCall) -> str | None:
-        """Return the step of a model's call that an unasked call repeats with more arguments, such as a nonce."""
-        turns = (turn for turn in self._turns.values() if not turn.is_answered and isinstance(call.position, str))
-        made = [each for turn in turns for each in turn.made_calls(call.name)]
-        return next(map(self.session.name_of, _fitting(made, cast("dict[str, Any]", call.input), None)), None)
+    def _may_repeat(self, call: AdapterCall) -> list[str]:
+        """Return the `AdapterCall.repeats` of an unsafe call."""
+        unseen = [f"{call.name}-{self.session.place(turn)}." for turn in self._unseen_turns(call.turn)]
+        unseen += (name for name in self._skipped if name.startswith(f"{call.name}-"))
+        if isinstance(call.position, int):
+            return unseen
+        # The code may be retrying: a call of its own, or a model's call with more arguments, such as a nonce.
+        own = [replace(call, turn=turn) for turn in (0, *self._turns)]
+        made = [each for turn in self._turns.values() if not turn.is_answered for each in turn.made_calls(call.name)]
+        dispatched = _fitting(made, cast("dict[str, Any]", call.input), None)
+        return [*unseen, *map(self.session.name_of, own + dispatched)]
 
     def _blocks_with_conversation(self, turn: _Turn) -> set[str]:
         """Return the step prefixes of the blocks of the run that have had a turn's conversation."""

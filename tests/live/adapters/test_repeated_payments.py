@@ -396,6 +396,17 @@ async def test_a_call_whose_result_a_hook_has_rejected_needs_an_approval(book):
     assert shop.paid == [5]
 
 
+async def test_a_call_that_a_hook_dispatches_again_needs_an_approval(book):
+    class Twice(AbstractCapability):
+        async def wrap_tool_execute(self, ctx, *, args, handler, **_):
+            await handler(args)
+            return await handler(args)
+
+    shop = Shop("pay", capabilities=[Twice()])
+    await shop.run(durable=Durable("order", on_unknown="refuse"))
+    assert shop.paid == [5]
+
+
 async def test_an_approval_names_the_parameter_of_an_output_function(book):
     async def send(cents: int):
         await no_answer()
@@ -494,6 +505,21 @@ def test_a_loop_needs_an_approval_to_repeat_a_call_with_a_new_nonce(book, provid
             tool(order=42, nonce=2)
 
     assert (approvals_denied(book, loop), paid) == (1, [42])
+
+
+def test_a_block_needs_an_approval_to_repeat_its_own_call_after_a_request(book, provider):
+    tool, paid = refunds()
+    provider.say(Answer(FINAL), Answer(FINAL))
+
+    def loop():
+        with openai.OpenAI() as client, journaled("r"):
+            client.chat.completions.create(model="gpt-5", messages=START)
+            tool(42)
+            client.chat.completions.create(model="gpt-5", messages=OTHER)
+            tool(43)
+            tool(42)
+
+    assert (approvals_denied(book, loop), paid) == (1, [42, 43])
 
 
 def test_a_block_that_continues_needs_an_approval_to_repeat_its_own_call(book, provider):
