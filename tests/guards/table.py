@@ -1515,8 +1515,8 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a restarted conversation needs an approval",
         "adapters/repetitions.py",
-        "(*restarted, *equal)",
-        "equal",
+        "for name in call.repeats",
+        "for name in ()",
         "live/adapters/test_repeated_payments.py::test_a_restarted_conversation_needs_an_approval_to_pay_again[failed-True]",
     ),
     Guard(
@@ -1571,8 +1571,8 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: an edited cell does not repeat a conversation's payment",
         "adapters/repetitions.py",
-        "(*restarted, *equal)",
-        "restarted",
+        "call.repeats), *equal)",
+        "call.repeats),)",
         "live/adapters/test_repeated_payments.py::test_a_cell_that_has_another_request_before_its_loop_needs_an_approval_to_pay_again[added]",
     ),
     Guard(

@@ -529,7 +529,7 @@ def test_a_block_that_continues_needs_an_approval_to_repeat_its_own_call(book, p
     def block(message):
         with suppress(Crash), openai.OpenAI() as client, journaled("r", on_change="continue"):
             client.chat.completions.create(model="gpt-5", messages=[{"role": "user", "content": message}])
-            tool(42)
+            tool(42, nonce=message)
             raise Crash
 
     block("It is 9:00.")
