@@ -4,8 +4,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any, cast
 
 from agentbook import codec
@@ -50,6 +53,14 @@ UNJOURNALED = (
     "Tool {tool} is not journaled, so fork {run} can neither answer nor hold its call. If the tool has no effects, "
     "declare it read-only. To run it for real, fork with live=[{tool!r}]."
 )
+
+
+TURN_STEP = re.compile(r"(?P<what>model|failed)-(?P<turn>\d+)(r(?P<retries>\d+))?(·\d+)?")
+
+
+def constant(value: object) -> WithRole[[], Any]:
+    """Return the function of an internal step that only records a value."""
+    return WithRole(partial(asyncio.sleep, 0, value), Role(kind="internal"))
 
 
 def turn_label(turn: int, retries: int) -> str:

@@ -106,9 +106,6 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Work = Callable[[], Awaitable[T]]
 
-_TURN_STEP = re.compile(r"(?P<what>model|failed)-(?P<turn>\d+)(r(?P<retries>\d+))?(·\d+)?")
-_INTERNAL = Role(kind="internal")
-
 _enclosing: contextvars.ContextVar[tuple[AgentSession, str] | None] = contextvars.ContextVar("session", default=None)
 """The innermost session around the current code, and the name of its running tool call or `decision`, if any."""
 
@@ -319,7 +316,7 @@ class AgentSession:
             raise gate.mismatch(self._numbered(what, 1), name)  # another prompt has taken its place
         name = next(iter(same or free), name)
         self._children[name] = given
-        if await self._run_step(name, WithRole(partial(asyncio.sleep, 0, given), _INTERNAL)) != given:
+        if await self._run_step(name, as_steps.constant(given)) != given:
             warn(f"Agent {agent!r} has another prompt or history in this replay. Its recorded replies are returned.")
         return name
 
@@ -327,7 +324,8 @@ class AgentSession:
         """Load this invocation's recorded replies. A retry discards the reply that made the loop fail."""
         self._execution = self._run._execution  # in a cell, only a call on the run's loop knows its block
         own = {name: step for name, step in self._facts.steps.items() if self._owns(name)}
-        found = [(name, step, at) for name, step in own.items() if (at := _TURN_STEP.fullmatch(name, len(self._scope)))]
+        parse = partial(as_steps.TURN_STEP.fullmatch, pos=len(self._scope))
+        found = [(name, step, at) for name, step in own.items() if (at := parse(name))]
         for name, step, at in found:
             if at["what"] == "failed":
                 is_last = step.error and all(each.first_record.seq <= step.error.seq for each in own.values())
@@ -379,7 +377,7 @@ class AgentSession:
             await self.check_replayed()
         for step, asked_in in list(self._undelivered.items()) if turn not in self._replies else ():
             if step + UNSEEN not in self._facts.steps and follows(asked_in):
-                await self._run_step(step + UNSEEN, WithRole(partial(asyncio.sleep, 0), _INTERNAL))
+                await self._run_step(step + UNSEEN, as_steps.constant(None))
         if self._retries[turn] and turn != self.turn:
             await self.record(f"failed-{as_steps.turn_label(turn, self._retries[turn] - 1)}", None)
         self.turn, facts = turn, dict[str, object]()
@@ -525,7 +523,7 @@ class AgentSession:
             raise
         except Exception as raised:  # noqa: BLE001 - the recorded one
             recorded = raised
-            await self._run_step(f"{name}/told", WithRole(partial(asyncio.sleep, 0), _INTERNAL))
+            await self._run_step(f"{name}/told", as_steps.constant(None))
         failure = ToolError(error.error.type, as_steps.RAISED.format(error=error.error))
         failure.__cause__ = recorded
         return AdapterResult(error=failure)
@@ -584,10 +582,12 @@ class AgentSession:
         own = repetitions.Invocation(self._scope, self._identity, self._is_named, self._label)
         return await repetitions.approval_for(self._run, own, call, held and held.reason)
 
-    async def check_unjournaled(self, call: AdapterCall) -> None:
-        """Call this before a tool runs outside of `tool`. Raises UsageError in a fork, unless the call is allowed."""
+    async def check_unjournaled(self, call: AdapterCall) -> str | None:
+        """Admit a call that runs outside of `tool`. Returns as `approval`. Raises UsageError if a fork holds it."""
         if self._journal.fork and await self._on_run_loop(fork_decision, self._run, "", call, within="no journal"):
             raise UsageError(as_steps.UNJOURNALED.format(tool=call.name, run=self.run_id))
+        may_repeat = self.was_asked(call) or await self._on_run_loop(self._repetition, call)
+        return await self.approval(call) if may_repeat else None
 
     def name_of(self, call: AdapterCall) -> str:
         """Return the name of a call's step within the session: ``refund-2.1``."""

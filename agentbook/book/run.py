@@ -123,7 +123,8 @@ class Run(Readable):
             raise UsageError(f"Invalid until={until!r}: expected 'pause' or None.")
         future = self._outcome(until_pause=until == "pause", plain=plain)
         try:
-            return waited(future, timeout)
+            with awaiting_run(self.id):
+                return waited(future, timeout)
         except RunWaiting as waiting:
             self._shown = waiting.questions
             raise

@@ -24,7 +24,7 @@ from agentbook.book.loop_thread import process_kind, refuse_on_our_loops
 from agentbook.book.notebook_origin import here, name_now, warn_if_foreign, whose
 from agentbook.book.run import Run
 from agentbook.clock import SystemClock
-from agentbook.durable.other_runs import admit_run
+from agentbook.durable.other_runs import admit_run, in_run
 from agentbook.durable.provenance import ChangeWarnings, provenance_of, warn
 from agentbook.errors import ConfigError, MissingExtra, NotFound, OperationRejected, UsageError
 from agentbook.experiments.forks import started_in_fork
@@ -373,10 +373,10 @@ class Starting(BookBase):
             with suppress(ConfigError, MissingExtra):  # `_first` raises these, unless the run has ended
                 await asyncio.to_thread(prepare, what, self.redactor)
         with self._first(what, input, run_id, labels, title, modes) as first:
-            await admit_run(run_id or first.run, read_only=_is_read_only(what))
-            starting = self.service.submit(self._start(first, self._as_started(what), detached))
-            # Shielded: a cancellation between its two writes would leave a run that no worker executes.
-            created = await asyncio.shield(asyncio.wrap_future(starting))
+            async with in_run(first.run, read_only=is_read_only(what)):
+                starting = self.service.submit(self._start(first, self._as_started(what), detached))
+                # Shielded: a cancellation between its two writes would leave a run that no worker executes.
+                created = await asyncio.shield(asyncio.wrap_future(starting))
         return Run(self, first.run, is_new=created)
 
     @contextmanager
@@ -425,7 +425,7 @@ class Starting(BookBase):
         If `started` is None, any worker that has the run's code may execute it.
         """
         self.check_open()
-        await admit_run(first.run, read_only=_is_read_only(started and started.what))
+        await admit_run(first.run, read_only=is_read_only(started and started.what))
         started = None if first.by_name else started
         known, within = self.worker.known, None if detached else within_run(self.id)
         if within is not None and await note_start(self.connection, within.run):
@@ -539,5 +539,6 @@ async def has_ended(connection: Connection, run: str) -> bool:
     return existing is not None and (await effective_snapshot(connection, existing.snapshot)).ended
 
 
-def _is_read_only(what: object) -> bool:
+def is_read_only(what: object) -> bool:
+    """Return True for an agent whose tools have no effects."""
     return isinstance(what, BaseAgent) and what.read_only

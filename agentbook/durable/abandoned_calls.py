@@ -97,6 +97,10 @@ class AbandonedCalls:
             self._calls[name] = [_WatchedCall(name, caller, 0, receivers=())]
             self._interrupted.add(caller)
 
+    def forget(self, name: str) -> None:
+        """Record that the code has received the result of an abandoned step after all."""
+        self._calls.pop(name, None)
+
     def unrecorded(self, facts: Facts, root: CodeTask) -> list[StepAbandoned]:
         """Return the `StepAbandoned` records that a cell's journal lacks. An undecided step counts as abandoned."""
         calls = (call for calls in self._calls.values() for call in calls)

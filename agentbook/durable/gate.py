@@ -244,7 +244,8 @@ def mismatch(
     """Build the `StepMismatch` for a call that the gate has refused. `result` is what the recorded step returned."""
     message = _explain_mismatch(recorded, attempted, abandoned=abandoned)
     if result:
-        message += f"\n  The recorded call returned: {_brief(result)}"
+        label = "The recorded run" if recorded.startswith(OTHER_RUN) else "The recorded call returned"
+        message += f"\n  {label}: {_brief(result)}"
     if arguments:
         message += f"\n  The refused call: {attempted}({_brief(arguments)})"
     return StepMismatch(message, recorded, attempted, abandoned=abandoned, arguments=arguments)
@@ -258,6 +259,12 @@ def _brief(text: str) -> str:
 def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
     added = f"  run.added({attempted!r})   it is a new call: execute it"
     removed = f"  run.removed({recorded!r})   the code no longer makes the recorded call"
+    if abandoned and recorded.startswith(OTHER_RUN):
+        return (
+            f"the code has not received the result of a run or batch that it started. {attempted!r} was not started: "
+            "it may be a fallback for work that has been done. Let that run complete, and resume this one. Or, with "
+            f"run = book.get(…):\n{added} regardless"
+        )
     if abandoned:
         return (
             f"step {recorded!r} halted, or was in flight when a timeout or a cancellation made the code abandon it. "

@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Generator
 from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextvars import Context
+from functools import partial
 from typing import cast
 
 from agentbook.durable import gate
@@ -19,7 +21,7 @@ from agentbook.durable.reconcilers import has_no_effect
 from agentbook.durable.step_functions import step_stack
 from agentbook.durable.step_roles import WithRole
 from agentbook.durable.workflow_context import WorkflowContext
-from agentbook.errors import RunHalted, RunWaiting
+from agentbook.errors import AgentbookError, SagaAborted, ToolError
 from agentbook.ids import OTHER_RUN
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.records import Observed, Role
@@ -46,27 +48,46 @@ async def admit_run(other: str, *, read_only: bool = False) -> None:
 
 @contextmanager
 def awaiting_run(other: str) -> Generator[None]:
-    """Wrap a wait for an admitted run. If the wait ends without the run's outcome, the gate refuses a fallback."""
-    caller, task = _workflow_task(), asyncio.current_task()
-    if caller is None or task is None or (step := execution_of(caller).matched.runs.get(other)) is None:
+    """Wrap a wait for an admitted run. Unless the wait shows what that run has done, the gate refuses a fallback."""
+    if (started := _start_of(other)) is None:
         yield
         return
-    abandoned, cancellations, has_outcome = execution_of(caller).abandoned, task.cancelling(), True
-    abandoned.calls_started([step], caller)
+    (step, caller), is_settled = started, True
+    abandoned, loop = execution_of(caller).abandoned, _run_of(execution_of(caller))._loop
+    task = asyncio.current_task() if _is_on(loop) else None
+    cancellations = task.cancelling() if task else 0
+    if task is None:
+        abandon_run(other)  # a thread does not notice that its caller has stopped waiting
+    else:
+        abandoned.calls_started([step], caller)
     try:
         yield
     except BaseException as error:
-        has_outcome = not isinstance(error, RunHalted | RunWaiting) and classify(error) != "unknown"
+        is_settled = _is_certain_failure(error)
         raise
     finally:
-        cancelled = task.cancelling() > cancellations
-        abandoned.calls_ended([step], caller, returned=has_outcome, cancelled=cancelled, halted=not has_outcome)
+        if task is not None:
+            cancelled = task.cancelling() > cancellations
+            abandoned.calls_ended([step], caller, returned=is_settled, cancelled=cancelled, halted=not is_settled)
+        elif is_settled:
+            loop.call_soon_threadsafe(abandoned.forget, step, context=Context())
+
+
+def abandon_run(other: str) -> None:
+    """Note that the calling code continues without knowing what an admitted run has done. Call it in any thread."""
+    if (started := _start_of(other)) is not None:
+        execution = execution_of(started[1])
+        abandon, loop = partial(execution.abandoned.abandon, [started[0]], started[1]), _run_of(execution)._loop
+        if _is_on(loop):
+            abandon()
+        else:
+            loop.call_soon_threadsafe(abandon, context=Context())
 
 
 @asynccontextmanager
-async def in_run(other: str, *, is_safe: bool = False) -> AsyncGenerator[None]:
+async def in_run(other: str, *, read_only: bool = False, is_safe: bool = False) -> AsyncGenerator[None]:
     """Admit a run, and treat the whole block as a wait for it. A fallback may follow a run that `is_safe`."""
-    await admit_run(other)
+    await admit_run(other, read_only=read_only)
     with nullcontext() if is_safe else awaiting_run(other):
         yield
 
@@ -75,12 +96,30 @@ def _run_of(execution: CodeExecution) -> WorkflowContext:
     return cast("WorkflowContext", execution.run)
 
 
+def _is_on(loop: asyncio.AbstractEventLoop) -> bool:
+    return asyncio._get_running_loop() is loop
+
+
+def _start_of(other: str) -> tuple[str, CodeTask] | None:
+    """Return the step that records the start of a run, and the task of the same execution that is calling."""
+    if (task := active_task.get()) is None or step_stack.get():
+        return None
+    return None if (step := execution_of(task).matched.runs.get(other)) is None else (step, task)
+
+
+def _is_certain_failure(error: BaseException) -> bool:
+    """Return True for a step's own failure or a complete rollback. A run that ended otherwise may have paid."""
+    if isinstance(error, SagaAborted):
+        return not (error.uncompensated or error.unknown)
+    return classify(error) != "unknown" and (isinstance(error, ToolError) or not isinstance(error, AgentbookError))
+
+
 def _workflow_task() -> CodeTask | None:
     """Return the calling task if it is the own code of a workflow or a handler: no step, tool, thread or cell."""
     if (task := active_task.get()) is None or step_stack.get():
         return None
     run = _run_of(execution_of(task))
-    return task if run._journal.execution is task.execution and asyncio.get_running_loop() is run._loop else None
+    return task if run._journal.execution is task.execution and _is_on(run._loop) else None
 
 
 def _cleans_up(execution: CodeExecution) -> bool:

@@ -167,7 +167,7 @@ class WorkflowContext:
         return active_task.get() or self._main.root
 
     def key(self, name: str) -> str:
-        """Return the idempotency key of a step. It is the same on every attempt, and unique across runs and books.
+        """Return the idempotency key of a step. It is unique across runs and books, and survives retries and renames.
 
         Inside the function of a step with this name, this is that step's key. Elsewhere it is the key of the first step
         with this name, and a second such step with different arguments then raises `ConfigError`.
@@ -177,12 +177,13 @@ class WorkflowContext:
         for execution, task in calling_code():
             if execution.run is self and (after := execution.unpinned_errors(self._named.facts, task)):
                 self._loop.call_soon_threadsafe(self._pin, after, context=Context())
-        asked = self._context.prefix + name
+        asked, facts = self._context.prefix + name, self._named.facts
+        renamed = [each.was for each in facts.rulings if each.was and (each.ruling, each.name) == ("renamed", asked)]
         for running in reversed(running_steps(self._journal)):
-            if asked in (running, running.rpartition("·")[0]):
+            if running in renamed or asked in (running, running.rpartition("·")[0]):
                 return self._steps.key(running)
         self._matcher.keys_taken.add(asked)
-        return self._steps.key(asked)
+        return self._steps.key(asked if asked in facts.steps else next(iter(renamed), asked))
 
     def _pin(self, errors: list[int]) -> None:
         if not (self._checks.ended or self._journal.stopped):

@@ -44,7 +44,11 @@ _TRANSPORT = re.compile(
 )
 """Matches the class names that libraries give to timeouts and connection errors."""
 
-_REPORTED = re.compile(rf"{_TRANSPORT.pattern}|timed out|connection.(reset|closed|lost)|ECONNRESET|EPIPE|abort", re.I)
+_REPORTED = re.compile(
+    rf"{_TRANSPORT.pattern}|timed out|deadline|connection(?!.?refused)|socket|broken pipe|abort|"
+    r"\bEOF\b|ECONNRESET|EPIPE",
+    re.I,
+)
 """Matches the type or the message of such an error in any language."""
 
 _NOT_TRANSPORT = frozenset({"urllib.HTTPError", "urllib3.LocationValueError"})

@@ -1121,14 +1121,14 @@ _REPLAY = (
     Guard(
         "another run pins the errors before it: start",
         "book/starting.py",
-        "        await admit_run(first.run, read_only=_is_read_only(started and started.what))\n",
+        "        await admit_run(first.run, read_only=is_read_only(started and started.what))\n",
         "",
         "live/durable/test_other_runs_and_overrides.py::test_an_error_is_pinned_by_a_fallback_in_another_run",
     ),
     Guard(
         "another run pins the errors before it: once and blocks",
         "durable/other_runs.py",
-        "    await admit_run(other)\n",
+        "    await admit_run(other, read_only=read_only)\n",
         "",
         "live/durable/test_other_runs_and_overrides.py::test_an_error_is_pinned_by_a_fallback_in_another_run",
     ),
@@ -1396,8 +1396,8 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a timeout around another run refuses a fallback",
         "durable/other_runs.py",
-        "    abandoned.calls_started([step], caller)\n",
-        "",
+        "abandoned.calls_started([step], caller)",
+        "pass",
         "live/durable/test_other_runs_and_overrides.py::test_a_timeout_around_another_run_halts_the_workflow_before_its_fallback",
     ),
     Guard(
@@ -1434,6 +1434,27 @@ _SECOND_PAYMENTS = (
         "if call.id in self._recorded_ids:",
         "if False:",
         "live/adapters/test_repeated_payments.py::test_a_call_that_a_hook_dispatches_again_needs_an_approval",
+    ),
+    Guard(
+        "second payments: a run that has ended without its result may have paid",
+        "durable/other_runs.py",
+        " or not isinstance(error, AgentbookError)",
+        " or True",
+        "live/durable/test_other_runs_and_overrides.py::test_a_workflow_halts_before_its_fallback_if_another_run_gives_no_result",
+    ),
+    Guard(
+        "second payments: a renamed step keeps its idempotency key",
+        "durable/workflow_context.py",
+        '== ("renamed", asked)]',
+        "== ()]",
+        "live/durable/test_other_runs_and_overrides.py::test_a_renamed_step_keeps_its_idempotency_key",
+    ),
+    Guard(
+        "second payments: a tool that is no longer journaled needs an approval to repeat a call",
+        "adapters/base.py",
+        "if may_repeat else None",
+        "if False else None",
+        "live/adapters/test_repeated_payments.py::test_a_tool_that_is_no_longer_journaled_needs_an_approval_to_repeat_an_unknown_call",
     ),
     Guard(
         "second payments: no step follows a cell's unfinished rollback",
@@ -1535,9 +1556,9 @@ _SECOND_PAYMENTS = (
     ),
     Guard(
         "second payments: a restart does not see a call in flight",
-        "adapters/any_library/matching.py",
-        " or number in self._unseen_turns(turn.number)",
-        "",
+        "journal/repeated_calls.py",
+        " or step.error is None)",
+        ")",
         "live/adapters/test_repeated_payments.py::test_a_restart_is_recognized_while_the_payment_is_in_flight",
     ),
     Guard(

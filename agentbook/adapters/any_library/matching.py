@@ -178,9 +178,8 @@ class LoopJournal:
                 return reply
 
     def _continues(self, request: WireRequest, turn: _Turn, number: int) -> bool:
-        """Return True if the request of `turn` answers turn `number`, extends its history, or restarts it."""
-        is_related = number in turn.sent["answers"] or number in self._unseen_turns(turn.number)
-        return is_related or (number in self._turns and _extends(self._turns[number], request))
+        """Return True if the request of `turn` answers turn `number`, or extends its history."""
+        return number in turn.sent["answers"] or (number in self._turns and _extends(self._turns[number], request))
 
     def _latest_turns(self) -> dict[int, _Turn]:
         """Return the latest turn of each conversation, by number."""

@@ -432,8 +432,8 @@ class Outermost(AbstractCapability[Any]):
     ) -> Any:
         session, own = steps.session, steps.call_of(ctx, call)
         if (step := session.started_step(own)) is None:
-            if tool_def.durable is False:
-                await session.check_unjournaled(own)
+            if tool_def.durable is False and (denial := await session.check_unjournaled(own)) is not None:
+                raise ToolFailed(denial)
             return await handler(args)
         if tool_def.durable is not False and step not in steps.now_invalid:
             try:

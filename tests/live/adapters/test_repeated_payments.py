@@ -407,6 +407,21 @@ async def test_a_call_that_a_hook_dispatches_again_needs_an_approval(book):
     assert shop.paid == [5]
 
 
+@pytest.mark.filterwarnings("ignore:.*recorded with other code")
+async def test_a_tool_that_is_no_longer_journaled_needs_an_approval_to_repeat_an_unknown_call(book):
+    async def reply(messages, info):
+        if len(messages) > 1:
+            raise Crash
+        return await before.reply(messages, info)
+
+    before, after = Shop("pay"), Shop("pay", "pay", tool={"durable": False})
+    before.paying = no_answer
+    with pytest.raises(Crash), before.agent.override(model=FunctionModel(reply)):
+        await before.run(durable=Durable("order", on_unknown="refuse"))
+    await after.run(durable=Durable("order", on_unknown="refuse"))
+    assert (before.paid, after.paid) == ([5], [])
+
+
 async def test_an_approval_names_the_parameter_of_an_output_function(book):
     async def send(cents: int):
         await no_answer()

@@ -13,7 +13,7 @@ from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, Task, ToolCall, journaled, tool, workflow
 from agentbook.adapters.base import AgentSession
-from agentbook.errors import ResumeHalt, RunHalted, SagaAborted, StepMismatch, UsageError
+from agentbook.errors import AgentbookError, ResumeHalt, RunHalted, SagaAborted, StepMismatch, UsageError
 from agentbook.journal.records import Pause, Question, QuestionClosed, StepAbandoned
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -277,6 +277,87 @@ async def test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid(book, 
     book.get("cell").resolve("card", value=None)
     await in_cell(book, checkout)
     assert bank.charged == ["card"]
+
+
+@pytest.mark.parametrize("way", ["cancelled", "purged", "waited for in a thread", "row"])
+def test_a_workflow_halts_before_its_fallback_if_another_run_gives_no_result(book, way):
+    bank = Bank()
+
+    @workflow()
+    async def by_card(run, _):
+        await run.step("card", bank.charge, "card")
+        if way == "row":
+            raise ValueError("no receipt")
+        return way == "purged" or await run.ask("receipt", "Receipt?")
+
+    async def pay():
+        if way == "row":
+            raise LookupError(await book.amap(by_card, [1], name="cards", progress=False))
+        card = await book.astart(by_card, run_id="card")
+        await (asyncio.to_thread(card.wait, until="pause") if way == "waited for in a thread" else card)
+
+    @workflow()
+    async def checkout(run, _):
+        try:
+            await pay()
+        except (AgentbookError, LookupError):
+            await run.step("wallet", bank.charge, "wallet")
+
+    if way in ("cancelled", "purged"):
+        card = book.start(by_card, run_id="card")
+        with suppress(AgentbookError):
+            card.wait(20, until="pause")
+        card.cancel() if way == "cancelled" else book.purge("card")
+    run = book.start(checkout)
+    with suppress(RunHalted):
+        run.wait(20)
+    assert bank.charged == ["card"]
+    halted(run, "has not received the result of a run", "The recorded run: 'card")
+    run.added("wallet")
+    run.wait(20)
+
+
+def test_an_unsafe_step_follows_a_run_whose_result_a_thread_has_received(book):
+    bank = Bank()
+
+    @workflow()
+    async def by_card(run, _):
+        await run.step("card", bank.charge, "card")
+
+    @workflow()
+    async def checkout(run, _):
+        card = await book.astart(by_card, run_id="card")
+        await asyncio.to_thread(card.wait)
+        await run.step("tip", bank.charge, "tip")
+
+    with suppress(RunHalted):
+        book.start(checkout).wait(20)
+    assert bank.charged == ["card", "tip"]
+
+
+@pytest.mark.parametrize("is_inside", [False, True])
+def test_a_renamed_step_keeps_its_idempotency_key(book, is_inside):
+    names, keys = ["pay"], []
+
+    @workflow()
+    async def checkout(run, _):
+        outside = None if is_inside else run.key(names[-1])
+
+        def send():
+            keys.append(outside or run.key(names[-1]))
+            if len(keys) == 1:
+                raise ConnectionResetError
+
+        await run.step(names[-1], send)
+
+    run = book.start(checkout)
+    halted(run, "pay")
+    names.append("charge")
+    run.renamed("pay", "charge")
+    halted(run, "may or may not")
+    run.resolve("pay", did_not_happen=True)
+    run.wait(20)
+    assert keys == [keys[0]] * 2
 
 
 def test_a_step_with_an_unknown_outcome_cannot_be_retried(book):

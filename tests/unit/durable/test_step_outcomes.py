@@ -24,7 +24,7 @@ import tenacity
 import urllib3
 
 from agentbook.errors import Fenced, NotStarted, OutcomeUnknown, ToolError
-from agentbook.journal.error_outcomes import classify
+from agentbook.journal.error_outcomes import classify, names_interruption
 
 
 class Declined(Exception):
@@ -113,6 +113,17 @@ def test_an_error_provably_raised_before_the_effect_has_not_started(error):
 @pytest.mark.parametrize("error", CUT, ids=repr)
 def test_an_interruption_is_unknown(error):
     assert classify(error) == "unknown"
+
+
+@pytest.mark.parametrize(
+    ("reported", "is_unknown"),
+    [
+        ("context deadline exceeded", True), ("server closed the connection", True), ("unexpected EOF", True),
+        ("HTTP 504", True), ("dial tcp: connection refused", False), ("card declined", False),
+    ],
+)  # fmt: skip
+def test_the_error_of_a_remote_worker_is_unknown_if_it_names_an_interruption(reported, is_unknown):
+    assert names_interruption(reported) == is_unknown
 
 
 def test_a_wrapped_connection_refusal_counts_as_failed():
