@@ -245,13 +245,14 @@ def mismatch(
     message = _explain_mismatch(recorded, attempted, abandoned=abandoned)
     if result:
         label = "The recorded run" if recorded.startswith(OTHER_RUN) else "The recorded call returned"
-        message += f"\n  {label}: {_brief(result)}"
+        message += f"\n  {label}: {brief(result)}"
     if arguments:
-        message += f"\n  The refused call: {attempted}({_brief(arguments)})"
+        message += f"\n  The refused call: {attempted}({brief(arguments)})"
     return StepMismatch(message, recorded, attempted, abandoned=abandoned, arguments=arguments)
 
 
-def _brief(text: str) -> str:
+def brief(text: str) -> str:
+    """Shorten a text to one line."""
     line = text.replace("\n", ", ")
     return line[:120] + "…" * (len(line) > 120)
 

@@ -373,7 +373,10 @@ class Steps:
     def halted(self, call: StepCall, reason: str = "") -> Halted:
         """Describe a step with an unknown outcome for the operator. `reason` is why its reconciler could not decide."""
         step, shown = self.facts.steps[call.name], self._writer.redactor.value(shown_input(call))
-        return Halted(step, f"{step.why_unknown}; {reason}" if reason else step.why_unknown, shown)
+        why = f"{step.why_unknown}; {reason}" if reason else step.why_unknown
+        if f"{call.asked}·2" in self.facts.steps:  # only its arguments tell the operator which of the calls it is
+            why += f"; its arguments: {gate.brief(shown_arguments(call, self._writer.redactor))}"
+        return Halted(step, why, shown)
 
     async def _run(self, call: StepCall, running: InFlightStep) -> StepOutcome:
         """Execute a step that has no final record: record its start, call its function, and record the outcome."""

@@ -1833,8 +1833,8 @@ _FORKS = (
     Guard(
         "fork: a tool without a journal is refused",
         "adapters/pydantic_ai/durable.py",
-        "if tool_def.durable is False:",
-        "if False:",
+        "if tool_def.durable is False and",
+        "if False and",
         "live/experiments/test_fork_effects.py::test_no_program_causes_a_real_effect[pydantic_tool_that_is_not_durable-False]",
     ),
     Guard(

@@ -360,6 +360,18 @@ def test_a_renamed_step_keeps_its_idempotency_key(book, is_inside):
     assert keys == [keys[0]] * 2
 
 
+def test_a_halt_shows_the_arguments_of_a_step_that_shares_its_name(book):
+    def pay(order):
+        if order == 2:
+            raise ConnectionResetError
+
+    @workflow()
+    async def payouts(run, _):
+        await asyncio.gather(*(run.step("pay", pay, order) for order in (1, 2)))
+
+    halted(book.start(payouts), "its arguments: order=2")
+
+
 def test_a_step_with_an_unknown_outcome_cannot_be_retried(book):
     def card():
         raise ConnectionResetError
