@@ -312,10 +312,12 @@ class Steps:
         async def outcome(*_: object, **__: object) -> object:
             # Wait here, after the intent: intents must keep the order of the code. So a race keeps its winner.
             while use.order and not (execution.alone and len(self.in_flight) == 1):
+                was_idle = execution.order.empty  # else a task has yet to receive a result, and to make its next call
                 await yield_to_loop(_NEXT_CALL_TICKS)
-                if not (earlier := [other for other in self.in_flight.values() if 0 < other.order < use.order]):
+                if earlier := [other for other in self.in_flight.values() if 0 < other.order < use.order]:
+                    await max(earlier, key=lambda other: other.order).wait_ended()
+                elif was_idle and execution.order.empty:
                     break
-                await max(earlier, key=lambda other: other.order).wait_ended()
             return await use.outcome()
 
         return call._replace(
