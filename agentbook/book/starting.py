@@ -116,6 +116,7 @@ class Starting(BookBase):
 
         Raises:
             OperationRejected: (``run_conflict``) With `bulk`, this process's definition may be another run's.
+                Or it is of another kind, such as a workflow for an agent's run.
         """
         refuse_on_our_loops("book.renew()")
         self.check_open()
@@ -131,6 +132,13 @@ class Starting(BookBase):
         unpin = what is None and resumed and not run.suspended and whose(run.origin, here()) != "other"
         if run.fork is not None:  # the original's code has the same name, and must not take the fork
             what, unpin = what if started is not None or (what and may_continue(what, run)) else None, False
+        new = what or (self.worker.known.registered.get(run.type) if unpin else None)
+        if new is not None and kind_of(new) != run.what:
+            raise OperationRejected(
+                f"Cannot resume run {run.run}: `{run.type}` has changed from {run.what} to {kind_of(new)}, and would "
+                "repeat the recorded calls. Restore the old code for this run, or cancel the run.",
+                "run_conflict",
+            )
         if bulk and unpin:
             self.worker.known.release(run.run)  # or the next object started under that name would take the run
         else:

@@ -264,14 +264,14 @@ def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
         return (
             f"the code has not received the result of a run or batch that it started. {attempted!r} was not started: "
             "it may be a fallback for work that has been done. Let that run complete, and resume this one. Or, with "
-            f"run = book.get(…):\n{added} regardless"
+            f"run = book.get(…):\n{added}, and the calls after it"
         )
     if abandoned:
         return (
             f"step {recorded!r} halted, or was in flight when a timeout or a cancellation made the code abandon it. "
             f"{attempted!r} was not started: it may be a fallback for work that has been done. To replay the code "
             "with that step's result, which skips what it did without the result, resume the run or run its cell "
-            f"again. Or, with run = book.get(…):\n{added} regardless"
+            f"again. Or, with run = book.get(…):\n{added}, and the calls after it"
         )
     if not attempted:
         return (

@@ -8,8 +8,8 @@ That run may pay, and the calling run's journal does not see its calls. So the w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Generator
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from contextvars import Context
 from functools import partial
 from typing import cast
@@ -21,7 +21,7 @@ from agentbook.durable.reconcilers import has_no_effect
 from agentbook.durable.step_functions import step_stack
 from agentbook.durable.step_roles import WithRole
 from agentbook.durable.workflow_context import WorkflowContext
-from agentbook.errors import AgentbookError, SagaAborted, ToolError
+from agentbook.errors import AgentbookError, ToolError
 from agentbook.ids import OTHER_RUN
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.records import Observed, Role
@@ -92,6 +92,33 @@ async def in_run(other: str, *, read_only: bool = False, is_safe: bool = False) 
         yield
 
 
+@asynccontextmanager
+async def replaying_failure(
+    other: str, execution: CodeExecution, step: Callable[..., Awaitable[object]]
+) -> AsyncGenerator[None]:
+    """Record a failure in the run `other` as the error of a step of the calling run, whose method is `step`.
+
+    Entering that run again would retry its failed call. So the error is raised again, and pinned, like any other.
+    """
+    run, errors = _run_of(execution), list[Exception]()
+    execution.counts[OTHER_RUN, other] += 1
+    name = f"error {execution.counts[OTHER_RUN, other]} of run {other}"
+
+    async def fail() -> None:
+        raise errors[0]
+
+    if run._named.facts.seen_error(run._context.prefix + name, execution.since) is not None:
+        await step(name, WithRole(fail, Role(kind="internal")), read_only=True)
+    try:
+        yield
+    except Exception as error:
+        if _is_certain_failure(error) and not (other == run.id or run._checks.ended or _cleans_up(execution)):
+            errors.append(error)
+            with suppress(type(error)):  # a copy: the original has its traceback and all its attributes
+                await step(name, WithRole(fail, Role(kind="internal")), read_only=True)
+        raise
+
+
 def _run_of(execution: CodeExecution) -> WorkflowContext:
     return cast("WorkflowContext", execution.run)
 
@@ -108,9 +135,7 @@ def _start_of(other: str) -> tuple[str, CodeTask] | None:
 
 
 def _is_certain_failure(error: BaseException) -> bool:
-    """Return True for a step's own failure or a complete rollback. A run that ended otherwise may have paid."""
-    if isinstance(error, SagaAborted):
-        return not (error.uncompensated or error.unknown)
+    """Return True for a failure of a step or of a block's code. A run that has ended otherwise may have paid."""
     return classify(error) != "unknown" and (isinstance(error, ToolError) or not isinstance(error, AgentbookError))
 
 

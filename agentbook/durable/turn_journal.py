@@ -222,6 +222,8 @@ class TurnJournal:
         is_step = replay is not None
         if not is_step and call.replay == "unsafe" and self.execution is not None:
             replay = self.execution.replay_state(self, call.name)
+        elif not is_step and call.replay == "unsafe" and (foreign := self._call_of_other_library(call.name)):
+            replay = partial(gate.ReplayState, call.name, unmatched=foreign, stalled=True)
         while True:
             state = await self.gate_state(call)
             decision = gate.admit(call, state if replay is None else state._replace(replay=replay()))
@@ -237,6 +239,20 @@ class TurnJournal:
         if isinstance(decision.reason, JournalError) and not is_handled:
             self._mismatch = self._mismatch or decision.reason
         raise decision.reason
+
+    def _call_of_other_library(self, tool: str) -> str | None:
+        """Return an unsafe call that another library's agent has made, before an `Agent` replaced it under its name."""
+        facts, within_tool = self.writer.fold.facts, f"{self.writer.place.run}."
+        for name, step in facts.steps.items() if self.tool_names is not None else ():
+            marker = None if name.startswith(within_tool) else step.marker
+            if (
+                marker
+                and marker.role
+                and marker.role.form
+                and not (facts.is_removed(name) or facts.excuses(tool, marker))
+            ):
+                return name
+        return None
 
     def unmatched_tool(self, step: str) -> str | None:
         """Return an unsafe tool call of this attempt that the code has not made yet, and that `step` must wait for."""

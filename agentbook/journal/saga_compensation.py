@@ -24,6 +24,7 @@ from typing import Literal
 
 from pydantic import JsonValue
 
+from agentbook.ids import OTHER_RUN
 from agentbook.journal.fold import Facts, NamedStep, PastCall, tool_calls_in
 from agentbook.journal.records import ErrorInfo, Record, SagaCompensated, StepAttempt, StepValue, ToolIntent
 from agentbook.journal.unknown_outcomes import start_of
@@ -202,8 +203,9 @@ def _of_step(step: NamedStep, facts: Facts, undoable: Undoable) -> CallToUndo:
     if isinstance(start, StepAttempt) and start.child is not None:
         undo = facts.compensated.get(start.seq)
         return CallToUndo(step, "child" if undo is None or undo.error is not None else "done")
-    # Only unsafe steps have an intent, except for prompt and internal steps, which have no effect.
-    safe = isinstance(start, StepValue) or (start.role is not None and start.role.kind in ("prompt", "internal"))
+    # Prompt and internal steps have an intent and no effect, unless they stand for another run.
+    is_marker = start.role is not None and start.role.kind in ("prompt", "internal") and step.asked != OTHER_RUN
+    safe = isinstance(start, StepValue) or is_marker
     return CallToUndo(step, _status(start.seq, safe, ending, undoable(start.name), facts.compensated))
 
 

@@ -150,7 +150,7 @@ class KnownCode:
     def successor(self, run: RunSnapshot) -> Runnable | None:
         """Return the object that may resume a run after its book is gone: identical code, or what the user chose."""
         task = self._successor(run)
-        return task if task is not None and has_version(task, run) else None
+        return task if task is not None and kind_of(task) == run.what and has_version(task, run) else None
 
     def _successor(self, run: RunSnapshot) -> Runnable | None:
         if (task := self.own(run) or self.serving(run)) is not None:

@@ -15,7 +15,7 @@ import pydantic_ai
 import pytest
 from library_shop import FINAL, MAIL, REFUND, Crash, calls
 from live.adapters.test_pydantic_ai_durable import Gate, Shop, no_answer
-from live.durable.test_plain_python import asked, result_or_halt
+from live.durable.test_plain_python import asked, halted, result_or_halt
 from processes import wait_until
 from providers.script import Answer, Call, Refusal
 from providers.server import KEY, ModelServer
@@ -24,6 +24,7 @@ from pydantic_ai.capabilities import AbstractCapability
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.test import TestModel
 
+import agentbook
 from agentbook import (
     Durable,
     OperationRejected,
@@ -420,6 +421,25 @@ async def test_a_tool_that_is_no_longer_journaled_needs_an_approval_to_repeat_an
         await before.run(durable=Durable("order", on_unknown="refuse"))
     await after.run(durable=Durable("order", on_unknown="refuse"))
     assert (before.paid, after.paid) == ([5], [])
+
+
+@pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
+def test_an_agent_that_replaces_one_of_another_library_does_not_pay_again(book):
+    shop = Shop("pay")
+
+    @shop.agent.output_validator
+    def bug(answer: str):
+        raise ValueError("bug")
+
+    book.register(shop.agent)
+    run = book.start("shop", "go")
+    halted(run, "bug")
+    model = agentbook.ScriptedModel([agentbook.ToolCall("pay", {"cents": 5}), "Done."])
+    book.register(agentbook.Agent("shop", model=model, tools=[agentbook.tool(replay="unsafe")(shop.pay)]))
+    run.resume()
+    result_or_halt(run)
+    assert shop.paid == [5]
+    halted(run, "StepMismatch")
 
 
 async def test_an_approval_names_the_parameter_of_an_output_function(book):

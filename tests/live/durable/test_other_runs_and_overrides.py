@@ -372,6 +372,71 @@ def test_a_halt_shows_the_arguments_of_a_step_that_shares_its_name(book):
     halted(book.start(payouts), "its arguments: order=2")
 
 
+@pytest.mark.parametrize("host", ["cell", "workflow"])
+@pytest.mark.parametrize("way", ["once", "block"])
+@pytest.mark.parametrize("has_fallback", [True, False])
+async def test_the_error_of_another_run_is_pinned_by_its_fallback(book, way, host, has_fallback):
+    bank, truck = Bank("invoice"), Bank(*["parcel"] * has_fallback)
+
+    async def checkout(run, _=None):
+        try:
+            await fallback(way, book, bank)(run)
+        except ValueError:
+            if not has_fallback:
+                raise
+            await run.step("wallet", bank.charge, "wallet")
+        await run.step("ship", truck.charge, "parcel", replay="safe")
+
+    if host == "cell":
+        with pytest.raises(ValueError, match="is declined"):
+            await in_cell(book, checkout)
+        await in_cell(book, checkout)
+    else:
+        run = book.start(workflow()(checkout))
+        halted(run, "is declined")
+        run.resume()
+        with suppress(RunHalted):
+            run.wait(20)
+    assert (bank.charged, truck.charged) == (["wallet" if has_fallback else "invoice"], ["parcel"])
+
+
+def test_a_saga_lists_the_start_of_another_run_as_uncompensated(book):
+    @workflow()
+    async def trip(run, _):
+        async with run.saga():
+            await book.once("fee", Bank().charge, "fee")
+            raise ValueError("full")
+
+    with pytest.raises(SagaAborted) as aborted:
+        book.start(trip).wait(20)
+    assert aborted.value.uncompensated == ("start of another run",)
+
+
+def test_a_run_is_not_resumed_as_another_kind_of_definition(book, new_book):
+    bank, later = Bank(), new_book()
+
+    @workflow("billing")
+    async def billing(run, _):
+        await run.step("refund", bank.charge, "refund")
+        raise ValueError("bug")
+
+    halted(book.start(billing, "Refund.", run_id="r"), "bug")
+    book.close()
+    later.register(
+        Agent(
+            "billing",
+            model=ScriptedModel([ToolCall("charge", {"card": "refund"}), "Done."]),
+            tools=[tool(replay="unsafe")(bank.charge)],
+        )
+    )
+    with suppress(AgentbookError):
+        later.get("r").resume()
+        later.get("r").wait(20)
+    assert bank.charged == ["refund"]
+    with pytest.raises(AgentbookError, match="has changed from workflow to agent"):
+        later.get("r").resume()
+
+
 def test_a_step_with_an_unknown_outcome_cannot_be_retried(book):
     def card():
         raise ConnectionResetError
