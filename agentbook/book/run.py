@@ -25,7 +25,7 @@ from agentbook.book.operations import Command, P, T
 from agentbook.book.outcome import RunInfo, RunResult, check_tree, has_work, info_of, next_pending, result_of, summary
 from agentbook.book.typed_answers import NOT_GIVEN, Input, read
 from agentbook.book.waiting_reasons import outcome_with_reasons
-from agentbook.durable.other_runs import awaiting_run
+from agentbook.durable.other_runs import awaiting_run, note_outcome
 from agentbook.durable.provenance import warn
 from agentbook.errors import RunNotFound, RunWaiting, UsageError
 from agentbook.experiments.forks import NO_VALUE, ending_note, refuse_in_fork, running_fork
@@ -90,7 +90,9 @@ class Run(Readable):
     @property
     def status(self) -> str:
         """``running``, ``waiting``, ``halted``, ``completed``, ``failed``, ``cancelled`` …"""
-        return self._effective_snapshot().status
+        status = self._effective_snapshot().status
+        note_outcome(self.id, is_known=status == "completed")
+        return status
 
     @property
     def revision(self) -> int:
@@ -552,6 +554,7 @@ class Run(Readable):
             ...         print(event.text if event.kind == "token" else f"[{event.kind} {event.name}]", end="")
         """
         self._make_room()
+        note_outcome(self.id, is_known=False)  # the events also end if the run fails
         return one_by_one(events(self.book, self.id))
 
     def check(self, *, key: str | Iterable[str] | None = None) -> CheckReport:

@@ -217,12 +217,13 @@ class CodeExecution:
     def abandoned_before(self, facts: Facts, caller: CodeTask, asked: str, name: str) -> tuple[str, Fate] | None:
         """Return an abandoned step for which a new unsafe call may be a fallback, and that step's fate; or None.
 
-        A call that was refused as a fallback stays refused in later executions, if it again follows an error.
+        A call that was refused as a fallback stays refused in later executions, if it follows an error or a rollback.
         """
         refused = facts.refused_fallbacks.get(asked)
         if refused is not None and needs_override(facts, refused):
             started = facts.steps[refused].start_record.seq
-            if any(seq > started for seq in self.visible_errors(caller)):
+            rollbacks = (failure.seq for failure in facts.failed.values())
+            if any(seq > started for seq in (*self.visible_errors(caller), *rollbacks)):
                 return refused, "abandoned"
         return self.abandoned.blocking(facts, caller, name)
 

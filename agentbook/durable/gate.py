@@ -271,7 +271,7 @@ def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
             f"step {recorded!r} halted, or was in flight when a timeout or a cancellation made the code abandon it. "
             f"{attempted!r} was not started: it may be a fallback for work that has been done. To replay the code "
             "with that step's result, which skips what it did without the result, resume the run or run its cell "
-            f"again. Or, with run = book.get(…):\n{added}, and the calls after it"
+            f"again. A replay does not reverse a rollback. Or, with run = book.get(…):\n{added}, and the calls after it"
         )
     if not attempted:
         return (

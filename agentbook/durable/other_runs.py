@@ -57,7 +57,7 @@ def awaiting_run(other: str) -> Generator[None]:
     task = asyncio.current_task() if _is_on(loop) else None
     cancellations = task.cancelling() if task else 0
     if task is None:
-        abandon_run(other)  # a thread does not notice that its caller has stopped waiting
+        note_outcome(other, is_known=False)  # a thread does not notice that its caller has stopped waiting
     else:
         abandoned.calls_started([step], caller)
     try:
@@ -69,19 +69,20 @@ def awaiting_run(other: str) -> Generator[None]:
         if task is not None:
             cancelled = task.cancelling() > cancellations
             abandoned.calls_ended([step], caller, returned=is_settled, cancelled=cancelled, halted=not is_settled)
-        elif is_settled:
-            loop.call_soon_threadsafe(abandoned.forget, step, context=Context())
-
-
-def abandon_run(other: str) -> None:
-    """Note that the calling code continues without knowing what an admitted run has done. Call it in any thread."""
-    if (started := _start_of(other)) is not None:
-        execution = execution_of(started[1])
-        abandon, loop = partial(execution.abandoned.abandon, [started[0]], started[1]), _run_of(execution)._loop
-        if _is_on(loop):
-            abandon()
         else:
-            loop.call_soon_threadsafe(abandon, context=Context())
+            note_outcome(other, is_known=is_settled)
+
+
+def note_outcome(other: str, *, is_known: bool) -> None:
+    """Note whether the calling code knows what an admitted run has done. If not, no fallback starts. Thread-safe."""
+    if (started := _start_of(other)) is not None:
+        step, execution = started[0], execution_of(started[1])
+        calls, loop = execution.abandoned, _run_of(execution)._loop
+        note = partial(calls.forget, step) if is_known else partial(calls.abandon, [step], started[1])
+        if _is_on(loop):
+            note()
+        else:
+            loop.call_soon_threadsafe(note, context=Context())
 
 
 @asynccontextmanager

@@ -321,6 +321,11 @@ class StepMatcher:
                 f"Step {name!r} is recorded, and is called again outside of the run's block, where a rerun of the "
                 "cell is indistinguishable from a new call. Make the call inside `async with book.run(…) as run:`."
             )
+        if task.after_block and call.replay == "unsafe" and execution_of(task).visible_errors(task):
+            raise ConfigError(
+                f"Step {name!r} follows an error of a block that has ended, and a rerun of the cell may have retried "
+                "the failed step since. Make the call inside `async with book.run(…) as run:`."
+            )
         earlier = matched.mutating.get(argument_objects(call)) if matched.mutating else None
         if earlier and earlier.plain != call.plain and may_have_effect(self._named.facts, earlier.name):
             raise ConfigError(

@@ -107,7 +107,7 @@ class WorkflowContext:
         self._main = CodeExecution(journal.writer, self._context)
         self._main.run = self
         if self._in_cell:
-            self._abandoning = asyncio.Lock()
+            self._abandoning, self._blocks = asyncio.Lock(), list[CodeExecution]()
             self._main.abandoned.restore(self._named.facts, self._main.root)
         self._main.timers.expired = self._expired
         outer = journal.shared if self._context.prefix else None

@@ -34,11 +34,18 @@ class WorkflowControl:
         self.run = run
 
     def new_try(self) -> CodeExecution:
-        """Start a new execution for a cell, under the same claim. Failed steps are tried again."""
+        """Start a new execution for a cell, under the same claim. Failed steps are tried again.
+
+        The exception is a step that a block which is still running has called: that block may be about to fall back.
+        """
         self.run._changes.reset()
         # A run that has ended retries nothing, so its code receives the recorded errors.
-        writer = self.run._journal.writer
-        execution = CodeExecution(writer, self.run._context, since=0 if self.run._checks.ended else writer.fold.upto)
+        writer, steps = self.run._journal.writer, self.run._named.facts.steps
+        running = self.run._blocks = [each for each in self.run._blocks if not each.left or len(each.tasks) > 1]
+        called = (steps[name] for block in running for name in block.matched.requests if name in steps)
+        since = min((step.error.seq - 1 for step in called if step.error is not None), default=writer.fold.upto)
+        execution = CodeExecution(writer, self.run._context, since=0 if self.run._checks.ended else since)
+        running.append(execution)
         execution.run = self.run
         execution.abandoned = self.run._main.abandoned  # a fallback may be in another block
         return execution

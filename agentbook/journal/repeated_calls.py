@@ -89,7 +89,7 @@ class RepeatCheck(NamedTuple):
         if intent is None or intent.key in self.same_reply:
             return False
         if replay == "safe" and isinstance(earlier.call, PastCall):
-            return False  # a safe tool can only repeat an unsafe step inside it
+            return intent.name == tool and earlier.status == "unknown"  # its namesake may pay in an unsafe step
         if isinstance(earlier.call, PastCall) and earlier.call.abandoned and earlier.call.result is None:
             return True  # a handler has cancelled it, so any tool may be its fallback
         if earlier.status == "resolved" and not (

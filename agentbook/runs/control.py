@@ -93,8 +93,8 @@ async def stop(connection: Connection, run: str, by: str | None = None) -> bool:
         refuse_suspended(snapshot)
         if not snapshot.stoppable:
             raise OperationRejected(
-                f"Cannot stop run {run}: only an agent that was started with conversation=True can be stopped, unless "
-                f"it is a saga or has a remote worker. To end the run, cancel {root_of(run)}.",
+                f"Cannot stop run {run}: only an agent that was started with conversation=True can be stopped, and "
+                f"neither a saga nor an agent of a remote worker. To end the run, cancel {root_of(run)}.",
                 "not_stoppable",
             )
         step, at = snapshot.step, now_of(connection)

@@ -4,7 +4,7 @@ import asyncio
 import contextvars
 import re
 import threading
-from contextlib import suppress
+from contextlib import aclosing, suppress
 
 import pytest
 from live.durable.test_plain_python import Bank, asked, halted, of
@@ -279,7 +279,7 @@ async def test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid(book, 
     assert bank.charged == ["card"]
 
 
-@pytest.mark.parametrize("way", ["cancelled", "purged", "waited for in a thread", "row"])
+@pytest.mark.parametrize("way", ["cancelled", "purged", "waited for in a thread", "row", "polled", "streamed"])
 def test_a_workflow_halts_before_its_fallback_if_another_run_gives_no_result(book, way):
     bank = Bank()
 
@@ -294,6 +294,14 @@ def test_a_workflow_halts_before_its_fallback_if_another_run_gives_no_result(boo
         if way == "row":
             raise LookupError(await book.amap(by_card, [1], name="cards", progress=False))
         card = await book.astart(by_card, run_id="card")
+        if way == "polled":
+            await asyncio.to_thread(wait_until, lambda: card.status == "waiting")
+        if way == "streamed":
+            async with aclosing(card.stream()) as events:
+                await anext(events)
+            await asyncio.to_thread(wait_until, lambda: bank.charged)
+        if way in ("polled", "streamed"):
+            raise LookupError
         await (asyncio.to_thread(card.wait, until="pause") if way == "waited for in a thread" else card)
 
     @workflow()
@@ -435,6 +443,80 @@ def test_a_run_is_not_resumed_as_another_kind_of_definition(book, new_book):
     assert bank.charged == ["refund"]
     with pytest.raises(AgentbookError, match="has changed from workflow to agent"):
         later.get("r").resume()
+
+
+async def test_a_second_block_does_not_retry_a_step_while_the_first_may_fall_back(book):
+    bank, declined, second_is_over = Bank("card"), asyncio.Event(), asyncio.Event()
+
+    async def checkout(run):
+        try:
+            await run.step("card", bank.charge, "card")
+        except ValueError:
+            if not declined.is_set():
+                declined.set()
+                await second_is_over.wait()
+            await run.step("wallet", bank.charge, "wallet")
+
+    first = asyncio.create_task(in_cell(book, checkout))
+    await declined.wait()
+    await in_cell(book, checkout)
+    second_is_over.set()
+    await first
+    assert bank.charged == ["wallet"]
+
+
+async def test_a_fallback_is_refused_after_its_block_has_ended(book):
+    bank = Bank("card")
+    with suppress(ValueError):
+        async with book.run("cell") as ended:
+            await ended.step("card", bank.charge, "card")
+    await in_cell(book, charges(bank, "card", name="card"))
+    with suppress(AgentbookError):
+        await ended.step("wallet", bank.charge, "wallet")
+    assert bank.charged == ["card"]
+
+
+def test_a_fallback_stays_refused_if_a_rollback_has_left_the_abandoned_payment(book):
+    bank = Bank()
+
+    @workflow()
+    async def trip(run, _):
+        with suppress(SagaAborted):
+            async with run.saga() as saga, asyncio.timeout(LIMIT):
+                await asyncio.gather(saga.do("card", bank.charge, "card", LIMIT + 0.5))
+        await run.step("wallet", bank.charge, "wallet")
+
+    run = book.start(trip)
+    halted(run, "may be a fallback")
+    run.resume()
+    with suppress(RunHalted):
+        run.wait(20)
+    assert bank.charged == ["card"]
+
+
+def test_a_tool_that_pays_in_a_step_needs_an_approval_after_its_namesake_has_timed_out(book):
+    bank = Bank()
+
+    @tool(replay="unsafe")
+    def refund() -> str:
+        bank.charge("billing")
+        raise TimeoutError
+
+    @tool(replay="safe", name="refund")
+    async def refund_in_a_step(*, call: ToolCall) -> str:
+        return await call.step("refund", bank.charge, "support")
+
+    @workflow()
+    async def case(run, _):
+        for name, its_tool in (("billing", refund), ("support", refund_in_a_step)):
+            await run.agent(
+                name, Agent(name, model=ScriptedModel([ToolCall("refund", {}), "Done."]), tools=[its_tool]), "Go."
+            )
+
+    with suppress(AgentbookError):
+        book.start(case).wait(20, until="pause")
+    assert bank.charged == ["billing"]
+    assert "approval" in [each.kind for each in book.pending()]
 
 
 def test_a_step_with_an_unknown_outcome_cannot_be_retried(book):
