@@ -231,7 +231,7 @@ class Run(Readable):
         return execute(self, operations.resume, limits, force=force, revision=revision).value
 
     def retry(self, step: str | None = None, *, revision: int | None = None) -> None:
-        """Start a new attempt of the halted turn. Safe calls run again; unsafe calls do not.
+        """Start a new attempt of the halted turn. Model requests and safe tools run again; completed steps do not.
 
         Args:
             step: retry this failed step instead, even if the code has already acted on its error.

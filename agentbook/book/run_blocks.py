@@ -465,7 +465,7 @@ def _run_of(key: object) -> str:
     if not isinstance(key, str) or not key:
         raise ConfigError(f"Invalid event key {key!r:.80}: expected a non-empty string, such as the sender's event id.")
     if _PLAIN.fullmatch(key):
-        return f"once-{key}"
+        return "once-" + key  # not formatted: that would give the name of an enum's member
     return f"once-{hashlib.sha256(key.encode(errors='surrogatepass')).hexdigest()[:32]}"
 
 

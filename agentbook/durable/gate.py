@@ -271,7 +271,9 @@ def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
             f"step {recorded!r} halted, or was in flight when a timeout or a cancellation made the code abandon it. "
             f"{attempted!r} was not started: it may be a fallback for work that has been done. To replay the code "
             "with that step's result, which skips what it did without the result, resume the run or run its cell "
-            f"again. A replay does not reverse a rollback. Or, with run = book.get(…):\n{added}, and the calls after it"
+            f"again. A replay does not reverse a rollback. Or, with run = book.get(…):\n"
+            f"{added}, and the calls after it\n"
+            f"  run.renamed({recorded!r}, {attempted!r})   it is that step under a new name"
         )
     if not attempted:
         return (

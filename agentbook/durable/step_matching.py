@@ -321,10 +321,11 @@ class StepMatcher:
                 f"Step {name!r} is recorded, and is called again outside of the run's block, where a rerun of the "
                 "cell is indistinguishable from a new call. Make the call inside `async with book.run(…) as run:`."
             )
-        if task.after_block and call.replay == "unsafe" and execution_of(task).visible_errors(task):
+        seen = execution_of(task).visible_errors(task) if task.execution.left and call.replay == "unsafe" else ()
+        if seen and not {record.seq for record in self._named.facts.records()}.issuperset(seen):
             raise ConfigError(
-                f"Step {name!r} follows an error of a block that has ended, and a rerun of the cell may have retried "
-                "the failed step since. Make the call inside `async with book.run(…) as run:`."
+                f"Step {name!r} follows an error in a block that has ended, and a later block has retried the failed "
+                "step. Make the call inside `async with book.run(…) as run:`."
             )
         earlier = matched.mutating.get(argument_objects(call)) if matched.mutating else None
         if earlier and earlier.plain != call.plain and may_have_effect(self._named.facts, earlier.name):

@@ -104,10 +104,11 @@ class WorkflowContext:
         self._in_cell = self._context.waiting == "in_place"
         self._matcher = StepMatcher(self._named, self._context.prefix, in_cell=self._in_cell)
         self._refused: CodeTask | None = None
+        self._blocks: list[CodeExecution] = []
         self._main = CodeExecution(journal.writer, self._context)
         self._main.run = self
         if self._in_cell:
-            self._abandoning, self._blocks = asyncio.Lock(), list[CodeExecution]()
+            self._abandoning = asyncio.Lock()
             self._main.abandoned.restore(self._named.facts, self._main.root)
         self._main.timers.expired = self._expired
         outer = journal.shared if self._context.prefix else None

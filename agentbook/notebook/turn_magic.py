@@ -196,7 +196,7 @@ class TurnCell:
 
     def facts(self, shown: Run) -> CellFacts:
         """Return the cell's tries, and the changes to the agent, for the card that shows one of the tries."""
-        runs = self._tries() if self.origin.turn == "unnamed" else []
+        runs = [run for run in self._tries() if run.status != "purged"] if self.origin.turn == "unnamed" else []
         tries = tuple(run.run for run in runs)
         unfinished = tuple(
             (run.run, f"Try {number} of this cell, “{visible(run.shown_title)}”, has not ended: {line_of(run).word}.")

@@ -150,7 +150,9 @@ async def _purge(connection: Connection, run: str) -> None:
         if snapshot.status == "purged":
             break
         reserved = snapshot.parent is None and await made_unsafe_call(connection, snapshot)
-        emptied = _tombstone(snapshot, now_of(connection)).model_copy(update={"reserved": reserved})
+        # A `%%turn` cell finds by their origin the runs whose unsafe calls it must not repeat.
+        origin = snapshot.origin if reserved and snapshot.origin and snapshot.origin.turn == "unnamed" else None
+        emptied = _tombstone(snapshot, now_of(connection)).model_copy(update={"reserved": reserved, "origin": origin})
         if await storage.save(connection, emptied, current.seq, ttl=None if reserved else TOMBSTONE_TTL) is not None:
             failpoint("after_save")
             break
@@ -176,7 +178,7 @@ async def _purge(connection: Connection, run: str) -> None:
 
 
 async def made_unsafe_call(connection: Connection, run: RunSnapshot) -> bool:
-    if run.starts_from is not None:
+    if run.reserved or run.starts_from is not None:
         return True
     try:
         records = await read_journal(connection, run.run, run.step_name)

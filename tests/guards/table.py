@@ -1508,9 +1508,16 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: no fallback starts after its block has ended",
         "durable/step_matching.py",
-        "and execution_of(task).visible_errors(task):",
-        "and False:",
+        "if task.execution.left and",
+        "if False and",
         "live/durable/test_other_runs_and_overrides.py::test_a_fallback_is_refused_after_its_block_has_ended",
+    ),
+    Guard(
+        "second payments: a cell remembers the unsafe calls of its purged run",
+        "runs/retention.py",
+        "if run.reserved or ",
+        "if ",
+        "notebook/test_turn_cells.py::test_a_cell_whose_run_was_purged_does_not_pay_again_with_a_renamed_agent",
     ),
     Guard(
         "second payments: no step follows a cell's unfinished rollback",

@@ -179,6 +179,15 @@ def test_a_cell_whose_agent_was_renamed_pays_again_only_if_asked(kernel, ledger)
     assert [cell("old"), cell("new"), cell("new", "--again"), cell("new")] == [1, 1, 2, 2]
 
 
+def test_a_cell_whose_run_was_purged_does_not_pay_again_with_a_renamed_agent(kernel, ledger):
+    before = ledger.count("pay")
+    kernel.open_gate("purged")
+    ran(kernel, "%%turn holder --wait -o run\npurged", cellId="a")
+    ran(kernel, "run.book.purge(run.id)\npayer = Agent('new', model=holder.model, tools=holder.tools)")
+    kernel.execute("%%turn payer --wait\npurged", 60, cellId="a")
+    assert ledger.count("pay") - before == 1
+
+
 def test_a_cell_without_an_id_pays_again_only_if_asked(kernel, ledger):
     def cell(options=""):
         kernel.execute(f"%%turn holder --wait -o run {options}\nunidentified", 60)
