@@ -60,7 +60,9 @@ class Cells:
         self.run = run
 
     def __getattr__(self, name):
-        active_task.set(WorkflowControl(self.run).new_try().root)
+        block = WorkflowControl(self.run).new_try()
+        block.left = True  # nothing follows the call, so the next cell may retry it
+        active_task.set(block.root)
         return getattr(self.run, name)
 
 
