@@ -322,6 +322,9 @@ class Sagas:
                 for call in self.known[saga].steps.values():
                     execution_behind(call).withhold(facts, call, aborted)  # a second try would repeat the effect
                 raise aborted from self._cause(saga, error)
+            for call in self.known[saga].steps.values():
+                if call.agent is not None:  # even if its caller was cancelled, an equal call is now another try
+                    execution_behind(call).matched.finished[call.name] = [execution_behind(call).root]
             await self._over(saga)  # inside the block, or a sibling's question would pause the run first
         if cancelled_by_code:
             if aborted.uncompensated:

@@ -294,10 +294,10 @@ class StepMatcher:
             receivers = execution_of(task).matched.finished.get(name, ())
             if not any(map(task.can_see, receivers)) or (step := facts.steps.get(name)) is None:
                 break
-            if step.final_record is None:
+            if step.marker and step.marker.child and step.marker.seq in facts.compensated:
+                is_spent = True  # its answer no longer holds. The gate guards what the agent's rollback has left
+            elif step.final_record is None:
                 is_spent = facts.seen_error(name, execution_of(task).since, call.pinned_before) is not None
-            elif (undo := facts.compensated.get(step.start_record.seq)) is not None and undo.partial:
-                is_spent = True  # its result no longer holds. The gate guards what an agent's rollback has left
             else:
                 is_spent = step.marker is not None and not may_have_effect(facts, name)
             if not is_spent:

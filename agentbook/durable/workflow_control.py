@@ -21,7 +21,8 @@ from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.errors import UsageError
 from agentbook.ids import step_key, subject_of
 from agentbook.journal.fold import NamedStep
-from agentbook.journal.records import Replay, StepRuling
+from agentbook.journal.records import Replay, Role, StepRuling
+from agentbook.journal.repeated_calls import UNSEEN
 from agentbook.journal.resolutions import StatedOutcome, named_in, resolve_as_holder
 
 
@@ -132,6 +133,13 @@ class WorkflowControl:
                 await self.run._refuse(gate.mismatch(found[0], then, abandoned=True), root)
         self.run._main.over = True
 
+    async def note_skipped_steps(self) -> None:
+        """Mark the unsafe steps that a tool's replay has not reached, because the tool's result does not show them."""
+        writer = self.run._journal.writer
+        for marker in list(self.run._main.unmatched.relevant_to(writer, "", None, None)):
+            if marker.name + UNSEEN not in writer.fold.facts.steps:
+                await self.run._named.store_value(marker.name + UNSEEN, None, asked={"role": Role(kind="internal")})
+
     async def drain(self) -> None:
         """Reject new calls, cancel blocked ones, and wait until every running step has finished and is recorded."""
         self._close()
@@ -185,6 +193,8 @@ class ToolContext:
                     if task is not None and task is not asyncio.current_task():
                         task.cancel()
                 await self._control.cancel()
+            else:
+                await self._control.note_skipped_steps()
             await self._control.idle(ends=False, then="" if cancel else "next reply")
             self._control.pausing.close()
         self._over = True

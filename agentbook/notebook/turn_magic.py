@@ -93,12 +93,14 @@ class TurnCell:
         """Refuse a new run if this text has led to unsafe calls: with another agent, or in an unidentified cell."""
         for run in reversed(self._tries(everywhere=True)):
             has_text = run.origin and run.run.startswith(self._stem_for(run.type, run.origin))
-            if not (has_text and self.book.service.call(made_unsafe_call, self.book.connection, run)):
+            may_call = run.shown.status == "running" and run.type != self.agent.name and not self.agent.read_only
+            if not (has_text and (may_call or self.book.service.call(made_unsafe_call, self.book.connection, run))):
                 continue
             if run.type != self.agent.name:
                 raise UsageError(
-                    f"This cell has run with agent `{run.type}`, which made unsafe calls in run {run.run}. Restore "
-                    f"that name to resume the run, or pass --again to let `{self.agent.name}` make its own calls."
+                    f"This cell has run with agent `{run.type}`, whose run {run.run} has made or may make unsafe "
+                    f"calls. Restore that name to resume the run, or pass --again to let `{self.agent.name}` make its "
+                    "own calls."
                 )
             raise UsageError(
                 f"Run {run.run} has the same text and has made unsafe calls. This front end does not identify cells, "

@@ -39,7 +39,7 @@ from agentbook.ids import child_id, depth_of
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.fenced_writer import Place, Writer
 from agentbook.journal.fold import PastCall
-from agentbook.journal.records import ErrorInfo, ToolIntent
+from agentbook.journal.records import Commit, ErrorInfo, ToolIntent
 from agentbook.journal.repeated_calls import EarlierCall
 from agentbook.journal.saga_compensation import RollbackSummary
 from agentbook.runs import storage
@@ -470,7 +470,10 @@ class ChildRuns:
                 return await self.resume(run)
             final = Final(status="aborted", error=cause)
             back = child.model_copy(update={"final": final, "saga": True})
-            done = child.status == "completed"
+            last = await storage.last_record(self._connection, run, child.step_name)
+            # A child may have committed its turn just as it was cancelled. That turn cannot have another attempt.
+            is_committed = isinstance(last, Commit) and last.advancing and last.iteration == step.iteration
+            done = child.status == "completed" or is_committed
             after = back.with_step(iteration=step.iteration + 1, attempt=1) if done else back
             following = schedule_dispatch(after, now_of(self._connection), new_attempt=not done)
             saved = await storage.save(self._connection, following, current.seq)

@@ -188,6 +188,16 @@ def test_a_cell_whose_run_was_purged_does_not_pay_again_with_a_renamed_agent(ker
     assert ledger.count("pay") - before == 1
 
 
+def test_a_renamed_agent_does_not_start_beside_its_cells_running_run(kernel):
+    ran(kernel, "import asyncio\nasync def think(request): await asyncio.Event().wait()")
+    ran(kernel, "thinker = Agent('old', model=think, tools=holder.tools)")
+    ran(kernel, "%%turn thinker -o run\nthinking", cellId="a")
+    ran(kernel, "thinker = Agent('new', model=think, tools=holder.tools)")
+    refusal = kernel.execute("%%turn thinker\nthinking", 60, cellId="a").text
+    ran(kernel, "run.cancel()")
+    assert "may make unsafe calls" in refusal
+
+
 def test_a_cell_without_an_id_pays_again_only_if_asked(kernel, ledger):
     def cell(options=""):
         kernel.execute(f"%%turn holder --wait -o run {options}\nunidentified", 60)

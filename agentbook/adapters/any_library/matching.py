@@ -10,8 +10,9 @@ import contextvars
 import difflib
 import textwrap
 import time
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Hashable, Iterator, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal, cast
@@ -122,6 +123,7 @@ class LoopJournal:
         self._surplus: tuple[int, list[Any]] = (0, [])
         self._skipped: list[str] = []  # under on_change="continue", the calls whose results the history lacks
         self._finished: dict[Hashable, AdapterResult] = {}  # by tool and arguments; an unasked call by its step
+        self._own_calls: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
         self._warned: set[str] = set()
 
     async def request(
@@ -350,7 +352,7 @@ class LoopJournal:
         Raises:
             ToolError: the call was denied or its outcome is unknown, and no model has asked for it.
         """
-        async with self._active(""):
+        async with self._active(""), AsyncExitStack() as held:
             if not self._turns:
                 self.warn(
                     f"Tool {rule.name} was called before any model request was recorded. If a model asked for this "
@@ -362,6 +364,8 @@ class LoopJournal:
             arguments = rule.name, base.digest(given)
             if rule.policy.replay == "unsafe":
                 new = self._place(rule, given, id_)
+                if isinstance(new.position, str):  # an equal call that is in flight decides first
+                    await held.enter_async_context(self._own_calls[self.session.name_of(new)])
                 # An unasked call in a later turn may follow a reply that asks for it in plain text.
                 earlier = self._finished.get(arguments) or self._finished.get(self.session.name_of(new))
                 if isinstance(new.position, str) and earlier:

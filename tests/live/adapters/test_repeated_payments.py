@@ -507,6 +507,22 @@ def approvals_denied(book, work):
 
 
 @pytest.mark.filterwarnings("ignore:.*model request")
+@pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
+def test_equal_calls_that_a_block_makes_at_once_are_one(book):
+    tool, paid = refunds()
+
+    def block():
+        with journaled("r"), ThreadPoolExecutor(2) as pool:
+            for order in range(20):
+                list(pool.map(suppressing_denial, [order] * 2))
+
+    def suppressing_denial(order):
+        with suppress(ToolError):
+            tool(order)
+
+    assert (approvals_denied(book, block), paid) == (0, [*range(20)])
+
+
 def test_equal_calls_that_a_block_makes_itself_are_one(book, recwarn):
     tool, paid = refunds()
     with journaled("r"):

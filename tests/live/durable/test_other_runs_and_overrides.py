@@ -4,6 +4,7 @@ import asyncio
 import contextvars
 import re
 import threading
+import time
 from contextlib import aclosing, suppress
 
 import pytest
@@ -517,6 +518,60 @@ def test_a_tool_that_pays_in_a_step_needs_an_approval_after_its_namesake_has_tim
         book.start(case).wait(20, until="pause")
     assert bank.charged == ["billing"]
     assert "approval" in [each.kind for each in book.pending()]
+
+
+@pytest.mark.parametrize("can_refund", [False, True])
+def test_a_saga_accounts_for_an_agent_that_finishes_as_its_sibling_fails(book, can_refund):
+    def outcome(delay):
+        bank, has_paid, uncompensated = [], threading.Event(), []
+
+        @tool(replay="unsafe", compensate=(lambda result: bank.remove(result)) if can_refund else None)
+        def pay() -> str:
+            bank.append("fee")
+            has_paid.set()
+            return "fee"
+
+        def hotel(name):
+            if name == "full":
+                has_paid.wait(20)
+                time.sleep(delay)
+                raise ValueError(name)
+
+        agent = Agent("billing", model=ScriptedModel([ToolCall("pay", {}), "Paid."]), tools=[pay])
+
+        @workflow()
+        async def trip(run, _):
+            for name in ("full", "free") if can_refund else ("full",):
+                try:
+                    async with run.saga() as saga, asyncio.TaskGroup() as group:
+                        group.create_task(run.agent("bill", agent, "Pay."))
+                        group.create_task(saga.do("hotel", hotel, name))
+                except SagaAborted as aborted:
+                    uncompensated.append(len(aborted.uncompensated))
+
+        book.start(trip).wait(20)
+        return bank, uncompensated
+
+    # The delays place the failure before, during and after the agent's last records.
+    assert [outcome(step / 2000) for step in range(30)] == [(["fee"], [0 if can_refund else 1])] * 30
+
+
+def test_a_tool_whose_replay_skips_its_payment_needs_an_approval_to_pay_again(book):
+    bank, executions = Bank(), []
+
+    @tool(replay="safe")
+    async def refund(*, call: ToolCall) -> str:
+        executions.append(call.key)
+        if executions.count(call.key) > 1:
+            return "Try later."
+        receipt = await call.step("pay", bank.charge, "card")
+        return await call.ask("Is the receipt sent?", str) if len(executions) == 1 else receipt
+
+    model = ScriptedModel([ToolCall("refund", {}), ToolCall("refund", {}), "Done."])
+    run = book.start(Agent("billing", model=model, tools=[refund]), "Refund.")
+    run.answer(asked(run), "Yes.")
+    wait_until(lambda: run.status == "completed" or [each for each in run.pending() if each.kind == "approval"])
+    assert bank.charged == ["card"]
 
 
 def test_a_step_with_an_unknown_outcome_cannot_be_retried(book):
