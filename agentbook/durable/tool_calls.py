@@ -79,6 +79,13 @@ class ToolRunner:
                     fold, attempt, position, name, value, replay, on_unknown, batch=decisions
                 )
             )
+            past = fold.attempt(attempt).calls.get(position)
+            intent = past.intent if isinstance(past, PastCall) and past.open else None
+            if intent and replay and intent.source is None and prepared.child != (intent.child is not None):
+                raise JournalError(
+                    f"Cannot resume call {intent.key}: tool {name!r} has changed to or from a sub-agent, and would not "
+                    "see what the call has done so far. Restore the old tool and resume."
+                )
         return decisions
 
     async def decide(self, places: Sequence[tuple[int, PreparedCall]]) -> list[Settled] | Blocked:

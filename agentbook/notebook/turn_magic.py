@@ -79,8 +79,8 @@ class TurnCell:
             UsageError: Another run may be this cell's and has made unsafe calls, and `again` is not set.
         """
         run = self._newest()
-        if run is None and not again:
-            self._refuse_repetition()
+        if not again and (run is None or not (run.status == "purged" or self._is_over(run))):
+            self._refuse_repetition(since=run)
         if run is None or again:
             try:
                 return self.new_run(), "new"
@@ -89,9 +89,14 @@ class TurnCell:
         assert run is not None
         return (Run(self.book, run.run), "purged") if run.status == "purged" else self._resume(run)
 
-    def _refuse_repetition(self) -> None:
-        """Refuse a new run if this text has led to unsafe calls: with another agent, or in an unidentified cell."""
+    def _refuse_repetition(self, since: RunSnapshot | None) -> None:
+        """Refuse a new run if this text has led to unsafe calls: with another agent, or in an unidentified cell.
+
+        To resume the run `since`, only the later runs of other agents count.
+        """
         for run in reversed(self._tries(everywhere=True)):
+            if since is not None and (run.created <= since.created or run.type == since.type):
+                continue
             has_text = run.origin and run.run.startswith(self._stem_for(run.type, run.origin))
             may_call = run.shown.status == "running" and run.type != self.agent.name and not self.agent.read_only
             if not (has_text and (may_call or self.book.service.call(made_unsafe_call, self.book.connection, run))):

@@ -1548,6 +1548,20 @@ _SECOND_PAYMENTS = (
         "notebook/test_turn_cells.py::test_a_renamed_agent_does_not_start_beside_its_cells_running_run",
     ),
     Guard(
+        "second payments: a call is not resumed as a sub-agent, or the reverse",
+        "durable/tool_calls.py",
+        "if intent and replay and intent.source",
+        "if False and intent.source",
+        "live/durable/test_repetitions.py::test_a_call_in_flight_is_not_resumed_as_a_sub_agent",
+    ),
+    Guard(
+        "second payments: a cell does not resume an agent after another has paid",
+        "notebook/turn_magic.py",
+        '(run is None or not (run.status == "purged" or self._is_over(run)))',
+        "run is None",
+        "notebook/test_turn_cells.py::test_a_cell_does_not_resume_its_first_agent_after_another_has_paid",
+    ),
+    Guard(
         "second payments: no step follows a cell's unfinished rollback",
         "durable/saga.py",
         "execution_behind(call).withhold(facts, call, aborted)",

@@ -198,6 +198,18 @@ def test_a_renamed_agent_does_not_start_beside_its_cells_running_run(kernel):
     assert "may make unsafe calls" in refusal
 
 
+def test_a_cell_does_not_resume_its_first_agent_after_another_has_paid(kernel, ledger):
+    before = ledger.count("pay")
+    kernel.open_gate("there and back")
+    ran(kernel, "async def down(request): raise ValueError('down')")
+    ran(kernel, "big = Agent('big', model=down, tools=holder.tools)")
+    kernel.execute("%%turn big --wait\nthere and back", 60, cellId="a")
+    ran(kernel, "%%turn holder --wait\nthere and back", cellId="a")
+    ran(kernel, "big = Agent('big', model=holder.model, tools=holder.tools)")
+    kernel.execute("%%turn big --wait\nthere and back", 60, cellId="a")
+    assert ledger.count("pay") - before == 1
+
+
 def test_a_cell_without_an_id_pays_again_only_if_asked(kernel, ledger):
     def cell(options=""):
         kernel.execute(f"%%turn holder --wait -o run {options}\nunidentified", 60)

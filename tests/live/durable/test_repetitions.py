@@ -5,6 +5,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
+from live.durable.test_plain_python import asked
 from processes import wait_until
 from reasons import raises_reason
 
@@ -431,6 +432,33 @@ def test_a_result_that_could_not_be_stored_blocks_a_repetition(book):
         return object()
 
     assert approval_of(book.start(clerk([unstorable], refund(1), refund(1)), "Go.")).unknown
+
+
+def test_a_call_in_flight_is_not_resumed_as_a_sub_agent(new_book):
+    paid = []
+
+    @tool(replay="unsafe")
+    def refund() -> str:
+        paid.append(42)
+        return "refunded"
+
+    @tool(replay="safe", name="clerk")
+    async def in_steps(input: str, *, call: ToolCall) -> str:  # noqa: A002 - the parameter of a sub-agent
+        await call.step("pay", paid.append, 42)
+        return await call.ask("Is the receipt sent?", str)
+
+    def start(book, clerk):
+        model = ScriptedModel([ToolCall("clerk", {"input": "Refund."}), "Done."])
+        return book.start(Agent("support", model=model, tools=[clerk]), "Refund.", run_id="r")
+
+    with new_book() as book:
+        question = asked(start(book, in_steps))
+    clerk = Agent("clerk", model=ScriptedModel([ToolCall("refund", {}), "Done."]), tools=[refund])
+    run = start(new_book(), sub_agent("clerk", "Refunds.", clerk))
+    run.answer(question, "Yes.")
+    with suppress(RunHalted):
+        run.wait(20)
+    assert (paid, run.status) == ([42], "halted")
 
 
 def test_a_renamed_tool_does_not_escape_the_approval(book):
