@@ -20,6 +20,8 @@ from agentbook.journal.fold import Facts, NamedStep
 from agentbook.journal.records import Resolution, Role, StepAttempt
 
 _REPETITION = re.compile(r"·\d+")
+_TOOL_CALL = re.compile(r".*?-\d+(r\d+)?\.\d+(?=/|$)")
+"""Matches the name of an adapter's step up to its outermost tool call: the calls of nested agents belong to it."""
 
 
 class UnmatchedCalls:
@@ -148,7 +150,8 @@ def _recorded_relations(step: NamedStep, failed: Mapping[int, NamedStep]) -> set
 def _relations(name: str, digest: str | None, function: str | None, work: object, role: Role | None) -> set[Hashable]:
     """Return the keys by which a cell's calls are compared. Two calls that share a key may be the same work."""
     if role is not None and role.form:
-        return {("agent and tool", _REPETITION.sub("", name.rpartition("/")[0]), role.name)}
+        same_tool = "agent and tool", _REPETITION.sub("", name.rpartition("/")[0]), role.name
+        return {same_tool, ("within a tool call", outer[0] if (outer := _TOOL_CALL.match(name)) else name)}
     if role is not None and role.kind != "tool":
         return set()  # an adapter's marker for a prompt, which has no effect of its own
     return {("name", name), ("function and arguments", function, digest), ("code and arguments", work or name)}

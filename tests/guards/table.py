@@ -1562,6 +1562,13 @@ _SECOND_PAYMENTS = (
         "notebook/test_turn_cells.py::test_a_cell_does_not_resume_its_first_agent_after_another_has_paid",
     ),
     Guard(
+        "second payments: the calls within one tool call are related in a cell",
+        "durable/replay_catch_up.py",
+        "outer[0] if (outer := _TOOL_CALL.match(name)) else name",
+        "name",
+        "live/adapters/test_repeated_payments.py::test_a_delegating_tool_does_not_pay_again_if_its_inner_agent_is_renamed",
+    ),
+    Guard(
         "second payments: no step follows a cell's unfinished rollback",
         "durable/saga.py",
         "execution_behind(call).withhold(facts, call, aborted)",

@@ -442,6 +442,28 @@ def test_an_agent_that_replaces_one_of_another_library_does_not_pay_again(book):
     halted(run, "StepMismatch")
 
 
+@pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
+async def test_a_delegating_tool_does_not_pay_again_if_its_inner_agent_is_renamed(new_book):
+    paid = []
+
+    async def execute(name):
+        outer, inner = Shop("pay", tool={"durable": False}), Shop("pay", name=name)
+
+        async def delegate():
+            await inner.run(durable=Durable())
+            raise Crash
+
+        outer.paying = delegate
+        with suppress(Crash, StepMismatch):
+            await outer.run()
+        paid.extend(inner.paid)
+
+    with new_book(catch_up_timeout=1.5):
+        await execute("clerk")
+        await execute("renamed")
+    assert paid == [5]
+
+
 async def test_an_approval_names_the_parameter_of_an_output_function(book):
     async def send(cents: int):
         await no_answer()
