@@ -203,7 +203,8 @@ class Turn:
             if not self.journaled and self.task.snapshot.step.turns:
                 raise UsageError(
                     f"Run {self.run} has earlier turns without a journal, so step {self.step} cannot open one now. "
-                    "Call ctx.journal() from the first turn, under a new run id."
+                    "Call ctx.journal() at the start of every turn. A new run repeats this run's unsafe calls, so "
+                    "check run.calls() before you start one."
                 )
             fork = self.task.snapshot.fork
             original = fork and await load_original(self.connection, self.run, fork)

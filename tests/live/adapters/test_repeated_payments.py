@@ -546,10 +546,14 @@ def test_equal_calls_that_a_block_makes_at_once_are_one(book):
 
 
 def test_equal_calls_that_a_block_makes_itself_are_one(book, recwarn):
-    tool, paid = refunds()
-    with journaled("r"):
-        assert [tool(42), tool(42), tool(43)] == ["refunded 42", "refunded 42", "refunded 43"]
-    assert paid == [42, 43]
+    (tool, paid), results = refunds(), []
+
+    def block():
+        with journaled("r"), suppress(ToolError):
+            results.extend([tool(42), tool(42), tool(43)])
+
+    assert (approvals_denied(book, block), paid) == (0, [42, 43])
+    assert results == ["refunded 42", "refunded 42", "refunded 43"]
     assert any("not repeated" in str(warning.message) for warning in recwarn)
 
 
