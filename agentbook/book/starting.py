@@ -24,7 +24,7 @@ from agentbook.book.loop_thread import process_kind, refuse_on_our_loops
 from agentbook.book.notebook_origin import here, name_now, warn_if_foreign, whose
 from agentbook.book.run import Run
 from agentbook.clock import SystemClock
-from agentbook.durable.other_runs import admit_run, in_run
+from agentbook.durable.other_runs import admit_run, note_outcome
 from agentbook.durable.provenance import ChangeWarnings, provenance_of, warn
 from agentbook.errors import ConfigError, MissingExtra, NotFound, OperationRejected, UsageError
 from agentbook.experiments.forks import started_in_fork
@@ -381,10 +381,14 @@ class Starting(BookBase):
             with suppress(ConfigError, MissingExtra):  # `_first` raises these, unless the run has ended
                 await asyncio.to_thread(prepare, what, self.redactor)
         with self._first(what, input, run_id, labels, title, modes) as first:
-            async with in_run(first.run, read_only=is_read_only(what)):
-                starting = self.service.submit(self._start(first, self._as_started(what), detached))
+            await admit_run(first.run, read_only=is_read_only(what))
+            starting = self.service.submit(self._start(first, self._as_started(what), detached))
+            try:
                 # Shielded: a cancellation between its two writes would leave a run that no worker executes.
                 created = await asyncio.shield(asyncio.wrap_future(starting))
+            except BaseException:
+                note_outcome(first.run, is_known=False)  # it may exist, or have been purged after it paid
+                raise
         return Run(self, first.run, is_new=created)
 
     @contextmanager

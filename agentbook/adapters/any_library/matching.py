@@ -11,8 +11,8 @@ import difflib
 import textwrap
 import time
 from collections import defaultdict
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Hashable, Iterator, Mapping
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Generator, Hashable, Iterator, Mapping
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Literal, cast
@@ -365,7 +365,8 @@ class LoopJournal:
             if rule.policy.replay == "unsafe":
                 new = self._place(rule, given, id_)
                 if isinstance(new.position, str):  # an equal call that is in flight decides first
-                    await held.enter_async_context(self._own_calls[self.session.name_of(new)])
+                    with self._counted_as_waiting():
+                        await held.enter_async_context(self._own_calls[self.session.name_of(new)])
                 # An unasked call in a later turn may follow a reply that asks for it in plain text.
                 earlier = self._finished.get(arguments) or self._finished.get(self.session.name_of(new))
                 if isinstance(new.position, str) and earlier:
@@ -483,19 +484,26 @@ class LoopJournal:
     ) -> None:
         """Wait until the recorded unsafe calls are replayed and, for a new `request`, the recorded replies too."""
         since = time.monotonic()
-        self._waiting += 1
-        try:
+        with self._counted_as_waiting():
             while not is_recorded():
                 try:
                     if request is not None and self._unreplayed:
                         raise OperationRejected(self._difference(self._unreplayed[0], request), "run_conflict")
-                    return await self.session.check_replayed(call)
+                    await self.session.check_replayed(call)
+                    break
                 except (OperationRejected, StepMismatch):
                     is_stalled = time.monotonic() - max(since, self._progress_at) > CATCH_UP_SECONDS
                     if is_stalled and self._waiting == len(self._tasks):
                         raise
                 # In an empty context, or a workflow would record this as one of its timers.
                 await asyncio.create_task(asyncio.sleep(_POLL_SECONDS), context=contextvars.Context())
+
+    @contextmanager
+    def _counted_as_waiting(self) -> Generator[None]:
+        """Mark a task as unable to advance the replay, which has stalled once all tasks are."""
+        self._waiting += 1
+        try:
+            yield
         finally:
             self._waiting -= 1
 

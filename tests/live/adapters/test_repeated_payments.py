@@ -36,6 +36,7 @@ from agentbook import (
     journaled_tools,
     workflow,
 )
+from agentbook.adapters.any_library.context import BlockStopped
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -543,6 +544,24 @@ def test_equal_calls_that_a_block_makes_at_once_are_one(book):
             tool(order)
 
     assert (approvals_denied(book, block), paid) == (0, [*range(20)])
+
+
+@pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
+async def test_equal_calls_that_wait_for_each_other_are_refused_if_a_recorded_call_is_missing(book):
+    async def refund(order: int) -> str:
+        return "refunded"
+
+    (tool,) = journaled_tools([refund])
+    async with book.run("r"), journaled():
+        await tool(41)
+    with suppress(StepMismatch):  # the block raises the reason as it ends
+        async with book.run("r"), journaled():
+            tasks = [asyncio.create_task(tool(42)) for _ in range(2)]
+            done, _ = await asyncio.wait(tasks, timeout=20)
+            errors = [type(task.exception()) for task in done]
+            for task in tasks:
+                task.cancel()
+    assert errors == [BlockStopped] * 2
 
 
 def test_equal_calls_that_a_block_makes_itself_are_one(book, recwarn):

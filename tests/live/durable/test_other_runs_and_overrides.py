@@ -64,6 +64,20 @@ def fallback(way, book, bank, then=lambda: asyncio.sleep(0)):
     }[way]
 
 
+async def retried(book, host, program, error):
+    """Execute a program until it fails with the text `error`, and then once more."""
+    if host == "cell":
+        with pytest.raises(ValueError, match=error):
+            await in_cell(book, program)
+        await in_cell(book, program)
+    else:
+        run = book.start(workflow()(program))
+        halted(run, error)
+        run.resume()
+        with suppress(RunHalted):  # the callers assert what was paid and shipped
+            run.wait(20)
+
+
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
 @pytest.mark.parametrize("host", ["cell", "workflow"])
 @pytest.mark.parametrize("way", ["step", "thread", "astart", "once", "map", "block", "session", "journaled"])
@@ -78,15 +92,7 @@ async def test_an_error_is_pinned_by_a_fallback_in_another_run(book, way, host):
             await pay_otherwise(run)
         await run.step("ship", truck.charge, "parcel", replay="safe")
 
-    if host == "cell":
-        with pytest.raises(ValueError, match="parcel"):
-            await in_cell(book, checkout)
-        await in_cell(book, checkout)
-    else:
-        run = book.start(workflow()(checkout))
-        halted(run, "parcel")
-        run.resume()
-        run.wait(20)
+    await retried(book, host, checkout, "parcel")
     assert (bank.charged, truck.charged) == (["invoice"], ["parcel"])
 
 
@@ -106,15 +112,7 @@ async def test_an_error_is_pinned_by_a_safe_fallback_that_has_an_idempotency_key
             await run.step("wallet", wallet, where == "outside the step" and run.key("wallet"), replay="safe")
         await run.step("ship", truck.charge, "parcel", replay="safe")
 
-    if host == "cell":
-        with pytest.raises(ValueError, match="parcel"):
-            await in_cell(book, checkout)
-        await in_cell(book, checkout)
-    else:
-        run = book.start(workflow()(checkout))
-        halted(run, "parcel")
-        run.resume()
-        run.wait(20)
+    await retried(book, host, checkout, "parcel")
     assert (bank.charged, truck.charged) == (["wallet"], ["parcel"])
 
 
@@ -230,7 +228,7 @@ def test_a_timeout_around_another_run_halts_the_workflow_before_its_fallback(boo
 
 @pytest.mark.parametrize("way", ["astart", "once"])
 @pytest.mark.parametrize(("error", "charged"), [(ValueError, ["wallet"]), (ConnectionResetError, [])])
-def test_a_fallback_follows_another_run_only_if_that_run_has_certainly_failed(book, way, error, charged):
+def test_a_fallback_follows_another_run_only_if_that_run_has_completed_or_certainly_failed(book, way, error, charged):
     bank = Bank()
 
     def card():
@@ -280,7 +278,9 @@ async def test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid(book, 
     assert bank.charged == ["card"]
 
 
-@pytest.mark.parametrize("way", ["cancelled", "purged", "waited for in a thread", "row", "polled", "streamed"])
+@pytest.mark.parametrize(
+    "way", ["cancelled", "purged", "waited for in a thread", "row", "polled", "attached again", "streamed"]
+)
 def test_a_workflow_halts_before_its_fallback_if_another_run_gives_no_result(book, way):
     bank = Bank()
 
@@ -295,13 +295,15 @@ def test_a_workflow_halts_before_its_fallback_if_another_run_gives_no_result(boo
         if way == "row":
             raise LookupError(await book.amap(by_card, [1], name="cards", progress=False))
         card = await book.astart(by_card, run_id="card")
-        if way == "polled":
+        if way in ("polled", "attached again"):
             await asyncio.to_thread(wait_until, lambda: card.status == "waiting")
         if way == "streamed":
             async with aclosing(card.stream()) as events:
                 await anext(events)
             await asyncio.to_thread(wait_until, lambda: bank.charged)
-        if way in ("polled", "streamed"):
+        if way == "attached again":
+            await book.astart(by_card, run_id="card")
+        if way in ("polled", "attached again", "streamed"):
             raise LookupError
         await (asyncio.to_thread(card.wait, until="pause") if way == "waited for in a thread" else card)
 
@@ -396,16 +398,7 @@ async def test_the_error_of_another_run_is_pinned_by_its_fallback(book, way, hos
             await run.step("wallet", bank.charge, "wallet")
         await run.step("ship", truck.charge, "parcel", replay="safe")
 
-    if host == "cell":
-        with pytest.raises(ValueError, match="is declined"):
-            await in_cell(book, checkout)
-        await in_cell(book, checkout)
-    else:
-        run = book.start(workflow()(checkout))
-        halted(run, "is declined")
-        run.resume()
-        with suppress(RunHalted):
-            run.wait(20)
+    await retried(book, host, checkout, "is declined")
     assert (bank.charged, truck.charged) == (["wallet" if has_fallback else "invoice"], ["parcel"])
 
 
