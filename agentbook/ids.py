@@ -18,7 +18,7 @@ FORMAT_VERSION = 3
 """The storage format version of books, messages, backups and exported runs."""
 
 OTHER_RUN = "start of another run"
-"""The name of the step that records that a workflow's code has started or entered another run."""
+"""The name of the step that records that a workflow or a cell has started or entered another run."""
 
 AGENT_STEP = "agent"
 """The ``{step}`` in the subjects, keys and URLs of an agent's run."""

@@ -89,7 +89,11 @@ class Run(Readable):
 
     @property
     def status(self) -> str:
-        """``running``, ``waiting``, ``halted``, ``completed``, ``failed``, ``cancelled`` …"""
+        """``running``, ``waiting``, ``halted``, ``completed``, ``failed``, ``cancelled`` …
+
+        In the workflow or `book.run` block that started this run, any value but ``completed`` makes the next unsafe
+        call halt, because that call may be a fallback. Await the run first.
+        """
         status = self._effective_snapshot().status
         note_outcome(self.id, is_known=status == "completed")
         return status

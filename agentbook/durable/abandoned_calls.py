@@ -151,10 +151,6 @@ class AbandonedCalls:
             if not calls:
                 self._calls.pop(name, None)
 
-    def is_of(self, execution: object, name: str) -> bool:
-        """Return whether a watched step was called by this execution, and not by another block of the cell's run."""
-        return any(call.caller.execution is execution for call in self._calls[name])
-
     def blocking(self, facts: Facts, asker: CodeTask, new: str) -> tuple[str, Fate] | None:
         """Return a step that keeps `asker` from starting the unsafe call named `new`, and that step's fate."""
         if new in facts.steps and facts.steps[new].outcome_unknown:

@@ -8,15 +8,15 @@ That run may pay, and the calling run's journal does not see its calls. So the w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
 from contextvars import Context
 from functools import partial
 from typing import cast
 
 from agentbook.durable import gate
 from agentbook.durable.code_execution import CodeExecution, calling_code, execution_of
-from agentbook.durable.code_tasks import CodeTask, active_task, library
+from agentbook.durable.code_tasks import CodeTask, code_of, library
 from agentbook.durable.reconcilers import has_no_effect
 from agentbook.durable.step_functions import step_stack
 from agentbook.durable.step_roles import WithRole
@@ -30,36 +30,37 @@ from agentbook.journal.records import Observed, Role
 async def admit_run(other: str, *, read_only: bool = False) -> None:
     """Record in the calling runs that their code starts or enters the run or batch `other`. Call it first, on any loop.
 
-    The own code of a workflow or a handler records an unsafe step, which passes the gate and which a replay must match.
-    A cell or a thread records none, but is refused after a halt or a timeout. Any code pins the errors that it may have
-    seen, because the run may be their fallback. That is all for a run that is `read_only`.
+    A cell, and the own code of a workflow or a handler, record an unsafe step, which passes the gate. A workflow's
+    thread records none, but is refused after a halt or a timeout. Any code pins the errors that it may have seen,
+    because the run may be their fallback. That is all for a run that is `read_only`.
 
     Raises as `WorkflowContext.step`.
     """
-    if (task := _workflow_task()) is not None and not read_only:
-        await _record_start(execution_of(task), other)
+    for task in () if read_only else _callers():
+        execution = execution_of(task)
+        if not (_cleans_up(execution) or other == _run_of(execution).id or other in execution.matched.runs):
+            await _admit_start(task, other)
     for execution, task in calling_code():
-        if _run_of(execution).id == other:
-            continue
-        if not (read_only or step_stack.get() or other in execution.matched.runs or _cleans_up(execution)):
-            await _refuse_fallback(execution, task or execution.root)
-        await _pin_errors(execution, task)
+        if _run_of(execution).id != other:
+            await _pin_errors(execution, task)
 
 
 @contextmanager
 def awaiting_run(other: str) -> Generator[None]:
     """Wrap a wait for an admitted run. Unless the wait shows what that run has done, the gate refuses a fallback."""
-    if (started := _start_of(other)) is None:
+    with ExitStack() as waits:
+        for step, caller in _starts_of(other):
+            waits.enter_context(_watching(step, caller))
         yield
-        return
-    (step, caller), is_settled = started, True
-    abandoned, loop = execution_of(caller).abandoned, _run_of(execution_of(caller))._loop
-    task = asyncio.current_task() if _is_on(loop) else None
+
+
+@contextmanager
+def _watching(step: str, caller: CodeTask) -> Generator[None]:
+    execution, is_settled = execution_of(caller), True
+    calls, task = execution.abandoned, asyncio.current_task() if _is_on_loop_of(execution) else None
     cancellations = task.cancelling() if task else 0
-    if task is None:
-        note_outcome(other, is_known=False)  # a thread does not notice that its caller has stopped waiting
-    else:
-        abandoned.calls_started([step], caller)
+    # A thread does not notice that its caller has stopped waiting.
+    _call_soon(execution, partial(calls.calls_started if task else calls.abandon, [step], caller))
     try:
         yield
     except BaseException as error:
@@ -67,22 +68,18 @@ def awaiting_run(other: str) -> Generator[None]:
         raise
     finally:
         if task is not None:
-            cancelled = task.cancelling() > cancellations
-            abandoned.calls_ended([step], caller, returned=is_settled, cancelled=cancelled, halted=not is_settled)
-        else:
-            note_outcome(other, is_known=is_settled)
+            ended = partial(calls.calls_ended, returned=is_settled, halted=not is_settled)
+            _call_soon(execution, partial(ended, [step], caller, cancelled=task.cancelling() > cancellations))
+        elif is_settled:
+            _call_soon(execution, partial(calls.forget, step))
 
 
 def note_outcome(other: str, *, is_known: bool) -> None:
     """Note whether the calling code knows what an admitted run has done. If not, no fallback starts. Thread-safe."""
-    if (started := _start_of(other)) is not None:
-        step, execution = started[0], execution_of(started[1])
-        calls, loop = execution.abandoned, _run_of(execution)._loop
-        note = partial(calls.forget, step) if is_known else partial(calls.abandon, [step], started[1])
-        if _is_on(loop):
-            note()
-        else:
-            loop.call_soon_threadsafe(note, context=Context())
+    for step, caller in _starts_of(other):
+        calls = execution_of(caller).abandoned
+        note = partial(calls.forget, step) if is_known else partial(calls.abandon, [step], caller)
+        _call_soon(execution_of(caller), note)
 
 
 @asynccontextmanager
@@ -108,15 +105,19 @@ async def replaying_failure(
     async def fail() -> None:
         raise errors[0]
 
-    if run._named.facts.seen_error(run._context.prefix + name, execution.since) is not None:
+    recorded_error = partial(run._named.facts.seen_error, run._context.prefix + name, execution.since)
+    if recorded_error() is not None:
         await step(name, WithRole(fail, Role(kind="internal")), read_only=True)
     try:
         yield
     except Exception as error:
-        if _is_certain_failure(error) and not (other == run.id or run._checks.ended or _cleans_up(execution)):
+        if _is_certain_failure(error) and not (other == run.id or _cleans_up(execution)):
             errors.append(error)
-            with suppress(type(error)):  # a copy: the original has its traceback and all its attributes
+            try:
                 await step(name, WithRole(fail, Role(kind="internal")), read_only=True)
+            except Exception:  # if recorded, a copy: the original has its traceback and all its attributes
+                if recorded_error() is None:
+                    raise
         raise
 
 
@@ -124,15 +125,29 @@ def _run_of(execution: CodeExecution) -> WorkflowContext:
     return cast("WorkflowContext", execution.run)
 
 
-def _is_on(loop: asyncio.AbstractEventLoop) -> bool:
-    return asyncio._get_running_loop() is loop
+def _is_on_loop_of(execution: CodeExecution) -> bool:
+    """Return whether the caller is on the event loop of the execution's code, which for a cell is the kernel's."""
+    return asyncio._get_running_loop() is (execution.order.cell_loop or _run_of(execution)._loop)
 
 
-def _start_of(other: str) -> tuple[str, CodeTask] | None:
-    """Return the step that records the start of a run, and the task of the same execution that is calling."""
-    if (task := active_task.get()) is None or step_stack.get():
-        return None
-    return None if (step := execution_of(task).matched.runs.get(other)) is None else (step, task)
+def _call_soon(execution: CodeExecution, update: Callable[[], None]) -> None:
+    """Update the state of an execution on the loop that owns it, before any call that the caller makes afterwards."""
+    if asyncio._get_running_loop() is (loop := _run_of(execution)._loop):
+        update()
+    elif not loop.is_closed():
+        loop.call_soon_threadsafe(update, context=Context())
+
+
+def _callers() -> list[CodeTask]:
+    """Return the calling task in each execution whose own code, or a thread of it, is calling. A step has none."""
+    if step_stack.get():
+        return []
+    return [task or (each.cell_task() if _is_on_loop_of(each) else each.root) for each, task in calling_code()]
+
+
+def _starts_of(other: str) -> list[tuple[str, CodeTask]]:
+    """Return the steps that record the start of a run, each with the task of the same execution that is calling."""
+    return [(step, task) for task in _callers() if (step := execution_of(task).matched.runs.get(other))]
 
 
 def _is_certain_failure(error: BaseException) -> bool:
@@ -140,25 +155,34 @@ def _is_certain_failure(error: BaseException) -> bool:
     return classify(error) != "unknown" and (isinstance(error, ToolError) or not isinstance(error, AgentbookError))
 
 
-def _workflow_task() -> CodeTask | None:
-    """Return the calling task if it is the own code of a workflow or a handler: no step, tool, thread or cell."""
-    if (task := active_task.get()) is None or step_stack.get():
-        return None
-    run = _run_of(execution_of(task))
-    return task if run._journal.execution is task.execution and _is_on(run._loop) else None
-
-
 def _cleans_up(execution: CodeExecution) -> bool:
     run = _run_of(execution)
-    return execution.over or run._journal.stopped or run._context.undoing is not None
+    return execution.over or run._journal.stopped or run._checks.ended or run._context.undoing is not None
 
 
-async def _record_start(execution: CodeExecution, other: str) -> None:
+async def _admit_start(task: CodeTask, other: str) -> None:
+    execution = execution_of(task)
     run = _run_of(execution)
-    if not (_cleans_up(execution) or other == run.id or other in execution.matched.runs):
-        call = run._call(OTHER_RUN, WithRole(_mark_run, Role(kind="internal")), (other,), {}, reconcile=has_no_effect)
-        await run._perform(call)
+
+    async def record() -> None:
+        with code_of(task):
+            marker = WithRole(_mark_run, Role(kind="internal"))
+            call = run._call(OTHER_RUN, marker, (other,), {}, reconcile=has_no_effect)
+            await run._perform(call)
         execution.matched.runs[other] = call.name
+
+    async def refuse_fallback() -> None:
+        if refusal := execution.refusal or execution.withheld:
+            raise refusal
+        if found := execution.abandoned.blocking(run._named.facts, task, ""):
+            raise gate.mismatch(found[0], OTHER_RUN, abandoned=True)
+
+    if run._in_cell:
+        await _on_loop(run, record)
+    elif run._journal.execution is execution and _is_on_loop_of(execution):
+        await record()
+    elif execution.abandoned or execution.refusal or execution.withheld:
+        await _on_loop(run, refuse_fallback)  # a thread cannot be suspended, and a replay need not repeat its start
 
 
 async def _mark_run(run: str) -> str:
@@ -166,28 +190,10 @@ async def _mark_run(run: str) -> str:
 
 
 @library
-async def _refuse_fallback(execution: CodeExecution, task: CodeTask) -> None:
-    """Raise if the execution was refused a call, or has itself abandoned one.
-
-    What an earlier block of a cell has abandoned does not count: this start may be part of that block's replay.
-    """
-    run = _run_of(execution)
-
-    async def refuse() -> None:
-        found = execution.abandoned.blocking(run._named.facts, task, "")
-        if refusal := execution.refusal or execution.withheld:
-            raise refusal
-        if found is not None and execution.abandoned.is_of(execution, found[0]):
-            mismatch = gate.mismatch(found[0], OTHER_RUN, abandoned=True)
-            if run._in_cell:
-                await run._refuse(mismatch, task)
-            raise mismatch  # a workflow's thread cannot be suspended
-
-    if execution.abandoned or execution.refusal or execution.withheld:
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(refuse(), run._loop))
+async def _on_loop(run: WorkflowContext, work: Callable[[], Coroutine[object, object, None]]) -> None:
+    await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), run._loop))
 
 
-@library
 async def _pin_errors(execution: CodeExecution, task: CodeTask | None) -> None:
     """Pin the errors and timeouts that are visible to `task`, so that every replay raises them again."""
     run = _run_of(execution)
@@ -201,4 +207,4 @@ async def _pin_errors(execution: CodeExecution, task: CodeTask | None) -> None:
 
     has_work = execution.cancelled_calls or execution.unpinned_errors(run._named.facts, task)
     if has_work and not (run._checks.ended or run._journal.cancelled):
-        await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(record(), run._loop))
+        await _on_loop(run, record)

@@ -41,7 +41,7 @@ from agentbook.durable.step_matching import StepMatcher, take_back
 from agentbook.durable.steps import HeldStep, StepOutcome, Steps
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import ConfigError, HaltSignal, JournalError, ResumeHalt, Signal, StepMismatch
-from agentbook.ids import step_key
+from agentbook.ids import OTHER_RUN, step_key
 from agentbook.journal.approval_requests import approval_id, approval_prompt
 from agentbook.journal.error_outcomes import ErrorTypes
 from agentbook.journal.fenced_writer import Writer
@@ -596,7 +596,9 @@ class WorkflowContext:
         """
         execution = execution_of(caller)
         last = ends[0] if len(ends) == 1 else max(ends, key=lambda end: end.seq, default=StepOutcome())
-        if last.seq:
+        if self._in_cell and calls and calls[0].asked == OTHER_RUN:
+            execution.order.release(last.seq)  # it has no result, and `book.start` blocks the loop of the cell
+        elif last.seq:
             await execution.receive(last.seq, last.at, self._delivers_results if shielded else None)
         elif last.at:
             execution.advance_time(datetime.fromisoformat(last.at))  # write-behind: the value is not stored yet

@@ -1275,6 +1275,13 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: a cell's wait for another run is watched on the cell's loop",
+        "durable/other_runs.py",
+        "execution.order.cell_loop or _run_of",
+        "_run_of",
+        "live/durable/test_other_runs_in_cells.py::test_cells_start_other_runs_beside_their_steps_and_after_the_run_has_completed",
+    ),
+    Guard(
         "second payments: a cancellation on its way through a task group holds a fallback",
         "durable/abandoned_calls.py",
         "is_cancelled |= any(",
@@ -1396,7 +1403,7 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a timeout around another run refuses a fallback",
         "durable/other_runs.py",
-        "abandoned.calls_started([step], caller)",
+        "waits.enter_context(_watching(step, caller))",
         "pass",
         "live/durable/test_other_runs_and_overrides.py::test_a_timeout_around_another_run_halts_the_workflow_before_its_fallback",
     ),
@@ -1410,8 +1417,8 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a cell starts no run as a fallback for a halted step",
         "durable/other_runs.py",
-        "if not (read_only or",
-        "if not (True or",
+        "await _on_loop(run, record)\n    elif",
+        "pass\n    elif",
         "live/durable/test_other_runs_and_overrides.py::test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid",
     ),
     Guard(

@@ -270,7 +270,7 @@ async def test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid(book, 
         except ResumeHalt:
             await fallback(way, book, bank)(run)
 
-    with suppress(StepMismatch):
+    with suppress(ResumeHalt):
         await in_cell(book, checkout)
     assert bank.charged == ["card"]
     book.get("cell").resolve("card", value=None)

@@ -1,0 +1,124 @@
+"""In a cell too, another run counts as an unsafe call: no fallback follows a wait that ended without its result."""
+
+import asyncio
+import threading
+from contextlib import suppress
+from functools import partial
+
+import pytest
+from live.durable.test_other_runs_and_overrides import fallback
+from live.durable.test_plain_python import Bank
+from live.durable.test_replay_guards import in_cell
+from processes import wait_until
+
+from agentbook import workflow
+from agentbook.errors import AgentbookError, ResumeHalt, SagaAborted, StepMismatch
+
+pytestmark = [pytest.mark.live, pytest.mark.anyio]
+
+
+@pytest.fixture
+def book(new_book):
+    return new_book(catch_up_timeout=1.5)
+
+
+@pytest.mark.filterwarnings("ignore:No model request was recorded")
+@pytest.mark.parametrize("way", ["thread", "astart", "once", "map", "block", "session", "journaled"])
+@pytest.mark.parametrize("is_in_same_block", [True, False])
+async def test_a_timeout_around_another_run_refuses_a_cells_fallback(book, way, is_in_same_block):
+    bank, ended, loop, limit = Bank(), threading.Event(), asyncio.get_running_loop(), asyncio.timeout(None)
+
+    async def time_out():
+        loop.call_soon_threadsafe(limit.reschedule, 0)
+        await asyncio.to_thread(ended.wait, 20)
+
+    async def wallet(run):
+        await run.step("wallet", bank.charge, "wallet")
+
+    async def checkout(run):
+        with suppress(TimeoutError):
+            async with limit:
+                await fallback(way, book, bank, then=time_out)(run)
+        await (wallet(run) if is_in_same_block else in_cell(book, wallet))
+
+    with suppress(StepMismatch):
+        await in_cell(book, checkout)
+    ended.set()
+    assert bank.charged == ["invoice"]
+
+
+@pytest.mark.parametrize("way", ["wait", "asyncio.wait", "status"])
+async def test_a_cell_continues_once_it_has_received_the_result_of_another_run(book, way):
+    bank = Bank()
+
+    @workflow()
+    async def by_card(run, _):
+        await run.step("card", bank.charge, "card")
+        return await run.ask("receipt", "Receipt?")
+
+    async def is_paid(card):
+        wait_until(lambda: bank.charged)
+        if way == "status":
+            return card.status == "completed"
+        if way == "asyncio.wait":
+            return bool((await asyncio.wait([asyncio.ensure_future(card)], timeout=1))[0])
+        with suppress(TimeoutError):
+            return card.wait(1)
+
+    async def checkout(run):
+        await asyncio.gather(*(run.step("read", str, n, replay="safe") for n in range(2)))
+        paid = await is_paid(book.start(by_card, run_id="card"))  # blocks this loop
+        await run.step("then", bank.charge, "parcel" if paid else "wallet")
+
+    with suppress(StepMismatch):
+        await in_cell(book, checkout)
+    assert bank.charged == ["card"]
+    book.get("card").answer("receipt", True)
+    await book.get("card")
+    await in_cell(book, checkout)
+    assert bank.charged == ["card", "parcel"]
+
+
+async def test_a_cells_fallback_is_refused_after_the_halt_of_an_event(book):
+    bank = Bank()
+
+    def card():
+        bank.charge("card")
+        raise ConnectionResetError
+
+    with suppress(AgentbookError):
+        async with book.run("cell") as run:
+            with suppress(ResumeHalt):
+                await book.once("card", card)
+            await run.step("wallet", bank.charge, "wallet")
+    assert bank.charged == ["card"]
+
+
+async def test_cells_start_other_runs_beside_their_steps_and_after_the_run_has_completed(book):
+    bank = Bank()
+
+    def deliver(order):
+        bank.charge(order)
+        wait_until(lambda: order.upper() in bank.charged)
+
+    for order in ("a", "b", "a"):
+        async with book.run("cell") as run:
+            event = asyncio.create_task(book.once(order, deliver, order))
+            await asyncio.to_thread(wait_until, partial(bank.charged.count, order))
+            with suppress(StepMismatch):
+                await run.step(order, bank.charge, order.upper())
+            assert order.upper() in bank.charged
+            await event
+    async with book.run("cell") as run:
+        await run.complete()
+        await book.once("c", bank.charge, "c")
+    assert sorted(bank.charged) == ["A", "B", "a", "b", "c"]
+    assert book.get("cell").check()
+
+
+async def test_a_cells_saga_lists_another_run_as_uncompensated(book):
+    with pytest.raises(SagaAborted) as aborted:  # noqa: PT012 - the saga's block raises
+        async with book.run("cell") as run, run.saga():
+            await book.once("card", Bank().charge, "card")
+            raise ValueError("no room")
+    assert [subject.rpartition("@")[2] for subject in aborted.value.uncompensated] == ["start of another run"]
