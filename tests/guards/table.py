@@ -1275,6 +1275,27 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: a timeout behind a toolset's request to try again is unknown",
+        "adapters/pydantic_ai/tools.py",
+        "session if is_unsafe else None",
+        "None",
+        "live/adapters/test_hidden_timeouts.py::test_a_call_is_tried_again_only_if_its_error_hides_no_timeout",
+    ),
+    Guard(
+        "second payments: a timeout behind an output function's request to try again is unknown",
+        "adapters/pydantic_ai/steps.py",
+        "(*tools.TOLD_TO_MODEL) if is_unsafe",
+        "(*tools.TOLD_TO_MODEL) if False",
+        "live/adapters/test_hidden_timeouts.py::test_a_call_is_tried_again_only_if_its_error_hides_no_timeout",
+    ),
+    Guard(
+        "second payments: an output function is not repeated for a validator",
+        "adapters/pydantic_ai/steps.py",
+        "not _is_from_output_function(error)",
+        "False",
+        "live/adapters/test_hidden_timeouts.py::test_an_output_function_is_not_repeated_because_a_validator_rejects_its_result",
+    ),
+    Guard(
         "second payments: a cell's wait for another run is watched on the cell's loop",
         "durable/other_runs.py",
         "execution.order.cell_loop or _run_of",

@@ -152,8 +152,8 @@ class Durable(BaseDurabilityCapability[Any]):
         assert self.agent is not None, "it is bound"
         if id_ is not None and id_.startswith(tools.UNNAMED_SERVER):  # connected only when a step needs it
             leaf = DynamicToolset(lambda _, server=leaf: server, per_run_step=False, id=id_)
-        elif id_ is not None:
-            leaf = tools.WithId(leaf, id_)
+        else:
+            leaf = tools.revealing(leaf) if id_ is None else tools.WithId(leaf, id_)
         own: Durable = leaves_of([super().for_agent(_WithToolsets(self.agent, [leaf]))], Durable)[0]
         return super(Durable, own).get_wrapper_toolset(leaf) or leaf
 

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import copy
+import traceback
 from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any, cast
@@ -281,13 +282,17 @@ class AgentSteps:
         name, policy, errors = self.session.place(ctx.run_step, position), self._policy, list[Exception]()
         if name in self._outputs:  # the reader of a stream may ask more than once
             return self._outputs[name]
+        is_unsafe = context.has_function and policy.replay == "unsafe"
 
         async def process() -> dict[str, Any]:
             before = copy.deepcopy(ctx.usage)
             try:
-                value = self._outputs[name] = await work()
+                with self.session.revealing_unknown(*tools.TOLD_TO_MODEL) if is_unsafe else nullcontext():
+                    value = self._outputs[name] = await work()
                 verdict = {"value": value} if base.is_serializable(value) else {"lost": type(value).__name__}
             except (ModelRetry, ToolRetryError, ValidationError) as error:
+                if is_unsafe and context.function_name and not _is_from_output_function(error):
+                    raise OutcomeUnknown(f"a validator or a hook has rejected the call: {error}") from error
                 errors.append(error)
                 verdict = {"retry": str(error)}
             return {**verdict, "usage": _dump_usage(ctx.usage - before)}
@@ -310,7 +315,7 @@ class AgentSteps:
         if "retry" in verdict:
             self._outputs.pop(name, None)
             raise errors[0] if errors else ModelRetry(verdict["retry"])
-        if name not in self._outputs and "lost" in verdict and context.has_function and policy.replay == "unsafe":
+        if name not in self._outputs and "lost" in verdict and is_unsafe:
             raise ResultNotSerializable(
                 f"Cannot replay output function {context.function_name}: its result of type {verdict['lost']} is not "
                 "serializable. Return a dict, dataclass or Pydantic model instead. If the function and all tools are "
@@ -337,6 +342,11 @@ class AgentSteps:
             self._steered_turn = ctx.run_step + 1
             for content in map(content_of, await self.session.inputs(self._steered_turn, *modes)):
                 ctx.enqueue(*([content] if isinstance(content, str) else content))
+
+
+def _is_from_output_function(error: Exception) -> bool:
+    """Return True if the output function itself raised `error`. A validator raises after the function's effect."""
+    return any(frame.f_code.co_name == "execute_output_function" for frame, _ in traceback.walk_tb(error.__traceback__))
 
 
 def _options_of(ctx: RunContext[Any], instructions: Sequence[InstructionPart]) -> tuple[dict[str, object], object]:

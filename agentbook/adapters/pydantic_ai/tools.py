@@ -11,6 +11,8 @@ import inspect
 import re
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import nullcontext
+from contextvars import ContextVar
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any, Self, cast
@@ -18,8 +20,9 @@ from typing import Any, Self, cast
 from pydantic import TypeAdapter, ValidationError
 from pydantic_ai import ModelRetry, RunContext, Tool, ToolFailed, ToolReturn, UserError
 from pydantic_ai.durable_exec import JSON_CODEC, CallToolResult
+from pydantic_ai.exceptions import RunCancelled, ToolRetryError
 from pydantic_ai.messages import CapabilityEvent, CustomEvent, ToolReturnPart
-from pydantic_ai.toolsets import AbstractToolset, FunctionToolset, WrapperToolset
+from pydantic_ai.toolsets import AbstractToolset, DynamicToolset, FunctionToolset, ToolsetTool, WrapperToolset
 
 from agentbook import OutcomeUnknown, ToolCall, ToolError
 from agentbook.adapters import base
@@ -36,6 +39,12 @@ _INTERRUPTED = re.compile(
 )
 """Matches the retry prompt into which Pydantic AI turns a tool's timeout or a lost MCP connection."""
 
+TOLD_TO_MODEL = (ModelRetry, RunCancelled, ToolFailed, ToolRetryError, ValidationError)
+"""The errors that Pydantic AI turns into a call's result, without their chain."""
+
+_unsafe_call: ContextVar[AgentSession | None] = ContextVar("unsafe_call", default=None)
+"""The session of the unsafe tool call that is running, if any."""
+
 
 class EditRejected(Exception):
     """A tool's own validators reject the arguments of its approval, so the tool does not start."""
@@ -47,7 +56,8 @@ async def run_call(session: AgentSession, call: AdapterCall, params: Any, run: C
     if running.changes:
         params = replace(params, tool_args=await _approved_args(params, tool, running.changes))
     if (is_unsafe := call.policy.replay == "unsafe") and hasattr(tool, "call_func"):
-        params = replace(params, tool=_watched(tool, session, running))
+        params = replace(params, tool=_watched(tool, running))
+    token = _unsafe_call.set(session if is_unsafe else None)
     try:
         result = await run(params)
     except UserError as error:
@@ -57,6 +67,8 @@ async def run_call(session: AgentSession, call: AdapterCall, params: Any, run: C
             f"An agent inside tool {call.name} needs an approval or an external result, but a step cannot wait. "
             "Declare the tool with durable=False, and pass capabilities=[Durable()] to the inner agent's run."
         ) from error
+    finally:
+        _unsafe_call.reset(token)
     if is_unsafe and result.kind == "model_retry" and _INTERRUPTED.match(result.message):
         raise OutcomeUnknown(result.message)
     # The library would let the model try again. A dynamic toolset, without `tool`, reports invalid arguments this way.
@@ -80,8 +92,8 @@ async def _approved_args(params: Any, tool: Any, changes: Mapping[str, object]) 
     return arguments
 
 
-def _watched(tool: Any, session: AgentSession, running: RunningCall) -> Any:
-    """Wrap a function tool to report a timeout hidden in a `ModelRetry`, and a result that arrives after cancelling."""
+def _watched(tool: Any, running: RunningCall) -> Any:
+    """Wrap a function tool to report a result that arrives after it was cancelled."""
     call, returned = tool.call_func, Future[Any]()
     if not tool.is_async and hasattr(schema := copy.copy(getattr(call, "__self__", None)), "function"):
         function = cast("Any", schema).function
@@ -95,8 +107,7 @@ def _watched(tool: Any, session: AgentSession, running: RunningCall) -> Any:
 
     async def call_func(*args: object) -> object:
         try:
-            with session.revealing_unknown(ModelRetry, ToolFailed):
-                return await call(*args)
+            return await call(*args)
         except asyncio.CancelledError:
             returned.add_done_callback(lambda _: running.report_late(as_json(returned.result())))
             raise
@@ -104,7 +115,37 @@ def _watched(tool: Any, session: AgentSession, running: RunningCall) -> Any:
     return replace(tool, call_func=call_func)
 
 
-class WithId(WrapperToolset[Any], FunctionToolset[Any]):  # pyright: ignore[reportIncompatibleMethodOverride]
+class _Revealing(WrapperToolset[Any]):
+    """Reports an unknown outcome if an error of an unsafe call hides a timeout or a lost connection."""
+
+    async def call_tool(
+        self, name: str, tool_args: dict[str, Any], ctx: RunContext[Any], tool: ToolsetTool[Any]
+    ) -> Any:
+        session = _unsafe_call.get()
+        with session.revealing_unknown(*TOLD_TO_MODEL) if session else nullcontext():
+            return await super().call_tool(name, tool_args, ctx, tool)
+
+
+def revealing(leaf: AbstractToolset[Any]) -> AbstractToolset[Any]:
+    """Return a toolset of the same id and kind whose calls pass `_Revealing`. MCP errors have no chain to reveal."""
+    if leaf.id is None or not isinstance(leaf, DynamicToolset | FunctionToolset):
+        return leaf
+    if isinstance(leaf, FunctionToolset):
+        return WithId(leaf, leaf.id)
+    wrapper: _Revealing | None = None
+
+    async def resolve(ctx: RunContext[Any]) -> AbstractToolset[Any] | None:
+        nonlocal wrapper
+        toolset = leaf.toolset_func(ctx)
+        toolset = await toolset if inspect.isawaitable(toolset) else toolset
+        if toolset is not (wrapper and wrapper.wrapped):  # the library keeps an unchanged toolset connected
+            wrapper = toolset and _Revealing(toolset)
+        return wrapper
+
+    return DynamicToolset(resolve, per_run_step=leaf.per_run_step, id=leaf.id)
+
+
+class WithId(_Revealing, FunctionToolset[Any]):  # pyright: ignore[reportIncompatibleMethodOverride]
     """Presents any toolset as a function toolset with an id, so that only its tool calls become steps."""
 
     apply, visit_and_replace = AbstractToolset[Any].apply, AbstractToolset[Any].visit_and_replace
