@@ -25,7 +25,7 @@ from agentbook.book.operations import Command, P, T
 from agentbook.book.outcome import RunInfo, RunResult, check_tree, has_work, info_of, next_pending, result_of, summary
 from agentbook.book.typed_answers import NOT_GIVEN, Input, read
 from agentbook.book.waiting_reasons import outcome_with_reasons
-from agentbook.durable.other_runs import awaiting_run, note_outcome
+from agentbook.durable.other_runs import awaiting_run, note_outcome, starts_of
 from agentbook.durable.provenance import warn
 from agentbook.errors import RunNotFound, RunWaiting, UsageError
 from agentbook.experiments.forks import NO_VALUE, ending_note, refuse_in_fork, running_fork
@@ -76,6 +76,7 @@ class Run(Readable):
         self._clock = book.connection.clock
         self._reasons_said: set[str] = set()
         self._shown: tuple[str, ...] = ()
+        self._starts = starts_of(run_id)
 
     def _ipython_display_(self) -> None:
         if "run" not in live_views:
@@ -129,7 +130,7 @@ class Run(Readable):
             raise UsageError(f"Invalid until={until!r}: expected 'pause' or None.")
         future = self._outcome(until_pause=until == "pause", plain=plain)
         try:
-            with awaiting_run(self.id):
+            with awaiting_run(self.id, self._starts):
                 return waited(future, timeout)
         except RunWaiting as waiting:
             self._shown = waiting.questions

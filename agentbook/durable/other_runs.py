@@ -8,7 +8,7 @@ That run may pay, and the calling run's journal does not see its calls. So the w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext
 from contextvars import Context
 from functools import partial
@@ -16,15 +16,18 @@ from typing import cast
 
 from agentbook.durable import gate
 from agentbook.durable.code_execution import CodeExecution, calling_code, execution_of
-from agentbook.durable.code_tasks import CodeTask, code_of, library
+from agentbook.durable.code_tasks import CodeTask, active_task, code_of, library
 from agentbook.durable.reconcilers import has_no_effect
-from agentbook.durable.step_functions import step_stack
+from agentbook.durable.step_functions import StepCall, step_call, step_stack
 from agentbook.durable.step_roles import WithRole
 from agentbook.durable.workflow_context import WorkflowContext
-from agentbook.errors import AgentbookError, ToolError
+from agentbook.errors import AgentbookError, StepMismatch, ToolError
 from agentbook.ids import OTHER_RUN
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.records import Observed, Role
+
+Start = tuple[str, CodeTask]
+"""The name of the step that records the start of another run, and a task of the execution that has made it."""
 
 
 async def admit_run(other: str, *, read_only: bool = False) -> None:
@@ -46,10 +49,13 @@ async def admit_run(other: str, *, read_only: bool = False) -> None:
 
 
 @contextmanager
-def awaiting_run(other: str) -> Generator[None]:
-    """Wrap a wait for an admitted run. Unless the wait shows what that run has done, the gate refuses a fallback."""
+def awaiting_run(other: str, started: Sequence[Start] = ()) -> Generator[None]:
+    """Wrap a wait for an admitted run. Unless the wait shows what that run has done, the gate refuses a fallback.
+
+    `started` is what `starts_of` returned where the run was started. It identifies the caller in a thread pool.
+    """
     with ExitStack() as waits:
-        for step, caller in _starts_of(other):
+        for step, caller in starts_of(other) or (each for each in started if _is_running(execution_of(each[1]))):
             waits.enter_context(_watching(step, caller))
         yield
 
@@ -76,7 +82,7 @@ def _watching(step: str, caller: CodeTask) -> Generator[None]:
 
 def note_outcome(other: str, *, is_known: bool) -> None:
     """Note whether the calling code knows what an admitted run has done. If not, no fallback starts. Thread-safe."""
-    for step, caller in _starts_of(other):
+    for step, caller in starts_of(other):
         calls = execution_of(caller).abandoned
         note = partial(calls.forget, step) if is_known else partial(calls.abandon, [step], caller)
         _call_soon(execution_of(caller), note)
@@ -96,7 +102,8 @@ async def replaying_failure(
 ) -> AsyncGenerator[None]:
     """Record a failure in the run `other` as the error of a step of the calling run, whose method is `step`.
 
-    Entering that run again would retry its failed call. So the error is raised again, and pinned, like any other.
+    Entering that run again would retry its failed call. So the error is raised again, and pinned, like any other. If it
+    is not pinned, the retry passes the gate like that of an unsafe step: another block or task may have fallen back.
     """
     run, errors = _run_of(execution), list[Exception]()
     execution.counts[OTHER_RUN, other] += 1
@@ -105,9 +112,14 @@ async def replaying_failure(
     async def fail() -> None:
         raise errors[0]
 
-    recorded_error = partial(run._named.facts.seen_error, run._context.prefix + name, execution.since)
+    call, facts = step_call(name, fail, (), {}, prefix=run._context.prefix, in_cell=run._in_cell), run._named.facts
+    recorded_error = partial(facts.seen_error, call.name, execution.since)
+
     if recorded_error() is not None:
         await step(name, WithRole(fail, Role(kind="internal")), read_only=True)
+    elif call.name in facts.steps and not (_cleans_up(execution) or step_stack.get()):
+        admit = partial(_admit_retry, execution, call._replace(caller=active_task.get()))
+        await (admit() if asyncio._get_running_loop() is run._loop else _on_loop(run, admit))
     try:
         yield
     except Exception as error:
@@ -145,7 +157,7 @@ def _callers() -> list[CodeTask]:
     return [task or (each.cell_task() if _is_on_loop_of(each) else each.root) for each, task in calling_code()]
 
 
-def _starts_of(other: str) -> list[tuple[str, CodeTask]]:
+def starts_of(other: str) -> list[Start]:
     """Return the steps that record the start of a run, each with the task of the same execution that is calling."""
     return [(step, task) for task in _callers() if (step := execution_of(task).matched.runs.get(other))]
 
@@ -153,6 +165,10 @@ def _starts_of(other: str) -> list[tuple[str, CodeTask]]:
 def _is_certain_failure(error: BaseException) -> bool:
     """Return True for a failure of a step or of a block's code. A run that has ended otherwise may have paid."""
     return classify(error) != "unknown" and (isinstance(error, ToolError) or not isinstance(error, AgentbookError))
+
+
+def _is_running(execution: CodeExecution) -> bool:
+    return not (execution.left or execution.over)
 
 
 def _cleans_up(execution: CodeExecution) -> bool:
@@ -183,6 +199,18 @@ async def _admit_start(task: CodeTask, other: str) -> None:
         await record()
     elif execution.abandoned or execution.refusal or execution.withheld:
         await _on_loop(run, refuse_fallback)  # a thread cannot be suspended, and a replay need not repeat its start
+
+
+async def _admit_retry(execution: CodeExecution, call: StepCall) -> None:
+    """Wait until the gate would let the failed step `call` run again if it were unsafe, or halt as for such a step."""
+    run, new = _run_of(execution), gate.NewCall("step", call.asked, "unsafe")
+    async with run._pausing.active_call():
+        while True:
+            try:
+                await run._journal.admit(new, execution.replay_state(run._journal, call.asked, call))
+                return
+            except StepMismatch as mismatch:
+                await run._refuse(mismatch, call.caller or execution.root)
 
 
 async def _mark_run(run: str) -> str:

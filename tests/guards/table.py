@@ -1275,6 +1275,20 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: entering a failed run again passes the gate",
+        "durable/other_runs.py",
+        "elif call.name in facts.steps and",
+        "elif False and",
+        "live/durable/test_other_runs_in_cells.py::test_a_failed_run_is_not_entered_again_after_a_fallback_in_another_block",
+    ),
+    Guard(
+        "second payments: a wait in a thread pool counts for the code that started the run",
+        "book/run.py",
+        "self._starts = starts_of(run_id)",
+        "self._starts = []",
+        "live/durable/test_other_runs_in_cells.py::test_a_wait_in_a_thread_pool_counts_for_the_code_that_started_the_run",
+    ),
+    Guard(
         "second payments: a timeout behind a toolset's request to try again is unknown",
         "adapters/pydantic_ai/tools.py",
         "session if is_unsafe else None",

@@ -7,12 +7,12 @@ from functools import partial
 
 import pytest
 from live.durable.test_other_runs_and_overrides import fallback
-from live.durable.test_plain_python import Bank
+from live.durable.test_plain_python import Bank, halted
 from live.durable.test_replay_guards import in_cell
 from processes import wait_until
 
 from agentbook import workflow
-from agentbook.errors import AgentbookError, ResumeHalt, SagaAborted, StepMismatch
+from agentbook.errors import AgentbookError, ResumeHalt, RunHalted, RunWaiting, SagaAborted, StepMismatch
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -122,3 +122,73 @@ async def test_a_cells_saga_lists_another_run_as_uncompensated(book):
             await book.once("card", Bank().charge, "card")
             raise ValueError("no room")
     assert [subject.rpartition("@")[2] for subject in aborted.value.uncompensated] == ["start of another run"]
+
+
+@pytest.mark.parametrize("host", ["cell", "workflow"])
+@pytest.mark.parametrize("is_answered", [False, True])
+async def test_a_wait_in_a_thread_pool_counts_for_the_code_that_started_the_run(book, host, is_answered):
+    bank = Bank()
+
+    @workflow()
+    async def by_card(run, _):
+        await run.step("card", bank.charge, "card")
+        return is_answered or await run.ask("receipt", "Receipt?")
+
+    async def checkout(run, _=None):
+        card, then = await book.astart(by_card, run_id="card"), "wallet"
+        await asyncio.to_thread(wait_until, lambda: bank.charged)
+        with suppress(TimeoutError, RunWaiting):
+            await asyncio.get_running_loop().run_in_executor(None, card.wait, 20 if is_answered else 0.1)
+            then = "parcel"
+        await run.step("then", bank.charge, then)
+
+    with suppress(StepMismatch, RunHalted):
+        await (in_cell(book, checkout) if host == "cell" else book.start(workflow()(checkout)))
+    assert bank.charged == ["card", "parcel"][: 1 + is_answered]
+
+
+@pytest.mark.parametrize("way", ["once", "block"])
+@pytest.mark.parametrize("falls_back", [True, False])
+async def test_a_failed_run_is_not_entered_again_after_a_fallback_in_another_block(book, way, falls_back):
+    bank = Bank("card")
+
+    async def by_card(_):
+        if way == "once":
+            return await book.once("card", bank.charge, "card")
+        async with book.run("card") as other:
+            return await other.step("card", bank.charge, "card")
+
+    with pytest.raises(ValueError, match="declined"):
+        await in_cell(book, by_card)
+    if falls_back:
+        await in_cell(book, lambda run: run.step("wallet", bank.charge, "wallet"))
+    with suppress(StepMismatch):
+        await in_cell(book, by_card)
+    assert bank.charged == ["wallet" if falls_back else "card"]
+    book.get("cell").added("error 1 of run card" if way == "block" else "error 1 of run once-card")
+    assert await in_cell(book, by_card) == "receipt for card"
+
+
+def test_a_failed_run_is_not_entered_again_after_a_fallback_in_another_task(book):
+    bank = Bank("card", "mail")
+
+    async def by_card(declined):
+        try:
+            await book.once("card", bank.charge, "card")
+        except ValueError:
+            declined.set()
+
+    @workflow()
+    async def checkout(run, _):
+        declined = asyncio.Event()
+        paying = asyncio.create_task(by_card(declined))
+        await declined.wait()
+        await run.step("wallet", bank.charge, "wallet")
+        await paying
+        await run.step("mail", bank.charge, "mail", replay="safe")
+
+    run = book.start(checkout)
+    halted(run, "mail is declined")
+    run.resume()
+    halted(run, "'wallet' is recorded")
+    assert bank.charged == ["wallet"]
