@@ -19,6 +19,7 @@ class Shell {
     const kernel = model.widget_manager?.kernel;
     const look = () => (kernel.isDisposed || kernel.status === "dead") && this.lose("The kernel was shut down.");
     if (kernel) this.looking = window.setInterval(look, LOOK_AT_KERNEL);
+    reconnect(model);
     this.view = new View(this.forView(), el);
   }
 
@@ -63,6 +64,19 @@ class Shell {
     this.redrawn?.disconnect();
     this.hiding.remove();
     this.view.close();
+  }
+}
+
+// If a widget's module takes over two seconds to load, as in a busy browser, anywidget rejects all its messages from
+// then on. Detect that with an empty message, and deliver them directly. The view requests its own snapshot.
+async function reconnect(model) {
+  let inner;
+  try {
+    inner = await model.widget_manager?.get_model?.(model.get("key"));
+    await inner?._handle_comm_msg?.({ content: { data: {} } });
+  } catch {
+    // Without `inner`, this front end does not expose its models.
+    inner?.comm?.on_msg(({ content: { data } }) => void (data.method === "custom" && inner.trigger("msg:custom", data.content, [])));
   }
 }
 

@@ -73,7 +73,8 @@ class LiveWidget(anywidget.AnyWidget):
 
     def __init__(self, handle: Run | Book, name: str, style: Sequence[str] = (), beside: Sequence[str] = ()) -> None:
         css = stylesheet(*style) + "".join(map(module, ["shell.css", *beside, f"{name}.css"]))
-        super().__init__(_esm=module(f"{name}.js"), _css=css, run=handle.id, key=uuid.uuid4().hex)
+        key = uuid.uuid4().hex  # also the model's id, by which `reconnect` in shell.js finds the model
+        super().__init__(_esm=module(f"{name}.js"), _css=css, run=handle.id, key=key, model_id=key)
         self._handle = handle
         self._service = handle.service if isinstance(handle, Book) else handle.book.service
         self._cell = copy_context()

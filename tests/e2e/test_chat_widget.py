@@ -19,6 +19,17 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
 
 HOSTILE = "<img src=x onerror=\"window.hacked='image'\"><script>window.hacked='script'</script>"
 
+SLOW_MODULES = """() => {
+  addEventListener("unhandledrejection", (event) => /Failed to initialize/.test(event.reason) && event.preventDefault());
+  const create = URL.createObjectURL;
+  let left = 2;
+  URL.createObjectURL = (blob) => {
+    if (!(left -= 1)) URL.createObjectURL = create;
+    return create(new Blob(["await new Promise((done) => setTimeout(done, 2500));", blob], { type: blob.type }));
+  };
+}"""
+"""Delays the next two modules that the page loads beyond anywidget's limit of two seconds."""
+
 AGENTS = f'''
 import asyncio, os, time
 from pathlib import Path
@@ -274,6 +285,18 @@ def test_questions_approvals_and_unknown_outcomes_are_settled_in_the_chat(open_c
     wired.get_by_role("button", name="Record that it happened").click()
     wired.locator(".ab-agent", has_text="receipt 7").wait_for()
     shoot(wired, "08-chat-resolved-dark")
+
+
+def test_views_work_if_the_browser_takes_seconds_to_load_their_module(open_cells):
+    page = open_cells("%%turn asker --run slow\nhi", "%timeline")
+    page.page.evaluate(SLOW_MODULES)
+    page.run_all()
+    chat = page.chat("--run slow")
+    expect(chat.locator(".ab-ask")).to_contain_text("Which address")
+    chat.get_by_role("textbox").fill("the second one")
+    chat.get_by_role("button", name="Answer").click()
+    expect(chat.locator(".ab-agent")).to_contain_text("the second one")
+    expect(page.widget("%timeline")).to_contain_text("finished")
 
 
 def tab_to(page, control):
