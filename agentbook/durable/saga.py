@@ -55,6 +55,7 @@ T = TypeVar("T")
 _RESUMABLE = (JournalError, RunEnded)
 """Errors that do not fail a saga: it continues when its block is entered again."""
 
+_NAME_SAGAS = "Sagas of one name are matched by their order: in a loop, name each by its item, as in run.saga(item_id)."
 
 Compensation = tuple[Callable[..., object], bool]
 Plan = Callable[[Sequence[Record]], list[CallToUndo]]
@@ -177,12 +178,14 @@ class SagaCode:
         undos: each step's compensation, and whether it takes the step's result.
         over: True once nothing is left to compensate.
         succeeded: True once the block has exited without an error, even if that is not recorded yet.
+        misplaced: the error for a step of the block that is recorded outside this saga.
     """
 
     steps: dict[str, StepCall] = field(default_factory=dict[str, StepCall])
     undos: dict[str, Compensation] = field(default_factory=dict[str, Compensation])
     over: bool = False
     succeeded: bool = False
+    misplaced: ConfigError | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -277,9 +280,19 @@ class Sagas:
         step = facts.steps.get(call.name)
         if step is not None and (step.final_record is not None or step.outcome_unknown) and step.saga != saga:
             where = f"in saga {step.saga!r}" if step.saga is not None else "outside of a saga"
-            raise ConfigError(
+            error = self.known[saga].misplaced = ConfigError(
                 f"Step {call.name!r} is already recorded {where}, and its effect may remain. If it is the same work, "
-                "move the call back. If it is new work, give it another name: it is then executed in this saga."
+                "move the call back. If it is new work, give it another name: it is then executed in this saga. "
+                f"{_NAME_SAGAS}"
+            )
+            execution_behind(call).withhold(facts, call, error)
+            raise error
+        if step is None and saga in facts.failed and self._replaces_failed_step(call):
+            warnings.warn(
+                f"Step {call.asked!r} is recorded with other arguments in saga {saga!r}, which has failed. It is not "
+                f"executed, and the saga fails as before. {_NAME_SAGAS}",
+                AgentbookWarning,
+                stacklevel=1,
             )
         if step is not None and step.final_record is not None:
             return
@@ -287,6 +300,12 @@ class Sagas:
             raise UsageError(
                 f"The block of saga {saga!r} has exited. Call {call.name!r} inside its `async with` block."
             )
+
+    def _replaces_failed_step(self, call: StepCall) -> bool:
+        """Return whether a step of the same name and saga has failed, and this execution has not called it."""
+        called = execution_behind(call).matched.requests
+        failed = (step for name, step in self.named.facts.steps.items() if step.error and name not in called)
+        return any((step.saga, step.asked) == (call.saga, call.asked) for step in failed)
 
     async def leave(self, saga: str, error: BaseException | None) -> None:
         """Exit a saga's block: complete the saga, leave it open to be resumed, or roll it back.
@@ -330,6 +349,8 @@ class Sagas:
             if aborted.uncompensated:
                 warnings.warn(str(aborted), AgentbookWarning, stacklevel=1)
             return  # the code sees the timeout instead
+        if undoing is None and rolls_back and error is not None and error is self.known[saga].misplaced:
+            return  # the recorded failure is that of other work, so the code sees this error instead
         if undoing is None:
             raise aborted from self._cause(saga, error)
         if error is None or isinstance(error, Exception):

@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
 HOSTILE = "<img src=x onerror=\"window.hacked='image'\"><script>window.hacked='script'</script>"
 
 SLOW_MODULES = """() => {
-  addEventListener("unhandledrejection", (event) => /Failed to initialize/.test(event.reason) && event.preventDefault());
+  addEventListener("unhandledrejection", (event) => /anywidget/.test(event.reason) && event.preventDefault());
   const create = URL.createObjectURL;
   let left = 2;
   URL.createObjectURL = (blob) => {
