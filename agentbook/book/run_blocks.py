@@ -92,15 +92,20 @@ class _Proxy:
             tasks.append(asyncio.current_task())
             return await self._cell.call(as_task(caller, method))
 
-        def cancel() -> None:
+        def once_started(action: Callable[[], object]) -> None:
             with suppress(RuntimeError):  # the book is closed, which has ended the call
                 # Defer by one loop iteration, so that the call's task has started.
-                user.loop.call_soon_threadsafe(
-                    user.loop.call_soon, lambda: [task and task.cancel(CANCELLED_BY_CELL) for task in tasks]
-                )
+                user.loop.call_soon_threadsafe(user.loop.call_soon, action)
+
+        def cancel() -> None:
+            once_started(lambda: [task and task.cancel(CANCELLED_BY_CELL) for task in tasks])
 
         cancelled = own.cancelling() if own else 0
-        value = await awaited(user.submit(call()), _detached(self._cell.run), cancel=cancel, can_detach=can_detach)
+        try:
+            value = await awaited(user.submit(call()), _detached(self._cell.run), cancel=cancel, can_detach=can_detach)
+        except (KeyboardInterrupt, asyncio.CancelledError):
+            once_started(functools.partial(self._block.abandoned.caller_left, caller))  # the cell may catch this
+            raise
         # the cancellation may have arrived just as the call ended
         caller.overdue = own is not None and own.cancelling() > cancelled
         return value

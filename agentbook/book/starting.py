@@ -24,7 +24,7 @@ from agentbook.book.loop_thread import process_kind, refuse_on_our_loops
 from agentbook.book.notebook_origin import here, name_now, warn_if_foreign, whose
 from agentbook.book.run import Run
 from agentbook.clock import SystemClock
-from agentbook.durable.other_runs import admit_run, note_outcome
+from agentbook.durable.other_runs import admit_run, check_generated_id, note_outcome
 from agentbook.durable.provenance import ChangeWarnings, provenance_of, warn
 from agentbook.errors import ConfigError, MissingExtra, NotFound, OperationRejected, UsageError
 from agentbook.experiments.forks import started_in_fork
@@ -397,6 +397,8 @@ class Starting(BookBase):
         modes: dict[str, Any],
     ) -> Generator[RunSnapshot]:  # fmt: skip
         self.check_open()
+        if run_id is None and not is_read_only(what):
+            check_generated_id()
         run = check_run_id(run_id) if run_id is not None else new_run_id()
         if modes.get("fork") is None:
             run, inherited = started_in_fork(run)

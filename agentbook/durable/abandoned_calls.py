@@ -97,6 +97,13 @@ class AbandonedCalls:
             self._calls[name] = [_WatchedCall(name, caller, 0, receivers=())]
             self._interrupted.add(caller)
 
+    def caller_left(self, caller: CodeTask) -> None:
+        """Record that `caller` no longer waits for its calls in flight, as after a notebook's stop button."""
+        for call in (call for calls in self._calls.values() for call in calls):
+            if call.caller is caller and call.receivers is None:
+                call.receivers = ()
+                self._interrupted.add(caller)
+
     def forget(self, name: str) -> None:
         """Record that the code has received the result of an abandoned step after all."""
         self._calls.pop(name, None)

@@ -21,7 +21,7 @@ from agentbook.durable.reconcilers import has_no_effect
 from agentbook.durable.step_functions import StepCall, step_call, step_stack
 from agentbook.durable.step_roles import WithRole
 from agentbook.durable.workflow_context import WorkflowContext
-from agentbook.errors import AgentbookError, StepMismatch, ToolError
+from agentbook.errors import AgentbookError, StepMismatch, ToolError, UsageError
 from agentbook.ids import OTHER_RUN
 from agentbook.journal.error_outcomes import classify
 from agentbook.journal.records import Observed, Role
@@ -46,6 +46,17 @@ async def admit_run(other: str, *, read_only: bool = False) -> None:
     for execution, task in calling_code():
         if _run_of(execution).id != other:
             await _pin_errors(execution, task)
+
+
+def check_generated_id() -> None:
+    """Raise UsageError in a workflow's thread: its start is not recorded, so each replay would start another run."""
+    for execution in map(execution_of, _callers()):
+        run = _run_of(execution)
+        if run._journal.execution is execution and not (run._in_cell or _is_on_loop_of(execution)):
+            raise UsageError(
+                f"A thread of run {run.id} cannot start a run without an id, because every replay would start another "
+                "one. Pass run_id=, or start the run inside a step."
+            )
 
 
 @contextmanager

@@ -1275,6 +1275,34 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: stop button abandons a step",
+        "book/run_blocks.py",
+        "once_started(functools.partial(self._block.abandoned.caller_left, caller))",
+        "pass",
+        "notebook/test_cell_runs.py",
+    ),
+    Guard(
+        "second payments: thread starts a run without an id",
+        "book/starting.py",
+        "            check_generated_id()",
+        "            pass",
+        "live/durable/test_other_runs_and_overrides.py::test_a_thread_of_a_workflow_cannot_start_a_run_without_an_id",
+    ),
+    Guard(
+        "second payments: fallback for a step of another saga",
+        "durable/saga.py",
+        "            execution_behind(call).withhold(facts, call, error)\n            raise error",
+        "            raise error",
+        "live/durable/test_sagas_in_loops.py::test_no_fallback_follows_a_step_that_is_recorded_in_another_saga",
+    ),
+    Guard(
+        "second payments: paid item reported as rolled back",
+        "durable/saga.py",
+        "error is self.known[saga].misplaced:",
+        "False:",
+        "live/durable/test_sagas_in_loops.py::test_a_paid_item_in_the_place_of_a_failed_saga_is_not_reported_as_rolled_back",
+    ),
+    Guard(
         "second payments: entering a failed run again passes the gate",
         "durable/other_runs.py",
         "elif call.name in facts.steps and",

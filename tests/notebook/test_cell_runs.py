@@ -95,6 +95,30 @@ def test_interrupt_frees_the_cell_and_the_step_continues(kernel, ledger, way):
     assert [entry.key for entry in ledger.entries()].count(way) == 1
 
 
+CAUGHT = WAYS | {
+    "once": "await book.once(gate + '-event', wait_for, gate)",
+    "nested": "async with book.run(gate + '-inner') as inner: await inner.step('wait', wait_for, gate)",
+}
+
+
+@pytest.mark.parametrize("way", CAUGHT)
+def test_a_cell_that_catches_the_interrupt_starts_no_fallback(kernel, ledger, way):
+    gate = f"caught-{way}"
+    kernel.open_gate(f"{gate}-fallback")
+    code = (
+        f"gate = {gate!r}\nasync with book.run(gate) as run:\n    try:\n        {CAUGHT[way]}\n"
+        "    except:\n        await run.step('fallback', wait_for, gate + '-fallback')"
+    )
+    cell = kernel.begin(code)
+    kernel.until(lambda: any(entry.key == gate for entry in ledger.entries()))
+    kernel.interrupt()
+    freed = cell.finished_within(20) is not None
+    kernel.open_gate(gate)
+    assert freed
+    assert kernel.execute(code).errors == []
+    assert [entry.key for entry in ledger.entries() if entry.key.startswith(gate)] == [gate]
+
+
 @pytest.mark.parametrize("beside", ["await run.sleep('long', 600)", "group.create_task(fails())"])
 def test_the_stop_button_frees_a_task_group_that_waits_for_an_unsafe_step(kernel, ledger, beside):
     gate = f"group-{len(beside)}"

@@ -328,6 +328,26 @@ def test_a_workflow_halts_before_its_fallback_if_another_run_gives_no_result(boo
     run.wait(20)
 
 
+def test_a_thread_of_a_workflow_cannot_start_a_run_without_an_id(book):
+    bank = Bank()
+
+    @workflow()
+    async def by_card(run, card):
+        await run.step("card", bank.charge, card)
+
+    @workflow()
+    async def checkout(run, _):
+        await run.step("start", lambda: book.start(by_card, "in a step").wait(20))
+        await asyncio.to_thread(lambda: book.start(by_card, "with an id", run_id="card").wait(20))
+        await asyncio.to_thread(lambda: book.start(by_card, "without").wait(20))
+
+    run = book.start(checkout)
+    with suppress(RunHalted):
+        run.wait(20)
+    assert bank.charged == ["in a step", "with an id"]
+    assert "Pass run_id=" in str(run.pending())
+
+
 def test_an_unsafe_step_follows_a_run_whose_result_a_thread_has_received(book):
     bank = Bank()
 
