@@ -366,7 +366,7 @@ class Run(Readable):
 
         Raises:
             OperationRejected: the run is not halted.
-            UsageError: there is no such step.
+            UsageError: there is no such step, or the halt names a later call of it, such as ``pay·2``.
         """
         execute(self, operations.override, "renamed", [old, new])
 

@@ -92,8 +92,10 @@ class Approvals:
     ) -> Settled | QuestionPending:
         key, intent = match.key, match.intent if isinstance(match, RunAgain) else None
         kind, name = "agent" if prepared.child else "tool", prepared.call.name
-        call = NewCall(kind, name, prepared.replay or "unsafe", prepared.call.input, key, origin=prepared.origin)
-        call, asked = call._replace(read_only=prepared.read_only), self._is_asked(prepared, key)
+        replay, asked = prepared.replay or "unsafe", self._is_asked(prepared, key)
+        call = NewCall(
+            kind, name, replay, prepared.call.input, key, origin=prepared.origin, read_only=prepared.read_only
+        )
         if asked:
             question = self._named.facts.questions[approval_requests.approval_id(key)]
             if question.repeats and prepared.on_unknown == "refuse":

@@ -148,8 +148,13 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
         return ruling
     if ruling.ruling == "renamed" and any((name or "").startswith(OTHER_RUN) for name in (ruling.name, ruling.was)):
         raise UsageError(f"Cannot rename {OTHER_RUN!r}: no recorded result replaces a run. Restore the old code.")
+    refused = fold.closed_by.mismatch if isinstance(fold.closed_by, Pause) else None
+    if ruling.ruling == "renamed" and refused is not None and refused.recorded.startswith(f"{ruling.was}·"):
+        raise UsageError(
+            f"The run has halted at {refused.recorded!r}, a later call of {ruling.was!r}. Each call is renamed "
+            f"separately: renamed({refused.recorded!r}, {ruling.name!r})"
+        )
     if ruling.ruling == "added":
-        refused = fold.closed_by.mismatch if isinstance(fold.closed_by, Pause) else None
         pins = refused is not None and refused.attempted == ruling.name and refused.after
         return ruling.model_copy(update={"after": pins}) if pins else ruling
     target, steps = ruling.was or ruling.name, fold.facts.steps

@@ -366,6 +366,28 @@ def test_an_unsafe_step_follows_a_run_whose_result_a_thread_has_received(book):
     assert bank.charged == ["card", "tip"]
 
 
+def test_renaming_the_first_call_of_a_step_is_refused_if_the_halt_names_a_later_one(book):
+    bank, names = Bank(), ["pay"]
+
+    @workflow()
+    async def checkout(run, _):
+        await run.step("pay", bank.charge, "visa")
+        await run.step(names[-1], bank.charge, "amex")
+        if len(names) == 1:
+            raise ValueError("a bug")
+
+    run = book.start(checkout)
+    halted(run, "a bug")
+    names.append("tip")
+    run.resume()
+    halted(run, "pay·2")
+    with pytest.raises(UsageError, match=r"renamed\('pay·2', 'tip'\)"):
+        run.renamed("pay", "tip")
+    run.renamed("pay·2", "tip")
+    run.wait(20)
+    assert bank.charged == ["visa", "amex"]
+
+
 @pytest.mark.parametrize("is_inside", [False, True])
 def test_a_renamed_step_keeps_its_idempotency_key(book, is_inside):
     names, keys = ["pay"], []
