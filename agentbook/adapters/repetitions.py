@@ -62,7 +62,7 @@ async def approval_for(
     """Return an approval request if a new unsafe call may repeat an earlier one, or if there is another `reason`."""
     fold, key = run._journal.writer.fold, partial(step_key, run.id, run._step_id)
     check = RepeatCheck(codec.encode(as_json(call.input)), frozenset(map(key, _same_reply(run, own, call))))
-    new = gate.NewCall("tool", call.name, "unsafe", approval=reason, repeat_check=check)
+    new = gate.NewCall("tool", call.name, "unsafe", approval=reason, repeat_check=lambda: check)
     earlier = [*(await run._journal.gate_state(new)).earlier_calls, *calls_in_failed_sagas(fold, own.scope)]
     for scope, identity in run._execution.failed_agents:
         earlier += calls_of_invocation(fold, scope, is_retried=identity == own.identity)

@@ -10,6 +10,8 @@ from __future__ import annotations
 import inspect
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple
 
 from pydantic import JsonValue
 
@@ -58,6 +60,13 @@ Settled = Admitted | Recorded | Interrupted | Unresolved | Resolved | Reuse | De
 """The decision about a tool call after matching and the gate."""
 
 
+class _Batch(NamedTuple):
+    """The tool calls of one model reply, each with its position, and how each matches the journal."""
+
+    places: Sequence[tuple[int, PreparedCall]]
+    matches: Sequence[replay_by_position.ToolDecision]
+
+
 class Approvals:
     """Passes tool calls through the gate, and records the approvals that they require."""
 
@@ -69,8 +78,7 @@ class Approvals:
         self, places: Sequence[tuple[int, PreparedCall]], matches: Sequence[replay_by_position.ToolDecision]
     ) -> list[Settled] | Blocked:
         """Pass the calls that would start through the gate. Return `Blocked` while any approval is pending."""
-        writer, positions = self._named.writer, [position for position, _ in places]
-        batch = replay_by_position.same_reply(writer.fold, writer.place.attempt, positions, matches)
+        batch = _Batch(places, matches)
         results = [
             await self._pass_gate(*place, match, batch) if isinstance(match, RunNow | RunAgain) else match
             for place, match in zip(places, matches, strict=True)
@@ -88,7 +96,7 @@ class Approvals:
         return Blocked(pending)
 
     async def _pass_gate(
-        self, position: int, prepared: PreparedCall, match: RunNow | RunAgain, batch: frozenset[str]
+        self, position: int, prepared: PreparedCall, match: RunNow | RunAgain, batch: _Batch
     ) -> Settled | QuestionPending:
         key, intent = match.key, match.intent if isinstance(match, RunAgain) else None
         kind, name = "agent" if prepared.child else "tool", prepared.call.name
@@ -108,9 +116,10 @@ class Approvals:
                 return Admitted(key, intent, supplied(answer))
             call = call._replace(approved=answer.by != approval_requests.BY_RULE)
         elif isinstance(match, RunNow):  # an intent proves that the tool's own rule has already passed the call
+            may_repeat = prepared.on_unknown == "tell_model" or (prepared.replay == "safe" and not prepared.durable)
             call = call._replace(
-                approval=await _required_approval(prepared),
-                repeat_check=self._repeat_check(position, prepared, batch),
+                approval=None if prepared.approve is False else await _required_approval(prepared),
+                repeat_check=None if may_repeat else partial(self._repeat_check, position, prepared, batch),
             )
         decision = await self._journal.admit(call)
         if not isinstance(decision, AskApproval):
@@ -123,13 +132,12 @@ class Approvals:
         await self._ask(prepared, key, decision.reason, decision.repeats)
         return await self._pass_gate(position, prepared, match, batch)
 
-    def _repeat_check(self, position: int, prepared: PreparedCall, batch: frozenset[str]) -> RepeatCheck | None:
-        """Return the data for the gate's repetition check; None if the tool may repeat, or can do nothing unsafe."""
-        if prepared.on_unknown == "tell_model" or (prepared.replay == "safe" and not prepared.durable):
-            return None
-        writer = self._named.writer
+    def _repeat_check(self, position: int, prepared: PreparedCall, batch: _Batch) -> RepeatCheck:
+        """Return the data for the gate's repetition check."""
+        writer, positions = self._named.writer, [at for at, _ in batch.places]
+        keys = replay_by_position.same_reply(writer.fold, writer.place.attempt, positions, batch.matches)
         siblings = replay_by_position.siblings_by_id(writer.fold, writer.place.attempt, position, prepared.call.id)
-        return RepeatCheck(recorded_input(self._journal.writer, prepared.call), batch.union(siblings))
+        return RepeatCheck(recorded_input(writer, prepared.call), keys.union(siblings))
 
     def _is_asked(self, prepared: PreparedCall, key: str) -> bool:
         if approval_requests.approval_id(key) not in self._named.facts.questions:

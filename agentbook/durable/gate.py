@@ -54,7 +54,8 @@ class NewCall(NamedTuple):
         approval: set if the tool itself requires an approval: a note for the user, which may be empty.
         approved: True if the user has approved exactly this call.
         origin: the model request whose reply asked for a tool call, if an agent's loop knows it (`ToolOrigin`).
-        repeat_check: set for a tool call that needs an approval if it may repeat an earlier call.
+        repeat_check: set for a tool call that needs an approval if it may repeat an earlier call. It is called only if
+            there are earlier calls, which is rare.
         step: set for an unsafe step that halts if it may repeat a tool call.
         read_only: True if it is declared to have no effects.
         within: the key of the running tool or step that makes the call, if any.
@@ -70,7 +71,7 @@ class NewCall(NamedTuple):
     approval: str | None = None
     approved: bool = False
     origin: object = None
-    repeat_check: RepeatCheck | None = None
+    repeat_check: Callable[[], RepeatCheck] | None = None
     step: StepCheck | None = None
     read_only: bool = False
     within: str = ""
@@ -189,8 +190,8 @@ def admit(call: NewCall, state: GateState) -> Decision:
     for earlier in sorted(state.earlier_calls, key=lambda earlier: earlier.status != "unknown"):
         if call.step is not None and call.step.may_repeat(earlier, state.steps):
             return Halt(StepRepeatsError(earlier))
-    if not call.approved and (check := call.repeat_check) is not None:
-        may_repeat = partial(check.may_repeat, call.name, call.replay, state.removed_tools)
+    if state.earlier_calls and call.repeat_check is not None and not call.approved:
+        may_repeat = partial(call.repeat_check().may_repeat, call.name, call.replay, state.removed_tools)
         warnings: dict[str, str] = {}
         for earlier in filter(may_repeat, state.earlier_calls):
             warnings.setdefault(earlier.key, earlier.warning)
