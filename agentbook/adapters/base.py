@@ -53,7 +53,7 @@ from agentbook.adapters.unstored_state import (
 )
 from agentbook.book import Book, current
 from agentbook.book.book import current_or_open, open_books
-from agentbook.book.run_blocks import CellRun, _watched, enclosing_run, entering, visit
+from agentbook.book.run_blocks import CellRun, _watched, enclosing_run, entering_other_run, visit
 from agentbook.codec.schemas import FOR_STAFF
 from agentbook.durable import gate, step_functions
 from agentbook.durable.approval_edits import schema_of, with_changes
@@ -97,9 +97,9 @@ __all__ = [
     "RECORDED", "AdapterCall", "AdapterReply", "AdapterResult", "AgentSession", "AnswerStopped", "CallerStep",
     "ConversationTurn", "DeferredCalls", "DepsSnapshot", "InvocationCheck", "MissingExtra", "OnUnknown", "Replay",
     "RequestLimitReached", "RunningCall", "Sent", "ServerSessions", "SessionAgent", "ToolPolicy", "as_json",
-    "check_run_id", "digest", "entering", "is_serializable", "is_table_or_picture", "reduce_state", "reducers",
-    "register_wrapper", "running_call", "schema_of", "stream_proxy", "typed_fields", "variable_name", "warn",
-    "warn_changed_deps", "warn_lost_type", "with_changes", "without_journal",
+    "check_run_id", "digest", "entering_other_run", "is_serializable", "is_table_or_picture", "reduce_state",
+    "reducers", "register_wrapper", "running_call", "schema_of", "stream_proxy", "typed_fields", "variable_name",
+    "warn", "warn_changed_deps", "warn_lost_type", "with_changes", "without_journal",
 ]  # fmt: skip
 
 P = ParamSpec("P")

@@ -17,7 +17,7 @@ from agentbook.book.loop_thread import awaited, interrupted, process_kind, refus
 from agentbook.book.outcome import info_of, settled, summary, until
 from agentbook.book.run_blocks import InCells
 from agentbook.book.starting import Starting, check_startable, is_read_only
-from agentbook.durable.other_runs import in_run, note_outcome
+from agentbook.durable.other_runs import note_outcome, using_other_run
 from agentbook.errors import JournalError, MissingExtra, OperationRejected
 from agentbook.experiments.batch import Batch, BatchRow, fields_of, read_table
 from agentbook.experiments.forks import fork_of_nothing, refuse_in_fork
@@ -115,7 +115,7 @@ class Batches(InCells, Starting):
         Cancelling this call starts no further rows. The rows in flight continue.
         """
         batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old, append)
-        async with in_run(name, read_only=is_read_only(what)):
+        async with using_other_run(name, read_only=is_read_only(what)):
             with self._executing(batch, budget, progress) as execution:
                 await awaited(execution, _stopped(batch))
         note_outcome(name, is_known=all(row.status == "completed" for row in batch.rows))

@@ -29,7 +29,7 @@ from agentbook.book.waiting_reasons import watch
 from agentbook.durable.agent_calls import CANCELLED_BY_CELL
 from agentbook.durable.code_execution import CodeExecution, execution_of
 from agentbook.durable.code_tasks import CodeTask, active_task, blocks, cell_block, code_of
-from agentbook.durable.other_runs import in_run, replaying_failure
+from agentbook.durable.other_runs import replaying_failure, using_other_run
 from agentbook.durable.parallel import Completed
 from agentbook.durable.pausing import raise_overdue
 from agentbook.durable.questions_and_sleeps import seconds_of
@@ -275,7 +275,8 @@ class InCells(BookBase):
             ...         await run.complete(invoice)
         """
         self.check_open()
-        async with entering(check_run_id(run_id)), _in_block(self, run_id, takeover=takeover, wait=wait) as entered:
+        check_run_id(run_id)
+        async with entering_other_run(run_id), _in_block(self, run_id, takeover=takeover, wait=wait) as entered:
             yield entered
 
     @overload
@@ -323,7 +324,7 @@ class InCells(BookBase):
         delivery = step_call("event", fn, args, in_cell=True)
         event = functools.partial(WorkflowControl.handle_event, fn=fn, args=args, replay=replay, timeout=timeout)
         handle = functools.partial(self.cells.once, run, title, event, takeover=takeover)
-        async with entering(run, is_safe=replay == "safe"):
+        async with entering_other_run(run, is_safe=replay == "safe"):
             value, step = await _when_free(self, run, handle, f"book.once({title!r}, …, takeover=True)", wait=wait)
         if other := _difference(step, delivery):
             warnings.warn(
@@ -391,9 +392,9 @@ def enclosing_run() -> CellRun | WorkflowContext | None:
 
 
 @asynccontextmanager
-async def entering(run: str, *, is_safe: bool = False) -> AsyncGenerator[None]:
+async def entering_other_run(run: str, *, is_safe: bool = False) -> AsyncGenerator[None]:
     """Apply the rules of `other_runs.py` to a block that makes the calls of another run."""
-    async with in_run(run, is_safe=is_safe):
+    async with using_other_run(run, is_safe=is_safe):
         if (outer := enclosing_run()) is None:
             yield
             return
@@ -405,7 +406,7 @@ async def entering(run: str, *, is_safe: bool = False) -> AsyncGenerator[None]:
 @asynccontextmanager
 async def visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellRun]:
     """Like `Book.run`, but admit one caller in this process at a time, and release the run afterwards."""
-    async with entering(run), _visit(book, run, agent) as entered:
+    async with entering_other_run(run), _visit(book, run, agent) as entered:
         yield entered
 
 

@@ -100,7 +100,7 @@ def note_outcome(other: str, *, is_known: bool) -> None:
 
 
 @asynccontextmanager
-async def in_run(other: str, *, read_only: bool = False, is_safe: bool = False) -> AsyncGenerator[None]:
+async def using_other_run(other: str, *, read_only: bool = False, is_safe: bool = False) -> AsyncGenerator[None]:
     """Admit a run, and treat the whole block as a wait for it. A fallback may follow a run that `is_safe`."""
     await admit_run(other, read_only=read_only)
     with nullcontext() if is_safe else awaiting_run(other):

@@ -27,6 +27,7 @@ const errors = {
   wrapped: new Error("payment failed", { cause: new TypeError("terminated", { cause: lost }) }),
   raced: new AggregateError([new Error("declined"), lost]),
   proxied: Object.assign(new Error("bad gateway"), { status: 502 }),
+  ...Object.fromEntries([504, 520, 524, 599].map((status) => [`http${status}`, { response: { status } }])),
   killed: Object.assign(new Error("Command failed: curl"), { killed: true, signal: "SIGTERM" }),
   declined: new Error("payment failed", { cause: Object.assign(new Error("no funds"), { status: 402 }) }),
 };
@@ -112,7 +113,9 @@ def test_a_time_out_leaves_an_unsafe_call_in_doubt(remote):
     assert "wired" in wire.wait(30)
 
 
-@pytest.mark.parametrize("tool", ["wrapped", "raced", "proxied", "killed", "declined"])
+@pytest.mark.parametrize(
+    "tool", ["wrapped", "raced", "proxied", "http504", "http520", "http524", "http599", "killed", "declined"]
+)
 def test_a_lost_connection_anywhere_in_an_errors_chain_leaves_the_outcome_unknown(remote, tool):
     assert ('"interrupted"' in remote.start("client", tool).wait(30)) == (tool != "declined")
 

@@ -84,7 +84,7 @@ class journaled:  # noqa: N801 - used as a function
                 if self._run_id is None:
                     session = await enclosed.enter_async_context(AgentSession.open(self._name))
                 else:
-                    await enclosed.enter_async_context(base.entering(self._run_id))
+                    await enclosed.enter_async_context(base.entering_other_run(self._run_id))
                     session = await self._hold_in_thread()
                 self._join(stack, session)
             self._enclosed = enclosed.pop_all()

@@ -1,6 +1,7 @@
 """Durable code in a cell: the book holds the run, and each named step executes once (durable/README.md)."""
 
 import asyncio
+import enum
 import time
 from datetime import UTC, datetime
 
@@ -559,6 +560,12 @@ async def test_an_event_key_must_be_a_string(book, key, steps):
     with pytest.raises(ConfigError, match="key"):
         await book.once(key, steps.does("e"))
     assert steps.starts == []
+
+
+async def test_an_enum_member_is_the_same_event_key_as_its_value(book, steps):
+    event = enum.Enum("Event", {"PAID": "e"}, type=str).PAID
+    assert [await book.once(key, steps.does("e")) for key in ("e", event)] == ["e", "e"]
+    assert steps.starts == ["e"]
 
 
 async def test_reusing_an_event_key_for_other_work_warns_and_does_not_run_it(book):
