@@ -81,7 +81,7 @@ from agentbook.experiments.forks import refuse_in_fork
 from agentbook.failpoints import substituted
 from agentbook.ids import check_run_id, step_key
 from agentbook.journal.approval_requests import approval_id, approval_prompt, call_text, changed_arguments, verdict
-from agentbook.journal.error_outcomes import OwnErrorChain, classify, why_unknown
+from agentbook.journal.error_outcomes import OwnErrorChain, classify, names_interruption, why_unknown
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import ADAPTER, Answer, OnUnknown, Replay, Resolution, Role, StepAttempt, StepValue
 from agentbook.journal.repeated_calls import UNSEEN
@@ -97,9 +97,9 @@ __all__ = [
     "RECORDED", "AdapterCall", "AdapterReply", "AdapterResult", "AgentSession", "AnswerStopped", "CallerStep",
     "ConversationTurn", "DeferredCalls", "DepsSnapshot", "InvocationCheck", "MissingExtra", "OnUnknown", "Replay",
     "RequestLimitReached", "RunningCall", "Sent", "ServerSessions", "SessionAgent", "ToolPolicy", "as_json",
-    "check_run_id", "digest", "entering_other_run", "is_serializable", "is_table_or_picture", "reduce_state",
-    "reducers", "register_wrapper", "running_call", "schema_of", "stream_proxy", "typed_fields", "variable_name",
-    "warn", "warn_changed_deps", "warn_lost_type", "with_changes", "without_journal",
+    "check_run_id", "digest", "entering_other_run", "is_serializable", "is_table_or_picture", "names_interruption",
+    "reduce_state", "reducers", "register_wrapper", "running_call", "schema_of", "stream_proxy", "typed_fields",
+    "variable_name", "warn", "warn_changed_deps", "warn_lost_type", "with_changes", "without_journal",
 ]  # fmt: skip
 
 P = ParamSpec("P")

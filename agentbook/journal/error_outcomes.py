@@ -13,7 +13,8 @@ import errno
 import re
 import socket
 import sys
-from collections.abc import Callable, Collection, Iterator
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import cast
 
@@ -50,6 +51,9 @@ _REPORTED = re.compile(
     re.I,
 )
 """Matches the type or the message of such an error in any language."""
+
+_MASKED = re.compile(r"Error (executing|calling) tool \S+\s*$")
+"""Matches the message with which an MCP server reports any exception of a tool, a timeout included."""
 
 _NOT_TRANSPORT = frozenset({"urllib.HTTPError", "urllib3.LocationValueError"})
 """Subclasses of transport errors that report a response or an invalid URL."""
@@ -121,8 +125,8 @@ def why_unknown(error: BaseException, unknown_errors: Collection[str]) -> str | 
 
 
 def names_interruption(error: str) -> bool:
-    """Return True if the text of an error that another process has reported names a timeout or a lost connection."""
-    return bool(_REPORTED.search(error) or _GATEWAY_TEXT.search(error))
+    """Return True if the text of another process's error names a timeout or a lost connection, or masks its cause."""
+    return any(pattern.search(error) for pattern in (_REPORTED, _GATEWAY_TEXT, _MASKED))
 
 
 def _names_of(error: BaseException) -> Iterator[str]:
@@ -140,7 +144,16 @@ def _chain(error: BaseException, stop_at: Callable[[BaseException], bool] = lamb
             seen.add(id(link))
             yield link
             if not stop_at(link):
-                pending += [link.__context__, *_wrapped(link)]
+                pending += [link.__context__, *_wrapped(link), *_collected([*link.args, *vars(link).values()])]
+
+
+def _collected(holder: object, depth: int = 3) -> Iterator[BaseException]:
+    """Yield the errors in nested collections, such as the list in which a retry loop has kept one error per attempt."""
+    if isinstance(holder, BaseException):
+        yield holder
+    elif depth and isinstance(holder, list | tuple | set | deque | dict):
+        for item in tuple(cast("Iterable[object]", holder.values() if isinstance(holder, dict) else holder)):
+            yield from _collected(item, depth - 1)
 
 
 def _wrapped(error: BaseException) -> list[BaseException]:

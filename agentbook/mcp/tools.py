@@ -17,7 +17,8 @@ from agentbook.authoring import Tool
 from agentbook.authoring.tools import Signature
 from agentbook.codec.schemas import validation_error
 from agentbook.durable.tool_call_types import ToolCall
-from agentbook.errors import ConfigError, InvalidInput, MissingExtra, NotStarted, OutcomeUnknown
+from agentbook.errors import ConfigError, InvalidInput, MissingExtra, NotStarted, OutcomeUnknown, ToolError
+from agentbook.journal.error_outcomes import names_interruption
 from agentbook.journal.records import Replay
 
 if TYPE_CHECKING:
@@ -83,6 +84,14 @@ class MCPTool(Tool[..., object]):
         return {"name": [self.name, self.replay], "description": described, "deps": connection}
 
     async def _ask(self, arguments: dict[str, object]) -> object:
+        try:
+            return await self._call_server(arguments)
+        except ToolError as error:
+            if self.replay == "unsafe" and names_interruption(error.message):
+                raise OutcomeUnknown(f"{self.name} may or may not have taken effect: {error.message}") from error
+            raise
+
+    async def _call_server(self, arguments: dict[str, object]) -> object:
         from mcp import MCPError
 
         from agentbook.mcp.connecting import ServerGone, failure, link, value_of

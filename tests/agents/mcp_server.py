@@ -26,6 +26,10 @@ def charge(card: str) -> str:
     """Charge a card."""
     if card == "none":
         raise ToolError("no such card")
+    if card == "slow":
+        raise ToolError("Upstream request timed out, please retry")
+    if card == "crash":
+        raise TimeoutError
     if card == "empty":
         return CallToolResult(content=[TextContent(text="Declined.")], structured_content={"left": 3}, is_error=True)
     if card == "locked":

@@ -237,7 +237,8 @@ class AgentSteps:
             # Parallel calls must not count each other's usage.
             own = replace(ctx, usage=copy.deepcopy(before), tool_call_approved=is_approved)
             try:
-                live.append(await tools.run_call(self.session, call, replace(params, ctx=own), handler))
+                own_params = replace(params, ctx=own)
+                live.append(await tools.run_call(self.session, call, own_params, handler, is_server=is_server))
                 result = tools.dump_tool_result(live[0], codec)
             except tools.EditRejected as error:
                 return AdapterResult(error=ToolError("InvalidInput", str(error)))

@@ -50,8 +50,13 @@ class EditRejected(Exception):
     """A tool's own validators reject the arguments of its approval, so the tool does not start."""
 
 
-async def run_call(session: AgentSession, call: AdapterCall, params: Any, run: Callable[[Any], Awaitable[Any]]) -> Any:
-    """Run a tool within its step, with the arguments of its approval. Return its `CallToolResult`."""
+async def run_call(
+    session: AgentSession, call: AdapterCall, params: Any, run: Callable[[Any], Awaitable[Any]], *, is_server: bool
+) -> Any:
+    """Run a tool within its step, with the arguments of its approval. Return its `CallToolResult`.
+
+    `is_server` is True for a tool of an MCP server, whose errors arrive only as text.
+    """
     running, tool = cast("RunningCall", base.running_call.get()), getattr(params, "tool", None)
     if running.changes:
         params = replace(params, tool_args=await _approved_args(params, tool, running.changes))
@@ -67,8 +72,14 @@ async def run_call(session: AgentSession, call: AdapterCall, params: Any, run: C
             f"An agent inside tool {call.name} needs an approval or an external result, but a step cannot wait. "
             "Declare the tool with durable=False, and pass capabilities=[Durable()] to the inner agent's run."
         ) from error
+    except Exception as error:
+        if is_unsafe and is_server and base.names_interruption(str(error)):
+            raise OutcomeUnknown(str(error)) from error
+        raise
     finally:
         _unsafe_call.reset(token)
+    if is_unsafe and is_server and base.names_interruption(getattr(result, "message", "")):
+        raise OutcomeUnknown(result.message)
     if is_unsafe and result.kind == "model_retry" and _INTERRUPTED.match(result.message):
         raise OutcomeUnknown(result.message)
     # The library would let the model try again. A dynamic toolset, without `tool`, reports invalid arguments this way.

@@ -3,9 +3,12 @@
 from contextlib import suppress
 
 import pytest
+from fastmcp import FastMCP
+from fastmcp.exceptions import ToolError
 from live.adapters.test_pydantic_ai_durable import Shop
 from pydantic_ai import FunctionToolset, ModelRetry, UnexpectedModelBehavior, WrapperToolset
 from pydantic_ai.exceptions import ToolFailed
+from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.toolsets import DynamicToolset
 
 from agentbook import Durable
@@ -91,3 +94,22 @@ async def test_an_output_function_is_not_repeated_because_a_validator_rejects_it
     shop.agent.output_validator(lambda output: retry() if len(paid) == 1 else output)
     await run_refusing(shop)
     assert paid == [5]
+
+
+@pytest.mark.parametrize("behavior", ["retry", "failed", "error"])
+@pytest.mark.parametrize("error", [TimeoutError("the bank timed out"), TimeoutError(), ToolError("no such card")])
+async def test_an_mcp_error_that_names_a_timeout_or_masks_its_cause_leaves_the_outcome_unknown(book, behavior, error):
+    bank, started = FastMCP("bank"), []
+
+    @bank.tool
+    def charge(cents: int) -> str:
+        started.append(cents)
+        if len(started) == 1:
+            raise error
+        return "charged"
+
+    shop = Shop("charge", "charge", toolsets=[MCPToolset(bank, tool_error_behavior=behavior)])
+    for _ in range(2):
+        with suppress(ToolError):
+            await run_refusing(shop)
+    assert (len(started) == 1) == isinstance(error, TimeoutError)

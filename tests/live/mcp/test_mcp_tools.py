@@ -85,6 +85,12 @@ def called(book, run_id, tools, *calls):
     return [message for message in model.received()[-1].messages if message.role == "tool"]
 
 
+@pytest.mark.parametrize("card", ["slow", "crash", "none"])
+def test_an_error_that_names_a_timeout_or_masks_its_cause_leaves_the_outcome_unknown(shop, tools, card):
+    [told] = called(shop, f"unknown-{card}", [tools["charge"]], ToolCall("charge", {"card": card}))
+    assert (told.interrupted is not None) == (card != "none")
+
+
 def test_error_keeps_its_data(shop, tools):
     told = called(shop, "why", [tools["charge"]], *(ToolCall("charge", {"card": card}) for card in ("empty", "locked")))
     assert [each.error.message for each in told] == ['Declined.\n{"left":3}', 'Locked.\n{"until":"May"}']

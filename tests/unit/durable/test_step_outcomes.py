@@ -211,6 +211,8 @@ WRAPPERS = {
     "context": lambda inner: handled_after(Declined(), inner),
     "from None": raised_from_none,
     "argument": Declined,
+    "list": lambda inner: Declined([KeyError(), inner]),
+    "attempts by host": lambda inner: Declined("all hosts failed", {"a": (1, inner)}),
     "group": lambda inner: caused_by(Declined(), ExceptionGroup("", [ValueError(), caused_by(KeyError(), inner)])),
     "tenacity": retried,
 }
