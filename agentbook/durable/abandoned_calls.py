@@ -9,7 +9,7 @@ for a payment that went through, so the gate halts the run before that call.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
@@ -219,9 +219,16 @@ def _receiver(
             continue
         # `wait_for` passes its own future as an argument. `gather`, `wait` and `shield` keep theirs in a closure, and
         # drop the result of a cancelled task.
-        cells = () if cancelled else getattr(callback, "__closure__", None) or ()
-        for outer in (*getattr(callback, "args", ()), *(cell.cell_contents for cell in cells)):
+        for outer in (*getattr(callback, "args", ()), *(() if cancelled else _held_by(callback))):
             is_waiter = asyncio.isfuture(outer) and not (isinstance(outer, asyncio.Task) or outer.done())
             if is_waiter and outer not in seen and (found := _receiver(outer, seen, cancelled=cancelled)):
                 return found
     return None
+
+
+def _held_by(callback: Any) -> Iterator[Any]:
+    """Yield what a callback has captured. A queue, as in `asyncio.as_completed`, stands for its readers' futures."""
+    owner = getattr(callback, "__self__", None)
+    cells = getattr(callback, "__closure__", None) or ()
+    for held in (*(cell.cell_contents for cell in cells), owner, getattr(owner, "_done", None)):
+        yield from vars(cast("object", held))["_getters"] if isinstance(held, asyncio.Queue) else (held,)

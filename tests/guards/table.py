@@ -1275,6 +1275,41 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: MCP error text",
+        "mcp/tools.py",
+        "and names_interruption(error.message):",
+        "and False:",
+        "live/mcp/test_mcp_tools.py::test_an_error_that_names_a_timeout_or_masks_its_cause_leaves_the_outcome_unknown",
+    ),
+    Guard(
+        "second payments: MCP error text told to a Pydantic AI model",
+        "adapters/pydantic_ai/tools.py",
+        'base.names_interruption(getattr(result, "message", ""))',
+        "False",
+        "live/adapters/test_hidden_timeouts.py::test_an_mcp_error_that_names_a_timeout_or_masks_its_cause_leaves_the_outcome_unknown",
+    ),
+    Guard(
+        "second payments: MCP error text raised in Pydantic AI",
+        "adapters/pydantic_ai/tools.py",
+        "base.names_interruption(str(error))",
+        "False",
+        "live/adapters/test_hidden_timeouts.py::test_an_mcp_error_that_names_a_timeout_or_masks_its_cause_leaves_the_outcome_unknown",
+    ),
+    Guard(
+        "second payments: a timeout in a list of errors",
+        "journal/error_outcomes.py",
+        ", *_collected([*link.args, *vars(link).values()])]",
+        "]",
+        "unit/durable/test_step_outcomes.py::test_an_error_is_unknown_if_any_error_in_its_chain_is",
+    ),
+    Guard(
+        "second payments: a timeout while waiting through a queue",
+        "durable/abandoned_calls.py",
+        "isinstance(held, asyncio.Queue)",
+        "False",
+        "live/durable/test_replay_guards.py::test_a_workflow_halts_before_a_fallback_exactly_if_a_timeout_dropped_the_result",
+    ),
+    Guard(
         "second payments: stop button abandons a step",
         "book/run_blocks.py",
         "once_started(functools.partial(self._block.abandoned.caller_left, caller))",

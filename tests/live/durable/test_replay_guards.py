@@ -271,6 +271,22 @@ async def left_running(card):
         raise TimeoutError
 
 
+async def as_completed(card):
+    for payment in asyncio.as_completed([card()], timeout=LIMIT):
+        await payment
+
+
+async def around_as_completed(card):
+    async with asyncio.timeout(LIMIT):
+        await next(iter(asyncio.as_completed([card()])))
+
+
+async def queued_when_done(card):
+    done, task = asyncio.Queue(), asyncio.create_task(card())
+    task.add_done_callback(done.put_nowait)
+    await asyncio.wait_for(done.get(), LIMIT)
+
+
 async def raced_against_a_sleep(card):
     tasks = [asyncio.create_task(card()), asyncio.create_task(asyncio.sleep(LIMIT))]
     await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -321,6 +337,7 @@ def checkout(bank, under_timeout):
 
 
 DROPS = [gathered, grouped, nested, cancelled_by_hand, shielded, shielded_gather, left_running, raced_against_a_sleep]
+DROPS += [as_completed, around_as_completed, queued_when_done]
 DELIVERS = [directly, single_task, waited_for, each_with_its_own, polled, polled_with_progress]
 
 
