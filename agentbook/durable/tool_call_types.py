@@ -31,7 +31,7 @@ from agentbook.errors import (
     ToolError,
     UsageError,
 )
-from agentbook.ids import outside_key
+from agentbook.ids import outside_key, root_of
 from agentbook.journal.fold import Fold
 from agentbook.journal.records import ErrorInfo, Interruption, OnUnknown, Pause, Replay, ToolResult, Wait
 from agentbook.journal.unknown_outcomes import cause_of_halts
@@ -343,6 +343,13 @@ class CodeHost(Protocol):
 
 def is_unpaused(signal: Paused) -> bool:
     return isinstance(signal, ResumeHalt | QuestionPending | Sleeping | HaltSignal) and not signal.seq
+
+
+def halt_for_other_run(signal: BaseException, run: str) -> HaltSignal | None:
+    """Return the halt of `run` if `signal` is the `ResumeHalt` of another run, such as that of `book.once`."""
+    if not isinstance(signal, ResumeHalt) or root_of(signal.run) == root_of(run):
+        return None
+    return HaltSignal(run, f"it waits for run {signal.run}. Resolve that run, then resume this one.\n{signal}")
 
 
 def pause_of(signals: Sequence[Paused], fold: Fold) -> tuple[Pause, Paused]:

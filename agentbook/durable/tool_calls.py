@@ -32,6 +32,7 @@ from agentbook.durable.tool_call_types import (
     ToolCall,
     ToolContextPort,
     ToolOutcome,
+    halt_for_other_run,
     is_unpaused,
     outcome_of,
 )
@@ -242,10 +243,11 @@ class ToolRunner:
         except OutcomeUnknown as error:
             return await self._unknown(prepared, self._writer.fold.intents[intent], str(error), how, ms_since(started))
         except Paused as signal:
-            if not is_unpaused(signal):
+            own = halt_for_other_run(signal, place.run) or signal
+            if not is_unpaused(own):
                 raise
             if declared == "safe":
-                return Blocked(signal.together or (signal,))  # its intent stays open, so that it runs again
+                return Blocked(own.together or (own,))  # its intent stays open, so that it runs again
             why = f"the tool is unsafe and tried to wait, which only a safe tool may do: {signal}"
             return await self._unknown(prepared, self._writer.fold.intents[intent], why, how, ms_since(started))
         except JournalError:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import cast
 
 from agentbook.durable.code_tasks import is_cancelled
+from agentbook.durable.tool_call_types import halt_for_other_run
 from agentbook.errors import (
     AgentbookError,
     Failure,
@@ -64,8 +65,11 @@ async def _attempt(context: Turn, handler: Callable[[Turn], Awaitable[None]]) ->
         if is_cancelled():
             raise
         await end_raised(context, error)
-    except Signal:
-        raise
+    except Signal as signal:
+        if (halt := halt_for_other_run(signal, context.run)) is None:
+            raise
+        if not await _is_late(context, signal):
+            await context.halt(signal, halt.cause, error_info(signal))
     except BaseException as error:  # noqa: BLE001 - whatever user code raises is recorded
         # SystemExit and KeyboardInterrupt too: they would end the loop that every other run uses.
         await end_raised(context, error)
@@ -148,6 +152,8 @@ def _halts_run(context: Turn, error: BaseException) -> bool:
 
 def _needs_outcomes(context: Turn, error: BaseException) -> bool:
     """Return True if a later resume, retry or rollback needs the results of the steps in flight at this error."""
+    if halt_for_other_run(error, context.run) is not None:
+        return True
     return not isinstance(error, Signal | JournalError) and (context.undoes or not _is_declared(error))
 
 

@@ -1275,6 +1275,13 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: the halt of another run halts its caller",
+        "durable/tool_call_types.py",
+        "root_of(signal.run) == root_of(run):",
+        "True:",
+        "live/durable/test_other_runs_and_overrides.py::test_an_unknown_outcome_in_another_run_halts_the_calling_run_until_it_is_resolved",
+    ),
+    Guard(
         "second payments: MCP error text",
         "mcp/tools.py",
         "and names_interruption(error.message):",

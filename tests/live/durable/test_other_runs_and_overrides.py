@@ -12,7 +12,7 @@ from live.durable.test_plain_python import Bank, asked, halted, of
 from live.durable.test_replay_guards import LIMIT, charges, in_cell, run_twice
 from processes import wait_until
 
-from agentbook import Agent, ScriptedModel, Task, ToolCall, journaled, tool, workflow
+from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, journaled, tool, workflow
 from agentbook.adapters.base import AgentSession
 from agentbook.errors import AgentbookError, ResumeHalt, RunHalted, SagaAborted, StepMismatch, UsageError
 from agentbook.journal.records import Pause, Question, QuestionClosed, StepAbandoned
@@ -326,6 +326,31 @@ def test_a_workflow_halts_before_its_fallback_if_another_run_gives_no_result(boo
     halted(run, "has not received the result of a run", "The recorded run: 'card")
     run.added("wallet")
     run.wait(20)
+
+
+@pytest.mark.parametrize("caller", ["workflow", "safe step", "safe tool", "handler"])
+def test_an_unknown_outcome_in_another_run_halts_the_calling_run_until_it_is_resolved(book, caller):
+    def charge():
+        raise TimeoutError
+
+    async def pay() -> str:
+        return await book.once("card", charge)
+
+    @workflow()
+    async def checkout(run, _):
+        return await (pay() if caller == "workflow" else run.step("pay", pay, replay="safe"))
+
+    @handler("clerk")
+    async def clerk(ctx):
+        await ctx.complete(await pay())
+
+    model = ScriptedModel([ToolCall("pay", {}), lambda request: request.messages[-1].output])
+    agent = Agent("billing", model=model, tools=[tool(replay="safe", description="Pay.")(pay)])
+    run = book.start({"safe tool": agent, "handler": clerk}.get(caller, checkout), "go")
+    halted(run, "waits for run once-card", "once-card.main.@event")
+    book.get("once-card").resolve("once-card.main.@event", value="receipt")
+    run.resume()
+    assert run.wait(20) == "receipt"
 
 
 def test_a_thread_of_a_workflow_cannot_start_a_run_without_an_id(book):
