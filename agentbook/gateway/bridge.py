@@ -246,7 +246,10 @@ async def begin_model_call(held: TheTask, n: Number, body: ModelCall) -> Instruc
 
 @router.put("/{task}/calls/{n}/tools", response_model_exclude_unset=True)
 async def begin_tool_calls(held: TheTask, n: Number, body: list[RemoteCall]) -> list[Instruction]:
-    """Ask whether to execute or replay the tool calls n, n + 1, …, which may run concurrently."""
+    """Ask whether to execute or replay the tool calls n, n + 1, …, which may run concurrently.
+
+    Repeat this request only if its response was lost. For a call that you have started, it would say `run` again.
+    """
     return await held.claiming(lambda turn: turn.tools(n, body))
 
 
