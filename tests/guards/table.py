@@ -979,8 +979,8 @@ _ERRORS = (
     Guard(
         "an error is unknown if its context is",
         "journal/error_outcomes.py",
-        "[link.__context__, *_wrapped(link)]",
-        "_wrapped(link)",
+        "link.__context__, *_wrapped(link)",
+        "*_wrapped(link)",
         "live/durable/test_step_errors.py::test_a_step_that_wraps_a_timeout_halts",
     ),
     Guard(
