@@ -1321,7 +1321,7 @@ _SECOND_PAYMENTS = (
         "book/run_blocks.py",
         "once_started(functools.partial(self._block.abandoned.caller_left, caller))",
         "pass",
-        "notebook/test_cell_runs.py",
+        "notebook/test_cell_runs.py::test_a_cell_that_catches_the_interrupt_starts_no_fallback",
     ),
     Guard(
         "second payments: thread starts a run without an id",
