@@ -97,16 +97,22 @@ async def test_a_pause_for_several_sleeps_ends_with_the_earliest(step):
 
 @pytest.mark.anyio
 async def test_a_halt_outranks_questions_and_sleeps(step):
+    child = f"{step.run}~1"
     unknown = ends("charge", OutcomeUnknown("no answer"), "unsafe", "halt")
-    inner = ends("child", ResumeHalt("r~1", "r~1.agent.0.0", "pay", "the line\nbroke"))
+    inner = ends("child", ResumeHalt(child, f"{child}.agent.0.0", "pay", "the line\nbroke"))
     raised, pause, _ = await paused(step, asks("a"), sleeps("s", SOON), inner, unknown)
     assert (pause.reason, pause.wait) == ("halt", None)
-    assert pause.subjects == ["r~1.agent.0.0", f"{step.run}.agent.0.3"]
+    assert pause.subjects == [f"{child}.agent.0.0", f"{step.run}.agent.0.3"]
     assert pause.cause.splitlines() == [
-        "pay may or may not have happened (r~1.agent.0.0): the line broke",
+        f"pay may or may not have happened ({child}.agent.0.0): the line broke",
         f"charge may or may not have happened ({step.run}.agent.0.3): no answer",
     ]
-    assert (type(raised), raised.run, raised.subject, raised.seq) == (ResumeHalt, "r~1", "r~1.agent.0.0", pause.seq)
+    assert (type(raised), raised.run, raised.subject, raised.seq) == (
+        ResumeHalt,
+        child,
+        f"{child}.agent.0.0",
+        pause.seq,
+    )
 
 
 @pytest.mark.anyio

@@ -190,7 +190,7 @@ async def starts_a_detached_run(run, book):
 
 @program("pay()")
 async def starts_a_run_from_a_thread(run, book):
-    await asyncio.to_thread(book.start, paying)
+    await asyncio.to_thread(book.start, paying, run_id=f"{run.id}-pays")
 
 
 @program("Cannot run unjournaled as a fork")
