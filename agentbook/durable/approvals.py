@@ -116,10 +116,10 @@ class Approvals:
                 return Admitted(key, intent, supplied(answer))
             call = call._replace(approved=answer.by != approval_requests.BY_RULE)
         elif isinstance(match, RunNow):  # an intent proves that the tool's own rule has already passed the call
-            may_repeat = prepared.on_unknown == "tell_model" or (prepared.replay == "safe" and not prepared.durable)
+            is_exempt = prepared.on_unknown == "tell_model" or (prepared.replay == "safe" and not prepared.durable)
             call = call._replace(
                 approval=None if prepared.approve is False else await _required_approval(prepared),
-                repeat_check=None if may_repeat else partial(self._repeat_check, position, prepared, batch),
+                repeat_check=None if is_exempt else partial(self._repeat_check, position, prepared, batch),
             )
         decision = await self._journal.admit(call)
         if not isinstance(decision, AskApproval):

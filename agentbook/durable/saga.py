@@ -349,7 +349,8 @@ class Sagas:
             if aborted.uncompensated:
                 warnings.warn(str(aborted), AgentbookWarning, stacklevel=1)
             return  # the code sees the timeout instead
-        if undoing is None and rolls_back and error is not None and error is self.known[saga].misplaced:
+        failed_otherwise = facts.failed[saga].cause.type != ConfigError.__name__
+        if undoing is None and failed_otherwise and error is not None and error is self.known[saga].misplaced:
             return  # the recorded failure is that of other work, so the code sees this error instead
         if undoing is None:
             raise aborted from self._cause(saga, error)

@@ -102,7 +102,8 @@ CAUGHT = WAYS | {
 
 
 @pytest.mark.parametrize("way", CAUGHT)
-def test_a_cell_that_catches_the_interrupt_starts_no_fallback(kernel, ledger, way):
+def test_a_cell_that_catches_the_interrupt_starts_no_fallback(kernel, ledger, setup_cell, way):
+    set_up(kernel, setup_cell)
     gate = f"caught-{way}"
     kernel.open_gate(f"{gate}-fallback")
     code = (

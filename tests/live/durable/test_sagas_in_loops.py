@@ -47,3 +47,14 @@ async def test_a_new_item_in_the_place_of_a_failed_saga_gets_a_warning(book):
     with pytest.warns(AgentbookWarning, match="recorded with other arguments in saga 'saga', which has failed"):
         await pay_each(book, bank, ["visa"])
     assert bank.charged == []
+
+
+async def test_a_saga_that_a_misplaced_step_has_failed_is_aborted_in_a_replay_too(book):
+    bank = Bank()
+    async with book.run("cards") as run:
+        await run.step("pay", bank.charge, "visa")
+    assert await pay_each(book, bank, ["visa"]) == ["visa"]
+    replayed = None
+    with suppress(ConfigError):
+        replayed = await pay_each(book, bank, ["visa"])
+    assert replayed == ["visa"]
