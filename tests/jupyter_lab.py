@@ -37,6 +37,16 @@ _SETTINGS = {
 }  # fmt: skip
 
 
+def choose(button: Locator, clicks: int = 1) -> None:
+    """Click a button of a pending request.
+
+    A card ignores clicks briefly after one of its buttons has moved under the resting pointer. Playwright may scroll
+    just before it clicks, so the pointer first moves to a corner of the window, where no button can reach it.
+    """
+    button.page.mouse.move(0, 0)
+    button.click(click_count=clicks)
+
+
 class Lab:
     """``agentbook lab`` on a folder.
 

@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+from jupyter_lab import choose
 from playwright.sync_api import expect
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(600)]
@@ -125,7 +126,7 @@ def test_each_view_of_both_kinds_of_agent(side_by_side):
     page, take = side_by_side("", VIEWS)
     take("asking", "needs you", "chat", "timeline")
     for run in RUNS:
-        page.chat(f"%chat {run}").get_by_role("button", name="Approve").click()
+        choose(page.chat(f"%chat {run}").get_by_role("button", name="Approve"))
     take("working", "running refund", "chat", "timeline")
     page.restart()
     page.run_all()
@@ -152,10 +153,10 @@ def test_each_decision_of_a_person(side_by_side, lab, way):
                 continue
             chat = page.chat(f"%chat {run}")
             if opens:
-                chat.get_by_role("button", name=opens).click()
+                choose(chat.get_by_role("button", name=opens))
             if text:
                 chat.get_by_role("textbox").first.fill(text)
-            chat.get_by_role("button", name=button, exact=True).click()
+            choose(chat.get_by_role("button", name=button, exact=True))
 
     decide("May refund", "Deny…", "too much", "Deny", "deny", "--reason")
     decide("What is the result", None, "blue", "Answer", "answer")

@@ -9,6 +9,7 @@ from itertools import product
 from pathlib import Path
 
 import pytest
+from jupyter_lab import choose
 from nbconvert import HTMLExporter
 from playwright.sync_api import expect
 from processes import wait_until
@@ -266,23 +267,23 @@ def test_questions_approvals_and_unknown_outcomes_are_settled_in_the_chat(open_c
     expect(asked.get_by_text("Which address").locator("visible=true")).to_have_count(1)
     shoot(asked, "08-chat-question-light")
     asked.get_by_role("textbox").fill("the second one")
-    asked.get_by_role("button", name="Answer").click()
+    choose(asked.get_by_role("button", name="Answer"))
     asked.locator(".ab-agent", has_text="the second one").wait_for()
     charged.get_by_role("group", name="May charge(cents=5900) run?").wait_for()
     shoot(charged, "08-chat-approval-light")
-    charged.get_by_role("button", name="Deny…").click()
+    choose(charged.get_by_role("button", name="Deny…"))
     charged.get_by_role("textbox", name="Reason").fill("too much")
-    charged.get_by_role("button", name="Deny").click()
+    choose(charged.get_by_role("button", name="Deny"))
     charged.locator(".ab-agent", has_text="too much").wait_for()
     wired.get_by_text("wire may or may not have happened.").wait_for()
     shoot(wired, "08-chat-unknown-light")
     assert page.violations(wired) == []
     page.theme("Dark")
     shoot(wired, "08-chat-unknown-dark")
-    wired.get_by_role("button", name="It happened…").click()
+    choose(wired.get_by_role("button", name="It happened…"))
     wired.get_by_role("textbox", name="Return value").fill("receipt 7")
     shoot(wired, "08-chat-happened-dark")
-    wired.get_by_role("button", name="Record that it happened").click()
+    choose(wired.get_by_role("button", name="Record that it happened"))
     wired.locator(".ab-agent", has_text="receipt 7").wait_for()
     shoot(wired, "08-chat-resolved-dark")
 
@@ -294,7 +295,7 @@ def test_views_work_if_the_browser_takes_seconds_to_load_their_module(open_cells
     chat = page.chat("--run slow")
     expect(chat.locator(".ab-ask")).to_contain_text("Which address")
     chat.get_by_role("textbox").fill("the second one")
-    chat.get_by_role("button", name="Answer").click()
+    choose(chat.get_by_role("button", name="Answer"))
     expect(chat.locator(".ab-agent")).to_contain_text("the second one")
     expect(page.widget("%timeline")).to_contain_text("finished")
 
@@ -436,7 +437,7 @@ def test_a_cell_that_ends_with_a_step_mismatch_offers_the_rulings_under_its_erro
     expect(ask).to_contain_text("show all 909 characters")
     shoot(cell, "08-chat-mismatch-light")
     assert page.violations(card) == []
-    ask.get_by_role("button", name="New call: execute pay").dblclick()
+    choose(ask.get_by_role("button", name="New call: execute pay"), clicks=2)
     card.get_by_role("group", name="Run the cell again").wait_for()
     shoot(cell, "08-chat-mismatch-ruled-light")
     page.run_cell("as second")

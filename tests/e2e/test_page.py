@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from fastapi import FastAPI
 from gateways import serve_command, serving
+from jupyter_lab import choose
 from playwright.sync_api import expect
 
 from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, gateway, tool, verify, workflow
@@ -137,7 +138,7 @@ def test_a_run_is_started_steered_answered_and_stopped_across_a_killed_server(ne
             shows(page, "and hurry", ".ab-said:last-child")
             expect(page.get_by_label("message to the run")).to_be_hidden()
             page.reload()
-            button(page, "Approve").click()
+            choose(button(page, "Approve"))
             shows(page, "Where shall the receipt go?", ".ab-asks")
             look(page, "asking")
             enter(page, "Your answer", "Ada")
@@ -204,7 +205,7 @@ def test_markup_is_text_wherever_it_stands(served, visit):
     page.get_by_label("Filter").fill("payer")
     expect(page.locator(".ab-line")).to_have_count(1)
     page.locator(".ab-run").click()
-    button(page, "It happened…").click()
+    choose(button(page, "It happened…"))
     enter(page, "Return value", HOSTILE)
     harmless(".ab-top", ".ab-entries .ab-agent", ".ab-foot")
     shows(page, "finished", ".ab-top")
@@ -270,14 +271,14 @@ def test_an_approval_shows_its_recipient_and_a_second_click_does_not_approve_the
         });
     }).observe(document.body, { childList: true, subtree: true })""")
     expect(button(page, "Approve").last).to_be_enabled()
-    button(page, "Approve").first.dblclick()
+    choose(button(page, "Approve").first, clicks=2)
     page.wait_for_function("() => window.sent !== undefined")
     assert page.evaluate("window.sent") is False
     assert [each.run for each in book.pending()] == [stays]
     cards.locator("summary").click()
     assert cards.inner_text().count("not public yet") == 40
     shoot(page, "page-long-approval-unfolded")
-    button(page, "Approve").click()
+    choose(button(page, "Approve"))
     assert book.get(stays).wait(20) == "Sent."
 
 
@@ -365,13 +366,13 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
     model = ScriptedModel([ToolCall("find_order", {"customer": "ada"}), decide, lambda r: r.messages[-1].output])
     served.book.start(Agent("billing", model=model, tools=[find_order, refund]), "Refund my order", run_id="order-42")
     page = visit(f"{served.page}#/runs/order-42?token={served.token}", 940)
-    button(page, "Edit arguments…").click()
+    choose(button(page, "Edit arguments…"))
     page.get_by_label("cents", exact=True).fill('"many"')
-    button(page, "Approve with these arguments").click()
+    choose(button(page, "Approve with these arguments"))
     expect(page.locator(".ab-ask [role=alert]")).to_be_visible()
     shoot(page, "approval-form")
     page.get_by_label("cents", exact=True).fill("590")
-    button(page, "Approve with these arguments").click()
+    choose(button(page, "Approve with these arguments"))
     shows(page, "Refunded 590.", ".ab-entry.ab-agent")
 
     page.locator(".ab-called", has_text="find_order").click()
@@ -382,9 +383,9 @@ def test_a_call_is_approved_with_other_arguments_and_then_edited_and_forked(serv
     expect(page.locator(".ab-held :is(ins, del)")).to_have_text(["cents=5900", "cents=590"])
     expect(button(page, "Pretend it returned…")).to_be_enabled()
     shoot(page, "held-call")
-    button(page, "Pretend it returned…").click()
+    choose(button(page, "Pretend it returned…"))
     page.get_by_label("Return value").fill("Pretended.")
-    button(page, "Continue without the call").click()
+    choose(button(page, "Continue without the call"))
     shows(page, "Pretended.", ".ab-entry.ab-agent")
     button(page, "Back to the original").click()
     shows(page, "Refunded 590.", ".ab-entry.ab-agent")
