@@ -282,8 +282,10 @@ def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
             f"Restore the old code and resume, or confirm the change, with run = book.get(…):\n{removed}"
         )
     if OTHER_RUN in (recorded.partition("·")[0], attempted):
+        is_other_id = recorded.partition("·")[0] == attempted
+        what = "starts a run with another id" if is_other_id else f"asks for {attempted!r}"
         return (
-            f"step {recorded!r} is recorded, and this code asks for {attempted!r} instead: that might do the same work "
+            f"step {recorded!r} is recorded, and this code {what} instead: that might do the same work "
             "twice, so nothing was started. A run that a workflow starts needs the same run_id in every execution. "
             f"Restore the old code and resume, or confirm the change, with run = book.get(…):\n{added}\n{removed}"
         )

@@ -1,8 +1,8 @@
 """Classify the exception of an unsafe call: the effect did not start, failed, or may have happened.
 
-An exception that carries a response, such as a declined payment, is a failure. A timeout or a lost connection leaves
-the outcome unknown, because the request may have arrived. So does any exception with such an error in its chain,
-because clients and application code wrap them.
+An exception that carries a response, such as a declined payment, is a failure. A timeout, a lost connection or data
+that cannot be decoded leaves the outcome unknown, because the request may have arrived. So does any exception with such
+an error in its chain, because clients and application code wrap them.
 
 The module is pure and imports no client library. It recognizes exceptions by their qualified names.
 """
@@ -16,6 +16,7 @@ import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
+from types import ModuleType
 from typing import cast
 
 from agentbook.codec.exceptions import http_status
@@ -45,9 +46,15 @@ _TRANSPORT = re.compile(
 )
 """Matches the class names that libraries give to timeouts and connection errors."""
 
+_UNDECODABLE = re.compile(
+    r"(Decode|Decoding|Expat|ElementTree\.Parse|XMLSyntax|Unpickling|ContentType|Response(Parser|Validation))Error|"
+    r"zlib\.error|BadGzipFile"
+)
+"""Matches the qualified names of decoding errors. The data may have been a response that reported a success."""
+
 _REPORTED = re.compile(
-    rf"{_TRANSPORT.pattern}|timed out|deadline|connection(?!.?refused)|socket|broken pipe|abort|"
-    r"\bEOF\b|ECONNRESET|EPIPE",
+    rf"{_TRANSPORT.pattern}|{_UNDECODABLE.pattern}|timed out|deadline|connection(?!.?refused)|socket|broken pipe|abort|"
+    r"\bEOF\b|ECONNRESET|EPIPE|end of JSON|not valid JSON|in JSON at",
     re.I,
 )
 """Matches the type or the message of such an error in any language."""
@@ -125,7 +132,7 @@ def why_unknown(error: BaseException, unknown_errors: Collection[str]) -> str | 
 
 
 def names_interruption(error: str) -> bool:
-    """Return True if the text of another process's error names a timeout or a lost connection, or masks its cause."""
+    """Return True if the text of another process's error implies an unknown outcome, or masks its cause."""
     return any(pattern.search(error) for pattern in (_REPORTED, _GATEWAY_TEXT, _MASKED))
 
 
@@ -144,16 +151,31 @@ def _chain(error: BaseException, stop_at: Callable[[BaseException], bool] = lamb
             seen.add(id(link))
             yield link
             if not stop_at(link):
-                pending += [link.__context__, *_wrapped(link), *_collected([*link.args, *vars(link).values()])]
+                held = (value for _, value in _contents(link) if isinstance(value, BaseException))
+                pending += [link.__context__, *_wrapped(link), *held]
 
 
-def _collected(holder: object, depth: int = 3) -> Iterator[BaseException]:
-    """Yield the errors in nested collections, such as the list in which a retry loop has kept one error per attempt."""
-    if isinstance(holder, BaseException):
-        yield holder
-    elif depth and isinstance(holder, list | tuple | set | deque | dict):
-        for item in tuple(cast("Iterable[object]", holder.values() if isinstance(holder, dict) else holder)):
-            yield from _collected(item, depth - 1)
+def _contents(error: BaseException, depth: int = 4) -> Iterator[tuple[object, object]]:
+    """Yield the name and value of what an error holds, such as a response, or a list with the error of each attempt.
+
+    The search goes `depth` levels into collections and objects, but not into other errors.
+    """
+    level: list[tuple[object, object]] = [*enumerate(error.args), *vars(error).items()]
+    seen: set[int] = set()
+    for _ in range(depth):
+        yield from level
+        holders = {id(value): value for _, value in level if id(value) not in seen}
+        seen.update(holders)
+        level = [field for holder in holders.values() for field in _fields(holder)]
+
+
+def _fields(holder: object) -> list[tuple[object, object]]:
+    with suppress(Exception):  # it has no attributes, or is a proxy that may raise anything
+        if isinstance(holder, list | tuple | set | deque):
+            return list(enumerate(cast("Iterable[object]", holder)))
+        if not isinstance(holder, int | float | str | BaseException | ModuleType | type):
+            return list((cast("dict[object, object]", holder) if isinstance(holder, dict) else vars(holder)).items())
+    return []
 
 
 def _wrapped(error: BaseException) -> list[BaseException]:
@@ -195,21 +217,10 @@ def _is_transport(error: BaseException) -> bool:
 
 def _has_gateway_status(error: Exception) -> bool:
     """Return whether an error reports such a status. Each client keeps it in another attribute, or only in the text."""
-
-    def is_within(holder: object, depth: int) -> bool:
-        fields: dict[object, object] = {}
-        with suppress(Exception):  # it has no attributes, or is a proxy that may raise anything
-            fields.update(cast("dict[object, object]", holder) if isinstance(holder, dict) else vars(holder))
-        for name, value in fields.items():
-            if isinstance(value, int | str):
-                if _STATUS_NAME.search(str(name)) and str(value) in _GATEWAY_STATUSES:
-                    return True
-            elif depth and not isinstance(value, BaseException) and is_within(value, depth - 1):
-                return True
-        return False
-
+    statuses = [value for name, value in _contents(error) if isinstance(name, str) and _STATUS_NAME.search(name)]
+    is_held = any(isinstance(each, int | str) and str(each) in _GATEWAY_STATUSES for each in statuses)
     is_named = _GATEWAY_TEXT.search(error_info(error).message) is not None
-    return is_named or str(http_status(error)) in _GATEWAY_STATUSES or is_within(error, 2)
+    return is_held or is_named or str(http_status(error)) in _GATEWAY_STATUSES
 
 
 def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> bool:
@@ -232,4 +243,4 @@ def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> b
     names = set(_names_of(error))
     status = vars(error).get("returncode", 0) if "subprocess.CalledProcessError" in names else 0
     killed = status < 0 or status > 128 or status == 124  # a shell adds 128 to the signal, and timeout(1) returns 124
-    return killed or not names.isdisjoint(unknown_errors)
+    return killed or any(map(_UNDECODABLE.search, names)) or not names.isdisjoint(unknown_errors)

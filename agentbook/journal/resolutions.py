@@ -154,6 +154,11 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
             f"The run has halted at {refused.recorded!r}, a later call of {ruling.was!r}. Each call is renamed "
             f"separately: renamed({refused.recorded!r}, {ruling.name!r})"
         )
+    if ruling.ruling in ("added", "removed") and refused is None and (halts := open_halts(fold)):
+        raise UsageError(
+            f"The run is halted because the outcome of {halts[0].subject} is unknown, not because its code has "
+            "changed. Resolve it first: see book.pending()."
+        )
     if ruling.ruling == "added":
         pins = refused is not None and refused.attempted == ruling.name and refused.after
         return ruling.model_copy(update={"after": pins}) if pins else ruling

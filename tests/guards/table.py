@@ -1275,6 +1275,13 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: a response that cannot be decoded",
+        "journal/error_outcomes.py",
+        "any(map(_UNDECODABLE.search, names))",
+        "False",
+        "unit/durable/test_step_outcomes.py::test_a_response_that_cannot_be_decoded_leaves_the_outcome_unknown",
+    ),
+    Guard(
         "second payments: the halt of another run halts its caller",
         "durable/tool_call_types.py",
         "root_of(signal.run) == root_of(run):",
@@ -1305,7 +1312,7 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a timeout in a list of errors",
         "journal/error_outcomes.py",
-        ", *_collected([*link.args, *vars(link).values()])]",
+        ", *held]",
         "]",
         "unit/durable/test_step_outcomes.py::test_an_error_is_unknown_if_any_error_in_its_chain_is",
     ),

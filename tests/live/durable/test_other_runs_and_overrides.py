@@ -197,7 +197,7 @@ def test_a_replay_does_not_start_a_second_run_with_a_random_id(book):
 
     run = redeployed(book, bank, start, start)
     assert bank.charged == ["card"]
-    halted(run, "start of another run")
+    halted(run, "this code starts a run with another id instead")
 
 
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
@@ -634,7 +634,8 @@ def test_a_tool_whose_replay_skips_its_payment_needs_an_approval_to_pay_again(bo
     assert bank.charged == ["card"]
 
 
-def test_a_step_with_an_unknown_outcome_cannot_be_retried(book):
+@pytest.mark.parametrize("override", ["retry", "added", "removed"])
+def test_a_step_with_an_unknown_outcome_cannot_be_retried_or_overridden(book, override):
     def card():
         raise ConnectionResetError
 
@@ -645,7 +646,7 @@ def test_a_step_with_an_unknown_outcome_cannot_be_retried(book):
     run = book.start(checkout)
     halted(run, "card")
     with pytest.raises(UsageError, match="Resolve it first"):
-        run.retry("card")
+        getattr(run, override)("card")
 
 
 def test_another_run_is_no_fallback_for_a_payment_that_a_timeout_has_abandoned(book):

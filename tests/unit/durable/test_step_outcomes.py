@@ -3,15 +3,21 @@
 import asyncio
 import contextlib
 import errno
+import gzip
 import http.client
+import json
 import multiprocessing
+import pickle
 import smtplib
 import socket
 import subprocess
 import urllib.error
 import urllib.request
+import xmlrpc.client
+import zlib
 from concurrent import futures
 from types import SimpleNamespace
+from xml.etree import ElementTree
 
 import aiohttp
 import anthropic
@@ -94,6 +100,7 @@ CUT = [
     urllib.error.HTTPError("", 502, "gateway", {}, None), handled_after(ConnectionRefusedError(), TimeoutError()),
     holding(http_status=504), holding(code=599), holding(response={"ResponseMetadata": {"HTTPStatusCode": 502}}),
     holding(reply=SimpleNamespace(statusCode="524")), RuntimeError("HTTP 504"), RuntimeError("502 Bad Gateway"),
+    holding(replies=[{"status": 504}, {"status": 402}]),
     # The refusal was caught and the request repeated, so it may have arrived.
     handled_after(TimeoutError(), ConnectionRefusedError()),
     ExceptionGroup("", [ValueError(), TimeoutError()]), ExceptionGroup("", [ConnectionRefusedError(), EOFError()]),
@@ -119,6 +126,7 @@ def test_an_interruption_is_unknown(error):
     ("reported", "is_unknown"),
     [
         ("context deadline exceeded", True), ("server closed the connection", True), ("unexpected EOF", True),
+        ("Unexpected end of JSON input", True), ("JSONDecodeError: Expecting value", True),
         ("HTTP 504", True), ("dial tcp: connection refused", False), ("card declined", False),
     ],
 )  # fmt: skip
@@ -187,6 +195,21 @@ def test_a_refused_connection_of_a_real_client_has_not_started_and_one_without_a
             server.listen()
 
 
+@pytest.mark.parametrize(
+    "read",
+    [
+        json.loads, ElementTree.fromstring, xmlrpc.client.loads, pickle.loads, zlib.decompress, gzip.decompress,
+        bytes.decode, lambda body: httpx2.Response(200, content=body).json(),
+        lambda body: httpx2.Response(200, content=body, headers={"Content-Encoding": "gzip"}),
+    ],
+)  # fmt: skip
+def test_a_response_that_cannot_be_decoded_leaves_the_outcome_unknown(read):
+    with pytest.raises(Exception) as caught:  # noqa: PT011 - each decoder has its own class
+        read(b'{"name": "Ren\xc3' if read is bytes.decode else b'{"receipt": ')
+    assert classify(caught.value) == "unknown"
+    assert classify(caught.value, failed_on=caught.type) == "failed"
+
+
 def raised_from_none(inner):
     try:
         try:
@@ -213,6 +236,7 @@ WRAPPERS = {
     "argument": Declined,
     "list": lambda inner: Declined([KeyError(), inner]),
     "attempts by host": lambda inner: Declined("all hosts failed", {"a": (1, inner)}),
+    "report": lambda inner: Declined(SimpleNamespace(attempts=[SimpleNamespace(error=inner)])),
     "group": lambda inner: caused_by(Declined(), ExceptionGroup("", [ValueError(), caused_by(KeyError(), inner)])),
     "tenacity": retried,
 }
