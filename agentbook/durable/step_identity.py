@@ -169,7 +169,7 @@ def _instance_dict(value: object) -> dict[str, object]:
 
 def _serialized_digest(value: object) -> str | None:
     try:
-        return codec.digest(codec.encode(value, stable=True))
+        return codec.value_digest(codec.encode(value, stable=True))
     except ValueNotJournalable:
         return None
 

@@ -79,7 +79,7 @@ def _work(call: StepCall) -> str | None:
     """Return a digest of a call's code and arguments, without the name of its function or agent."""
     if not inspect.isroutine(without_partial(call.function)):
         return None  # callable objects of one class have the same code, whatever they do
-    arguments = call.digest if call.agent is None else codec.digest(codec.encode(call.args[1]))
+    arguments = call.digest if call.agent is None else codec.value_digest(codec.encode(call.args[1]))
     return f"{call.made_by and call.made_by.stored} {arguments[:16]}"
 
 
@@ -218,7 +218,8 @@ class StepMatcher:
         """Match a call whose argument classes have changed: return it with its recorded digest, and those classes."""
         classes = classes_in(call.typed)
         for earlier in self._classes.get(call.asked, ()) if call.what not in self._index else ():
-            if earlier != classes and (call.asked, digest := codec.digest(as_of(call.typed, earlier))) in self._index:
+            digest = earlier != classes and codec.value_digest(as_of(call.typed, earlier))
+            if digest and (call.asked, digest) in self._index:
                 return call._replace(digest=digest), earlier
         self._note_classes(call.asked, classes)
         return call, classes

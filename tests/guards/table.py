@@ -1275,6 +1275,13 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: equal values that are serialized differently",
+        "durable/step_functions.py",
+        "if stored is values else codec.value_digest(stored)",
+        "",
+        "live/durable/test_steps.py::test_a_payment_is_not_repeated_for_an_amount_that_is_written_differently",
+    ),
+    Guard(
         "second payments: a response that cannot be decoded",
         "journal/error_outcomes.py",
         "any(map(_UNDECODABLE.search, names))",

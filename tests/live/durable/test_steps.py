@@ -492,6 +492,18 @@ async def test_a_repeated_event_is_handled_once_with_a_warning(runs):
     assert await runs.told("one") == ["start", "value"]
 
 
+async def test_a_payment_is_not_repeated_for_an_amount_that_is_written_differently(runs):
+    run, paid = await runs.holder("pauses"), []
+
+    def pay(amount):
+        paid.append(amount)
+
+    await run.step("pay", pay, Decimal("9.9"))
+    with pytest.warns(UserWarning, match="'pay' is recorded with equal arguments"):
+        await run.step("pay", pay, Decimal("9.90"))
+    assert len(paid) == 1
+
+
 async def test_a_cell_may_be_edited_and_run_again_with_a_renamed_function(runs):
     run = await runs.holder("in_place")
     assert await run.step("zero", int) == 0

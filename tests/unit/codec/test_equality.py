@@ -1,11 +1,18 @@
 """Canonical equality (journal/README.md, Replay rules), and property tests of the codec."""
 
+import collections
 import datetime
+import enum
+import functools
 import json
 import math
 import random
+import zoneinfo
 from decimal import Decimal
 
+import numpy as np
+import pandas as pd
+import pydantic
 import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
@@ -192,3 +199,38 @@ def test_large_shuffled_objects_are_equal():
 @example(['"\\/<', -1])
 def test_simple_step_arguments_are_identified_by_canonical_form(args):
     assert step_call("step", print, tuple(args)).digest == digest(encode([args, {}]))
+
+
+class Order(pydantic.BaseModel):
+    count: int = 1
+    price: Decimal = Decimal(0)
+
+
+class Currency(enum.StrEnum):
+    EUR = "EUR"
+
+
+NOON = datetime.datetime(2026, 1, 1, 12, tzinfo=datetime.UTC)
+NEW_YORK = zoneinfo.ZoneInfo("America/New_York")
+EQUAL = [
+    (Order(), Order(count=1)), (Order(price="9.9"), Order(price="9.90")), (Decimal("10.00"), 10),
+    (Decimal("0.50"), 0.5), (NOON, NOON.astimezone(NEW_YORK)), (NOON, pd.Timestamp(NOON).as_unit("ns")),
+    (Currency.EUR, "EUR"), (np.int64(4), 4), (np.float64(0.1), 0.1), (np.str_("a"), "a"),
+    (b"a", bytearray(b"a")), ({Decimal("1.50"), Decimal("1.51")}, frozenset({Decimal("1.5"), Decimal("1.510")})),
+    (collections.OrderedDict(a=1), {"a": 1}), (collections.defaultdict(int, {1: 2}), {1: 2}),
+]  # fmt: skip
+DIFFERENT = [
+    (Order(), Order(count=2)), (Decimal("0.1"), 0.1), (Decimal("1." + "0" * 40 + "1"), Decimal("1." + "0" * 40 + "2")),
+    (NOON, NOON.replace(tzinfo=None)), (NOON, NOON.replace(tzinfo=NEW_YORK)), (Currency.EUR, "USD"),
+    (pd.Timestamp(1), pd.Timestamp(2)), (np.datetime64(4, "s"), 4), (Decimal("NaN"), Decimal("Infinity")),
+]  # fmt: skip
+
+
+@pytest.mark.parametrize(("one", "other"), [*EQUAL, *DIFFERENT], ids=repr)
+def test_two_calls_are_one_step_exactly_if_their_values_are_equal(one, other):
+    def digests(value):
+        return step_call("pay", print, ([value],)).digest, step_call("pay", functools.partial(print, to=value)).digest
+
+    is_equal = any(one is pair[0] and other is pair[1] for pair in EQUAL)
+    assert not is_equal or one == other
+    assert [a == b for a, b in zip(digests(one), digests(other), strict=True)] == [is_equal, is_equal]
