@@ -59,6 +59,9 @@ _REPORTED = re.compile(
 )
 """Matches the type or the message of such an error in any language."""
 
+_QUOTED = re.compile(r"[Tt]imed out|TimeoutError|Timeout\(|Connection ?([Rr]eset|[Aa]borted)|[Dd]isconnected")
+"""Matches a message that quotes such an error, as a retry loop's may. It is narrower, because the class is known."""
+
 _MASKED = re.compile(r"Error (executing|calling) tool \S+\s*$")
 """Matches the message with which an MCP server reports any exception of a tool, a timeout included."""
 
@@ -240,6 +243,8 @@ def _is_interruption(error: BaseException, unknown_errors: Collection[str]) -> b
         return str(error).count("Traceback (most recent call last)") > 1
     if _has_gateway_status(error) or vars(error).get("connection_invalidated") is True:  # SQLAlchemy
         return True
+    if _QUOTED.search(error_info(error).message) and len(list(_chain(error))) == 1:
+        return True  # only the text is left. A chain is judged by its errors, which `failed_on` may override
     names = set(_names_of(error))
     status = vars(error).get("returncode", 0) if "subprocess.CalledProcessError" in names else 0
     killed = status < 0 or status > 128 or status == 124  # a shell adds 128 to the signal, and timeout(1) returns 124

@@ -1275,6 +1275,13 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: a timeout that a message only quotes",
+        "journal/error_outcomes.py",
+        "_QUOTED.search(error_info(error).message)",
+        "False",
+        "unit/durable/test_step_outcomes.py::test_an_interruption_is_unknown",
+    ),
+    Guard(
         "second payments: equal values that are serialized differently",
         "durable/step_functions.py",
         "if stored is values else codec.value_digest(stored)",

@@ -61,6 +61,7 @@ def holding(**attributes):
 
 REPORTS_BACK = [
     holding(order=504), holding(http_status=402), RuntimeError("Order 504 is declined"),
+    ValueError("Invalid timeout: -1"), RuntimeError("Gave up: [Errno 111] Connection refused"),
     ValueError("no"), Declined("no funds"), ToolError("Declined", "no"), OSError(errno.ENOENT, "no such file"),
     made("httpx.HTTPStatusError")(), made("requests.exceptions.HTTPError")(),
     urllib.error.HTTPError("", 402, "no funds", {}, None), ZeroDivisionError(),
@@ -100,6 +101,8 @@ CUT = [
     urllib.error.HTTPError("", 502, "gateway", {}, None), handled_after(ConnectionRefusedError(), TimeoutError()),
     holding(http_status=504), holding(code=599), holding(response={"ResponseMetadata": {"HTTPStatusCode": 502}}),
     holding(reply=SimpleNamespace(statusCode="524")), RuntimeError("HTTP 504"), RuntimeError("502 Bad Gateway"),
+    RuntimeError(f"Gave up: {TimeoutError()!r}"), Declined("last error: The read operation timed out"),
+    RuntimeError("Gave up: [Errno 104] Connection reset by peer"), RuntimeError("Gave up: ReadTimeout('')"),
     holding(replies=[{"status": 504}, {"status": 402}]),
     # The refusal was caught and the request repeated, so it may have arrived.
     handled_after(TimeoutError(), ConnectionRefusedError()),
