@@ -65,6 +65,12 @@ _enclosing: ContextVar[tuple[tuple[Sagas, str], ...]] = ContextVar("enclosing", 
 """The sagas whose blocks enclose the current code, outermost first. Tasks inherit them from their parents."""
 
 
+class MisplacedStep(JournalError):
+    """A saga's step is recorded elsewhere. The run halts without a rollback, so that corrected code can continue it."""
+
+    reason = "replay_mismatch"
+
+
 class Saga:
     """A group of steps that are compensated together. Use it as ``async with run.saga() as saga:``.
 
@@ -178,14 +184,12 @@ class SagaCode:
         undos: each step's compensation, and whether it takes the step's result.
         over: True once nothing is left to compensate.
         succeeded: True once the block has exited without an error, even if that is not recorded yet.
-        misplaced: the error for a step of the block that is recorded outside this saga.
     """
 
     steps: dict[str, StepCall] = field(default_factory=dict[str, StepCall])
     undos: dict[str, Compensation] = field(default_factory=dict[str, Compensation])
     over: bool = False
     succeeded: bool = False
-    misplaced: ConfigError | None = None
 
 
 @dataclass(slots=True, eq=False)
@@ -279,10 +283,12 @@ class Sagas:
             raise ConfigError(f"Step {call.name!r} has the same name as its saga. Give the step another name.")
         step = facts.steps.get(call.name)
         if step is not None and (step.final_record is not None or step.outcome_unknown) and step.saga != saga:
+            if self.context.undoing is not None:
+                raise RollingBack(f"Step {call.name!r} is recorded outside of saga {saga!r}.")
             where = f"in saga {step.saga!r}" if step.saga is not None else "outside of a saga"
-            error = self.known[saga].misplaced = ConfigError(
+            error = MisplacedStep(
                 f"Step {call.name!r} is already recorded {where}, and its effect may remain. If it is the same work, "
-                "move the call back. If it is new work, give it another name: it is then executed in this saga. "
+                "call it only there. If it is new work, give it another name: it is then executed in this saga. "
                 f"{_NAME_SAGAS}"
             )
             execution_behind(call).withhold(facts, call, error)
@@ -349,9 +355,6 @@ class Sagas:
             if aborted.uncompensated:
                 warnings.warn(str(aborted), AgentbookWarning, stacklevel=1)
             return  # the code sees the timeout instead
-        failed_otherwise = facts.failed[saga].cause.type != ConfigError.__name__
-        if undoing is None and failed_otherwise and error is not None and error is self.known[saga].misplaced:
-            return  # the recorded failure is that of other work, so the code sees this error instead
         if undoing is None:
             raise aborted from self._cause(saga, error)
         if error is None or isinstance(error, Exception):

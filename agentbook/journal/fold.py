@@ -528,7 +528,8 @@ class NamedStep:
     def why_unknown(self) -> str:
         if self.error is None:
             return DIED
-        return f"{self.error.error.type}: {self.error.error.message}"
+        error = self.error.error
+        return f"{error.type}: {error.message}" if error.message else error.type
 
     @property
     def key(self) -> str:

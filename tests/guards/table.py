@@ -1361,8 +1361,8 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: paid item reported as rolled back",
         "durable/saga.py",
-        "error is self.known[saga].misplaced:",
-        "False:",
+        "error = MisplacedStep(",
+        "error = ConfigError(",
         "live/durable/test_sagas_in_loops.py::test_a_paid_item_in_the_place_of_a_failed_saga_is_not_reported_as_rolled_back",
     ),
     Guard(

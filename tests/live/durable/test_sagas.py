@@ -14,6 +14,7 @@ from agentbook.errors import (
     ConfigError,
     Fenced,
     HaltSignal,
+    JournalError,
     ResumeHalt,
     RollingBack,
     RunEnded,
@@ -279,7 +280,7 @@ async def test_names_that_clash_are_refused(runs):
     async with run.saga("trip") as saga:
         with pytest.raises(ConfigError, match="same name as its saga"):
             await saga.do("trip", runs.does("trip"))
-        with pytest.raises(ConfigError, match="outside of a saga"):
+        with pytest.raises(JournalError, match="outside of a saga"):
             await saga.do("mail", runs.does("mail"))
     with pytest.raises(UsageError, match=r"'other'.*'x'"):
         await run.saga("other").do("x", runs.does("x"))

@@ -3,9 +3,10 @@
 from contextlib import suppress
 
 import pytest
-from live.durable.test_plain_python import Bank
+from live.durable.test_plain_python import Bank, halted
 
-from agentbook.errors import ConfigError, SagaAborted
+from agentbook import workflow
+from agentbook.errors import ConfigError, JournalError, RunCancelledError, SagaAborted
 from agentbook.notices import AgentbookWarning
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -29,7 +30,7 @@ async def pay_each(book, bank, cards, *, fall_back_on=()):
 async def test_a_paid_item_in_the_place_of_a_failed_saga_is_not_reported_as_rolled_back(book):
     bank = Bank("expired")
     assert await pay_each(book, bank, ["expired", "visa"]) == ["expired"]
-    with pytest.raises(ConfigError, match=r"already recorded in saga 'saga·2'.*name each by its item"):
+    with pytest.raises(JournalError, match=r"already recorded in saga 'saga·2'.*name each by its item"):
         await pay_each(book, bank, ["visa"])
 
 
@@ -49,12 +50,31 @@ async def test_a_new_item_in_the_place_of_a_failed_saga_gets_a_warning(book):
     assert bank.charged == []
 
 
-async def test_a_saga_that_a_misplaced_step_has_failed_is_aborted_in_a_replay_too(book):
-    bank = Bank()
-    async with book.run("cards") as run:
-        await run.step("pay", bank.charge, "visa")
-    assert await pay_each(book, bank, ["visa"]) == ["visa"]
-    replayed = None
-    with suppress(ConfigError):
-        replayed = await pay_each(book, bank, ["visa"])
-    assert replayed == ["visa"]
+@pytest.mark.parametrize("is_restored", [True, False])
+def test_a_step_that_has_moved_into_a_saga_halts_the_run_without_a_rollback(book, is_restored):
+    bank, undone = Bank(), []
+
+    def deploy(*, is_moved, has_bug=False):
+        @workflow()
+        async def checkout(run, _):
+            if not is_moved:
+                await run.step("pay", bank.charge, "visa")
+            async with run.saga() as saga:
+                await saga.do("reserve", int, undo=lambda: undone.append("reserve"))
+                if has_bug:
+                    raise JournalError("This halts the run, and leaves the saga open.")
+                if is_moved:
+                    await saga.do("pay", bank.charge, "visa")
+
+        return book.start(checkout, run_id="order")
+
+    halted(deploy(is_moved=False, has_bug=True), "leaves the saga open")
+    halted(run := deploy(is_moved=True), "already recorded outside of a saga")
+    assert undone == []
+    if is_restored:
+        deploy(is_moved=False).wait(20)
+    else:
+        run.cancel()
+        with pytest.raises(RunCancelledError):
+            run.wait(20)
+    assert (bank.charged, undone) == (["visa"], [] if is_restored else ["reserve"])
