@@ -93,7 +93,7 @@ async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
     }
     if refused.abandoned:
         title = f"{attempted} was not started: it may be a fallback for {recorded}."
-        detail = f"{recorded} was in flight when a timeout or a cancellation made the code give it up."
+        detail = f"{recorded} was in flight when a timeout, a cancellation or a race made the code give it up."
         detail += " To continue with that result, run the cell again." * (run.driver == "cell")
         choices |= {"resume": f"Continue with the result of {recorded}", "added": f"Execute {attempted} regardless"}
     elif refused.attempted:

@@ -269,10 +269,10 @@ def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
         )
     if abandoned:
         return (
-            f"step {recorded!r} halted, or was in flight when a timeout or a cancellation made the code abandon it. "
-            f"{attempted!r} was not started: it may be a fallback for work that has been done. To replay the code "
-            "with that step's result, which skips what it did without the result, resume the run or run its cell "
-            f"again. A replay does not reverse a rollback. Or, with run = book.get(…):\n"
+            f"step {recorded!r} halted, or was in flight when a timeout, a cancellation or a race made the code "
+            f"abandon it. {attempted!r} was not started: it may be a fallback for work that has been done. To replay "
+            "the code with that step's result, which skips what it did without the result, resume the run or run its "
+            f"cell again. A replay does not reverse a rollback or a race. Or, with run = book.get(…):\n"
             f"{added}, and the calls after it\n"
             f"  run.renamed({recorded!r}, {attempted!r})   it is that step under a new name"
         )

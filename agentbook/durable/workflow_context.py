@@ -345,7 +345,8 @@ class WorkflowContext:
         """Run steps concurrently, and return the `name` and `value` of the first to succeed.
 
         The winner is recorded under `name`, so a replay sees the same one. Safe steps that lose are cancelled. Unsafe
-        steps that lose are awaited and recorded.
+        steps that lose are awaited and recorded. If one of them has lost to a safe step, such as a timer, and has not
+        failed, the run halts before its next unsafe call, which may be a fallback.
 
         Raises:
             ConfigError: There are no tasks, or two have the same name. Nothing was written.
@@ -367,6 +368,10 @@ class WorkflowContext:
             known = self._named.facts.steps.get(str(winner))
             if known is None or known.final_record is None:
                 raise ConfigError(f"{name!r} is the name of a recorded step. Give the race another name.")
+            if call is not None and call.replay == "safe":
+                execution_of(caller).abandoned.abandon((each.name for each in calls if each.replay == "unsafe"), caller)
+                if self._in_cell and not self._main.over:
+                    await self._record_abandoned()
             value = codec.decode(known.final_record.value, call.returns if call is not None else None)
             return Completed((call.asked if call else str(winner)).removeprefix(self._context.prefix), value)
 

@@ -34,7 +34,7 @@ UNKNOWN_ERRORS = frozenset(
         "http.client.HTTPException", "httpcore.ProtocolError", "httpcore2.ProtocolError", "psycopg.InterfaceError",
         "psycopg.OperationalError", "psycopg2.InterfaceError", "psycopg2.OperationalError", "redis.InvalidResponse",
         "requests.ChunkedEncodingError", "ssl.SSLError", "urllib.URLError", "urllib3.HTTPError", "zmq.Again",
-        "imaplib.IMAP4.abort", "_queue.Empty",
+        "imaplib.IMAP4.abort", "_queue.Empty", "aiohttp.HttpProcessingError",
     }
 )  # fmt: skip
 """Transport errors whose names do not match `_TRANSPORT`. `Settings.unknown_errors` adds to them."""
@@ -59,7 +59,10 @@ _REPORTED = re.compile(
 )
 """Matches the type or the message of such an error in any language."""
 
-_QUOTED = re.compile(r"[Tt]imed out|TimeoutError|Timeout\(|Connection ?([Rr]eset|[Aa]borted)|[Dd]isconnected")
+_QUOTED = re.compile(
+    r"[Tt]imed out|TimeoutError|Timeout\(|Connection ?([Rr]eset|[Aa]borted)|[Dd]isconnected|JSONDecodeError|"
+    r"type=json_invalid"  # pydantic
+)
 """Matches a message that quotes such an error, as a retry loop's may. It is narrower, because the class is known."""
 
 _MASKED = re.compile(r"Error (executing|calling) tool \S+\s*$")

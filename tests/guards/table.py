@@ -1275,6 +1275,13 @@ _RULINGS = (
 
 _SECOND_PAYMENTS = (
     Guard(
+        "second payments: a payment that loses a race to a safe step",
+        "durable/workflow_context.py",
+        'if call is not None and call.replay == "safe":',
+        "if False:",
+        "live/durable/test_other_runs_and_overrides.py::test_no_fallback_follows_a_payment_that_has_lost_a_race_to_a_safe_step",
+    ),
+    Guard(
         "second payments: a timeout that a message only quotes",
         "journal/error_outcomes.py",
         "_QUOTED.search(error_info(error).message)",

@@ -649,6 +649,24 @@ def test_a_step_with_an_unknown_outcome_cannot_be_retried_or_overridden(book, ov
         getattr(run, override)("card")
 
 
+@pytest.mark.parametrize(("card", "charged"), [("card", ["card"]), ("expired", ["invoice"])])
+@pytest.mark.parametrize("host", ["workflow", "cell"])
+async def test_no_fallback_follows_a_payment_that_has_lost_a_race_to_a_safe_step(book, host, card, charged):
+    bank = Bank("expired")
+
+    async def code(run, _=None):
+        await run.first_completed("race", Task("card", bank.charge, card, 0.7), Task("timer", int, replay="safe"))
+        await run.step("invoice", bank.charge, "invoice")
+
+    with suppress(RunHalted, StepMismatch):
+        if host == "workflow":
+            await (await book.astart(workflow()(code)))
+        else:
+            async with book.run("order") as run:
+                await code(run)
+    assert bank.charged == charged
+
+
 def test_another_run_is_no_fallback_for_a_payment_that_a_timeout_has_abandoned(book):
     bank = Bank()
 

@@ -24,6 +24,7 @@ import anthropic
 import httpcore2
 import httpx2
 import openai
+import pydantic
 import pytest
 import requests
 import tenacity
@@ -103,6 +104,7 @@ CUT = [
     holding(reply=SimpleNamespace(statusCode="524")), RuntimeError("HTTP 504"), RuntimeError("502 Bad Gateway"),
     RuntimeError(f"Gave up: {TimeoutError()!r}"), Declined("last error: The read operation timed out"),
     RuntimeError("Gave up: [Errno 104] Connection reset by peer"), RuntimeError("Gave up: ReadTimeout('')"),
+    caused_by(RuntimeError(), aiohttp.http_exceptions.BadStatusLine()),
     holding(replies=[{"status": 504}, {"status": 402}]),
     # The refusal was caught and the request repeated, so it may have arrived.
     handled_after(TimeoutError(), ConnectionRefusedError()),
@@ -202,6 +204,7 @@ def test_a_refused_connection_of_a_real_client_has_not_started_and_one_without_a
     "read",
     [
         json.loads, ElementTree.fromstring, xmlrpc.client.loads, pickle.loads, zlib.decompress, gzip.decompress,
+        pydantic.TypeAdapter(dict).validate_json,
         bytes.decode, lambda body: httpx2.Response(200, content=body).json(),
         lambda body: httpx2.Response(200, content=body, headers={"Content-Encoding": "gzip"}),
     ],
