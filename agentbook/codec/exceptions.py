@@ -55,6 +55,15 @@ class DroppedAttribute:
     __bool__ = __call__ = __float__ = __getitem__ = __int__ = __iter__ = __len__ = _refuse
 
 
+class _RecordedMessage:
+    """A mixin for a restored exception whose own `__str__` needs an attribute that was dropped."""
+
+    _recorded_message: str
+
+    def __str__(self) -> str:
+        return self._recorded_message
+
+
 class RecordedHeaders(Mapping[str, str]):
     """HTTP headers of a step's exception, with case-insensitive names."""
 
@@ -108,18 +117,22 @@ def http_status(holder: object) -> int | None:
 def error_to_stored(error: BaseException, causes: int = _MAX_CAUSES) -> JsonValue:
     """Serialize an exception. If its class cannot be restored, `error_from_stored` reports that later."""
     kind, text = type(error), _text(error)
+    if isinstance(error, _RecordedMessage):
+        kind = kind.__bases__[1]
     stored: Fields = {"class": f"{kind.__module__}:{kind.__qualname__}", "text": encode(text)}
     if known_class(_top_level(stored["class"])) not in (None, kind):
         return stored  # a replay would find a different class under this name
     try:
         parts = _parts(error, _attributes(error))
         if _text(_from_parts(kind, stored | parts)) != text:
-            # The message depends on unserializable attributes, so store those as strings.
-            shown: dict[str, object] = {
-                name: value if _is_storable(value) or _http_to_stored(name, value) else str(value)
+            # The message depends on unserializable attributes, so store those that it shows as strings. Others,
+            # such as a request, may hold credentials.
+            shown = {
+                name: str(value)
                 for name, value in _attributes(error).items()
+                if not (_is_storable(value) or _http_to_stored(name, value)) and _text(value) in text
             }
-            parts = _parts(error, shown)
+            parts = _parts(error, _attributes(error) | shown)
     except TypeError:  # an extension class that does not accept its own `args`
         return stored
     if causes and error.__cause__ is not None:
@@ -145,7 +158,10 @@ def error_from_stored(stored: JsonValue) -> BaseException:
             "name. Raise a top-level class with a unique name."
         )
     try:
-        error = _from_parts(cls, fields)
+        error, text = _from_parts(cls, fields), decode(fields["text"])
+        if _text(error) != text and "state" in fields:
+            names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "_recorded_message": text}
+            error = _from_parts(type(cls.__name__, (_RecordedMessage, cls), names), fields)
         if "cause" in fields:
             error.__cause__ = error_from_stored(fields["cause"])
     except JournalError:
@@ -255,9 +271,9 @@ def _detail_from_stored(detail: Any) -> Any:
     return {**detail, "type": PydanticCustomError(detail["type"], detail["msg"], detail.get("ctx"))}
 
 
-def _text(error: BaseException) -> str:
+def _text(value: object) -> str:
     try:
-        return str(error)
+        return str(value)
     except Exception as cause:  # noqa: BLE001 - user code
         return f"<str() raised {type(cause).__name__}>"
 

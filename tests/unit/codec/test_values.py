@@ -20,9 +20,12 @@ from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+import aiohttp
 import arrow  # installed with JupyterLab
+import multidict
 import pydantic
 import pytest
+import yarl
 from dateutil import tz
 from dateutil.relativedelta import relativedelta
 from pydantic import AwareDatetime, BaseModel, ByteSize, HttpUrl, JsonValue, PostgresDsn, SecretStr, TypeAdapter
@@ -574,6 +577,18 @@ def test_field_is_not_validated_if_its_type_is_unchanged_or_unrecorded():
     del stored["types"]
     assert decode(stored).x == "one"
     assert equal(stored, encode(Point("one")))
+
+
+def test_an_error_keeps_a_message_that_depends_on_its_request_but_not_the_credentials():
+    url = yarl.URL("http://bank/pay")
+    request = aiohttp.RequestInfo(url, "POST", multidict.CIMultiDict(Authorization="Bearer hunter2"), url)
+    original = error = aiohttp.ClientResponseError(request, (), status=402, message="No funds")
+    for _ in ("inner step", "outer step"):
+        stored = error_to_stored(error)
+        assert "hunter2" not in str(stored)
+        error = error_from_stored(stored)
+        assert isinstance(error, aiohttp.ClientResponseError)
+        assert (str(error), error.status) == (str(original), 402)
 
 
 def test_extension_exception_round_trips():
