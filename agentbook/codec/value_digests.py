@@ -10,6 +10,8 @@ import decimal
 import enum
 from contextlib import suppress
 from datetime import UTC, datetime
+from importlib import import_module
+from typing import Any
 
 from pydantic import JsonValue
 
@@ -30,8 +32,13 @@ def value_digest(stored: JsonValue) -> str:
 def _normal_form(stored: JsonValue) -> JsonValue:
     if isinstance(stored, list):
         return [_normal_form(item) for item in stored]
-    if not isinstance(stored, dict) or is_tabular(stored):
+    if not isinstance(stored, dict):
         return stored
+    if stored.get(TAG) == "pandas.RangeIndex":
+        index: Any = decode(stored)
+        return encode(import_module("pandas").Index(index.to_numpy(), name=index.name))
+    if is_tabular(stored):
+        return stored | {axis: _normal_form(stored[axis]) for axis in ("index", "columns") if axis in stored}
     if stored.get(TAG) in ("Decimal", "datetime", "pandas.Timestamp", "enum"):
         with suppress(JournalError):  # the class of an enum cannot be found
             return _normal_scalar(decode(stored), stored)

@@ -291,7 +291,10 @@ def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
         )
     if recorded.partition("·")[0] == attempted:
         what = "is recorded with other arguments, and this code asks for it with these instead"
-        hint = "Arguments must be the same in every execution: take random values and the time from a safe step. "
+        hint = (
+            "Arguments must be the same in every execution: take random values and the time from a safe step. If you "
+            "have declared this step renamed and then restored its name, declare that too. "
+        )
     else:
         what, hint = f"is recorded, and this code asks for {attempted!r} instead", ""
     return (

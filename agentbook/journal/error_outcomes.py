@@ -54,14 +54,14 @@ _UNDECODABLE = re.compile(
 
 _REPORTED = re.compile(
     rf"{_TRANSPORT.pattern}|{_UNDECODABLE.pattern}|timed out|deadline|connection(?!.?refused)|socket|broken pipe|abort|"
-    r"\bEOF\b|ECONNRESET|EPIPE|end of JSON|not valid JSON|in JSON at",
+    r"\bEOF\b|ECONNRESET|EPIPE|end of JSON|not valid JSON|in JSON at|fetch failed|failed to fetch|: terminated$",
     re.I,
 )
 """Matches the type or the message of such an error in any language."""
 
 _QUOTED = re.compile(
     r"[Tt]imed out|TimeoutError|Timeout\(|Connection ?([Rr]eset|[Aa]borted)|[Dd]isconnected|JSONDecodeError|"
-    r"type=json_invalid"  # pydantic
+    r"column \d+ \(char \d+\)|type=json_invalid"  # invalid JSON, as Python and pydantic report it
 )
 """Matches a message that quotes such an error, as a retry loop's may. It is narrower, because the class is known."""
 
@@ -139,7 +139,7 @@ def why_unknown(error: BaseException, unknown_errors: Collection[str]) -> str | 
 
 def names_interruption(error: str) -> bool:
     """Return True if the text of another process's error implies an unknown outcome, or masks its cause."""
-    return any(pattern.search(error) for pattern in (_REPORTED, _GATEWAY_TEXT, _MASKED))
+    return any(pattern.search(error) for pattern in (_REPORTED, _QUOTED, _GATEWAY_TEXT, _MASKED))
 
 
 def _names_of(error: BaseException) -> Iterator[str]:

@@ -1914,8 +1914,8 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: an abandoned step is recorded before the code continues",
         "durable/workflow_context.py",
-        "await self._record_abandoned()",
-        "pass",
+        "self._in_cell and execution.abandoned and not self._main.over:",
+        "False:",
         "live/durable/test_second_payments.py::test_an_abandoned_step_is_recorded_before_the_cell_sees_the_timeout",
     ),
     Guard(

@@ -215,7 +215,7 @@ def test_a_replayed_error_has_its_class_message_and_attributes(replayed, monkeyp
 
     async def reads(run, _):
         try:
-            await run.step("read", function, replay=replay)
+            await run.step("read", function, replay=replay, failed_on=ValueError)
         except Exception as caught:  # noqa: BLE001 - any of them
             seen.append(visible(caught))
 

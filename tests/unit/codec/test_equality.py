@@ -226,6 +226,12 @@ DIFFERENT = [
 ]  # fmt: skip
 
 
+def test_the_kind_of_a_tables_index_does_not_make_another_step():
+    tables = [pd.DataFrame({"cents": [5, 7]}, index=index) for index in (range(2), [0, 1], [1, 0])]
+    ranged, listed, other = (step_call("pay", print, (table,)).digest for table in tables)
+    assert ranged == listed != other
+
+
 @pytest.mark.parametrize(("one", "other"), [*EQUAL, *DIFFERENT], ids=repr)
 def test_two_calls_are_one_step_exactly_if_their_values_are_equal(one, other):
     def digests(value):

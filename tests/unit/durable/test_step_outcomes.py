@@ -132,6 +132,7 @@ def test_an_interruption_is_unknown(error):
     [
         ("context deadline exceeded", True), ("server closed the connection", True), ("unexpected EOF", True),
         ("Unexpected end of JSON input", True), ("JSONDecodeError: Expecting value", True),
+        ("TypeError: fetch failed", True), ("Expecting value: line 1 column 1 (char 0)", True),
         ("HTTP 504", True), ("dial tcp: connection refused", False), ("card declined", False),
     ],
 )  # fmt: skip
