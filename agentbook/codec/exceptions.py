@@ -161,7 +161,8 @@ def error_from_stored(stored: JsonValue) -> BaseException:
         error, text = _from_parts(cls, fields), decode(fields["text"])
         if _text(error) != text and "state" in fields:
             names = {"__module__": cls.__module__, "__qualname__": cls.__qualname__, "_recorded_message": text}
-            error = _from_parts(type(cls.__name__, (_RecordedMessage, cls), names), fields)
+            with suppress(TypeError):  # the class cannot be subclassed, so only its message is lost
+                error = _from_parts(type(cls.__name__, (_RecordedMessage, cls), names), fields)
         if "cause" in fields:
             error.__cause__ = error_from_stored(fields["cause"])
     except JournalError:

@@ -1,7 +1,8 @@
-"""The digest by which a step's arguments are identified. Values that are equal in Python have the same one.
+"""The digest by which a step's arguments are identified.
 
 Serialization keeps details that ``==`` ignores, such as the trailing zeros of a decimal or the zone of an instant. A
-trip through a database changes those, and must not make a repeated payment look like a new one.
+trip through a database changes those, and must not make a repeated payment look like a new one. So this digest omits
+them. The cells of a table keep their types, as for `DataFrame.equals`.
 """
 
 from __future__ import annotations
