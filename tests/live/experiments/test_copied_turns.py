@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import pytest
 from processes import wait_until
@@ -185,7 +185,10 @@ def test_a_holder_that_was_overtaken_leaves_the_task_for_the_later_turns(book):
         fork = run.fork("fork", at=-1, code=looker)
         assert reached.wait(30)
         book.service.call(overtake)
-    assert fork.wait(30) == "Done."
+    answer = None
+    with suppress(TimeoutError):
+        answer = fork.wait(30)
+    assert answer == "Done."
     assert next(claim for claim in claims(fork) if claim.iteration == 2).delivery > 1
 
 

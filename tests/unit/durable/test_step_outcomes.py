@@ -97,7 +97,7 @@ CUT = [
     made("redis.exceptions.ConnectionError")(), made("stripe.APIConnectionError")(), made("bank.GatewayTimeout")(),
     subprocess.TimeoutExpired("pay", 1), subprocess.CalledProcessError(-9, "pay"), smtplib.SMTPServerDisconnected(),
     subprocess.CalledProcessError(137, "sh -c pay"), subprocess.CalledProcessError(124, "timeout 9 pay"),
-    ToolError("OutcomeUnknown", "the call of an inner run timed out"), made("tornado.HTTPStreamClosedError")(),
+    ToolError("OutcomeUnknown", "an inner run got no response"), made("tornado.HTTPStreamClosedError")(),
     urllib.error.HTTPError("", 504, "gateway", {}, None), caused_by(TimeoutError(), ConnectionRefusedError()),
     urllib.error.HTTPError("", 502, "gateway", {}, None), handled_after(ConnectionRefusedError(), TimeoutError()),
     holding(http_status=504), holding(code=599), holding(response={"ResponseMetadata": {"HTTPStatusCode": 502}}),
