@@ -131,7 +131,7 @@ async def test_an_interrupted_function_halts_every_time_and_never_restarts(runs,
     halt = await outcome(run.step("charge", runs.does("charge", error), 42))
     assert isinstance(halt, ResumeHalt)
     assert (halt.run, halt.subject, halt.name) == (runs.id, runs.key("charge"), "charge")
-    assert halt.cause == f"{type(error).__name__}: {error}"
+    assert halt.cause == f"{type(error).__name__}: {error}".removesuffix(": ")
     assert halt.input == {"args": [42], "kwargs": {}}
     assert halt.__cause__ is error
     assert await runs.told("charge") == ["start", "unknown"]
@@ -139,7 +139,7 @@ async def test_an_interrupted_function_halts_every_time_and_never_restarts(runs,
         run = await runs.holder()
     halt = await outcome(run.step("charge", runs.does("charge"), 42))
     assert isinstance(halt, ResumeHalt)
-    assert halt.cause == f"{type(error).__name__}: {error}"
+    assert halt.cause == f"{type(error).__name__}: {error}".removesuffix(": ")
     assert runs.starts == ["charge"]
 
 
