@@ -1,4 +1,4 @@
-"""The digest by which a step's arguments are identified.
+"""The digest by which a repeated call is recognized.
 
 Serialization keeps details that ``==`` ignores, such as the trailing zeros of a decimal or the zone of an instant. A
 trip through a database changes those, and must not make a repeated payment look like a new one. So this digest omits

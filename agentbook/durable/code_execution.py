@@ -387,6 +387,7 @@ class MatchedSteps:
         first_requests: what identifies the first model request of each adapter's invocation, by its steps' prefix.
         requests: how it asked for each step, by name in the journal.
         first_callers: the task that made a safe call first.
+        first_digests: the digest of the first unsafe call with each name and `codec.value_digest`.
         first_variants: the first call with mutable values among equal ones: its name in the journal, and its values.
         mutating: the unsafe calls that have changed an argument or still may, by `argument_objects`.
         finished: the tasks that have received the outcome of each unsafe step.
@@ -394,8 +395,8 @@ class MatchedSteps:
     """
 
     __slots__ = (
-        "finished", "first_callers", "first_requests", "first_variants", "mutating", "requests", "runs", "shifts",
-        "values",
+        "finished", "first_callers", "first_digests", "first_requests", "first_variants", "mutating", "requests",
+        "runs", "shifts", "values",
     )  # fmt: skip
 
     def __init__(self, *, in_cell: bool) -> None:
@@ -404,6 +405,7 @@ class MatchedSteps:
         self.requests: dict[str, StepRequest] = {}
         self.first_requests: dict[str, Hashable] = {}
         self.first_callers: dict[Hashable, CodeTask] = {}
+        self.first_digests: dict[tuple[str, str], str] = {}
         self.first_variants: dict[tuple[str, str], tuple[str, Digests]] = {}
         self.mutating: dict[Hashable, StepCall] = {}
         self.finished: dict[str, list[CodeTask]] = {}

@@ -195,7 +195,7 @@ class StepCall(NamedTuple):
         for in_cell in (False, True) if other and self.agent is None else ():
             digest, _, stored = _digests(args, kwargs, *held_by(inner, in_cell=in_cell), keep=True)
             if digest == self.digest:
-                return codec.value_digest(from_json(to_json(stored).replace(own.encode(), other.encode())))
+                return codec.digest(from_json(to_json(stored).replace(own.encode(), other.encode())))
         return self.digest
 
     @property
@@ -395,11 +395,11 @@ def _digests(
             {name: stable_form(ARGUMENT + name, value, mutable) for name, value in kwargs.items()},
         ]
         stored = codec.encode(values, "arguments", stable=True)
-    digest = plain = codec.digest(stored) if stored is values else codec.value_digest(stored)
+    digest = plain = codec.digest(stored)
     if stable:
         values = [values, stable]
         stored = codec.encode(values, "arguments", stable=True)
-        digest = codec.value_digest(stored)
+        digest = codec.digest(stored)
     return digest, plain, None if stored is values and not keep else stored
 
 

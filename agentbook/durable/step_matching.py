@@ -83,6 +83,22 @@ def _work(call: StepCall) -> str | None:
     return f"{call.made_by and call.made_by.stored} {arguments[:16]}"
 
 
+def _runs_once(call: StepCall) -> bool:
+    return call.replay == "unsafe" and not (call.agent and call.agent.read_only)
+
+
+def _as_first_written(call: StepCall, matched: MatchedSteps) -> StepCall:
+    """Give an unsafe call the digest of the execution's first call with equal arguments, however they are written.
+
+    Records are matched exactly: a time in another zone is equal, but a step may return another result for it.
+    """
+    if not _runs_once(call):
+        return call
+    value = call.digest if call.typed is None else codec.value_digest(call.typed)
+    first = matched.first_digests.setdefault((call.asked, value), call.digest)
+    return call if first == call.digest else call._replace(digest=first)
+
+
 class _Variants:
     """Steps with an equal name and digest, and the mutable or unserializable values of each.
 
@@ -158,6 +174,7 @@ class StepMatcher:
         execution.order.note_call()
         matched = execution.matched
         call, classes = (call, None) if call.typed is None else self._with_recorded_classes(call)
+        call = _as_first_written(call, matched)
         same_values, digests = matched.values.identify(call.mutable) if call.mutable else ((), {})
         arguments = call.asked, call.digest, same_values
         call, counter = self._counted(call, arguments, task, execution)
@@ -218,8 +235,7 @@ class StepMatcher:
         """Match a call whose argument classes have changed: return it with its recorded digest, and those classes."""
         classes = classes_in(call.typed)
         for earlier in self._classes.get(call.asked, ()) if call.what not in self._index else ():
-            digest = earlier != classes and codec.value_digest(as_of(call.typed, earlier))
-            if digest and (call.asked, digest) in self._index:
+            if earlier != classes and (call.asked, digest := codec.digest(as_of(call.typed, earlier))) in self._index:
                 return call._replace(digest=digest), earlier
         self._note_classes(call.asked, classes)
         return call, classes
@@ -232,7 +248,7 @@ class StepMatcher:
         self, call: StepCall, arguments: Hashable, task: CodeTask, execution: CodeExecution
     ) -> tuple[StepCall, Hashable | None]:
         """Return the call, and the key of the counter that numbers equal calls. Unsafe steps have no counter: None."""
-        if call.replay == "unsafe" and not (call.agent and call.agent.read_only):
+        if _runs_once(call):
             return call, None
         if call.agent is not None or call.attached:
             return call, arguments

@@ -174,7 +174,7 @@ def _check_arguments(statement: Statement, arguments: Arguments) -> None:
         raise ConfigError('Invalid arguments: expected a list, or {"args": [...], "kwargs": {...}}.')
     if statement.kind != "step" or statement.input_sha256 is None:
         raise ConfigError(f"This proof has no digest of a step's arguments: it is of kind {statement.kind}.")
-    if codec.value_digest(codec.encode([[*args], kwargs], "arguments")) != statement.input_sha256:
+    if codec.digest(codec.encode([[*args], kwargs], "arguments")) != statement.input_sha256:
         raise InvalidProof(
             "The proof is authentic, but the step's digest is not that of these arguments. Pass them as the step "
             "received them, by position or by keyword. The digest of a closure also covers its variables.",

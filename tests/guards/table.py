@@ -1290,9 +1290,9 @@ _SECOND_PAYMENTS = (
     ),
     Guard(
         "second payments: equal values that are serialized differently",
-        "durable/step_functions.py",
-        "if stored is values else codec.value_digest(stored)",
-        "",
+        "durable/step_matching.py",
+        "call = _as_first_written(call, matched)",
+        "pass",
         "live/durable/test_steps.py::test_a_payment_is_not_repeated_for_an_amount_that_is_written_differently",
     ),
     Guard(

@@ -85,6 +85,14 @@ async def test_an_abandoned_step_is_recorded_before_the_cell_sees_the_timeout(bo
     assert isinstance(await outcome(successor, invoice(bank), takeover=True), StepMismatch)
 
 
+async def test_a_payment_that_has_lost_a_race_is_recorded_before_the_cell_continues(book, new_book):
+    bank = Bank()
+    tasks = Task("card", bank.charge, "card", 0.7), Task("timer", int, replay="safe")
+    successor = await asyncio.to_thread(new_book)
+    await in_cell(book, lambda run: run.first_completed("race", *tasks))
+    assert isinstance(await outcome(successor, invoice(bank), takeover=True), StepMismatch)
+
+
 async def test_a_result_that_a_timeout_only_delayed_blocks_nothing_in_a_new_book(book, new_book):
     bank = Bank()
     await in_cell(book, times_out(bank, single_task))

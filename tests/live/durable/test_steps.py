@@ -6,7 +6,7 @@ import enum
 import functools
 import math
 import threading
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
 
 import pydantic
@@ -492,16 +492,24 @@ async def test_a_repeated_event_is_handled_once_with_a_warning(runs):
     assert await runs.told("one") == ["start", "value"]
 
 
-async def test_a_payment_is_not_repeated_for_an_amount_that_is_written_differently(runs):
+@pytest.mark.parametrize(("first", "second"), [(Decimal("9.9"), Decimal("9.90")), (10, Decimal("10.0"))])
+async def test_a_payment_is_not_repeated_for_an_amount_that_is_written_differently(runs, first, second):
     run, paid = await runs.holder("pauses"), []
 
     def pay(amount):
         paid.append(amount)
 
-    await run.step("pay", pay, Decimal("9.9"))
+    await run.step("pay", pay, first)
     with pytest.warns(UserWarning, match="'pay' is recorded with equal arguments"):
-        await run.step("pay", pay, Decimal("9.90"))
+        await run.step("pay", pay, second)
     assert len(paid) == 1
+
+
+async def test_a_safe_step_runs_again_for_the_same_instant_in_another_zone(runs):
+    noon = datetime(2026, 1, 1, 12, tzinfo=UTC)
+    for hours in (0, 9):
+        run, local = await runs.holder("in_place"), noon.astimezone(timezone(timedelta(hours=hours)))
+        assert await run.step("show", format, local, "%H", replay="safe") == str(12 + hours)
 
 
 async def test_a_cell_may_be_edited_and_run_again_with_a_renamed_function(runs):

@@ -3,7 +3,6 @@
 import collections
 import datetime
 import enum
-import functools
 import json
 import math
 import random
@@ -20,7 +19,7 @@ from pydantic_core import from_json, to_json
 from repetitions import times
 from unit.codec_types import Color, Frozen, Pair, Point, spelled
 
-from agentbook.codec import canonical, decode, digest, encode, equal
+from agentbook.codec import canonical, decode, digest, encode, equal, value_digest
 from agentbook.durable.step_functions import step_call
 from agentbook.errors import ValueNotJournalable
 
@@ -226,17 +225,14 @@ DIFFERENT = [
 ]  # fmt: skip
 
 
-def test_the_kind_of_a_tables_index_does_not_make_another_step():
+def test_the_value_digest_ignores_the_kind_of_a_tables_index():
     tables = [pd.DataFrame({"cents": [5, 7]}, index=index) for index in (range(2), [0, 1], [1, 0])]
-    ranged, listed, other = (step_call("pay", print, (table,)).digest for table in tables)
+    ranged, listed, other = (value_digest(encode(table)) for table in tables)
     assert ranged == listed != other
 
 
 @pytest.mark.parametrize(("one", "other"), [*EQUAL, *DIFFERENT], ids=repr)
-def test_two_calls_are_one_step_exactly_if_their_values_are_equal(one, other):
-    def digests(value):
-        return step_call("pay", print, ([value],)).digest, step_call("pay", functools.partial(print, to=value)).digest
-
+def test_the_value_digest_ignores_only_what_equality_ignores(one, other):
     is_equal = any(one is pair[0] and other is pair[1] for pair in EQUAL)
     assert not is_equal or one == other
-    assert [a == b for a, b in zip(digests(one), digests(other), strict=True)] == [is_equal, is_equal]
+    assert (value_digest(encode([one])) == value_digest(encode([other]))) == is_equal
