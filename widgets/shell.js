@@ -85,7 +85,9 @@ function freeze(root) {
   root.querySelectorAll(".ab-counting, .ab-caret").forEach((node) => node.remove());
   root.querySelectorAll("button:not([aria-expanded], .ab-copy)").forEach((button) => (button.disabled = true));
   const say = (node, text) => node.textContent !== text && node.replaceChildren(text);
-  root.querySelectorAll(".ab-tone-busy").forEach((node) => say(node, "○ was running"));
+  // A running run has another tone while its holder is not responding.
+  const isRunning = (node) => node.matches(".ab-tone-busy") || node.textContent.startsWith("● running");
+  [...root.querySelectorAll(".ab-state, .ab-tone-busy")].filter(isRunning).forEach((node) => say(node, "○ was running"));
   root.querySelectorAll(".ab-running small, .ab-how.ab-is-running").forEach((node) => say(node, "was running"));
 }
 

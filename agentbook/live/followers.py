@@ -619,14 +619,17 @@ class LiveRuns:
             await self._ready.wait()
             while True:
                 self._changed.clear()
-                for changed in list(self._listeners.values()):
-                    changed()
+                self._notify()
                 async with self._reading_asks:
                     await self._read_asks()
                 await self._read_answers()
                 await self._count()
                 await self._changed.wait()
                 await asyncio.sleep(_RUNS_BATCH_SECONDS)
+
+    def _notify(self) -> None:
+        for changed in list(self._listeners.values()):
+            changed()
 
     async def _read(self) -> None:
         connection = self._book.connection
@@ -721,6 +724,7 @@ class LiveRuns:
         while True:
             if (trouble := _trouble(self._book)) != self._trouble:
                 self._trouble = trouble
+                self._notify()  # `_watch` may be blocked in a read
                 self._changed.set()
             await asyncio.sleep(_CONNECTION_SECONDS)
 

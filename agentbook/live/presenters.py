@@ -88,6 +88,8 @@ class LiveGraph:
         self._listeners.pop(key, None)
 
     def _changed(self) -> None:
+        if self._live.live.trouble:
+            self._publish(self._sent)  # `_draw` may be blocked in a read
         self._dirty.set()
         if self._redrawing is None or self._redrawing.done():
             self._redrawing = asyncio.create_task(self._redraw(), name=f"graph {self._live.live.run}")
@@ -112,7 +114,12 @@ class LiveGraph:
         async with self._drawing:
             timeline = self._live.timeline
             drawn = await asyncio.to_thread(lambda: with_children(draw(timeline), timeline, self._graph_of))
-        if (message := graph.graph(drawn, timeline)) != self._sent:
+        self._publish(graph.graph(drawn, timeline))
+
+    def _publish(self, message: Message) -> None:
+        if self._live.live.trouble and self._sent:  # keep the last drawing: a new one lacks the sub-agents
+            message = {**self._sent, "head": to_json(self._live.timeline.head)}
+        if message != self._sent:
             self._sent = message
             for send in list(self._listeners.values()):
                 send(message)

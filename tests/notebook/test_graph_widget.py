@@ -137,3 +137,29 @@ def test_each_view_reports_a_server_outage_until_it_ends(kernel):
     kernel.open_gate("outlives")
     assert kernel.value("await run") == "'done'"
     kernel.until(lambda: told(kernel, graph, "graph")[-1]["head"]["status"] == "completed")
+
+
+@pytest.mark.parametrize("view", ["dashboard", "graph"])
+def test_a_view_reports_an_outage_that_blocks_one_of_its_reads(kernel, view):
+    # The dashboard polls a cell's run, and the graph a sub-agent, more often than a frozen server is detected.
+    cell = kernel.execute(
+        "async with book.run('polled') as polled:\n"
+        "    await polled.step('read', str, replay='safe')\n"
+        "from agentbook import sub_agent\n"
+        f"script = ScriptedModel([ToolCall('ask', {{'input': '{view}'}}), 'done'])\n"
+        f"parent = Agent('{view}', model=script, tools=[sub_agent('ask', 'Ask it.', holder)])\n"
+        f"run = book.start(parent, 'x', run_id='{view}')"
+    )
+    assert not cell.errors, cell.errors[0]
+    shown = {"dashboard": kernel.execute("%agentbook").dashboard, "graph": kernel.execute(f"%graph {view}").graph}
+    ask(kernel, shown["dashboard"], type="snapshot")
+    kernel.until(lambda: drawn(kernel, shown["graph"], "hold"))
+    server = int(kernel.value(PROCESSES)[1:-1].split(",")[0])
+    os.kill(server, signal.SIGSTOP)
+    try:
+        kernel.until(lambda: gone(kernel, shown[view]))
+    finally:
+        os.kill(server, signal.SIGCONT)
+        kernel.open_gate(view)
+    assert kernel.value("await run") == "'done'"
+    kernel.until(lambda: not gone(kernel, shown[view]))

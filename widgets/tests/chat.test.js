@@ -486,3 +486,11 @@ test("where no front end tells, a kernel's silence is said while its run is at w
   model.tell({ type: "alive" });
   assert.equal(el.querySelector(".ab-busy").hidden, true);
 });
+
+test("a run whose holder was not responding is not shown as running after the kernel is lost", () => {
+  const { model, el, close } = open({ frame: { title: "payer", state: "running · kernel 7 is not responding", tone: "you" } });
+  model.others.get("comm_live_update")();
+  const shown = el.querySelector(".ab-state").textContent;
+  close();
+  assert.equal(shown, "○ was running");
+});
