@@ -64,7 +64,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from agentbook.notices import how_to_answer, how_to_resolve, one_message
+from agentbook.notices import how_to_answer, how_to_resolve, one_message, what_happened
 
 TYPE_CHECKING = False  # importing `typing` would take most of the time of ``import agentbook``
 if TYPE_CHECKING:
@@ -257,7 +257,7 @@ class StepMismatch(ReplayMismatch):
     Attributes:
         recorded: The name of the recorded step.
         attempted: The name of the call that was not started. Empty if the code ended without the recorded step.
-        abandoned: True if a timeout or cancellation abandoned the recorded step while it was in flight.
+        abandoned: True if a timeout, a cancellation or an agent's failure hid the recorded step's result.
         arguments: The redacted arguments of the refused step, one ``name=value`` per line.
         run: The run id, once the error has left a ``book.run`` block. Otherwise empty.
     """
@@ -527,10 +527,12 @@ class RunFailed(Failure):
         self, run: str, error_type: str, error_message: str, reason: str | None = None, location: str | None = None
     ) -> None:
         raised = f" · raised at {location}" if location else ""
-        super().__init__(
-            f"Run {run} failed: {error_type}: {error_message}{raised} (see run.timeline, or `agentbook show {run}`. "
-            "To try again, use a new run id; that repeats every call, including unsafe ones.)"
+        advice = (
+            f" (see run.timeline, or `agentbook show {run}`. To try again, use a new run id; that repeats every call, "
+            "including unsafe ones.)"
         )
+        is_child = "~" in run  # its parent chooses its id, and the parent's model may read this message
+        super().__init__(f"Run {run} failed: {error_type}: {error_message}{raised}{'' if is_child else advice}")
         self.run = run
         self.error_type = error_type
         self.error_message = error_message
@@ -675,7 +677,7 @@ class ResumeHalt(Paused):
         attempted_at: str = "", partial: Sequence[object] = (), seq: int = 0, key: str = "",
     ) -> None:  # fmt: skip
         super().__init__(
-            f"{name} of run {run} may or may not have happened ({subject}){': ' + cause if cause else ''}. "
+            f"{name} of run {run} {what_happened(cause)} ({subject}){': ' + cause if cause else ''}. "
             f"Record the outcome: {how_to_resolve(run, subject)}"
         )
         self.run = run

@@ -131,6 +131,16 @@ def is_notice(text: str) -> bool:
     return text.startswith(PREFIX) or f": {AgentbookWarning.__name__}: " in text
 
 
+NOT_EXECUTED = "it may repeat another call"
+NOT_STORED = "its result cannot be stored"
+
+
+def what_happened(cause: str) -> str:
+    """Say what is known about a halted call, given the cause of its halt as ``ErrorType: message``."""
+    known = {NOT_EXECUTED: "was not executed", NOT_STORED: "has happened"}
+    return known.get(cause.partition(": ")[2].partition(": ")[0], "may or may not have happened")
+
+
 def how_to_resolve(run: str, subject: str) -> str:
     root = run.partition("~")[0]
     return (

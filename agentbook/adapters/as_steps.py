@@ -68,8 +68,7 @@ def turn_label(turn: int, retries: int) -> str:
 
 
 def count_in(run: WorkflowContext, what: str) -> int:
-    run._execution.counts[what] += 1
-    return run._execution.counts[what]
+    return run._execution.count(what) + 1
 
 
 def named_step(name: str, args: str, work: WithRole[[], Any]) -> StepCall:

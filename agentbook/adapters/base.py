@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import re
-import threading
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Mapping
 from concurrent import futures
@@ -34,6 +33,7 @@ from agentbook.adapters.calls import (
     RunningCall,
     ToolPolicy,
     digest,
+    entered_in_thread,
     on_loop,
     running_call,
     stream_proxy,
@@ -49,18 +49,17 @@ from agentbook.adapters.unstored_state import (
     warn,
     warn_changed_deps,
     warn_lost_type,
-    without_journal,
 )
-from agentbook.book import Book, current
-from agentbook.book.book import current_or_open, open_books
+from agentbook.book.book import Book, current, current_or_open, open_books
+from agentbook.book.run import hides_effects
 from agentbook.book.run_blocks import CellRun, _watched, enclosing_run, entering_other_run, visit
 from agentbook.codec.schemas import FOR_STAFF
 from agentbook.durable import gate, step_functions
 from agentbook.durable.approval_edits import schema_of, with_changes
 from agentbook.durable.approvals import REFUSED
-from agentbook.durable.code_execution import CodeExecution
-from agentbook.durable.code_tasks import UserLoop
-from agentbook.durable.other_runs import admit_run
+from agentbook.durable.code_execution import is_replayed_code
+from agentbook.durable.code_tasks import CodeTask, UserLoop
+from agentbook.durable.other_runs import admit_run, note_outcome
 from agentbook.durable.provenance import Provenance, provenance_of
 from agentbook.durable.reconcilers import fence_argument, has_no_effect
 from agentbook.durable.step_functions import Reconcile, StepCall
@@ -81,7 +80,14 @@ from agentbook.experiments.forks import refuse_in_fork
 from agentbook.failpoints import substituted
 from agentbook.ids import check_run_id, step_key
 from agentbook.journal.approval_requests import approval_id, approval_prompt, call_text, changed_arguments, verdict
-from agentbook.journal.error_outcomes import OwnErrorChain, classify, names_interruption, why_unknown
+from agentbook.journal.error_outcomes import (
+    CallScope,
+    EffectScope,
+    classify,
+    names_interruption,
+    note_effect,
+    why_unknown,
+)
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import ADAPTER, Answer, OnUnknown, Replay, Resolution, Role, StepAttempt, StepValue
 from agentbook.journal.repeated_calls import UNSEEN
@@ -94,12 +100,13 @@ from agentbook.worker.event_loops import within_run
 from agentbook.wrappers import reduce_state, reducers, register_wrapper
 
 __all__ = [
-    "RECORDED", "AdapterCall", "AdapterReply", "AdapterResult", "AgentSession", "AnswerStopped", "CallerStep",
-    "ConversationTurn", "DeferredCalls", "DepsSnapshot", "InvocationCheck", "MissingExtra", "OnUnknown", "Replay",
-    "RequestLimitReached", "RunningCall", "Sent", "ServerSessions", "SessionAgent", "ToolPolicy", "as_json",
-    "check_run_id", "digest", "entering_other_run", "is_serializable", "is_table_or_picture", "names_interruption",
-    "reduce_state", "reducers", "register_wrapper", "running_call", "schema_of", "stream_proxy", "typed_fields",
-    "variable_name", "warn", "warn_changed_deps", "warn_lost_type", "with_changes", "without_journal",
+    "RECORDED", "AdapterCall", "AdapterReply", "AdapterResult", "AgentSession", "AnswerStopped", "CallScope",
+    "CallerStep", "ConversationTurn", "DeferredCalls", "DepsSnapshot", "InvocationCheck", "MissingExtra", "OnUnknown",
+    "Replay", "RequestLimitReached", "RunningCall", "Sent", "ServerSessions", "SessionAgent", "ToolPolicy", "as_json",
+    "check_run_id", "current_or_open", "digest", "entering_other_run", "hides_effects", "is_replayed_code",
+    "is_serializable", "is_table_or_picture", "names_interruption", "note_effect", "note_outcome", "reduce_state",
+    "reducers", "register_wrapper", "running_call", "schema_of", "stream_proxy", "typed_fields", "variable_name",
+    "warn", "warn_changed_deps", "warn_lost_type", "with_changes",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -144,7 +151,7 @@ class AgentSession:
         self._in_flight: dict[asyncio.Task[Any], asyncio.Event] = {}
         self._holds_run, self._closed, self._step_failed = owns_run, False, False
         self._replied_seq, self._identity, self._is_named = 0, "", False
-        self._execution: CodeExecution | None = None
+        self._caller: CodeTask | None = None
         self._made_by: Provenance | None = None
         self._request: Callable[[], ModelRequest | None] = lambda: None
         self.redact(keys())
@@ -202,26 +209,17 @@ class AgentSession:
     def open_sync(cls, agent: str, run_id: str, *, book: Book | None = None) -> Generator[Self]:
         """Like `open`, for synchronous code. The session gets an event loop in a thread of its own."""
         refuse_in_fork(f"enter run {run_id}", run_id)  # the thread does not inherit the caller's context
-        opened, released, closed = futures.Future[Self](), futures.Future[None](), futures.Future[None]()
-        caller = contextvars.copy_context()
+        caller, scope = contextvars.copy_context(), EffectScope()
 
-        async def hold() -> None:
-            try:
-                await asyncio.create_task(admit_run(run_id), context=caller)
+        @asynccontextmanager
+        async def admitted() -> AsyncGenerator[Self]:
+            await asyncio.create_task(admit_run(run_id), context=caller)
+            with scope:
                 async with cls.open(agent, run_id, book=book) as session:
-                    opened.set_result(session)
-                    await asyncio.wrap_future(released)
-                closed.set_result(None)
-            except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
-                (closed if opened.done() else opened).set_exception(error)
+                    yield session
 
-        threading.Thread(target=asyncio.run, args=(hold(),), name=f"session {run_id}", daemon=True).start()
-        try:
-            yield opened.result()
-        finally:
-            released.set_result(None)
-            if opened.done() and opened.exception() is None:
-                closed.result()
+        with entered_in_thread(admitted(), f"session {run_id}") as session:
+            yield session
 
     def call(self, method: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call an async method of the session from synchronous code in any other thread, and wait for its value."""
@@ -322,7 +320,7 @@ class AgentSession:
 
     async def _read_turns(self) -> None:
         """Load this invocation's recorded replies. A retry discards the reply that made the loop fail."""
-        self._execution = self._run._execution  # in a cell, only a call on the run's loop knows its block
+        self._caller = self._run._caller()  # in a cell, only a call on the run's loop knows its block
         own = {name: step for name, step in self._facts.steps.items() if self._owns(name)}
         parse = partial(as_steps.TURN_STEP.fullmatch, pos=len(self._scope))
         found = [(name, step, at) for name, step in own.items() if (at := parse(name))]
@@ -348,7 +346,7 @@ class AgentSession:
         Raises:
             OperationRejected: (``run_conflict``) another request has received the reply that was recorded for this one.
         """
-        if self._execution and (part := repetitions.note_request(self._execution, self._scope, kind, given, recorded)):
+        if self._caller and (part := repetitions.note_request(self._caller, self._scope, kind, given, recorded)):
             raise OperationRejected(as_steps.SHIFTED.format(run=self.run_id, part=part), "run_conflict")
 
     def recorded_reply(self, turn: int) -> AdapterReply | None:
@@ -477,7 +475,7 @@ class AgentSession:
             return stored_result(AdapterResult(error=ToolError("NotStarted", as_steps.NOT_STARTED)))
         running_call.set(RunningCall(self._run._steps.key(name), report_late, changed_arguments(self._decision(name))))
         try:
-            with OwnErrorChain():
+            with CallScope():
                 return stored_result(await work())
         except Exception as error:
             if (call.policy.replay, call.policy.on_unknown) == ("unsafe", "halt") and classify(error) == "failed":
@@ -491,7 +489,7 @@ class AgentSession:
         Put it around an unsafe tool's function if the library turns these errors into results.
         """
         try:
-            with OwnErrorChain():
+            with CallScope():
                 yield
         except errors as error:
             if (why := why_unknown(error, self._run._context.settings.unknown_errors)) is not None:
@@ -601,15 +599,19 @@ class AgentSession:
     def within_call(self, call: AdapterCall) -> Generator[None]:
         """Wrap the library's hooks around a call. Agents that they start, outside of steps, are nested in the call.
 
-        If the block raises after the tool has returned, the model needs an approval to call that tool again.
+        If the block raises after the tool has returned, `note_unseen` applies.
         """
         try:
             with self._within(self.name_of(call)):
                 yield
         except Exception:
-            if (name := self._returned.get(self.name_of(call))) is not None:
-                self._undelivered[name] = call.turn
+            self.note_unseen(call)
             raise
+
+    def note_unseen(self, call: AdapterCall) -> None:
+        """Note that the model will not read a call's result. It then needs an approval to repeat an unsafe tool."""
+        if (name := self._returned.get(self.name_of(call))) is not None:
+            self._undelivered[name] = call.turn
 
     async def step(self, name: str, work: Work[T], *, labelled: bool = False, operation: str | None = None) -> T:
         """Run idempotent work as a safe step, such as listing a server's tools. A replay returns the recorded value.
@@ -790,13 +792,11 @@ class AgentSession:
 
     @contextmanager
     def _noting_failure(self) -> Generator[None]:
-        """Remember the invocation if the block raises: in a retry, the model will not know of its tool calls."""
         try:
             yield
         except BaseException:
-            if self._execution is not None:
-                self._execution.failed_agents += ((self._scope, self._identity),)
-                self._execution.unmatched.give_up(self._scope.removesuffix("/"))
+            if self._caller is not None:
+                repetitions.note_failure(self._run, self._caller, self.agent, self._scope, self._identity)
             raise
 
     async def _is_new_try(self, name: str, pinned_before: int) -> bool:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
+import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Mapping, Sequence
 from concurrent.futures import Future, InvalidStateError
-from contextlib import contextmanager, suppress
+from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from types import MappingProxyType
@@ -15,6 +16,7 @@ from typing import Any, Generic, NamedTuple, Self, TypeVar, cast, get_args
 from pydantic import JsonValue
 
 from agentbook import codec
+from agentbook.durable.code_tasks import UserLoop
 from agentbook.durable.step_functions import Reconcile
 from agentbook.errors import ConfigError, NotStarted, OutcomeUnknown, ToolError, UsageError
 from agentbook.journal.records import OnUnknown, Replay
@@ -159,11 +161,14 @@ class CallerStep(Generic[T]):
         self._renew()
 
     @staticmethod
-    def refuse_blocking(loop: asyncio.AbstractEventLoop) -> None:
-        """Raise UsageError if the caller runs on `loop`, where waiting for that loop would never end."""
+    def refuse_blocking(loop: asyncio.AbstractEventLoop | None = None) -> None:
+        """Raise UsageError if the caller runs on `loop` or on a book's, where waiting for a step would never end."""
         with suppress(RuntimeError):
-            if asyncio.get_running_loop() is loop:
-                raise UsageError("Cannot block the session's own event loop. Use `await` or `async with` here.")
+            if (running := asyncio.get_running_loop()) is loop or isinstance(running, UserLoop):
+                raise UsageError(
+                    "Cannot block the event loop that records this call. Use `async with`, and within it async tools "
+                    "and clients, or call synchronous ones with `await asyncio.to_thread(…)`."
+                )
 
     def advance(self, error: BaseException | None = None) -> bool:
         """Start the step, or hand in `result` or the `error` of its work. Return `needed`, or raise the step's error.
@@ -291,6 +296,30 @@ def stream_proxy(stream: T, events: AsyncIterator[object], **overrides: object) 
 def digest(value: object) -> str:
     """Return a digest of any value's JSON form. NaN and infinity count as their names."""
     return codec.digest(json.loads(json.dumps(as_json(value)), parse_constant=str))
+
+
+@contextmanager
+def entered_in_thread(manager: AbstractAsyncContextManager[T], name: str) -> Generator[T]:
+    """Keep an async context manager open on the event loop of a new thread. It does not see the block's error."""
+    CallerStep.refuse_blocking()
+    opened, released, closed = Future[T](), Future[None](), Future[None]()
+
+    async def hold() -> None:
+        try:
+            async with manager as value:
+                opened.set_result(value)
+                await asyncio.wrap_future(released)
+            closed.set_result(None)
+        except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
+            (closed if opened.done() else opened).set_exception(error)
+
+    threading.Thread(target=asyncio.run, args=(hold(),), name=name, daemon=True).start()
+    try:
+        yield opened.result()
+    finally:
+        released.set_result(None)
+        if opened.done() and opened.exception() is None:
+            closed.result()
 
 
 def on_loop(loop: asyncio.AbstractEventLoop, function: Callable[..., Any]) -> Callable[..., Awaitable[object]]:

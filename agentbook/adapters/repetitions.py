@@ -16,7 +16,9 @@ from typing import NamedTuple
 from agentbook import codec
 from agentbook.adapters.calls import AdapterCall
 from agentbook.durable import gate
-from agentbook.durable.code_execution import CodeExecution
+from agentbook.durable.code_execution import execution_of
+from agentbook.durable.code_tasks import CodeTask
+from agentbook.durable.other_runs import call_soon
 from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.ids import step_key
 from agentbook.journal.repeated_calls import RepeatCheck, calls_in_failed_sagas, calls_of_invocation
@@ -48,12 +50,26 @@ def invocation_digest(agent: str | None, identity: str, number: int) -> str:
 
 
 def note_request(
-    execution: CodeExecution, scope: str, kind: str, given: Mapping[str, str], recorded: Mapping[str, str] | None
+    caller: CodeTask, scope: str, kind: str, given: Mapping[str, str], recorded: Mapping[str, str] | None
 ) -> str | None:
     """Note a request of the invocation `scope`. Takes the arguments of `ShiftedCalls.shifted`, and returns the same."""
     work = sorted((name, digest) for name, digest in given.items() if name not in _IGNORED_PARTS)
-    execution.matched.first_requests.setdefault(scope, (kind, *work))
-    return execution.matched.shifts.shifted(kind, given, recorded)
+    matched = execution_of(caller).matched
+    matched.first_requests.setdefault(scope, (kind, *work))
+    return matched.shifts.shifted(kind, given, recorded)
+
+
+def note_failure(run: WorkflowContext, caller: CodeTask, agent: str, scope: str, identity: str) -> None:
+    """Note that an invocation has raised: neither its caller nor the next model knows of its calls. Thread-safe."""
+    execution, step = execution_of(caller), scope.removesuffix("/")
+
+    def note() -> None:
+        execution.failed_agents += ((scope, identity),)
+        execution.unmatched.give_up(step)
+        if any(calls_of_invocation(run._journal.writer.fold, scope, is_retried=False)):
+            run._abandon([step], caller, agent)
+
+    call_soon(execution, note)
 
 
 async def approval_for(
@@ -66,6 +82,8 @@ async def approval_for(
     earlier = [*(await run._journal.gate_state(new)).earlier_calls, *calls_in_failed_sagas(fold, own.scope)]
     for scope, identity in run._execution.failed_agents:
         earlier += calls_of_invocation(fold, scope, is_retried=identity == own.identity)
+    if of_other_cells := tuple(f"{step}/" for step in fold.facts.abandoned if f"{step}/" != own.scope):
+        earlier += calls_of_invocation(fold, of_other_cells, is_retried=False)
     equal = list(_equal_invocations(run, own, call))
     if prefixes := (*(own.scope + name for name in call.repeats), *equal):
         earlier += calls_of_invocation(fold, prefixes, is_retried=True)

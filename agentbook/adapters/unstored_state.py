@@ -1,4 +1,4 @@
-"""Checks for state that the journal does not store: an agent's deps and options, lost types, and calls in a step.
+"""Checks for state that the journal does not store: an agent's deps and options, and lost types.
 
 Import these names from `base`.
 """
@@ -9,19 +9,16 @@ import dataclasses
 import math
 import warnings
 from collections import deque
-from collections.abc import Callable, Collection, Generator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection, Mapping
 from typing import Any, Protocol, cast
 
 from pydantic import BaseModel
 
 from agentbook.adapters.calls import AdapterCall, AdapterReply, digest
-from agentbook.book.run_blocks import enclosing_run
 from agentbook.durable.step_identity import is_serializable, stable_parts
-from agentbook.errors import OperationRejected, OutcomeUnknown
+from agentbook.errors import OperationRejected
 from agentbook.models.messages import Image
 from agentbook.notices import AgentbookWarning
-from agentbook.worker.event_loops import within_run
 
 _COMPUTED = "computed instructions"
 
@@ -224,24 +221,3 @@ def warn_changed_deps(tool: str) -> None:
         f"Tool {tool} changed the agent's deps when it ran. It is not run again, so the new deps lack "
         "that change. Return such state from the tool, or keep it in a database."
     )
-
-
-@contextmanager
-def without_journal(tool_calls: Callable[[], int]) -> Generator[None]:
-    """Enclose an agent that cannot open a session, because it runs inside a step or a tool.
-
-    If the agent raises after one of its tools has run, the enclosing unsafe call has not simply failed: repeating
-    it would repeat that tool. The exception keeps its type, and gets `OutcomeUnknown` as its cause.
-
-    Args:
-        tool_calls: returns the number of tool calls that have run so far.
-    """
-    before = tool_calls()
-    try:
-        yield
-    except Exception as error:
-        if enclosing_run() is None and within_run() and tool_calls() > before:
-            unknown = OutcomeUnknown("an agent failed after calling a tool, and its calls are not journaled")
-            unknown.__cause__, unknown.__context__ = error.__cause__, error.__context__
-            error.__cause__ = unknown
-        raise

@@ -283,8 +283,7 @@ class Agent(BaseAgent):
     @property
     def read_only(self) -> bool:
         """True if all its tools are safe, and none can start an unsafe step or another agent."""
-        tools = self.toolbox.values()
-        return all(entry.replay == "safe" and not (entry.wants_call or isinstance(entry, SubAgent)) for entry in tools)
+        return not any(map(may_be_unsafe, self.toolbox.values()))
 
     def specs(self) -> list[ToolSpec]:
         """Return the tool definitions for the model. With structured output, the last one is `final_answer`."""
@@ -322,6 +321,11 @@ def _check_tool(agent: str, entry: object) -> None:
             '@tool(replay="unsafe").'
         )
     raise ConfigError(f"Agent {agent}: {entry!r} is not a tool.")
+
+
+def may_be_unsafe(entry: Tool[..., object]) -> bool:
+    """Return whether a tool is unsafe, or can start an unsafe step or another agent."""
+    return entry.replay == "unsafe" or entry.wants_call or isinstance(entry, SubAgent)
 
 
 class SubAgent(Tool[..., object]):

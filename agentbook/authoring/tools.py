@@ -19,6 +19,7 @@ from pydantic_core import to_json
 from agentbook import codec
 from agentbook.codec.annotations import result_type_error
 from agentbook.codec.scalars import escape_surrogates
+from agentbook.durable.code_execution import is_replayed_code
 from agentbook.durable.code_fingerprints import Declared
 from agentbook.durable.reconcilers import fence_argument
 from agentbook.durable.step_functions import Reconcile, returns, routine_of
@@ -154,6 +155,13 @@ class Tool(Declared, Generic[P, R]):
         return self._signature.wants_call
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
+        """Call the function without journaling it. Raise ConfigError if it is unsafe and a replay would repeat it."""
+        if self.replay == "unsafe" and is_replayed_code():
+            raise ConfigError(
+                f"The unsafe tool {self.name} was not started: a direct call is not recorded, so a replay would repeat "
+                f"it. Use `await run.step({self.name!r}, {self.name}, …)`. If the calling code is journaled in another "
+                f"way, use {self.name}.function(…)."
+            )
         return self.function(*args, **kwargs)
 
     def __repr__(self) -> str:

@@ -17,7 +17,7 @@ from agentbook.book.loop_thread import awaited, interrupted, process_kind, refus
 from agentbook.book.outcome import info_of, settled, summary, until
 from agentbook.book.run_blocks import InCells
 from agentbook.book.starting import Starting, check_startable, is_read_only
-from agentbook.durable.other_runs import note_outcome, using_other_run
+from agentbook.durable.other_runs import admit_run, note_outcome, starts_of, using_other_run
 from agentbook.errors import JournalError, MissingExtra, OperationRejected
 from agentbook.experiments.batch import Batch, BatchRow, fields_of, read_table
 from agentbook.experiments.forks import fork_of_nothing, refuse_in_fork
@@ -29,6 +29,7 @@ from agentbook.journal.records import usage_in
 from agentbook.runs import control, storage
 from agentbook.runs.budgets import Budget
 from agentbook.runs.children import children_in
+from agentbook.runs.dispatching import has_hidden_effects
 from agentbook.runs.pending import asked_by, waiting_in
 from agentbook.runs.retention import made_unsafe_call
 from agentbook.runs.snapshots import AGENT_STEP, RunSnapshot
@@ -98,11 +99,16 @@ class Batches(InCells, Starting):
         """
         refuse_on_our_loops("book.map()")
         batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old, append)
+        self.service.call(admit_run, name, read_only=is_read_only(what))
         with self._executing(batch, budget, progress) as execution:
             try:
                 waited(execution)
             except KeyboardInterrupt:
                 raise interrupted(_stopped(batch)) from None
+            finally:
+                note_outcome(name, is_known=False)
+        if starts_of(name):
+            note_outcome(name, is_known=not self.service.call(_hides_effects, self.connection, batch))
         return batch.frame(index)
 
     async def amap(
@@ -115,10 +121,12 @@ class Batches(InCells, Starting):
         Cancelling this call starts no further rows. The rows in flight continue.
         """
         batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old, append)
-        async with using_other_run(name, read_only=is_read_only(what)):
+        async with using_other_run(name, read_only=is_read_only(what)) as effects:
             with self._executing(batch, budget, progress) as execution:
                 await awaited(execution, _stopped(batch))
-        note_outcome(name, is_known=all(row.status == "completed" for row in batch.rows))
+            if starts_of(name):
+                check = self.service.submit(_hides_effects(self.connection, batch))
+                effects.is_hidden = await awaited(check, _stopped(batch))
         return batch.frame(index)
 
     async def evaluate(
@@ -217,6 +225,12 @@ def _table_batch(
     return batch, index
 
 
+async def _hides_effects(connection: Connection, batch: Batch) -> bool:
+    """Return whether a row may have had an effect that its output does not show."""
+    is_incomplete = any(row.status != "completed" for row in batch.rows)
+    return is_incomplete or await has_hidden_effects(connection, *(row.run for row in batch.rows))
+
+
 def _stopped(batch: Batch) -> str:
     in_flight = "The rows in flight continue. " if process_kind() == "kernel" else ""
     return f"Stopped batch {batch.name!r}. {in_flight}Run it again to continue: no finished row is repeated."
@@ -293,10 +307,11 @@ async def _refuse_changed_fields(
     before = ""
     for run in omitted:
         stored = await storage.with_input(connection, (await storage.require(connection, run)).snapshot)
-        new.discard(before := fields_of(stored.input))
+        if stored.status != "purged":  # else its input is gone
+            new.discard(before := fields_of(stored.input))
         if not new:
             return
-    if new:
+    if new and before:
         raise OperationRejected(
             f"The inputs of batch {batch.name!r} have other columns, keys or classes than its earlier rows, which "
             f"might run again. Nothing was started.\n  before: {before:.300}\n  now: {min(new):.300}\n"
@@ -343,11 +358,11 @@ async def _wanted(connection: Connection, run: RunSnapshot) -> str:
 async def _read_result(connection: Connection, row: BatchRow, run: RunSnapshot) -> None:
     info = info_of(run)
     row.status, row.error = info.status, info.cause or info.waiting_for or info.warning
-    if info.ended is not None:
-        row.seconds = (datetime.fromisoformat(info.ended) - datetime.fromisoformat(info.created)).total_seconds()
     if info.status == "purged":
         row.error = "The run was purged. To run this input again, use another name."
         return
+    if info.ended is not None:
+        row.seconds = (datetime.fromisoformat(info.ended) - datetime.fromisoformat(info.created)).total_seconds()
     if info.status == "waiting":
         asked = [summary(item, 200) async for item in waiting_in(connection, run) if item.prompt]
         row.error = "; ".join(asked) or row.error

@@ -15,11 +15,12 @@ from pydantic import JsonValue
 from agentbook import codec, views
 from agentbook.book.base import BookBase
 from agentbook.codec import schemas
+from agentbook.durable.gate import why_abandoned
 from agentbook.experiments.forks import FOR_REAL, load_original
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.payloads import is_blob
 from agentbook.journal.records import Mismatch
-from agentbook.notices import printable
+from agentbook.notices import printable, what_happened
 from agentbook.runs import inputs, storage
 from agentbook.runs.inputs import StoredInput
 from agentbook.runs.liveness import Holder, ask_holder
@@ -93,8 +94,9 @@ async def _mismatch_ask(connection: Connection, run: RunSnapshot, waiting: Waiti
     }
     if refused.abandoned:
         title = f"{attempted} was not started: it may be a fallback for {recorded}."
-        detail = f"{recorded} was in flight when a timeout, a cancellation or a race made the code give it up."
+        detail = f"The code has not received the result of {recorded}: {why_abandoned(step)}."
         detail += " To continue with that result, run the cell again." * (run.driver == "cell")
+        detail += " Continuing does not reverse a rollback or a race."
         choices |= {"resume": f"Continue with the result of {recorded}", "added": f"Execute {attempted} regardless"}
     elif refused.attempted:
         title = f"{attempted} was not started: it might repeat a recorded call."
@@ -164,7 +166,9 @@ async def _ask(connection: Connection, run: RunSnapshot, waiting: Waiting) -> As
                 f"It was started at {instant(waiting.since)}{took} and no result was recorded{because}. "
                 f"Look up its key {visible(waiting.key, 700)} at the service that it called, then record the outcome."
             )
-            return ask(f"{name} may or may not have happened.", detail, since=waiting.since)
+            if (known := what_happened(waiting.cause)) != what_happened(""):
+                detail = cause
+            return ask(f"{name} {known}.", detail, since=waiting.since)
         case "approval":
             return await _approval_ask(connection, run, waiting)
         case "question":

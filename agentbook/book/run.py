@@ -32,6 +32,7 @@ from agentbook.experiments.forks import NO_VALUE, ending_note, refuse_in_fork, r
 from agentbook.history.calls import Call
 from agentbook.ids import new_run_id, root_of, text_token
 from agentbook.journal.check import CheckReport
+from agentbook.journal.error_outcomes import EffectScope
 from agentbook.journal.payloads import fetch_values, filled_to_show
 from agentbook.journal.reader import read_journal
 from agentbook.journal.records import Record
@@ -42,6 +43,7 @@ from agentbook.proofs.verification import Proof
 from agentbook.runs import inputs, storage
 from agentbook.runs.budgets import Budget
 from agentbook.runs.children import children_in
+from agentbook.runs.dispatching import has_hidden_effects
 from agentbook.runs.limits import bounds_in
 from agentbook.runs.pending import Waiting
 from agentbook.runs.snapshots import RunSnapshot
@@ -96,7 +98,7 @@ class Run(Readable):
         call halt, because that call may be a fallback. Await the run first.
         """
         status = self._effective_snapshot().status
-        note_outcome(self.id, is_known=status == "completed")
+        note_outcome(self.id, is_known=status == "completed" and not hides_effects(self.book, self.id))
         return status
 
     @property
@@ -128,9 +130,9 @@ class Run(Readable):
         refuse_on_our_loops("run.wait()")
         if until not in (None, "pause"):
             raise UsageError(f"Invalid until={until!r}: expected 'pause' or None.")
-        future = self._outcome(until_pause=until == "pause", plain=plain)
+        future = self._outcome(effects := EffectScope(), until_pause=until == "pause", plain=plain)
         try:
-            with awaiting_run(self.id, self._starts):
+            with awaiting_run(self.id, effects, self._starts):
                 return waited(future, timeout)
         except RunWaiting as waiting:
             self._shown = waiting.questions
@@ -139,7 +141,7 @@ class Run(Readable):
             if future.done():
                 raise  # the run's own error, not ours
             trouble = self.book.connection.trouble
-            why = f"it is blocked because {trouble}" if trouble else "it continues"
+            why = f"it is blocked because {trouble}" if trouble else "it continues, unless book.pending() lists it"
             raise TimeoutError(f"run {self.id} has not ended within {timeout:g} s; {why}") from None
         except KeyboardInterrupt:
             raise interrupted(detached(self.id)) from None
@@ -147,14 +149,19 @@ class Run(Readable):
             future.cancel()
 
     def __await__(self) -> Generator[object, None, object]:
-        with awaiting_run(self.id):
-            return (yield from awaited(self._outcome(), detached(self.id)).__await__())
+        with awaiting_run(self.id, effects := EffectScope()):
+            return (yield from awaited(self._outcome(effects), detached(self.id)).__await__())
 
-    def _outcome(self, *, until_pause: bool = False, plain: bool = False) -> concurrent.futures.Future[object]:
+    def _outcome(
+        self, effects: EffectScope, *, until_pause: bool = False, plain: bool = False
+    ) -> concurrent.futures.Future[object]:
+        is_nested = bool(self._starts or starts_of(self.id))
+
         async def outcome() -> object:
             value = await outcome_with_reasons(
                 self.book, self.id, self._reasons_said, until_pause=until_pause, plain=plain, is_fork=self._new_fork
             )
+            effects.is_hidden = is_nested and await has_hidden_effects(self.book.connection, self.id)
             if self._new_fork:
                 self._new_fork, run = False, loaded(await self._tree())
                 if run.snapshot.fork and (note := ending_note(self.id, run.snapshot.fork, run.calls())):
@@ -244,7 +251,7 @@ class Run(Readable):
 
         Raises:
             RunHalted: the turn has an unsafe call with an unknown outcome, its `halt`. `resolve` that call first.
-            UsageError: `step` is not recorded, or its outcome is unknown.
+            UsageError: `step` is not recorded, has completed, was resolved, or has an unknown outcome.
         """
         execute(self, operations.retry, step, revision=revision)
 
@@ -699,3 +706,8 @@ def next_steps(run: Run, prefix: str) -> list[str]:
             "If its script, cell or worker is not running, start it again."
         )
     return lines
+
+
+def hides_effects(book: BookBase, run: str) -> bool:
+    """Return whether the calling run has started or entered a run whose result may not show all of its effects."""
+    return bool(starts_of(run)) and book.service.call(has_hidden_effects, book.connection, run)

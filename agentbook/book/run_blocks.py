@@ -29,10 +29,11 @@ from agentbook.book.waiting_reasons import watch
 from agentbook.durable.agent_calls import CANCELLED_BY_CELL
 from agentbook.durable.code_execution import CodeExecution, execution_of
 from agentbook.durable.code_tasks import CodeTask, active_task, blocks, cell_block, code_of
-from agentbook.durable.other_runs import replaying_failure, using_other_run
+from agentbook.durable.other_runs import as_code_of, replaying_failure, starts_of, using_other_run
 from agentbook.durable.parallel import Completed
 from agentbook.durable.pausing import raise_overdue
 from agentbook.durable.questions_and_sleeps import seconds_of
+from agentbook.durable.replay_catch_up import has_effects
 from agentbook.durable.saga import Saga
 from agentbook.durable.step_functions import StepCall, Task, identity, step_call
 from agentbook.durable.workflow_context import WorkflowContext
@@ -40,10 +41,12 @@ from agentbook.durable.workflow_control import WorkflowControl
 from agentbook.errors import ConfigError, HeldElsewhere, JournalError, RollingBack
 from agentbook.experiments.forks import refuse_in_fork, running_fork
 from agentbook.ids import check_run_id
+from agentbook.journal.error_outcomes import note_effect
 from agentbook.journal.fold import NamedStep
 from agentbook.journal.records import Mismatch, Replay, timestamp
 from agentbook.notices import AgentbookWarning, notify
 from agentbook.runs.control import until_free
+from agentbook.runs.dispatching import has_hidden_effects
 from agentbook.runs.pending import Waiting
 from agentbook.worker.cell_run import EndedCell, HeldCell
 from agentbook.worker.event_loops import within_run
@@ -276,7 +279,7 @@ class InCells(BookBase):
         """
         self.check_open()
         check_run_id(run_id)
-        async with entering_other_run(run_id), _in_block(self, run_id, takeover=takeover, wait=wait) as entered:
+        async with entering_other_run(run_id, self), _in_block(self, run_id, takeover=takeover, wait=wait) as entered:
             yield entered
 
     @overload
@@ -373,6 +376,8 @@ async def _in_block(
     finally:
         _block.set(outer)
         running_fork.set(outer_fork)
+        if has_effects(cell.plain._named.facts):  # pyright: ignore[reportPrivateUsage]
+            note_effect()
         if (refusal := block.refusal) is not None:
             refusal.run, since = run, timestamp(book.connection.clock.now())
             book.cells.refused[run] = Waiting("error", run, run, run, since, "", "", mismatch=Mismatch.of(refusal))
@@ -392,21 +397,29 @@ def enclosing_run() -> CellRun | WorkflowContext | None:
 
 
 @asynccontextmanager
-async def entering_other_run(run: str, *, is_safe: bool = False) -> AsyncGenerator[None]:
-    """Apply the rules of `other_runs.py` to a block that makes the calls of another run."""
-    async with using_other_run(run, is_safe=is_safe):
+async def entering_other_run(run: str, book: BookBase | None = None, *, is_safe: bool = False) -> AsyncGenerator[None]:
+    """Apply the rules of `other_runs.py` to a block that makes the calls of another run.
+
+    Pass that run's `book` if the block can end normally although one of its calls has an unknown outcome.
+    """
+    async with using_other_run(run, is_safe=is_safe) as effects:
         if (outer := enclosing_run()) is None:
+            failures = nullcontext()
+        elif isinstance(outer, CellRun):
+            failures = replaying_failure(run, outer._block, effects, outer._called)  # pyright: ignore[reportPrivateUsage]
+        else:
+            failures = replaying_failure(run, outer._execution, effects, functools.partial(as_code_of, outer))  # pyright: ignore[reportPrivateUsage]
+        async with failures:
             yield
-            return
-        execution = outer._block if isinstance(outer, CellRun) else outer._execution  # pyright: ignore[reportPrivateUsage]
-        async with replaying_failure(run, execution, outer.step):
-            yield
+        if book is not None and starts_of(run):
+            check = book.service.submit(has_hidden_effects(book.connection, run))
+            effects.is_hidden = await awaited(check, detached(run))
 
 
 @asynccontextmanager
 async def visit(book: BookBase, run: str, agent: str) -> AsyncGenerator[CellRun]:
     """Like `Book.run`, but admit one caller in this process at a time, and release the run afterwards."""
-    async with entering_other_run(run), _visit(book, run, agent) as entered:
+    async with entering_other_run(run, book), _visit(book, run, agent) as entered:
         yield entered
 
 

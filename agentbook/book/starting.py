@@ -30,6 +30,7 @@ from agentbook.errors import ConfigError, MissingExtra, NotFound, OperationRejec
 from agentbook.experiments.forks import started_in_fork
 from agentbook.ids import check_run_id, new_run_id, root_of
 from agentbook.jetstream.connection import Connection
+from agentbook.journal.error_outcomes import note_effect
 from agentbook.journal.records import timestamp
 from agentbook.models.plain_values import check_prompt
 from agentbook.notices import AgentbookWarning, notify
@@ -439,7 +440,8 @@ class Starting(BookBase):
         If `started` is None, any worker that has the run's code may execute it.
         """
         self.check_open()
-        await admit_run(first.run, read_only=is_read_only(started and started.what))
+        read_only = is_read_only(started and started.what)
+        await admit_run(first.run, read_only=read_only)
         started = None if first.by_name else started
         known, within = self.worker.known, None if detached else within_run(self.id)
         if within is not None and await note_start(self.connection, within.run):
@@ -458,6 +460,8 @@ class Starting(BookBase):
             if known.runs.get(first.run) is started:
                 known.runs.pop(first.run, None)
             raise
+        if not read_only:
+            note_effect()
         if first.origin is not None and within_run(self.id) is None:
             self.last_run = first.run
         if created:

@@ -2,27 +2,28 @@
 
 A timeout or a cancellation never interrupts an unsafe step. Python delivers the late result through a direct ``await``
 or a single task, but `asyncio.gather` and `asyncio.TaskGroup` drop it, and `asyncio.wait` and `asyncio.shield` stop
-waiting for it. A cell that gets a `ResumeHalt` has no result either. The code's next unsafe call may then be a fallback
-for a payment that went through, so the gate halts the run before that call.
+waiting for it. A cell that gets a halt has no result either, nor has the caller of an agent that fails after an unsafe
+call. The code's next unsafe call may then be a fallback for a payment that went through, so the gate halts the run.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
 from agentbook.durable.code_tasks import CodeTask, logical_time
 from agentbook.durable.replay_catch_up import may_have_effect
+from agentbook.durable.step_functions import StepCall
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import StepAbandoned
 
 Fate = Literal["delivered", "undecided", "abandoned"]
 
-
-class CancelledAfterUnsafeCall(asyncio.CancelledError):
-    """Recorded as the error of an agent that was cancelled after it had started an unsafe call."""
+_DEFAULT_NAME = "agent"
+"""The name of an adapter's agent that the user has not named. Two such agents need not be the same."""
 
 
 @dataclass(slots=True, eq=False)
@@ -33,6 +34,9 @@ class _WatchedCall:
         cancellations: how often its caller had been cancelled before the call.
         is_iterated: True for a step of `as_completed`, whose caller does not wait for it when it is cancelled.
         receivers: after a cancellation, the tasks that pass its result on, innermost first. None while it is in flight.
+        agent: as in `StepAbandoned`.
+        gathers: the futures of the `asyncio.gather` calls above its caller when it started.
+        was_dropped: True if it ended while `is_dropped`, and nothing else has abandoned it.
     """
 
     name: str
@@ -41,6 +45,29 @@ class _WatchedCall:
     is_iterated: bool = False
     started: int = field(default_factory=logical_time)
     receivers: tuple[asyncio.Task[Any], ...] | None = None
+    agent: str | None = None
+    gathers: Sequence[asyncio.Future[Any]] = ()
+    was_dropped: bool = False
+
+    @property
+    def is_dropped(self) -> bool:
+        """True if a `gather` above its caller has raised, and no task waits in place of that `gather`."""
+        if not any(gather.done() for gather in self.gathers):
+            return False
+        outermost = _receivers(self.caller.asyncio_task, cancelled=False)[-1:]
+        return any(gather.done() for gather in _gathers(outermost))
+
+    def is_awaited(self) -> bool:
+        """Return True if it is in flight, and nothing above it is cancelled or has raised. Quicker than `fate`."""
+        task = self.caller
+        while task is not None:
+            if task.asyncio_task is not None and task.asyncio_task.cancelling():
+                return False
+            task = task.parent
+        for gather in self.gathers:
+            if gather.done():
+                return False
+        return self.receivers is None
 
     def fate(self, asker: CodeTask) -> Fate:
         """Return whether the result is delivered, abandoned or still undecided when the task `asker` makes a call."""
@@ -86,15 +113,17 @@ class AbandonedCalls:
         """Load from the journal the steps that a cell abandoned earlier, or that were in flight when it crashed."""
         for name, step in facts.steps.items():
             role = step.marker and step.marker.role
-            if role and role.on_unknown not in (None, "halt") and name not in facts.abandoned:
-                continue  # a model is told about its own call, and the gate then guards against a repetition
-            if name in facts.abandoned or step.outcome_unknown:
+            # A model is told about its own call, and the gate then guards against a repetition.
+            is_told = role and role.on_unknown not in (None, "halt")
+            if name in facts.abandoned:
+                self.abandon([name], root, facts.abandoned[name].agent)
+            elif step.outcome_unknown and not is_told:
                 self.abandon([name], root)
 
-    def abandon(self, names: Iterable[str], caller: CodeTask) -> None:
-        """Record that `caller` continues without the results of steps that an earlier execution has abandoned."""
+    def abandon(self, names: Iterable[str], caller: CodeTask, agent: str | None = None) -> None:
+        """Record that `caller` continues without the results of some steps. `agent` is as in `StepAbandoned`."""
         for name in names:
-            self._calls[name] = [_WatchedCall(name, caller, 0, receivers=())]
+            self._calls[name] = [_WatchedCall(name, caller, 0, receivers=(), agent=agent)]
             self._interrupted.add(caller)
 
     def caller_left(self, caller: CodeTask) -> None:
@@ -111,19 +140,22 @@ class AbandonedCalls:
     def unrecorded(self, facts: Facts, root: CodeTask) -> list[StepAbandoned]:
         """Return the `StepAbandoned` records that a cell's journal lacks. An undecided step counts as abandoned."""
         calls = (call for calls in self._calls.values() for call in calls)
-        names = {call.name for call in calls if call in self._timed_out or call.fate(root) != "delivered"}
-        new = [
-            StepAbandoned(name=name) for name in sorted(names - facts.abandoned.keys()) if needs_override(facts, name)
+        lost = {call.name: call for call in calls if call in self._timed_out or call.fate(root) != "delivered"}
+        new = (lost[name] for name in sorted(lost.keys() - facts.abandoned.keys()) if needs_override(facts, name))
+        return [
+            *(StepAbandoned(name=call.name, agent=call.agent) for call in new),
+            *(StepAbandoned(name=name, received=True) for name in facts.abandoned if name not in lost),
         ]
-        return new + [StepAbandoned(name=name, received=True) for name in facts.abandoned if name not in names]
 
     def calls_started(self, names: Iterable[str], caller: CodeTask, *, is_iterated: bool = False) -> None:
         """Start watching unsafe steps for `caller`. Calling an abandoned step again clears its abandoned state."""
         cancellations = 0 if caller.asyncio_task is None else caller.asyncio_task.cancelling()
+        gathers = () if caller.parent is None else _gathers(_receivers(caller.asyncio_task, cancelled=False))
         for name in names:
             calls, block = self._calls.get(name, ()), caller.execution
             in_flight = [call for call in calls if call.receivers is None and call.caller.execution is block]
-            self._calls[name] = [*in_flight, _WatchedCall(name, caller, cancellations, is_iterated)]
+            new = _WatchedCall(name, caller, cancellations, is_iterated, gathers=gathers)
+            self._calls[name] = [*(call for call in in_flight if not call.is_dropped), new]
 
     def timeout_fired(self, owner: asyncio.Task[Any] | None) -> None:
         """Record that a timeout of `owner` fires. A cell calls this on its kernel's thread."""
@@ -153,27 +185,43 @@ class AbandonedCalls:
                 if (cancelled and not (returned and caller.parent is None)) or timed_out or halted:
                     call.receivers = _receivers(caller.asyncio_task, cancelled=True) if cancelled and returned else ()
                     self._interrupted.add(caller)
+                elif call.gathers and call.is_dropped:
+                    call.receivers, call.was_dropped = (), True
+                    self._interrupted.add(caller)
                 else:
                     calls.remove(call)
             if not calls:
                 self._calls.pop(name, None)
 
-    def blocking(self, facts: Facts, asker: CodeTask, new: str) -> tuple[str, Fate] | None:
-        """Return a step that keeps `asker` from starting the unsafe call named `new`, and that step's fate."""
-        if new in facts.steps and facts.steps[new].outcome_unknown:
-            return None  # it has started before, and its reconciler must be asked
-        own = [call for call in self._calls.get(new, ()) if call.caller is asker]
-        if any(call in self._timed_out or call.fate(asker) != "delivered" for call in own):
-            return None  # it was made before the timeout or cancellation, so it is no fallback
+    def predates(self, facts: Facts, asker: CodeTask, name: str) -> bool:
+        """Return whether a step was called before anything was abandoned, so that it cannot be a fallback."""
+        if name in facts.steps and facts.steps[name].outcome_unknown:
+            return True  # it has started before, and its reconciler must be asked
+        own = [call for call in self._calls.get(name, ()) if call.caller is asker]
+        return any(call in self._timed_out or call.fate(asker) != "delivered" for call in own)
+
+    def blocking(self, facts: Facts, asker: CodeTask, new: StepCall | None = None) -> tuple[str, Fate] | None:
+        """Return a step that keeps `asker` from starting an unsafe call, and its fate. `new` is set for a step."""
         is_cleanup = asker.parent is not None and asker.asyncio_task is not None and asker.asyncio_task.cancelling()
         sees_later_calls, undecided = self._in_cell or asker.children or asker in self._interrupted, None
+        # A task that a `gather` has left running knows nothing of that error, so it does not fall back because of it.
+        own = self._calls.get(new.name, ()) if new else ()
+        is_left = any(call.caller is asker and call.is_dropped for call in own)
         for calls in self._calls.values():
             if not sees_later_calls and calls[0].started > asker.started:
                 break  # this one and all later ones are of siblings
             for call in calls:
+                if call.is_awaited() and call not in self._timed_out:
+                    continue  # in a cell, each step of a batch checks all earlier ones
                 fate = "undecided" if call in self._timed_out else call.fate(asker)
+                if is_left and call.was_dropped:
+                    continue
+                if not is_left and call.receivers is None and call.is_dropped:
+                    fate = "undecided"
                 # A cell cannot tell which task started which.
                 if fate == "delivered" or not (self._in_cell or call.concerns(asker)):
+                    continue
+                if new is not None and call.agent is not None and _may_follow(call.agent, new):
                     continue
                 if fate == "undecided" and not is_cleanup:
                     undecided = call.name, fate
@@ -182,13 +230,20 @@ class AbandonedCalls:
         return undecided
 
 
+def _may_follow(agent: str, new: StepCall) -> bool:
+    """Return whether a step invokes `agent` or one that only reads, or is part of an admitted adapter's invocation."""
+    if new.described is not None:
+        return bool(new.described.role.form) or new.described.role.agent == agent != _DEFAULT_NAME
+    return new.agent is not None and (new.agent.name == agent or new.agent.read_only)
+
+
 def needs_override(facts: Facts, name: str) -> bool:
     """Return whether an abandoned step may have had an effect, and the user has not allowed a call since it started."""
     if not may_have_effect(facts, name):
         return False
     step = facts.steps[name]
     assert step.marker is not None, "it was started"
-    if step.marker.child and step.error is not None and step.error.error.type != CancelledAfterUnsafeCall.__name__:
+    if step.marker.child and step.error is not None and not step.error.partial:
         return False
     return step.marker.seq > facts.added_at(None)
 
@@ -211,7 +266,7 @@ def _receiver(
     version of Python arranges them differently.
     """
     seen.add(future)
-    for callback, _ in cast("list[tuple[Any, object]]", getattr(future, "_callbacks", None) or ()):
+    for callback in _callbacks(future):
         if isinstance(waiting := getattr(callback, "__self__", None), asyncio.Task):
             # Code that cancels a task itself and then awaits it only waits for its end.
             if not (cancelled and isinstance(future, asyncio.Task)) or waiting.cancelling():
@@ -226,9 +281,25 @@ def _receiver(
     return None
 
 
+def _gathers(tasks: Iterable[asyncio.Task[Any]]) -> list[asyncio.Future[Any]]:
+    """Return the futures of the `asyncio.gather` calls that collect the results of some tasks."""
+    passed: set[asyncio.Future[Any]] = set()
+    for task in tasks:
+        _receiver(task, passed, cancelled=False)
+    callbacks = (callback for future in passed for callback in _callbacks(future))
+    return [held for each in callbacks for held in _held_by(each) if type(held).__name__ == "_GatheringFuture"]
+
+
+def _callbacks(future: asyncio.Future[Any]) -> list[Any]:
+    return [callback for callback, _ in cast("list[tuple[Any, object]]", getattr(future, "_callbacks", None) or ())]
+
+
 def _held_by(callback: Any) -> Iterator[Any]:
     """Yield what a callback has captured. A queue, as in `asyncio.as_completed`, stands for its readers' futures."""
     owner = getattr(callback, "__self__", None)
-    cells = getattr(callback, "__closure__", None) or ()
-    for held in (*(cell.cell_contents for cell in cells), owner, getattr(owner, "_done", None)):
-        yield from vars(cast("object", held))["_getters"] if isinstance(held, asyncio.Queue) else (held,)
+    captured = [owner, getattr(owner, "_done", None)]
+    for cell in getattr(callback, "__closure__", None) or ():
+        with suppress(ValueError):  # the variable is not assigned yet
+            captured.append(cell.cell_contents)
+    for held in captured:
+        yield from list(vars(cast("object", held))["_getters"]) if isinstance(held, asyncio.Queue) else (held,)

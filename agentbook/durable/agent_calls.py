@@ -32,8 +32,12 @@ def agent_call(name: str, agent: object, message: object) -> StepCall:
             'run.agent("review", reviewer, text)'
         )
     codec.encode(message, f"the input of agent {agent.name}")
-    call = step_call(name, agent_call, (agent.name, message))
+    call = step_call(name, _agent_signature, (agent.name, message))
     return call._replace(agent=agent, returns=agent.returns, made_by=provenance_of(agent))
+
+
+def _agent_signature(agent: str, input: object) -> None:  # noqa: A002 - as in `WorkflowContext.agent`
+    """Name the step's arguments in messages. The child run executes in place of this function."""
 
 
 async def outcome(

@@ -27,6 +27,7 @@ from agentbook.durable.replay_order import ReplayOrder
 from agentbook.durable.step_functions import StepCall, step_stack
 from agentbook.durable.step_identity import Digests, MutableValues, ShiftedCalls
 from agentbook.errors import ConfigError, StepMismatch
+from agentbook.journal.error_outcomes import is_in_call
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import Record
@@ -118,6 +119,11 @@ class CodeExecution:
         task = active_task.get()
         return task if task is not None and task.execution is self else self.root
 
+    def count(self, call: Hashable) -> int:
+        """Count a call, and return the number of equal earlier calls in all tasks."""
+        self.counts[call] += 1
+        return self.counts[call] - 1
+
     def task_within(self, step: str) -> CodeTask:
         """Return the task for a step's function. It is not in the task tree, because a replay may skip the function."""
         return self._within.setdefault(step, CodeTask(self))
@@ -196,10 +202,12 @@ class CodeExecution:
             facts = journal.writer.fold.facts
             if refusal := self.refusal or (name and self.withheld):
                 return ReplayState(refusal=refusal)
-            if name and (found := self.abandoned_before(facts, caller, name, call.name if call else "")):
+            if name and (found := self.abandoned_before(facts, caller, name, call)):
+                # In a retry, a sibling that has just started may be about to call the abandoned step again.
+                has_sibling = None not in deadlines and caller.parent is not None
                 deadline = deadlines.setdefault(None, clock() + self._catch_up_timeout)
                 may_be_received = found[1] == "undecided" or (found[0] in self.unmatched and self._can_catch_up)
-                waits = may_be_received and clock() < deadline
+                waits = has_sibling or (may_be_received and clock() < deadline)
                 return ReplayState(name, unmatched=found[0]) if waits else ReplayState(name, abandoned=found[0])
             markers = self.unmatched.relevant_to(journal.writer, name, call, self.order.first_released)
             step = next((marker.name for marker in markers if not facts.excuses(name, marker)), None)
@@ -214,7 +222,9 @@ class CodeExecution:
 
         return state
 
-    def abandoned_before(self, facts: Facts, caller: CodeTask, asked: str, name: str) -> tuple[str, Fate] | None:
+    def abandoned_before(
+        self, facts: Facts, caller: CodeTask, asked: str, call: StepCall | None
+    ) -> tuple[str, Fate] | None:
         """Return an abandoned step for which a new unsafe call may be a fallback, and that step's fate; or None.
 
         A call that was refused as a fallback stays refused in later executions, if it follows an error or a rollback.
@@ -225,7 +235,9 @@ class CodeExecution:
             rollbacks = (failure.seq for failure in facts.failed.values())
             if any(seq > started for seq in (*self.visible_errors(caller), *rollbacks)):
                 return refused, "abandoned"
-        return self.abandoned.blocking(facts, caller, name)
+        if call is not None and self.abandoned.predates(facts, caller, call.name):
+            return None
+        return self.abandoned.blocking(facts, caller, call)
 
     def timeout_fired(self, task: asyncio.Task[Any] | None) -> None:
         self.abandoned.timeout_fired(task)
@@ -299,6 +311,13 @@ def calling_code() -> list[tuple[CodeExecution, CodeTask | None]]:
     tasks = active_task.get(), *(caller for _, _, caller in step_stack.get())
     cells = [(cast("CodeExecution", block), None) for block in blocks.get() if not block.left]
     return [*cells, *((execution_of(task), task) for task in tasks if task)]
+
+
+def is_replayed_code() -> bool:
+    """Return whether the caller is the own code of a workflow or a cell's block, which every replay executes again."""
+    loop = asyncio._get_running_loop()  # pyright: ignore[reportPrivateUsage] - None in a thread, instead of an error
+    callers = () if step_stack.get() else calling_code()
+    return any(task or (loop in (None, code.order.cell_loop) and not is_in_call()) for code, task in callers)
 
 
 class _OwnRecords:

@@ -14,6 +14,7 @@ import bisect
 import contextvars
 import functools
 from collections.abc import Callable, Coroutine, Generator, Hashable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from itertools import count
@@ -110,7 +111,7 @@ class CodeTask:
         return f"{'.'.join(map(str, self.path))}:{self._timers}"
 
     def count(self, call: Hashable, by: int = 1) -> int:
-        """Count a question, sleep, saga or race of this task, and return the number of equal earlier calls.
+        """Count an approval, sleep, saga or race of this task, and return the number of equal earlier calls.
 
         A task continues the count that its parent had when it started, and that of its finished children.
         """
@@ -305,6 +306,12 @@ class UserLoop(_Loop):
         context = contextvars.copy_context()
         context.run(active_task.set, None)
         return super().call_at(when, callback, context=context)
+
+    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:
+        """Pass the context to a thread, as `asyncio.to_thread` does, so that the rules of its caller's run apply."""
+        if executor is None or type(executor) is ThreadPoolExecutor:
+            func = functools.partial(contextvars.copy_context().run, func)
+        return super().run_in_executor(executor, func, *args)
 
     def keep(self, task: asyncio.Task[Any], code: Code) -> None:
         """Exempt a task from cancellation when the loop closes, unless `code` has ended by then."""

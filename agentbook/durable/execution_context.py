@@ -40,8 +40,10 @@ class AgentsPort(Protocol):
         """Let a child start no further call, and wait for its unsafe calls in flight."""
         ...
 
-    async def cancel(self, run: str, reason: str) -> bool:
-        """End a child. Return whether it, or one of its sub-agents, had started an unsafe call."""
+    async def cancel(self, run: str, reason: str) -> None: ...
+
+    async def has_effects(self, run: str) -> bool:
+        """Return whether an unsafe call of a child, or of one of its sub-agents, may have taken effect."""
         ...
 
     async def roll_back(self, run: str, agent: AgentLike, cause: ErrorInfo) -> None:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Literal, NamedTuple
 
+from agentbook import codec
 from agentbook.errors import AnswerStopped, JournalError, StepMismatch, ToolError
 from agentbook.ids import OTHER_RUN
 from agentbook.journal.approval_requests import SUPPLIED, supplied_value
@@ -240,16 +241,31 @@ def mismatch_of_tool(step: str, recorded: str, instead: str) -> StepMismatch:
 
 
 def mismatch(
-    recorded: str, attempted: str, *, abandoned: bool = False, arguments: str = "", result: str = ""
+    recorded: str, attempted: str, *, abandoned: bool = False, arguments: str = "", step: NamedStep | None = None
 ) -> StepMismatch:
-    """Build the `StepMismatch` for a call that the gate has refused. `result` is what the recorded step returned."""
-    message = _explain_mismatch(recorded, attempted, abandoned=abandoned)
-    if result:
-        label = "The recorded run" if recorded.startswith(OTHER_RUN) else "The recorded call returned"
-        message += f"\n  {label}: {brief(result)}"
+    """Build the `StepMismatch` for a call that the gate has refused. `step` is the recorded one."""
+    message = _explain_mismatch(recorded, attempted, abandoned=why_abandoned(step) if abandoned else "")
+    # The journal has only a digest of the recorded call's arguments, so its result must identify it.
+    if step and step.value and step.value.value is not None and not step.invokes_adapter:
+        label = "The recorded run" if OTHER_RUN in recorded else "The recorded call returned"
+        message += f"\n  {label}: {brief(repr(codec.plain(step.value.value)))}"
+    if abandoned and step and step.invokes_adapter:
+        message += "\n  If the code calls the agent again after an error, only `added` helps. An agent with a run id"
+        message += " of its own, such as Durable(id), can be retried without this halt."
     if arguments:
         message += f"\n  The refused call: {attempted}({brief(arguments)})"
     return StepMismatch(message, recorded, attempted, abandoned=abandoned, arguments=arguments)
+
+
+def why_abandoned(step: NamedStep | None) -> str:
+    """Say why the code has not received the result of a step."""
+    if step is None or OTHER_RUN in step.asked:
+        return "its caller has stopped waiting, or has received an error"
+    if step.invokes_adapter or (step.marker and step.marker.child):
+        return "its agent stopped after an unsafe call"
+    if step.resolution is not None:
+        return "its outcome was unknown at the time"
+    return "it was in flight when a timeout, a cancellation, a race or a sibling's error abandoned it"
 
 
 def brief(text: str) -> str:
@@ -258,19 +274,21 @@ def brief(text: str) -> str:
     return line[:120] + "…" * (len(line) > 120)
 
 
-def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
+def _explain_mismatch(recorded: str, attempted: str, *, abandoned: str) -> str:
     added = f"  run.added({attempted!r})   it is a new call: execute it"
     removed = f"  run.removed({recorded!r})   the code no longer makes the recorded call"
-    if abandoned and recorded.startswith(OTHER_RUN):
+    if abandoned and OTHER_RUN in recorded:
         return (
-            f"the code has not received the result of a run or batch that it started. {attempted!r} was not started: "
-            "it may be a fallback for work that has been done. Let that run complete, and resume this one. Or, with "
+            "the code has not received the result of a run or batch that it started, or a call in that run had an "
+            f"unknown outcome. {attempted!r} was not started: it may be a fallback for work that has been done. If the "
+            "result is missing, resume this run or run its cell again: that retries a run which the code enters, but "
+            "one that it has started must complete first. Or check what that run has done, and then, with "
             f"run = book.get(…):\n{added}, and the calls after it"
         )
     if abandoned:
         return (
-            f"step {recorded!r} halted, or was in flight when a timeout, a cancellation or a race made the code "
-            f"abandon it. {attempted!r} was not started: it may be a fallback for work that has been done. To replay "
+            f"the code has not received the result of step {recorded!r}: {abandoned}. {attempted!r} was not "
+            "started: it may be a fallback for work that has been done. To replay "
             "the code with that step's result, which skips what it did without the result, resume the run or run its "
             f"cell again. A replay does not reverse a rollback or a race. Or, with run = book.get(…):\n"
             f"{added}, and the calls after it\n"
@@ -281,12 +299,12 @@ def _explain_mismatch(recorded: str, attempted: str, *, abandoned: bool) -> str:
             f"step {recorded!r} is recorded, and this code ends without calling it: its effect would go unnoticed. "
             f"Restore the old code and resume, or confirm the change, with run = book.get(…):\n{removed}"
         )
-    if OTHER_RUN in (recorded.partition("·")[0], attempted):
+    if OTHER_RUN in recorded or OTHER_RUN in attempted:
         is_other_id = recorded.partition("·")[0] == attempted
         what = "starts a run with another id" if is_other_id else f"asks for {attempted!r}"
         return (
             f"step {recorded!r} is recorded, and this code {what} instead: that might do the same work "
-            "twice, so nothing was started. A run that a workflow starts needs the same run_id in every execution. "
+            "twice, so nothing was started. A run that the code starts needs the same run_id in every execution. "
             f"Restore the old code and resume, or confirm the change, with run = book.get(…):\n{added}\n{removed}"
         )
     if recorded.partition("·")[0] == attempted:

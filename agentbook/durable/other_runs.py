@@ -23,8 +23,10 @@ from agentbook.durable.step_roles import WithRole
 from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.errors import AgentbookError, StepMismatch, ToolError, UsageError
 from agentbook.ids import OTHER_RUN
-from agentbook.journal.error_outcomes import classify
+from agentbook.journal.error_outcomes import EffectScope, classify
 from agentbook.journal.records import Observed, Role
+
+Work = Callable[[], Coroutine[object, object, None]]
 
 Start = tuple[str, CodeTask]
 """The name of the step that records the start of another run, and a task of the execution that has made it."""
@@ -33,7 +35,7 @@ Start = tuple[str, CodeTask]
 async def admit_run(other: str, *, read_only: bool = False) -> None:
     """Record in the calling runs that their code starts or enters the run or batch `other`. Call it first, on any loop.
 
-    A cell, and the own code of a workflow or a handler, record an unsafe step, which passes the gate. A workflow's
+    A cell, and the own code of a workflow, a handler or a safe tool, record an unsafe step, which passes the gate. A
     thread records none, but is refused after a halt or a timeout. Any code pins the errors that it may have seen,
     because the run may be their fallback. That is all for a run that is `read_only`.
 
@@ -60,35 +62,37 @@ def check_generated_id() -> None:
 
 
 @contextmanager
-def awaiting_run(other: str, started: Sequence[Start] = ()) -> Generator[None]:
+def awaiting_run(other: str, effects: EffectScope, started: Sequence[Start] = ()) -> Generator[None]:
     """Wrap a wait for an admitted run. Unless the wait shows what that run has done, the gate refuses a fallback.
 
     `started` is what `starts_of` returned where the run was started. It identifies the caller in a thread pool.
+    `effects` is read when the wait ends.
     """
     with ExitStack() as waits:
         for step, caller in starts_of(other) or (each for each in started if _is_running(execution_of(each[1]))):
-            waits.enter_context(_watching(step, caller))
+            waits.enter_context(_watching(step, caller, effects))
         yield
 
 
 @contextmanager
-def _watching(step: str, caller: CodeTask) -> Generator[None]:
+def _watching(step: str, caller: CodeTask, effects: EffectScope) -> Generator[None]:
     execution, is_settled = execution_of(caller), True
     calls, task = execution.abandoned, asyncio.current_task() if _is_on_loop_of(execution) else None
     cancellations = task.cancelling() if task else 0
     # A thread does not notice that its caller has stopped waiting.
-    _call_soon(execution, partial(calls.calls_started if task else calls.abandon, [step], caller))
+    call_soon(execution, partial(calls.calls_started if task else calls.abandon, [step], caller))
     try:
         yield
+        is_settled = not effects.is_hidden
     except BaseException as error:
-        is_settled = _is_certain_failure(error)
+        is_settled = _is_certain_failure(error) and not effects.has_effect
         raise
     finally:
         if task is not None:
             ended = partial(calls.calls_ended, returned=is_settled, halted=not is_settled)
-            _call_soon(execution, partial(ended, [step], caller, cancelled=task.cancelling() > cancellations))
+            call_soon(execution, partial(ended, [step], caller, cancelled=task.cancelling() > cancellations))
         elif is_settled:
-            _call_soon(execution, partial(calls.forget, step))
+            call_soon(execution, partial(calls.forget, step))
 
 
 def note_outcome(other: str, *, is_known: bool) -> None:
@@ -96,48 +100,53 @@ def note_outcome(other: str, *, is_known: bool) -> None:
     for step, caller in starts_of(other):
         calls = execution_of(caller).abandoned
         note = partial(calls.forget, step) if is_known else partial(calls.abandon, [step], caller)
-        _call_soon(execution_of(caller), note)
+        call_soon(execution_of(caller), note)
 
 
 @asynccontextmanager
-async def using_other_run(other: str, *, read_only: bool = False, is_safe: bool = False) -> AsyncGenerator[None]:
+async def using_other_run(other: str, *, read_only: bool = False, is_safe: bool = False) -> AsyncGenerator[EffectScope]:
     """Admit a run, and treat the whole block as a wait for it. A fallback may follow a run that `is_safe`."""
     await admit_run(other, read_only=read_only)
-    with nullcontext() if is_safe else awaiting_run(other):
-        yield
+    with EffectScope() as effects, nullcontext() if is_safe else awaiting_run(other, effects):
+        yield effects
 
 
 @asynccontextmanager
 async def replaying_failure(
-    other: str, execution: CodeExecution, step: Callable[..., Awaitable[object]]
+    other: str, execution: CodeExecution, effects: EffectScope, as_caller: Callable[[Work], Awaitable[None]]
 ) -> AsyncGenerator[None]:
-    """Record a failure in the run `other` as the error of a step of the calling run, whose method is `step`.
+    """Record a failure in the run `other` as the error of a step of the calling run.
 
     Entering that run again would retry its failed call. So the error is raised again, and pinned, like any other. If it
     is not pinned, the retry passes the gate like that of an unsafe step: another block or task may have fallen back.
+    The record preserves `effects`. `as_caller` awaits a function on the calling run's loop, as the calling task.
     """
     run, errors = _run_of(execution), list[Exception]()
-    execution.counts[OTHER_RUN, other] += 1
-    name = f"error {execution.counts[OTHER_RUN, other]} of run {other}"
+    name = f"error {execution.count((OTHER_RUN, other)) + 1} of run {other}"
 
     async def fail() -> None:
         raise errors[0]
 
+    async def raise_in_step() -> None:
+        step = run._call(name, WithRole(fail, Role(kind="internal")), (), {}, read_only=True)
+        await run._perform(step._replace(metadata={**step.metadata, "partial": effects.has_effect}))
+
     call, facts = step_call(name, fail, (), {}, prefix=run._context.prefix, in_cell=run._in_cell), run._named.facts
     recorded_error = partial(facts.seen_error, call.name, execution.since)
 
-    if recorded_error() is not None:
-        await step(name, WithRole(fail, Role(kind="internal")), read_only=True)
+    if (recorded := recorded_error()) is not None:
+        effects.has_effect = recorded.partial
+        await as_caller(raise_in_step)
     elif call.name in facts.steps and not (_cleans_up(execution) or step_stack.get()):
         admit = partial(_admit_retry, execution, call._replace(caller=active_task.get()))
-        await (admit() if asyncio._get_running_loop() is run._loop else _on_loop(run, admit))
+        await as_code_of(run, admit)
     try:
         yield
     except Exception as error:
         if _is_certain_failure(error) and not (other == run.id or _cleans_up(execution)):
             errors.append(error)
             try:
-                await step(name, WithRole(fail, Role(kind="internal")), read_only=True)
+                await as_caller(raise_in_step)
             except Exception:  # if recorded, a copy: the original has its traceback and all its attributes
                 if recorded_error() is None:
                     raise
@@ -153,7 +162,7 @@ def _is_on_loop_of(execution: CodeExecution) -> bool:
     return asyncio._get_running_loop() is (execution.order.cell_loop or _run_of(execution)._loop)
 
 
-def _call_soon(execution: CodeExecution, update: Callable[[], None]) -> None:
+def call_soon(execution: CodeExecution, update: Callable[[], None]) -> None:
     """Update the state of an execution on the loop that owns it, before any call that the caller makes afterwards."""
     if asyncio._get_running_loop() is (loop := _run_of(execution)._loop):
         update()
@@ -201,12 +210,12 @@ async def _admit_start(task: CodeTask, other: str) -> None:
     async def refuse_fallback() -> None:
         if refusal := execution.refusal or execution.withheld:
             raise refusal
-        if found := execution.abandoned.blocking(run._named.facts, task, ""):
-            raise gate.mismatch(found[0], OTHER_RUN, abandoned=True)
+        if found := execution.abandoned.blocking(run._named.facts, task):
+            raise gate.mismatch(found[0], OTHER_RUN, abandoned=True, step=run._named.facts.steps.get(found[0]))
 
     if run._in_cell:
         await _on_loop(run, record)
-    elif run._journal.execution is execution and _is_on_loop_of(execution):
+    elif (run._journal.execution is execution or run._context.prefix) and _is_on_loop_of(execution):
         await record()
     elif execution.abandoned or execution.refusal or execution.withheld:
         await _on_loop(run, refuse_fallback)  # a thread cannot be suspended, and a replay need not repeat its start
@@ -228,8 +237,19 @@ async def _mark_run(run: str) -> str:
     return run
 
 
+async def as_code_of(run: WorkflowContext, work: Work) -> None:
+    """Await `work` on the loop of a run, as the calling task, which may have moved to a thread."""
+    task = active_task.get()
+
+    async def as_task() -> None:
+        with code_of(task) if task else nullcontext():
+            await work()
+
+    await (work() if asyncio._get_running_loop() is run._loop else _on_loop(run, as_task))
+
+
 @library
-async def _on_loop(run: WorkflowContext, work: Callable[[], Coroutine[object, object, None]]) -> None:
+async def _on_loop(run: WorkflowContext, work: Work) -> None:
     await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work(), run._loop))
 
 

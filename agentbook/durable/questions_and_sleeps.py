@@ -10,7 +10,7 @@ import asyncio
 import inspect
 import math
 import typing
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Hashable, Mapping, Sequence
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import TypeVar, cast
@@ -91,7 +91,9 @@ class QuestionsAndSleeps:
         json_schema, caller = question_schema(name, schema), (step and step.caller) or self._caller()
         execution = execution_of(caller)
         asked = name if raw else self._context.prefix + check_name("question", name)
-        id_ = self._find(self._questions, asked, self._question_digest(asked, prompt, json_schema), execution)
+        # One answer must not release two tasks, unless both wait for the approval of one call.
+        count = execution.current_task.count if raw else execution.count
+        id_ = self._find(self._questions, asked, self._question_digest(asked, prompt, json_schema), execution, count)
         refuse_secret(name, schema)
         metadata = {**caller_fields(id_, asked, caller), "after": execution.visible_errors(caller)}
         if step is not None:
@@ -212,7 +214,7 @@ class QuestionsAndSleeps:
         execution = execution_of(caller)
         asked = self._context.prefix + check_name("sleep", name)
         # The duration does not identify a sleep: a replay may compute another one.
-        timer_name = self._find(self._timers, asked, str(list(caller.path)), execution)
+        timer_name = self._find(self._timers, asked, str(list(caller.path)), execution, execution.current_task.count)
         async with self._pausing.active_call():
             self._journal.check()
             fired = self._named.facts.slept.get(timer_name)
@@ -229,7 +231,7 @@ class QuestionsAndSleeps:
                     timer = await self._named.set_timer(timer_name, wake_at, metadata)
                 try:
                     await self.replay_timeout(timer_name)
-                    await self._sleep_until(timer, name)
+                    await self._sleep_until(timer, name, caller)
                 except asyncio.CancelledError:
                     self.note_cancelled(caller, timer_name)
                     raise
@@ -239,10 +241,16 @@ class QuestionsAndSleeps:
                 fired = await self._named.store_fired(name=timer_name)
             await execution.receive(fired.seq, fired.at)
 
-    async def _sleep_until(self, timer: Timer, name: str) -> None:
+    async def _sleep_until(self, timer: Timer, name: str, caller: CodeTask) -> None:
         """Wait for a timer's wake-up time: in place in a cell, otherwise by pausing the run."""
         instant = wake_instant(timer)
-        while self._context.clock.now() < instant:
+
+        def is_overtaken() -> bool:
+            """Return whether a timeout around the sleep has yet to fire, although it was due first."""
+            deadlines = map(execution_of(caller).timers.due_for, caller.lineage())
+            return self.mode == "pauses" and any(due is not None and due < instant for due in deadlines)
+
+        while self._context.clock.now() < instant or (self._context.undoing is None and is_overtaken()):
             self._checks.not_rolling_back("sleep", name)
             if self.mode == "raises":
                 raise Sleeping(self._journal.writer.place.run, timer.name, timer.wake_at)
@@ -256,7 +264,7 @@ class QuestionsAndSleeps:
         """Record the deadline of a `run.timeout` block, once. Return the remaining seconds."""
         execution = execution_of(caller)
         asked, path = self._context.prefix + check_name("timeout", name), list(caller.path)
-        timer_name = self._find(self._timers, asked, str(path), execution)
+        timer_name = self._find(self._timers, asked, str(path), execution, execution.current_task.count)
         wake_at = timestamp(execution.code_time() + length)
         async with self._pausing.active_call():
             metadata = {**caller_fields(timer_name, asked, caller), "branch": path, "limit": True}
@@ -265,19 +273,21 @@ class QuestionsAndSleeps:
             )
         return (wake_instant(timer) - execution.code_time()).total_seconds()
 
-    def _find(self, index: NameIndex, asked: str, args: str, execution: CodeExecution) -> str:
-        """Return the journal's name for a sleep or a question. Equal ones are distinguished by their order."""
+    def _find(
+        self, index: NameIndex, asked: str, args: str, execution: CodeExecution, count: Callable[[Hashable], int]
+    ) -> str:
+        """Return the journal's name for a sleep or a question. `count` numbers equal ones in their order."""
         execution.order.note_call()
         closed, is_pinned = self._named.facts.closed, self._named.facts.replays_timeout
         turn = self._journal.writer.place.iteration
         # A new try asks a closed question again, unless its timeout is pinned.
         names = [name for name in index.known(asked, args) if name not in closed or is_pinned(closed[name], turn)]
         counter = id(index), asked, args
-        position = execution.current_task.count(counter)
+        position = count(counter)
         while (
             position < len(names) and names[position] in closed and execution.was_observed(closed[names[position]].seq)
         ):
-            position = execution.current_task.count(counter)  # another task has seen this one time out, so use the next
+            position = count(counter)  # another task has seen this one time out, so use the next
         if position < len(names):
             return names[position]
         self._journal.writer.redactor.refuse_in_name(asked.removeprefix(self._context.prefix))

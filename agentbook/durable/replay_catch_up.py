@@ -113,6 +113,17 @@ class UnmatchedCalls:
                 yield marker
 
 
+def has_effects(facts: Facts) -> bool:
+    """Return whether any unsafe step of a run may have taken effect. A prompt has none, nor has a call that raised."""
+    for name, step in list(facts.steps.items()):
+        if step.marker is None or (step.marker.replay == "safe" and not step.marker.child):
+            continue
+        has_failed = step.error and step.error.outcome != "unknown" and not (step.error.partial or step.final_record)
+        if not (step.invokes_adapter or has_failed) and may_have_effect(facts, name):
+            return True
+    return False
+
+
 def may_have_effect(facts: Facts, name: str) -> bool:
     """Return False if an unsafe step is known to have failed, not to have started, or to have been compensated."""
     step = facts.steps.get(name)
@@ -141,7 +152,7 @@ def _recorded_relations(step: NamedStep, failed: Mapping[int, NamedStep]) -> set
             relations |= _relations(
                 related.asked, related.args, related.marker.function, related.marker.work, related.marker.role
             )
-            if related.renamed is not None:  # its present arguments are not recorded, so any may be the same work
+            if related.renamed is not None:  # its arguments may have changed, so any may be the same work
                 first = related.marker
                 relations |= {("name", first.asked or first.name), ("renamed", first.function)}
     return relations

@@ -21,6 +21,7 @@ from agentbook.durable.code_execution import execution_behind
 from agentbook.durable.code_tasks import is_cancelled
 from agentbook.durable.execution_context import ExecutionContext
 from agentbook.durable.pausing import PauseCoordinator, UsageChecks
+from agentbook.durable.replay_catch_up import may_have_effect
 from agentbook.durable.replay_order import START_TICKS, yield_to_loop
 from agentbook.durable.step_functions import Reconcile, StepCall
 from agentbook.durable.step_functions import call as call_function
@@ -235,8 +236,16 @@ class Sagas:
         if not sagas:
             return call
         call = call._replace(within=tuple(sagas), metadata={**call.metadata, "within": sagas})
+        facts = self.named.facts
         for saga in sagas:
             self.known[saga].steps[call.name] = call
+            if saga in facts.failed and may_have_effect(facts, call.name) and saga not in facts.steps[call.name].sagas:
+                warnings.warn(
+                    f"Step {call.asked!r} is recorded outside of saga {saga!r}, which has failed. The step's effect "
+                    f"remains, although the saga fails as before. {_NAME_SAGAS}",
+                    AgentbookWarning,
+                    stacklevel=1,
+                )
         return call
 
     def check_outside(self, tool: str) -> None:
@@ -288,12 +297,12 @@ class Sagas:
             where = f"in saga {step.saga!r}" if step.saga is not None else "outside of a saga"
             error = MisplacedStep(
                 f"Step {call.name!r} is already recorded {where}, and its effect may remain. If it is the same work, "
-                "call it only there. If it is new work, give it another name: it is then executed in this saga. "
-                f"{_NAME_SAGAS}"
+                "call it only there: a saga can be retried only if its unsafe steps have compensations. If it is new "
+                f"work, give it another name: it is then executed in this saga. {_NAME_SAGAS}"
             )
             execution_behind(call).withhold(facts, call, error)
             raise error
-        if step is None and saga in facts.failed and self._replaces_failed_step(call):
+        if step is None and saga in facts.failed and self._replaces_step(call):
             warnings.warn(
                 f"Step {call.asked!r} is recorded with other arguments in saga {saga!r}, which has failed. It is not "
                 f"executed, and the saga fails as before. {_NAME_SAGAS}",
@@ -307,11 +316,11 @@ class Sagas:
                 f"The block of saga {saga!r} has exited. Call {call.name!r} inside its `async with` block."
             )
 
-    def _replaces_failed_step(self, call: StepCall) -> bool:
-        """Return whether a step of the same name and saga has failed, and this execution has not called it."""
+    def _replaces_step(self, call: StepCall) -> bool:
+        """Return whether a step of the same name and saga is recorded, and this execution has not called it."""
         called = execution_behind(call).matched.requests
-        failed = (step for name, step in self.named.facts.steps.items() if step.error and name not in called)
-        return any((step.saga, step.asked) == (call.saga, call.asked) for step in failed)
+        unmatched = (step for name, step in self.named.facts.steps.items() if name not in called)
+        return any((step.saga, step.asked) == (call.saga, call.asked) for step in unmatched)
 
     async def leave(self, saga: str, error: BaseException | None) -> None:
         """Exit a saga's block: complete the saga, leave it open to be resumed, or roll it back.
@@ -405,8 +414,6 @@ class Sagas:
                 assert agents is not None, "the run has not ended"
                 await agents().roll_back(planned.child, agent, self.named.facts.failed[saga].cause)
                 return any(each.uncompensated or each.unknown for each in await agents().summaries(planned.child))
-            if planned.start.source is not None:
-                return False  # an interceptor supplied the result, so there was no effect
             function, takes_value = known.undos[planned.start.name]
             step = known.steps[planned.start.name]
             function = substituted(function, step, self.context.prefix, "undo")
@@ -552,15 +559,17 @@ async def compensate_all(
             )
             return RollbackResult(planned, error=missed, failed=pending)
         iteration, name = named.writer.place.iteration, pending.start.name
+        # An interceptor's result has no effect. The record is still needed: it makes an equal call another try.
+        skipped = pending.child is None and pending.start.source is not None
         try:
-            is_partial = bool(await undo(pending))
+            is_partial = not skipped and bool(await undo(pending))
         except (Signal, JournalError):
             raise
         except BaseException as error:  # noqa: BLE001 - user code: whatever it raises stops the rollback
             await named.store_undo(pending.start.seq, error)
             return RollbackResult(plan(written), error=error, failed=pending)
         failpoint("inside_undo", iteration, name)
-        written.append(await named.store_undo(pending.start.seq, partial=is_partial))
+        written.append(await named.store_undo(pending.start.seq, partial=is_partial, skipped=skipped))
         failpoint("after_compensated", iteration, name)
 
 

@@ -24,15 +24,16 @@ from pydantic_core import from_json, to_json
 from agentbook import codec
 from agentbook.codec.annotations import result_type_error
 from agentbook.durable import approval_edits
+from agentbook.durable.code_fingerprints import Declared
 from agentbook.durable.code_tasks import CodeTask
 from agentbook.durable.gate import NewCall
 from agentbook.durable.provenance import Provenance, provenance_of
-from agentbook.durable.step_identity import ARGUMENT, held_by, stable_form
+from agentbook.durable.step_identity import ARGUMENT, held_by, is_serializable, stable_form
 from agentbook.durable.step_roles import WithRole
 from agentbook.durable.tool_call_types import is_async, without_partial
 from agentbook.errors import ConfigError, ValueNotJournalable
 from agentbook.journal.approval_requests import argument_lines
-from agentbook.journal.error_outcomes import ErrorTypes, OwnErrorChain
+from agentbook.journal.error_outcomes import CallScope, ErrorTypes
 from agentbook.journal.records import Answer, OnUnknown, Replay
 from agentbook.journal.redaction import Redactor
 from agentbook.journal.workflow_records import Asked, Editable
@@ -256,6 +257,11 @@ def step_call(
         raise ConfigError(f"Invalid timeout={timeout} for step {name!r}: expected a positive number of seconds.")
     kwargs = kwargs or {}
     inner, all_args, all_kwargs = _unwrapped(function, args, kwargs)
+    if issubclass(type(inner), Declared) and getattr(inner, "approve", False):
+        raise ConfigError(
+            f"Step {name!r} was not started: its tool has approve=, and a step asks for no approval. Ask with "
+            "`await run.ask(…)`, and pass the tool's `.function` to the step."
+        )
     stable, mutable = held_by(inner, in_cell=in_cell)
     digest, plain, typed = _digests(all_args, all_kwargs, stable, mutable)
     if inner is not function:
@@ -367,10 +373,19 @@ def has_changed_arguments(call: StepCall) -> bool:
     return _digests(call.args, call.kwargs, {}, {})[1] != call.plain
 
 
+def fields_of_self(call: StepCall) -> dict[str, object]:
+    """Return the flags and strings of a method's serializable object. A number may only count a client's calls."""
+    owner = call.mutable.get("self")
+    if owner is None or not is_serializable(owner, stable=True):
+        return {}
+    return {name: value for name, value in getattr(owner, "__dict__", {}).items() if isinstance(value, bool | str)}
+
+
 def is_argument(call: StepCall, returned: object) -> bool:
     """Return whether a function has returned one of its mutable arguments, alone or in a tuple."""
     parts = cast("tuple[object, ...]", returned) if isinstance(returned, tuple) else (returned,)
-    mutable = (arg for arg in (*call.args, *call.kwargs.values()) if not isinstance(arg, _SCALARS))
+    values = (*call.args, *call.kwargs.values(), call.mutable.get("self"))
+    mutable = (arg for arg in values if not isinstance(arg, _SCALARS))
     return any(arg is part for arg in mutable for part in parts)
 
 
@@ -432,7 +447,7 @@ async def call(
     function: Function, args: Sequence[object], kwargs: Mapping[str, object], on_late: OnLate | None = None
 ) -> object:
     """Call an async function on this loop, or a regular one in a thread. Await the result if it is awaitable."""
-    with OwnErrorChain():
+    with CallScope():
         result = function(*args, **kwargs) if is_async(function) else await in_thread(function, args, kwargs, on_late)
         return await result if inspect.isawaitable(result) else result
 

@@ -40,6 +40,9 @@ _MAX_ATTRIBUTES = 1000
 _MAX_PARTS = 32
 """A tuple or an object with more parts than this has one digest for all of them."""
 
+_EMPTY = codec.value_digest(codec.encode({}, stable=True))[:12]
+"""The digest of an empty dictionary in `Digests`."""
+
 ARGUMENT = "argument "
 """The prefix of the name of a mutable value that is an argument, or a part of one."""
 
@@ -156,6 +159,23 @@ class ShiftedCalls:
                 self._given.add((kind, name, digest))
                 self._recorded.add((kind, name, before))
         return found
+
+
+def changed_data(function: object, mutable: Mapping[str, object], given: Digests, recorded: Digests) -> str | None:
+    """Return the name of captured data that differs from the record, for a warning; otherwise None.
+
+    Data is a dictionary that was not empty, or a stable attribute that the function reads. Other values are usually
+    the state of a client, or collect the results of steps.
+    """
+    named = getattr(getattr(function, "__code__", None), "co_names", ())
+    for key in (key for key, digest in given.items() if recorded.get(key, digest) not in (digest, _EMPTY)):
+        name, _, attribute = key.partition(".")
+        if type(value := mutable.get(name)) is dict:
+            return key
+        is_read = attribute in named and attribute not in _assigned_by(function) | _assigned_by_methods(type(value))
+        if is_read and not name.startswith(ARGUMENT) and any(stable_parts(key, _instance_dict(value).get(attribute))):
+            return key
+    return None
 
 
 def _instance_dict(value: object) -> dict[str, object]:

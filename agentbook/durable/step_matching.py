@@ -18,16 +18,18 @@ from __future__ import annotations
 import inspect
 import warnings
 from collections.abc import Hashable, Iterable, Sequence
+from contextlib import suppress
 
 from agentbook import codec
 from agentbook.codec.changed_classes import Classes, as_of, classes_in
 from agentbook.durable.code_execution import CodeExecution, MatchedSteps, StepRequest, execution_of
 from agentbook.durable.code_tasks import CodeTask
 from agentbook.durable.replay_catch_up import may_have_effect
-from agentbook.durable.step_functions import StepCall, argument_objects, check_returns, identity
-from agentbook.durable.step_identity import ARGUMENT, Digests, is_serializable
+from agentbook.durable.step_functions import StepCall, argument_objects, check_returns, identity, step_call
+from agentbook.durable.step_identity import ARGUMENT, Digests, changed_data, is_serializable
 from agentbook.durable.tool_call_types import without_partial
 from agentbook.errors import ConfigError
+from agentbook.journal.fold import NamedStep
 from agentbook.journal.workflow_records import Asked, NamedRecords
 from agentbook.notices import AgentbookWarning
 
@@ -40,7 +42,7 @@ class NameIndex:
     def __init__(self, recorded: Iterable[tuple[str, str, str | None]]) -> None:
         """Index recorded calls, given as (name in the journal, name in the code, digest).
 
-        A call that the user has declared renamed has no digest, and matches the first new digest under its name.
+        A call that the user has just declared renamed has no digest, and matches the first new digest under its name.
         """
         self._names: dict[tuple[str, str | None], list[str]] = {}
         self._taken: dict[str, int] = {}  # each name, with the highest number that was appended to it
@@ -80,6 +82,10 @@ def _work(call: StepCall) -> str | None:
     if not inspect.isroutine(without_partial(call.function)):
         return None  # callable objects of one class have the same code, whatever they do
     arguments = call.digest if call.agent is None else codec.value_digest(codec.encode(call.args[1]))
+    if call.kwargs:
+        with suppress(TypeError, ValueError):  # the function has no signature, or does not take these arguments
+            bound = inspect.signature(call.function).bind(*call.args, **call.kwargs)
+            arguments = step_call("by position", call.function, bound.args, bound.kwargs, in_cell=True).digest
     return f"{call.made_by and call.made_by.stored} {arguments[:16]}"
 
 
@@ -161,7 +167,7 @@ class StepMatcher:
             record = step.first_record
             if record.classes:
                 self._note_classes(step.asked, record.classes)
-            if record.held:
+            if record.held and not step.renamed:
                 variants = self._variants.setdefault((step.asked, step.args), _Variants())
                 variants.distinguish(record.distinct_by or ())
                 variants.add(name, record.held)
@@ -202,7 +208,7 @@ class StepMatcher:
         if digests:
             fields |= self._note_variant(call, digests, matched)
         if (step := self._named.facts.steps.get(name)) is not None and step.final_record is not None:
-            self._warn_if_reused(call, digests, matched)
+            self._warn_if_reused(call, step, digests, matched)
         if classes:
             fields["classes"] = classes
         if call.replay == "unsafe":
@@ -377,8 +383,8 @@ class StepMatcher:
         if value := matched.shifts.shifted(kind, digests, step and step.first_record.held):
             raise ConfigError(
                 f"Step {self._shown(call)!r} differs from its neighbors only in {value}, and their order has changed. "
-                "One would get the result of another, and the last would run again. Restore the order, and add new "
-                f"calls at the end. In a new run, pass {value} or its id as an argument of the step."
+                "An earlier one has received the result of another, and the last would run again. Restore the order, "
+                f"and add new calls at the end. In a new run, pass {value} or its id as an argument of the step."
             )
 
     def _refuse_other_object(self, call: StepCall, name: str, digests: Digests) -> None:
@@ -394,12 +400,16 @@ class StepMatcher:
             )
         self._objects[name] = objects
 
-    def _warn_if_reused(self, call: StepCall, digests: Digests, matched: MatchedSteps) -> None:
+    def _warn_if_reused(self, call: StepCall, step: NamedStep, digests: Digests, matched: MatchedSteps) -> None:
         """Warn if the caller gets a recorded result although it may expect a new one."""
+        if call.saga not in (None, step.saga):
+            return  # its saga refuses it
         if call.name in matched.finished:
             self._warn(call, "is recorded with equal arguments: its result is returned, and it is not repeated.")
-        elif digests and (changed := self._changed_argument(call.name, digests)):
-            self._warn(call, f"returns its recorded result, although {changed} differs now.")
+        elif digests and not step.renamed:
+            data = changed_data(call.function, call.mutable, digests, step.first_record.held or {})
+            if changed := self._changed_argument(call.name, digests) or data:
+                self._warn(call, f"returns its recorded result, although {changed} differs now.")
 
     def _warn(self, call: StepCall, what: str) -> None:
         name = self._shown(call)

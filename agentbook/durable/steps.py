@@ -18,7 +18,6 @@ from typing import NamedTuple
 from agentbook import codec, tracing
 from agentbook.codec.exceptions import error_to_stored
 from agentbook.durable import gate
-from agentbook.durable.abandoned_calls import CancelledAfterUnsafeCall
 from agentbook.durable.call_output import CallOutput
 from agentbook.durable.code_execution import execution_behind
 from agentbook.durable.execution_context import ExecutionContext
@@ -30,6 +29,7 @@ from agentbook.durable.step_functions import (
     StepCall,
     argument_objects,
     edited,
+    fields_of_self,
     has_changed_arguments,
     is_argument,
     running_steps,
@@ -59,7 +59,7 @@ from agentbook.errors import (
 from agentbook.failpoints import failpoint, substituted
 from agentbook.ids import named_child_id, outside_key, step_key
 from agentbook.journal.approval_requests import changed_arguments, verdict
-from agentbook.journal.error_outcomes import classify
+from agentbook.journal.error_outcomes import FailedAfterEffect, classify
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import Answer, ErrorOutcome, Observed, Record, Resolution, Role, StepValue, usage_in
 from agentbook.journal.repeated_calls import StepCheck
@@ -67,7 +67,7 @@ from agentbook.journal.saga_compensation import saga_has_ended
 from agentbook.journal.tool_results import denial_text, sharing_advice
 from agentbook.journal.unknown_outcomes import Halted
 from agentbook.journal.workflow_records import NamedRecords, as_recorded, recorded_error
-from agentbook.notices import AgentbookWarning
+from agentbook.notices import NOT_EXECUTED, NOT_STORED, AgentbookWarning
 
 log = logging.getLogger(__name__)
 
@@ -156,6 +156,8 @@ class Steps:
         self._journal.check()
         if (running := self.in_flight.get(call.name)) is None:
             facts = self.facts
+            if facts.rulings:
+                self._note_renamed(call)
             if call.name in facts.steps and (recorded := self._recorded(call)) is not None:
                 self._journal.replayed += 1
                 if facts.rulings:
@@ -183,6 +185,12 @@ class Steps:
             raise running.outcome
         return running.outcome
 
+    def _note_renamed(self, call: StepCall) -> None:
+        """Record the first arguments that match a renamed step, so that the override covers no later edit."""
+        step = self.facts.steps.get(call.name)
+        if step and step.renamed and step.args is None and not self._context.ended:
+            self._writer.append_soon(Observed(matched=call.name, args=call.digest))
+
     def _note_matched(self, call: StepCall) -> None:
         """Record that the code still makes a step that an override excuses, so that an edit of it halts the run.
 
@@ -194,7 +202,8 @@ class Steps:
         execution.has_added |= marker.seq > self.facts.added_at(None)
         ends_added = (execution.has_added or not self._in_cell) and self.facts.excuses(None, marker)
         if ends_added or self.facts.is_removed(call.name):
-            self._writer.append_soon(Observed(matched=call.name))  # waiting would change the order of the results
+            # Waiting would change the order of the results.
+            self._writer.append_soon(Observed(matched=call.name, args=call.digest))
 
     async def _leave(self, call: StepCall, running: InFlightStep) -> None:
         """Cancel a step if its last caller was cancelled, and wait until its outcome is recorded."""
@@ -267,13 +276,8 @@ class Steps:
         if mismatch.abandoned and step and step.outcome_unknown and mismatch.recorded not in self.in_flight:
             return StepOutcome(halted=Halted(step, step.why_unknown))
         if mismatch is not execution_behind(call).refusal:  # else it describes an earlier call
-            # The journal has only a digest of the recorded call's arguments, so its result must identify it.
-            value = step and step.value and step.value.value
-            mismatch = gate.mismatch(
-                mismatch.recorded, call.asked, abandoned=mismatch.abandoned,
-                arguments=shown_arguments(call, self._writer.redactor),
-                result="" if value is None else repr(codec.plain(value)),
-            )  # fmt: skip
+            shown, abandoned = shown_arguments(call, self._writer.redactor), mismatch.abandoned
+            mismatch = gate.mismatch(mismatch.recorded, call.asked, abandoned=abandoned, arguments=shown, step=step)
         return StepOutcome(refused=mismatch)
 
     async def _admit(self, call: StepCall) -> tuple[gate.Admission, StepCall]:
@@ -388,7 +392,7 @@ class Steps:
             return StepOutcome(error=stopped)
         if call.repeats is not None:
             unknown = OutcomeUnknown(
-                f"the step was not executed: call {call.repeats} took effect, and may have done its work. Resolve the "
+                f"{NOT_EXECUTED}: {call.repeats} took effect, and may have done its work. Resolve the "
                 "step with value=… to skip it, or with did_not_happen=True to execute it and the steps after it"
             )
             await self._named.store_error(call.name, unknown, "unknown")
@@ -396,6 +400,7 @@ class Steps:
         on_late = None if call.replay == "safe" else self._late_result_handler(call)
         if (objects := argument_objects(call)) is not None and call.replay == "unsafe":
             execution_behind(call).matched.mutating[objects] = call
+        fields = call.mutable and fields_of_self(call)
         output = CallOutput(self._writer.redactor, in_cell=self._in_cell)
         with output if call.described is None or call.role == "tool" else contextlib.nullcontext():
             call, result = await self._call_function(call, running, on_late)
@@ -414,7 +419,7 @@ class Steps:
             raise
         if call.described is not None:
             self._role_failpoint(call.described.role, tool="after_result", model="after_model")
-        if mutated and not is_argument(call, result.value):
+        if (mutated or (call.mutable and fields != fields_of_self(call))) and not is_argument(call, result.value):
             self._warn_of_mutation(call)
         return outcome
 
@@ -472,8 +477,8 @@ class Steps:
     def _warn_of_mutation(self, call: StepCall) -> None:
         warnings.warn(
             f"step {call.asked.removeprefix(self._context.prefix)!r}: {function_name(call.function)} has changed one "
-            "of its arguments. Only the return value is recorded, so the change will be missing in a replay, for "
-            "example after a crash. Return the data from the function instead: `data = await run.step(…)`",
+            "of its arguments or its `self`. Only the return value is recorded, so the change will be missing in a "
+            "replay after a crash. Return the data from the function instead: `data = await run.step(…)`",
             AgentbookWarning,
             stacklevel=1,
         )
@@ -518,9 +523,11 @@ class Steps:
         result = await running.call(call.function if intercepted else agents.run, (child, call.agent, call.args[1]), {})
         if result.error is None:
             return await self._store_value(call, result.value)
-        if isinstance(result.error, RunFailed):
-            return await self._store_error(call._replace(failed_on=RunFailed), running, result, result.error)
-        return StepOutcome(error=result.error)  # paused or cancelled: the child's journal has its state
+        if running.cancelled or not isinstance(result.error, RunFailed):
+            return StepOutcome(error=result.error)  # paused or cancelled: the child's journal has its state
+        raised, fields = error_to_stored(result.error), {"partial": await agents.has_effects(child)}
+        record = await self._named.store_error(call.name, result.error, "failed", raised=raised, asked=fields)
+        return StepOutcome(error=as_recorded(result.error, record), seq=record.seq, at=record.at)
 
     async def cancel_agent(self, call: StepCall) -> None:
         """Cancel the agent of an abandoned call, after its unsafe calls in flight have finished."""
@@ -534,8 +541,9 @@ class Steps:
             await running.wait_ended()
         if (step := self.facts.steps.get(call.name)) is not None and step.open_child is not None:
             why = f"run {place.run} has stopped waiting for this agent"
-            error = CancelledAfterUnsafeCall if await agents.cancel(child, why) else asyncio.CancelledError
-            await self._named.store_error(call.name, error(why), "failed")
+            await agents.cancel(child, why)
+            effects = {"partial": await agents.has_effects(child)}
+            await self._named.store_error(call.name, asyncio.CancelledError(why), "failed", asked=effects)
 
     async def _store_value(
         self, call: StepCall, value: object, output: CallOutput | None = None, behind: bool = False
@@ -557,7 +565,8 @@ class Steps:
             if call.replay == "unsafe":
                 # The effect happened, so the step must not run again, and an operator supplies a value. The code must
                 # not see an error, or it might repeat the effect in a fallback.
-                error.args = (f"{error}. So it did happen: resolve it with value=…, and fix its return value",)
+                advice = "Resolve the step with value=…, and fix its return value. did_not_happen=True would repeat it"
+                error.args = (f"{NOT_STORED}: {error}. {advice}",)
                 await self._named.store_error(call.name, error, "unknown")
                 return StepOutcome(error=error, halted=self.halted(call))
             return StepOutcome(error=error)
@@ -566,7 +575,7 @@ class Steps:
 
     async def _store_error(
         self, call: StepCall, running: InFlightStep, result: FunctionResult, error: BaseException,
-        output: CallOutput | None = None,
+        output: CallOutput,
     ) -> StepOutcome:  # fmt: skip
         """Record the error of a step, and whether its effect failed, did not start, or is unknown."""
         if advice := sharing_advice(error):
@@ -575,8 +584,9 @@ class Steps:
             return StepOutcome(error=error)
         outcome = self._classify(call, running, result, error)
         raised = None if outcome == "unknown" or running.cancelled else error_to_stored(error)
-        metadata = {**(call.metadata if call.replay == "safe" else {}), **(output.fields() if output else {})}
-        record = await self._named.store_error(call.name, error, outcome, raised=raised, asked=metadata)
+        metadata = {**(call.metadata if call.replay == "safe" else {}), **output.fields()}
+        shown = error.__cause__ if outcome == "unknown" and isinstance(error.__cause__, FailedAfterEffect) else error
+        record = await self._named.store_error(call.name, shown, outcome, raised=raised, asked=metadata)
         if raised is not None:
             return StepOutcome(error=as_recorded(error, record), seq=record.seq, at=record.at)
         if running.cancelled:

@@ -41,7 +41,7 @@ from agentbook.failpoints import failpoint, substituted
 from agentbook.ids import child_id
 from agentbook.journal import replay_by_position
 from agentbook.journal.approval_requests import approved_input, denial_of
-from agentbook.journal.error_outcomes import OwnErrorChain, why_unknown
+from agentbook.journal.error_outcomes import CallScope, why_unknown
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import DIED, PastCall
 from agentbook.journal.records import Interruption, Replay, Resolution, ToolIntent, ToolPartial, ToolResult
@@ -235,7 +235,7 @@ class ToolRunner:
             with (
                 tracing.tool_span(name, prepared.call.id or key, traced, self._writer.redactor.text),
                 tool_running(self._writer, name, declared),
-                OwnErrorChain(),
+                CallScope(),
                 output,
             ):
                 returned = await self._called(prepared, binding, slots)
@@ -277,7 +277,7 @@ class ToolRunner:
         approved = approved_input(self._writer.fold.facts, binding.key, asked.input)
         call = ToolCall(asked.name, approved, asked.id, binding=binding)
         run = substituted(prepared.run, prepared)
-        if inside is None or not prepared.durable:
+        if inside is None or not (prepared.durable or binding.key in self._writer.fold.step_owners):
             return await run(call)
         inside.slot = slots
         self._running.add(inside)

@@ -40,7 +40,16 @@ from agentbook.durable.step_functions import (
 from agentbook.durable.step_matching import StepMatcher, take_back
 from agentbook.durable.steps import HeldStep, StepOutcome, Steps
 from agentbook.durable.turn_journal import TurnJournal
-from agentbook.errors import ConfigError, HaltSignal, JournalError, ResumeHalt, Signal, StepMismatch
+from agentbook.errors import (
+    ConfigError,
+    HaltSignal,
+    JournalError,
+    ResumeHalt,
+    RunFailed,
+    RunHalted,
+    Signal,
+    StepMismatch,
+)
 from agentbook.ids import OTHER_RUN, step_key
 from agentbook.journal.approval_requests import approval_id, approval_prompt
 from agentbook.journal.error_outcomes import ErrorTypes
@@ -131,6 +140,13 @@ class WorkflowContext:
                 self._journal.check_unsafe_tool = self._lazy_sagas.check_outside
         return self._lazy_sagas
 
+    def _abandon(self, steps: Sequence[str], caller: CodeTask, agent: str | None = None) -> None:
+        """Call `AbandonedCalls.abandon`, and start writing the records of `_record_abandoned`."""
+        execution_of(caller).abandoned.abandon(steps, caller, agent)
+        if self._in_cell and not (self._main.over or self._checks.ended or self._journal.stopped):
+            for record in self._main.abandoned.unrecorded(self._named.facts, self._main.root):
+                self._journal.writer.append_soon(record)
+
     async def _record_abandoned(self) -> None:
         """Record the steps that a cell has abandoned, because a fallback may run after the book is reopened."""
         if self._checks.ended or self._journal.stopped:
@@ -163,6 +179,11 @@ class WorkflowContext:
 
     def _caller(self) -> CodeTask:
         """Return the task that is making a call. Call it before entering `active_call`."""
+        if not self._in_cell and asyncio._get_running_loop() is not self._loop:  # pyright: ignore[reportPrivateUsage]
+            raise ConfigError(
+                f"Cannot make a call of run {self.id} on another event loop, such as that of asyncio.run or run_sync "
+                "in a thread. Await it in the run's own code."
+            )
         if inside := running_steps(self._journal):
             return self._execution.task_within(inside[-1])
         return active_task.get() or self._main.root
@@ -285,11 +306,18 @@ class WorkflowContext:
 
         Raises:
             ConfigError: An argument is invalid. Nothing was written.
-            RunFailed: The child run has failed.
+            RunFailed: The child run has failed. If one of its unsafe calls took effect, this run halts before its next
+                unsafe call, which may be a fallback. The same agent can be called again.
             ResumeHalt, RunHalted: The child is halted. Raised only in a ``book.run`` block; a workflow waits.
         """
         self._checks.not_inside("agent", name)
-        return await self._perform(self._matched(agent_calls.agent_call(name, agent, input)))
+        call, caller = self._matched(agent_calls.agent_call(name, agent, input)), self._caller()
+        try:
+            return await self._perform(call)
+        except (RunFailed, RunHalted) as error:
+            if call.agent is not None and not call.agent.read_only:
+                self._abandon([call.name], caller, call.agent.name if isinstance(error, RunFailed) else None)
+            raise
 
     def saga(self, name: str = "saga") -> Saga:
         """Return a block whose steps are compensated in reverse order if an exception leaves it.
@@ -510,7 +538,8 @@ class WorkflowContext:
         if unsafe:
             execution.abandoned.calls_started(unsafe, caller)
         try:
-            if execution.cancelled_calls and unsafe and not execution.abandoned.blocking(self._named.facts, caller, ""):
+            follows_timeout = execution.cancelled_calls and unsafe
+            if follows_timeout and not execution.abandoned.blocking(self._named.facts, caller, calls[0]):
                 await self._waits.pin_cancelled_calls(caller)
             if calls and self._named.facts.fired:
                 await self._waits.replay_timeout(calls[0].name, shielded=shielded)
@@ -625,25 +654,23 @@ class WorkflowContext:
 
     def _matched(self, call: StepCall) -> StepCall:
         """Return a call under its name in the journal. Raise ConfigError or RunEnded if it cannot be made."""
-        caller = self._caller()
+        caller, facts, name = self._caller(), self._named.facts, call.asked.removeprefix(self._context.prefix)
         try:
             call = self._matcher.match(call, caller)
-        except ConfigError as error:
-            execution_of(caller).withhold(self._named.facts, call, error)
+            if (step := facts.steps.get(call.name)) is not None and not call.is_event:  # `Book.once` warns itself
+                self._changes.check_step(name, call.made_by, step.value)
+        except (ConfigError, Warning) as error:  # a filter may raise warnings
+            execution_of(caller).withhold(facts, call, error)
             raise
         if self._lazy_sagas is not None:
             call = self._lazy_sagas.enlist(call)
-        facts, name = self._named.facts, call.asked.removeprefix(self._context.prefix)
         if call.name in running_steps(self._journal):
             raise ConfigError(
                 f"Step {name!r} is called inside its own function, and would wait for itself. Give the inner step "
                 "another name."
             )
-        if (step := facts.steps.get(call.name)) is not None:
-            if not call.is_event:  # `Book.once` has a warning of its own
-                self._changes.check_step(name, call.made_by, step.value)
-            if step.final_record or facts.seen_error(call.name, call.since, call.pinned_before):
-                return call
+        if step is not None and (step.final_record or facts.seen_error(call.name, call.since, call.pinned_before)):
+            return call
         if not facts.failed or facts.failed.keys().isdisjoint(call.sagas):
             self._checks.not_ended()
         return call

@@ -21,7 +21,7 @@ from agentbook.durable.workflow_context import WorkflowContext
 from agentbook.errors import UsageError
 from agentbook.ids import step_key, subject_of
 from agentbook.journal.fold import NamedStep
-from agentbook.journal.records import Replay, Role, StepRuling
+from agentbook.journal.records import Observed, Replay, Role, StepRuling
 from agentbook.journal.repeated_calls import UNSEEN
 from agentbook.journal.resolutions import StatedOutcome, named_in, resolve_as_holder
 
@@ -98,14 +98,17 @@ class WorkflowControl:
 
     async def record_override(self, override: StepRuling) -> None:
         """Record the user's decision about a changed step, under the current claim."""
-        await self.run._journal.writer.append(named_in(self.run._journal.writer.fold, override))
+        writer = self.run._journal.writer
+        await writer.append(named_in(writer.fold, override))
         self.run._matcher.read_journal()
         refused, self.run._refused = self.run._refused, None
         if refused is not None and (refusal := execution_of(refused).refusal) is not None:
             execution_of(refused).refusal = None
             if refusal.abandoned and (override.ruling, override.name) == ("added", refusal.attempted):
-                # so that the cell times out again, and reaches the call
+                # so that the cell times out or fails again, and reaches the call
                 await self.run._waits.pin_cancelled_calls(refused)
+                if errors := execution_of(refused).unpinned_errors(writer.fold.facts, refused):
+                    await writer.append(Observed(after=errors))
 
     async def idle(self, *, ends: bool = True, then: str = "") -> None:
         """Wait until no call is in flight and every function has returned.
@@ -128,9 +131,12 @@ class WorkflowControl:
                 await (self.run._refuse(mismatch, self.run._main.root) if state.stalled else asyncio.sleep(gate.POLL))
             await self.run._pausing.ended()
         root, abandoned = self.run._main.root, self.run._main.abandoned
-        while then and (found := abandoned.blocking(self.run._named.facts, root, "")) and found[1] == "abandoned":
+        for start in self.run._main.matched.runs.values() if self.run._context.prefix else ():
+            abandoned.forget(start)  # a tool may start a job, and only report its status to the model
+        while then and (found := abandoned.blocking(self.run._named.facts, root)) and found[1] == "abandoned":
             async with self.run._pausing.active_call():
-                await self.run._refuse(gate.mismatch(found[0], then, abandoned=True), root)
+                step = self.run._named.facts.steps.get(found[0])
+                await self.run._refuse(gate.mismatch(found[0], then, abandoned=True, step=step), root)
         self.run._main.over = True
 
     async def note_skipped_steps(self) -> None:

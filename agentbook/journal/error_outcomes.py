@@ -4,7 +4,7 @@ An exception that carries a response, such as a declined payment, is a failure. 
 that cannot be decoded leaves the outcome unknown, because the request may have arrived. So does any exception with such
 an error in its chain, because clients and application code wrap them.
 
-The module is pure and imports no client library. It recognizes exceptions by their qualified names.
+The module imports no client library. It recognizes exceptions by their qualified names.
 """
 
 from __future__ import annotations
@@ -16,8 +16,9 @@ import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
+from contextvars import ContextVar
 from types import ModuleType
-from typing import cast
+from typing import Self, cast
 
 from agentbook.codec.exceptions import http_status
 from agentbook.errors import NotStarted, OutcomeUnknown, ToolError
@@ -61,6 +62,7 @@ _REPORTED = re.compile(
 
 _QUOTED = re.compile(
     r"[Tt]imed out|TimeoutError|Timeout\(|Connection ?([Rr]eset|[Aa]borted)|[Dd]isconnected|JSONDecodeError|"
+    "end of file during|"
     r"column \d+ \(char \d+\)|type=json_invalid"  # invalid JSON, as Python and pydantic report it
 )
 """Matches a message that quotes such an error, as a retry loop's may. It is narrower, because the class is known."""
@@ -110,23 +112,71 @@ def classify(
     return "not_started" if _not_started(error) and not isinstance(error, failed_on or ()) else "failed"
 
 
-class OwnErrorChain:
-    """A context manager that unlinks errors raised in its block from the exception being handled on entry.
+_scope: ContextVar[EffectScope | None] = ContextVar("effect_scope", default=None)
 
-    Python makes that exception the `__context__` of every new error, but it says nothing about this call. A class is
-    faster than `contextmanager`, and every call passes here.
+
+class FailedAfterEffect(OutcomeUnknown):
+    """The cause that `CallScope` gives to the error of a call in which a nested unsafe call may have taken effect."""
+
+
+class EffectScope:
+    """A context manager that learns whether an unsafe call that is nested in its block may have taken effect.
+
+    Such a call is not in the caller's journal. If there was one, an error that leaves the block is no certain failure.
+    A scope reports to the one in which it was created. A class is faster than `contextmanager`.
+    `is_hidden` is set by code that waits for another run, if even that run's result may not show the effect.
     """
 
-    __slots__ = ("_handled",)
+    has_effect = is_hidden = False
 
-    def __enter__(self) -> None:
-        self._handled = sys.exception()
+    def __init__(self) -> None:
+        self._outer = _scope.get()
+
+    def __enter__(self) -> Self:
+        _scope.set(self)
+        return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        _scope.set(self._outer)
+        if self.has_effect:
+            note_effect()
+
+
+class CallScope(EffectScope):
+    """The scope of the function of a step or a tool. It prepares the chain of the function's error for `classify`.
+
+    The exception being handled on entry is unlinked: Python makes it the `__context__` of every new error, but it says
+    nothing about this call. After a nested effect the error keeps its type, and gets a new cause.
+    """
+
+    def __init__(self) -> None:
+        self._outer, self._handled = _scope.get(), sys.exception()
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
+        super().__exit__(kind, error, traceback)
         if error is not None and self._handled is not None:
             for link in _chain(error):
                 if link.__context__ is self._handled:
                     link.__context__ = None
+        if self.has_effect and isinstance(error, Exception) and classify(error) != "unknown":
+            info = error_info(error)
+            unknown = FailedAfterEffect(
+                f"{info.type}: {info.message}. An agent or a run inside the call may have had an effect. If that has "
+                "a fixed run id, and the call does nothing else, did_not_happen=True resumes it where it stopped"
+            )
+            unknown.__cause__, unknown.__context__ = error.__cause__, error.__context__
+            error.__cause__ = unknown
+
+
+def note_effect() -> None:
+    """Tell the enclosing `EffectScope`, if any, that an unsafe call may have taken effect."""
+    if (scope := _scope.get()) is not None:
+        scope.has_effect = True
+
+
+def is_in_call() -> bool:
+    """Return whether the innermost scope is the function of a step or a tool."""
+    return isinstance(_scope.get(), CallScope)
 
 
 def why_unknown(error: BaseException, unknown_errors: Collection[str]) -> str | None:

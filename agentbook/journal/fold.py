@@ -465,6 +465,7 @@ class NamedStep:
         resolution: the resolution of that intent, by the user or a reconciler.
         interruption: the record that the code continued without the outcome. A replay does too, even once it is known.
         renamed: the step's new name, if the user has recorded a rename.
+        matched_args: the digest of the arguments that have matched the step since that rename.
     """
 
     marker: StepAttempt | None = None
@@ -473,6 +474,7 @@ class NamedStep:
     resolution: Resolution | None = None
     interruption: Resolution | None = None
     renamed: str | None = None
+    matched_args: str | None = None
 
     @property
     def first_record(self) -> StepAttempt | StepValue | StepError:
@@ -488,9 +490,9 @@ class NamedStep:
 
     @property
     def args(self) -> str | None:
-        """The digest of the step's arguments, or None if it is not recorded or the step was renamed."""
+        """The digest of the step's arguments, or None if it is not recorded or a rename is yet to be matched."""
         if self.renamed is not None:
-            return None
+            return self.matched_args
         marker, value, error = self.marker, self.value, self.error
         return (marker and marker.args) or (value and value.args) or (error and error.args) or None
 
@@ -523,6 +525,12 @@ class NamedStep:
         if self.final_record is not None or self.error is None:
             return self.resolution is None or self.final_record is not None
         return self.error.outcome != "not_started"
+
+    @property
+    def invokes_adapter(self) -> bool:
+        """True for the unsafe step that holds the prompt of an adapter's agent. Its calls are the steps below it."""
+        role = self.marker and self.marker.role
+        return bool(role and role.agent and role.kind in ("prompt", "internal"))
 
     @property
     def why_unknown(self) -> str:
@@ -669,6 +677,7 @@ class Facts:
                 self._rule(record)
             case Observed(matched=str() as name):
                 self.matched[name] = record
+                self._step(name).matched_args = record.args
             case Observed():
                 self.pinned_errors.update(record.after)
             case InputPlaced() if record.before is not None:
@@ -760,7 +769,8 @@ class Facts:
             self.placed = tuple(each for each in self.placed if each.request_id != record.name)
         self.pinned_errors.update(record.after)
         if record.ruling == "renamed" and record.was is not None:
-            self._step(record.was).renamed = record.name
+            step = self._step(record.was)
+            step.renamed, step.matched_args = record.name, None
         if record.ruling == "retried" and (error := self._step(record.name).error) is not None:
             self.retried.add(error.seq)
 

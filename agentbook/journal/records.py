@@ -428,6 +428,7 @@ class StepError(_Named, WithRequest, frozen=True):
     Attributes:
         args: see `StepValue`.
         raised: the serialized exception, if the code received it. Replay raises it again.
+        partial: True for an agent or another run that ended after one of its unsafe calls may have taken effect.
     """
 
     kind: Literal["step.error"] = "step.error"
@@ -436,6 +437,7 @@ class StepError(_Named, WithRequest, frozen=True):
     outcome: ErrorOutcome
     args: str | None = None
     raised: JsonValue = None
+    partial: bool = False
     role: Role | None = None
     printed: str = ""
     shown: JsonValue = None
@@ -447,12 +449,15 @@ class StepAbandoned(Envelope, frozen=True):
     Attributes:
         received: True if the cell has received the result since.
         fallback: the name of a later call that was refused for this reason.
+        agent: the agent's name, if the step invoked one that raised. That agent may be called again, because its tools
+            need an approval to repeat their calls.
     """
 
     kind: Literal["step.abandoned"] = "step.abandoned"
     name: str
     received: bool = False
     fallback: str | None = None
+    agent: str | None = None
 
 
 class Observed(Envelope, frozen=True):
@@ -461,11 +466,13 @@ class Observed(Envelope, frozen=True):
     Attributes:
         after: as in `StepAttempt`, for code that is about to start another run.
         matched: a step that the code has matched after an override, which no longer excuses it.
+        args: the digest of the arguments that matched. A renamed step is identified by it from then on.
     """
 
     kind: Literal["observed"] = "observed"
     after: list[int] = Field(default_factory=_no_numbers)
     matched: str | None = None
+    args: str | None = None
 
 
 class Timer(_Named, frozen=True):
@@ -549,12 +556,14 @@ class SagaCompensated(Envelope, frozen=True):
         of: sequence of the record that started the compensated call.
         error: the error that the compensation raised, if any. It then has to run again.
         partial: True if the call is a `run.agent` whose rollback has left an unsafe call uncompensated.
+        skipped: True if no compensation ran, because the call was not executed either, as in a fork.
     """
 
     kind: Literal["saga.compensated"] = "saga.compensated"
     of: int
     error: ErrorInfo | None = None
     partial: bool | None = None
+    skipped: bool | None = None
 
 
 class Overrun(Part, frozen=True):

@@ -36,12 +36,13 @@ class EarlierCall(NamedTuple):
         status: ``unknown``: the outcome is unknown. ``unmatched``: the call completed in a replaced attempt, and no
             later attempt made it again. ``resolved``: the call happened, but the model was told that its outcome is
             unknown. ``unseen``: the step completed, but its tool ended with an error, or the model was asked again
-            without the result. In the second case the step may still be in flight.
+            without the result. In the second case the step may still be in flight. ``unrelated``: an agent made the
+            call for another prompt, and then failed. Only a tool call with equal arguments repeats it.
     """
 
     call: Call
     intent: ToolIntent | None
-    status: Literal["unknown", "unmatched", "resolved", "unseen"]
+    status: Literal["unknown", "unmatched", "resolved", "unseen", "unrelated"]
 
     @property
     def key(self) -> str:
@@ -92,7 +93,7 @@ class RepeatCheck(NamedTuple):
             return intent.name == tool and earlier.status == "unknown"  # its namesake may pay in an unsafe step
         if isinstance(earlier.call, PastCall) and earlier.call.abandoned and earlier.call.result is None:
             return True  # a handler has cancelled it, so any tool may be its fallback
-        if earlier.status == "resolved" and not (
+        if earlier.status in ("resolved", "unrelated") and not (
             codec.equal(intent.input, self.input) or was_requested(intent, self.input)
         ):
             return False
@@ -108,7 +109,9 @@ class StepCheck(NamedTuple):
 
     def may_repeat(self, earlier: EarlierCall, recorded: Iterable[NamedStep]) -> bool:
         """Return True if this step may do the work of an earlier tool call, and the user has not decided yet."""
-        if earlier.intent is None or (earlier.status == "unmatched" and not isinstance(earlier.call, PastCall)):
+        if earlier.intent is None or earlier.status == "unrelated":
+            return False
+        if earlier.status == "unmatched" and not isinstance(earlier.call, PastCall):
             return False  # a step inside a tool is guarded by the approval of that tool
         is_namesake = not earlier.names.isdisjoint(self.aliases)
         if not is_namesake and (earlier.status in ("unseen", "unmatched") or earlier.intent.on_unknown == "tell_model"):
@@ -154,6 +157,8 @@ async def earlier_calls(connection: Connection, root: Fold, live: Mapping[str, F
                 fold.checked_children.add(child)
 
     await visit(root, None)
+    for child in _failed_agents(root) if root.children and root.facts.open_children() else ():
+        found += (each._replace(status="unrelated") for each in await effects_of(connection, child))
     # The approved call may not have been the repetition, so keep guarding until the run has given a final answer.
     settled = {key for key, seq in approved if seq < root.answered}
     remaining = [item for item in found if item.status == "unknown" or item.key not in settled]
@@ -212,7 +217,7 @@ def calls_of_invocation(fold: Fold, prefix: str | tuple[str, ...], *, is_retried
     for name, step in fold.facts.steps.items():
         has_run = step.marker and step.marker.replay == "unsafe" and (step.final_record or step.error is None)
         if has_run and name.startswith(prefix) and step.interruption is None and (intent := _adapter_intent(step)):
-            yield EarlierCall(step, intent, "unseen" if is_retried else "resolved")
+            yield EarlierCall(step, intent, "unseen" if is_retried else "unrelated")
 
 
 def calls_in_failed_sagas(fold: Fold, scope: str) -> Iterator[EarlierCall]:
@@ -234,11 +239,26 @@ def _retried_agents(fold: Fold) -> set[str | None]:
     return {step.marker and step.marker.child for step in spent if step.args in running}
 
 
+def _failed_agents(fold: Fold) -> list[str]:
+    """Return the run ids of the `run.agent` calls that have failed after an unsafe call."""
+    failed = (step.marker for step in fold.facts.steps.values() if step.error and step.error.partial)
+    return [marker.child for marker in failed if marker and marker.child]
+
+
 def _approved_in(fold: Fold) -> Iterator[tuple[str, int]]:
     """Yield the key of each call that the user has allowed to be repeated, with the sequence of that approval."""
     for id_, answer in fold.facts.answers.items():
         if verdict(answer.value) == "approved" and id_ in fold.facts.questions:
             yield from ((key, answer.seq) for key in fold.facts.questions[id_].repeats)
+
+
+async def effects_of(connection: Connection, run: str) -> list[EarlierCall]:
+    """Return the unsafe calls that may have taken effect in a sub-agent that has stopped, and in those below it."""
+    fold = await read_fold(connection, run, AGENT_STEP, None, FoldCache())
+    found = list(_calls_in(fold, await _all_calls(connection, run), is_live=False, is_replaced=True))
+    for child in fold.children:
+        found += await effects_of(connection, child)
+    return found
 
 
 async def _all_calls(connection: Connection, run: str) -> list[PastCall]:

@@ -146,7 +146,7 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
         if not is_repeated and ruling.name not in fold.unread_inputs():
             raise OperationRejected(f"Cannot withdraw input {ruling.name!r}: a model has read it.", "not_halted")
         return ruling
-    if ruling.ruling == "renamed" and any((name or "").startswith(OTHER_RUN) for name in (ruling.name, ruling.was)):
+    if ruling.ruling == "renamed" and any(OTHER_RUN in (name or "") for name in (ruling.name, ruling.was)):
         raise UsageError(f"Cannot rename {OTHER_RUN!r}: no recorded result replaces a run. Restore the old code.")
     refused = fold.closed_by.mismatch if isinstance(fold.closed_by, Pause) else None
     if ruling.ruling == "renamed" and refused is not None and refused.recorded.startswith(f"{ruling.was}·"):
@@ -170,6 +170,11 @@ def named_in(fold: Fold, ruling: StepRuling) -> StepRuling:
     name = target if target in steps and not failed else same[-1] if same else target
     if failed and steps[name].outcome_unknown:
         raise UsageError(f"Cannot retry step {target!r}: its outcome is unknown. Resolve it first: see book.pending().")
+    if failed and steps[name].final_record is not None:
+        raise UsageError(
+            f"Cannot retry step {name!r}: it has completed or was resolved. To continue the run, resume it or run its "
+            "cell again. To do the work again, add a step with another name."
+        )
     return ruling.model_copy(update={"name": name} if failed else {"was": name})
 
 

@@ -6,6 +6,7 @@ not only those that returned:
 | the call | status |
 |---|---|
 | failed, did not start, or did not happen | ``skip`` |
+| has a compensation, but an interceptor supplied its result | ``undo``, which is only recorded, and then ``skip`` |
 | has an unknown outcome | ``unknown``: the rollback halts until the user resolves it |
 | completed, and has a compensation | ``undo``, or ``done`` once the compensation has run |
 | completed without a compensation, like any `run.step` inside the block | ``uncompensated`` |
@@ -183,7 +184,7 @@ def _status(
 ) -> UndoStatus:
     undo = compensated.get(seq)
     if undo is not None and undo.error is None:
-        return "done"
+        return "skip" if undo.skipped else "done"
     if ending == "nothing" or (safe and not undoable):
         return "skip"
     if ending == "unknown":
@@ -204,7 +205,7 @@ def _of_step(step: NamedStep, facts: Facts, undoable: Undoable) -> CallToUndo:
         undo = facts.compensated.get(start.seq)
         return CallToUndo(step, "child" if undo is None or undo.error is not None else "done")
     # Prompt and internal steps have an intent and no effect, unless they stand for another run.
-    is_marker = start.role is not None and start.role.kind in ("prompt", "internal") and step.asked != OTHER_RUN
+    is_marker = start.role is not None and start.role.kind in ("prompt", "internal") and OTHER_RUN not in step.asked
     safe = isinstance(start, StepValue) or is_marker
     return CallToUndo(step, _status(start.seq, safe, ending, undoable(start.name), facts.compensated))
 

@@ -21,6 +21,7 @@ from agentbook.journal.records import (
     ToolIntent,
     ToolResult,
 )
+from agentbook.notices import what_happened
 
 Call = PastCall | NamedStep
 Start = ToolIntent | StepAttempt
@@ -100,7 +101,7 @@ def pause_cause(halted: Sequence[Halted]) -> str:
 
 
 def cause_of_halts(signals: Sequence[ResumeHalt]) -> str:
-    return "\n".join(_line_prefix(item.name, item.subject) + _line(item.cause) for item in signals)
+    return "\n".join(_pause_line(item.name, item.subject, _line(item.cause)) for item in signals)
 
 
 def halt_pause(fold: Fold) -> Pause | None:
@@ -117,9 +118,9 @@ def open_halts(fold: Fold, pause: Pause | None = None) -> list[ResumeHalt]:
 
 def halt_signal(pause: Pause, call: Call, book: str) -> ResumeHalt:
     """Return the `ResumeHalt` exception for a call listed in a pause record. `book` is the idempotency key prefix."""
-    prefix = _line_prefix(_name(call), call.key)
     lines = (pause.cause or "").splitlines()
-    why = next((line.removeprefix(prefix) for line in lines if line.startswith(prefix)), "")
+    causes = (line.partition(f" ({' '.join(call.key.split())}): ")[2] for line in lines)
+    why = next((cause for cause in causes if _pause_line(_name(call), call.key, cause) in lines), "")
     return _signal(pause.run, Halted(call, why), pause.seq, book)
 
 
@@ -167,9 +168,9 @@ def _open(fold: Fold, pause: Pause) -> Iterator[Call]:
             yield step
 
 
-def _line_prefix(name: str, key: str) -> str:
+def _pause_line(name: str, key: str, why: str) -> str:
     # Collapse whitespace: a step name can be any string, and a pause has one line per call.
-    return f"{' '.join(name.split())} may or may not have happened ({' '.join(key.split())}): "
+    return f"{' '.join(name.split())} {what_happened(why)} ({' '.join(key.split())}): {why}"
 
 
 def _line(why: str) -> str:

@@ -199,11 +199,11 @@ class NamedRecords:
         return record
 
     async def store_undo(
-        self, of: int, error: BaseException | None = None, *, partial: bool = False
+        self, of: int, error: BaseException | None = None, *, partial: bool = False, skipped: bool = False
     ) -> SagaCompensated:
         """Record the success or error of a compensation. `of` is the sequence of the record that started the call."""
         fields = _present(of=of, error=None if error is None else error_info(error), partial=partial or None)
-        return await self.writer.append(SagaCompensated.model_validate(fields))
+        return await self.writer.append(SagaCompensated.model_validate(fields | _present(skipped=skipped or None)))
 
 
 def _present(**fields: object) -> dict[str, object]:

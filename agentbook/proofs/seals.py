@@ -141,7 +141,8 @@ class _Statements:
     def __init__(self, run: RunSnapshot, journals: Journals, output: JsonValue) -> None:
         self._histories = {name: History(records) for name, records in journals.items()}
         records = (record for records in journals.values() for record in records)
-        compensated = {record.of for record in records if isinstance(record, SagaCompensated) and not record.error}
+        undos = (record for record in records if isinstance(record, SagaCompensated))
+        compensated = {undo.of for undo in undos if not (undo.error or undo.skipped)}
         calls = call_tree(self._histories[run.run], self._histories.get)
         self.texts: dict[Call | None, bytes] = {call: statements.of_call(call, run, compensated) for call in calls}
         if run.ended:

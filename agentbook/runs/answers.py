@@ -32,7 +32,7 @@ from agentbook.runs.control import resume
 from agentbook.runs.dispatching import halts_of
 from agentbook.runs.events import event_of
 from agentbook.runs.inputs import StoredInput
-from agentbook.runs.pending import facts_asking, questions_of
+from agentbook.runs.pending import asked_by, facts_asking, questions_of
 from agentbook.runs.snapshots import RunSnapshot
 
 
@@ -124,11 +124,11 @@ async def _first_answer(
 
 
 async def _find_question_id(connection: Connection, run: RunSnapshot, asked: str) -> str:
-    """Return the id of the open question with the name `asked`. Several questions can share a name.
+    """Return the id of a question. An answer never goes to a later one of the same name, which the user has not read.
 
     Raises:
-        UsageError: the question with this id is answered, and a later one has the same name. The later question may be
-            about something else, so it needs its own answer.
+        UsageError: such a question is open, and this one is answered or its task no longer asks it.
+        OperationRejected: such a question is open, and this one has timed out.
     """
     if run.ended:
         return asked
@@ -138,20 +138,17 @@ async def _find_question_id(connection: Connection, run: RunSnapshot, asked: str
         named = [candidate for candidate in approvals if candidate.endswith((f".@{call}", f"/{call}"))]
         return named[0] if len(named) == 1 else asked
     facts = await facts_asking(connection, run, asked)
-    unanswered = [
-        candidate
-        for candidate in facts.questions.values()
-        if candidate.asked == asked and candidate.id not in facts.answers
-    ]
-    if not unanswered:
-        return asked
-    newest = max(unanswered, key=lambda candidate: candidate.seq)
-    if asked in facts.answers:
-        raise UsageError(
-            f"Question {asked!r} of run {run.run} is already answered. The open question is {newest.id!r}: "
-            f"{newest.prompt} {how_to_answer(run.run, newest.id)}"
-        )
-    return newest.id
+    for later in reversed(facts.questions.values()):
+        if later.asked != asked or later.id in facts.answers or later.id in facts.closed:
+            continue
+        instead = f"The open question is {later.id!r}: {later.prompt} {how_to_answer(run.run, later.id)}"
+        if asked in facts.closed:
+            raise OperationRejected(f"{_too_late(run.run, asked, facts.closed[asked].at)} {instead}", "answer_too_late")
+        if asked in facts.answers:
+            raise UsageError(f"Question {asked!r} of run {run.run} is already answered. {instead}")
+        if asked in facts.questions and later.branch == facts.questions[asked].branch and asked not in asked_by(run):
+            raise UsageError(f"Question {asked!r} of run {run.run} has been replaced. {instead}")
+    return asked
 
 
 async def _check_answer(

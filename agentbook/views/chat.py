@@ -325,7 +325,7 @@ class Transcript:
             case SagaFailed():
                 text = f"{words.rollback(record.saga)} started after {words.in_short(record.cause)}"
                 return self._note(event, "error", text)
-            case SagaCompensated(error=error):
+            case SagaCompensated(error=error, skipped=None):
                 text = f"compensation of {visible(self._history.name_at(record.of))}"
                 text += f" failed: {words.in_short(error)}" if error else ""
                 return self._note(event, "error" if error else "ran", text)

@@ -150,7 +150,7 @@ class EventTranslator:
                 )
             case SagaFailed():
                 yield event(kind="rolling_back", error=_error_text(record.cause))
-            case SagaCompensated():
+            case SagaCompensated(skipped=None):
                 yield event(kind="undone", name=self._names.get(record.of, ""), error=_error_text(record.error))
             case Stopped():
                 self._holder = None

@@ -486,6 +486,8 @@ def _fact(visit: Visit, event: Event) -> tuple[ChipKind, str, State, str]:
             return "saga", words.rollback(record.saga), "recorded", f"started after {words.in_short(record.cause)}"
         case SagaCompensated(error=error):
             name = f"compensate {visible(visit.lane.history.name_at(record.of))}"
+            if record.skipped:
+                return "saga", name, "recorded", "skipped: the call was not executed"
             return ("saga", name, "error", words.failed(error)) if error else ("saga", name, "ran", "compensated")
         case Resolution():
             return "saga", visible(visit.lane.history.name_at(record.of)), "recorded", words.resolved(record, "says")

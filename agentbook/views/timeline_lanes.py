@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from agentbook.history.run_history import History
 from agentbook.journal.records import Claim, Commit, Pause, Record, Resolution, StepRuling, Stopped
+from agentbook.notices import what_happened
 from agentbook.runs.snapshots import TERMINAL
 from agentbook.views import words
 from agentbook.views.run_facts import RunFacts
@@ -175,7 +176,8 @@ def paused(pause: Pause, chips: Sequence[Chip]) -> str:
             return f"waiting {words.waits_for(pause.wait)}" if is_timed else words.WAITS_FOR_ANSWER
         case "halt":
             unknown = ", ".join(chip.name for chip in chips if chip.state == "unknown")
-            return f"halted: {unknown or 'a call'} may or may not have happened"
+            cause = (pause.cause or "").partition("): ")[2] if len(pause.subjects) == 1 else ""
+            return f"halted: {unknown or 'a call'} {what_happened(cause)}"
         case "parked":
             return words.halted(pause.cause, 120)
         case "requested":

@@ -11,6 +11,7 @@ import asyncio
 import itertools
 from collections.abc import AsyncIterator
 from contextlib import suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
@@ -20,7 +21,15 @@ from agentbook.authoring import Runnable
 from agentbook.durable.claiming import JournalRequest, Limits
 from agentbook.durable.provenance import provenance_of
 from agentbook.durable.turn_journal import TurnJournal
-from agentbook.errors import AgentbookError, JournalError, JournalUnavailable, OperationRejected, Paused, Settled
+from agentbook.errors import (
+    AgentbookError,
+    JournalError,
+    JournalUnavailable,
+    OperationRejected,
+    Paused,
+    Settled,
+    UsageError,
+)
 from agentbook.jetstream.connection import Connection
 from agentbook.jetstream.refusals import Ack, Stored, WrongLastSequence
 from agentbook.jetstream.streams import RUNS
@@ -45,6 +54,16 @@ _PATIENCE = 1.0
 
 _POLL = 0.01
 _READS = frozenset({"names", "settings", "clock", "server_clock", "max_payload", "server_instance", "book_id", "count"})
+_USES_BOOK = "the code uses the book outside of a step, for example with agentbook.current(), and a check opens none"
+
+_running: ContextVar[_DryRun | None] = ContextVar("dry_run", default=None)
+
+
+def refuse_book_in_dry_run() -> None:
+    """Raise UsageError in a dry run, which could write through a book. Its run is unchecked even if this is caught."""
+    if (dry_run := _running.get()) is not None:
+        dry_run.uses_book = True
+        raise UsageError(_USES_BOOK)
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +115,7 @@ class _DryRun:
     def __init__(self, connection: Connection, redactor: Redactor, run: RunSnapshot, task: Runnable) -> None:
         self._live, self._connection = connection, cast("Connection", _Overlay(connection))
         self._redactor, self._run, self._task = redactor, run, task
+        self.uses_book = False
         self._journals: list[TurnJournal] = []
         self._held: dict[TurnJournal, list[tuple[str, str]]] = {}
 
@@ -118,6 +138,7 @@ class _DryRun:
         task = TurnTask(request, Limits(restart_limit=None, max_calls=self._live.settings.max_calls), run, run_input)
         turn = Turn(self._connection, task, cache=FoldCache(), redactor=self._redactor, make_sub_agents=sub_agents_of)
         enter_run("", run.run, run.fork)
+        _running.set(self)
         work = asyncio.create_task(attempt(turn, registration.undo if run.rolling_back else registration.handler))
         try:
             await self._until_settled(work)
@@ -129,6 +150,8 @@ class _DryRun:
             work.cancel()
             await asyncio.wait([work], timeout=_PATIENCE)
             work.add_done_callback(lambda _: work.cancelled() or work.exception())
+        if self.uses_book:
+            return "unchecked", _USES_BOOK
         if halt:
             return "halts", halt
         if doubt and (self._task.code != run.digest or provenance_of(self._task).changes(run.made_by)):

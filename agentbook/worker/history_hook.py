@@ -6,13 +6,15 @@ changed nothing. A halt before the reply discards the result, so that a changed 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
+from itertools import takewhile
 from typing import cast
 
 from pydantic import JsonValue
 
 from agentbook import codec
-from agentbook.authoring import Agent
+from agentbook.authoring.agents import Agent, may_be_unsafe
 from agentbook.durable import step_functions
 from agentbook.durable.turn_journal import TurnJournal
 from agentbook.errors import UsageError
@@ -65,10 +67,22 @@ async def _call_hook(agent: Agent, messages: list[Message]) -> list[JsonValue]:
             f"The history hook of agent {agent.name} left nothing to reply to. Keep the newest user message, or the "
             "newest tool results with the message that called them."
         )
+    for name in _unread_results(given) - _unread_results(result):
+        if name in agent.toolbox and may_be_unsafe(agent.toolbox[name]):
+            raise UsageError(
+                f"The history hook of agent {agent.name} dropped the result of {name} before the model has read it, so "
+                "the model might repeat that call. Keep the newest assistant message and the tool results after it."
+            )
     if result[0].role != "user":  # some providers require that
         result.insert(0, UserMessage(content=REMOVED, source="note"))
     indices = {id(message): index for index, message in enumerate(given)}
     return [indices[id(message)] if id(message) in indices else _serialized(message) for message in result]
+
+
+def _unread_results(messages: Sequence[Message]) -> Counter[str]:
+    """Count the results of each tool after the model's newest reply."""
+    unread = takewhile(lambda message: message.role != "assistant", reversed(messages))
+    return Counter(message.name for message in unread if isinstance(message, ToolMessage))
 
 
 def _serialized(message: Message) -> JsonValue:

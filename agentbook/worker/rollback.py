@@ -78,8 +78,6 @@ async def agent_undone(ctx: Turn, agent: BaseAgent, sub_agents: SubAgents) -> No
             assert ctx.undoing is not None, "it is rolled back"
             await sub_agents.undo(intent, ctx.undoing)
             return
-        if intent.source is not None:
-            return  # an interceptor supplied the result, so there was no effect
         call = ToolCall(intent.name, intent.input, intent.call_id, binding=_binding(intent, journal.writer))
         await agent.toolbox[intent.name].undo(intent.input, await _value(ctx, made), call)
 

@@ -40,7 +40,7 @@ from agentbook.jetstream.connection import Connection
 from agentbook.journal.fenced_writer import Place, Writer
 from agentbook.journal.fold import PastCall
 from agentbook.journal.records import Commit, ErrorInfo, ToolIntent
-from agentbook.journal.repeated_calls import EarlierCall
+from agentbook.journal.repeated_calls import EarlierCall, effects_of
 from agentbook.journal.saga_compensation import RollbackSummary
 from agentbook.runs import storage
 from agentbook.runs.answers import AnswersFromInputs
@@ -49,7 +49,6 @@ from agentbook.runs.control import allow_as, end
 from agentbook.runs.dispatching import ensure
 from agentbook.runs.events import StepEvent
 from agentbook.runs.inputs import settle_committed
-from agentbook.runs.retention import made_unsafe_call
 from agentbook.runs.snapshots import AGENT_STEP, Final, RunSnapshot, StepSnapshot
 from agentbook.runs.storage import Versioned, output_of
 from agentbook.runs.timers import now_of
@@ -172,12 +171,13 @@ class SubAgents:
             while context.in_unsafe_call:  # noqa: ASYNC110 - rare, and spread over the journals of a tree
                 await asyncio.sleep(_DRAIN_INTERVAL)
 
-    async def cancel(self, run: str, reason: str) -> bool:
+    async def cancel(self, run: str, reason: str) -> None:
         if (context := self._open.pop(run, None)) is not None:
             await context.close_interrupted_calls()
         await self._runs.cancel(run, reason)
-        child = await storage.load(self._parent.connection, run)
-        return child is not None and await made_unsafe_call(self._parent.connection, child.snapshot)
+
+    async def has_effects(self, run: str) -> bool:
+        return bool(await effects_of(self._parent.connection, run))
 
     def stop(self, signal: Signal | None) -> None:
         for context in self._open.values():

@@ -38,7 +38,7 @@ class journaled:  # noqa: N801 - used as a function
 
     Args:
         run_id: identifies one invocation of the agent. None journals an ``async with`` block in the enclosing workflow.
-        name: the agent's name in views.
+        name: the agent's name in views. If a block fails after an unsafe call, only one with its name may follow it.
         ignore_tools: the names of tools that the model may be offered although they are not journaled.
         on_change: what happens if a request's conversation differs from the recorded one. ``halt`` raises an error that
             shows the difference. ``replay`` returns the recorded replies anyway, and leaves history that was added
@@ -76,7 +76,10 @@ class journaled:  # noqa: N801 - used as a function
             self._join(stack, self._hold())
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> None:
+        # Synchronous code cannot record the error in a calling run. After a fallback, its replay would retry the block.
+        base.note_outcome(run_id := cast("str", self._run_id), is_known=False)
         self._release(self._leave(), error)
+        base.note_outcome(run_id, is_known=error is None and not base.hides_effects(self._used_book, run_id))
 
     async def __aenter__(self) -> None:
         async with AsyncExitStack() as enclosed:
@@ -84,7 +87,8 @@ class journaled:  # noqa: N801 - used as a function
                 if self._run_id is None:
                     session = await enclosed.enter_async_context(AgentSession.open(self._name))
                 else:
-                    await enclosed.enter_async_context(base.entering_other_run(self._run_id))
+                    book = self._book or await asyncio.wrap_future(_in_thread(base.current_or_open))
+                    await enclosed.enter_async_context(base.entering_other_run(self._run_id, book))
                     session = await self._hold_in_thread()
                 self._join(stack, session)
             self._enclosed = enclosed.pop_all()
@@ -126,7 +130,8 @@ class journaled:  # noqa: N801 - used as a function
         self._held = ExitStack()
         if self._run_id is None:
             raise ConfigError('A synchronous block needs a run id: with agentbook.journaled("order-42").')
-        return self._held.enter_context(AgentSession.open_sync(self._name, self._run_id, book=self._book))
+        self._used_book = self._book or base.current_or_open()
+        return self._held.enter_context(AgentSession.open_sync(self._name, self._run_id, book=self._used_book))
 
     def _leave(self) -> OpenBlock:
         block, self._block = cast("OpenBlock", self._block), None

@@ -79,6 +79,7 @@ class _Turn:
         sent: what identifies the request, as recorded before it was sent (`LoopJournal._describe`).
         state: ``recorded`` until this execution makes the request, or ``passed`` if it resumed at a later point.
         results: by position, the calls of the reply that this execution has made; None while in flight.
+        offered: the names of the tools in the request, once this execution has made it.
     """
 
     number: int
@@ -88,6 +89,7 @@ class _Turn:
     results: dict[int, AdapterResult | None] = field(default_factory=dict[int, AdapterResult | None])
     is_answered: bool = False
     was_skipped: bool = False
+    offered: Collection[str] = ()
 
     @property
     def calls(self) -> list[AdapterCall]:
@@ -139,6 +141,7 @@ class LoopJournal:
             )
         async with self._active(outgoing.request.prompt):
             turn = await self._turn_of(outgoing)
+            turn.offered = outgoing.request.client_tools
             loop, self._latest, turn.state = asyncio.get_running_loop(), turn, "in_flight"
             outgoing.stream = lambda text: loop.call_soon_threadsafe(
                 self.session.stream, text, context=contextvars.Context()
@@ -394,7 +397,7 @@ class LoopJournal:
         self, rule: ToolRule, call: AdapterCall, work: Callable[[], Awaitable[AdapterResult]]
     ) -> AdapterResult:
         # A call that no model has asked for may be the loop's fallback for any tool.
-        offered = journaled_names if isinstance(call.position, int) else ()
+        offered = (self._turns[call.turn].offered or journaled_names) if isinstance(call.position, int) else ()
         call = replace(call, parameters=rule.parameters, repeats=self._may_repeat(call), offered=offered)
         if rule.policy.replay == "unsafe" and call.turn in self._turns:
             call = replace(call, equal_invocations=self._blocks_with_conversation(self._turns[call.turn]))
@@ -415,8 +418,9 @@ class LoopJournal:
 
     def _may_repeat(self, call: AdapterCall) -> list[str]:
         """Return the `AdapterCall.repeats` of an unsafe call."""
-        unseen = [f"{call.name}-{self.session.place(turn)}." for turn in self._unseen_turns(call.turn)]
-        unseen += (name for name in self._skipped if name.startswith(f"{call.name}-"))
+        unseen = list(self._skipped)
+        for turn in self._unseen_turns(call.turn):
+            unseen += (f"{other.name}-{self.session.place(turn)}." for other in (call, *self._turns[turn].calls))
         if isinstance(call.position, int):
             return unseen
         # The code may be retrying: a call of its own, or a model's call with more arguments, such as a nonce.

@@ -22,7 +22,17 @@ from pydantic import validate_call
 from agentbook import ConfigError, UsageError
 from agentbook.adapters.any_library.context import OpenBlock, current_block, current_tool, open_blocks
 from agentbook.adapters.any_library.matching import GraphSuspended, ToolRule
-from agentbook.adapters.base import AdapterResult, CallerStep, OnUnknown, ToolPolicy, as_json, schema_of, with_changes
+from agentbook.adapters.base import (
+    AdapterResult,
+    CallerStep,
+    CallScope,
+    OnUnknown,
+    ToolPolicy,
+    as_json,
+    is_replayed_code,
+    schema_of,
+    with_changes,
+)
 
 T = TypeVar("T")
 
@@ -34,7 +44,7 @@ def journaled_tools(
     tools: Iterable[T], *, safe: Collection[str] = (), read_only: Collection[str] = (), approve: Collection[str] = (),
     on_unknown: OnUnknown = "ask", reconcile: Mapping[str, Callable[..., Any]] | None = None,
 ) -> list[T]:  # fmt: skip
-    """Return copies of tools whose calls are journaled within a `journaled` block. Elsewhere they run as before.
+    """Return copies of tools whose calls are journaled within a `journaled` block. Outside of runs they are not.
 
     A tool is unsafe unless it is listed in `safe`: an interrupted call is not started again, and the model is told that
     its outcome is unknown. A tool's return value must be serializable.
@@ -195,10 +205,17 @@ def _call_in_block(
 ) -> tuple[OpenBlock, CallerStep[AdapterResult]] | None:
     """Return the caller's block and the call's step. Refuse an unsafe call that a replay would repeat unnoticed."""
     block, outer, is_unsafe = current_block.get(), current_tool.get(), rule.policy.replay == "unsafe"
-    if block is None and outer is not None and is_unsafe and outer[0].policy.replay == "safe":
+    # A tool may enter its own wrapper twice, as LangChain's do when `_arun` calls `_run`.
+    if block is None and outer is not None and (is_unsafe or rule.approve) and outer[0] != rule:
         raise ConfigError(
-            f"The safe tool {outer[0].name} calls the unsafe tool {rule.name}, which would run again with it. Do not "
-            f"wrap {outer[0].name}, and list it in ignore_tools=, so that the calls inside it are journaled."
+            f"Tool {outer[0].name} calls {rule.name}, which is unsafe or needs an approval, but the calls inside a "
+            f"wrapped tool are not journaled. Do not wrap {outer[0].name}, and list it in ignore_tools=. Or, to make "
+            f"both one call, let it use {rule.name} without its wrapper."
+        )
+    if block is None and outer is None and is_unsafe and is_replayed_code():
+        raise ConfigError(
+            f"The unsafe tool {rule.name} was not started: its call would not be recorded, so a replay of this run "
+            "would repeat it. Call it in a step, or within `async with journaled():`."
         )
     if block is None and (outer is not None or not is_unsafe or not open_blocks):
         return None
@@ -224,7 +241,8 @@ def _call_in_block(
 def _inside(rule: ToolRule, step: CallerStep[AdapterResult]) -> Generator[None]:
     outer = current_block.set(None), current_tool.set((rule, step.call.key if step.call else ""))
     try:
-        yield
+        with CallScope():
+            yield
     finally:
         current_block.reset(outer[0])
         current_tool.reset(outer[1])

@@ -181,8 +181,12 @@ class Durable(BaseDurabilityCapability[Any]):
         if not self.in_durable_context:
             if AgentSession.location() is None and ctx.agent is not None and self.from_agent(ctx.agent) is None:
                 base.warn('Durable() is outside of any run, so nothing is recorded. Use Durable("order-42").')
-            with base.without_journal(lambda: ctx.usage.tool_calls):
+            before = ctx.usage.tool_calls
+            try:
                 return await handler()
+            finally:
+                if ctx.usage.tool_calls > before:  # repeating an enclosing step or tool would repeat these calls
+                    base.note_effect()
         outer = _running.get()
         async with AgentSession.open(self.name, self.run_id, book=self._book) as session:
             steps = AgentSteps(session, ctx, self.policy, check_deps=self._check_deps)

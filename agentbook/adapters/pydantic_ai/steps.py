@@ -69,7 +69,7 @@ class AgentSteps:
         self.streamed = False
         self._check = base.InvocationCheck(session, _OTHER_WORK, enabled=check_deps)
         self._history: dict[str, Any] | None = None
-        self._recorded_ids: set[str | None] = set()
+        self._recorded_calls: dict[str | None, AdapterCall] = {}
         self._outputs: dict[str, Any] = {}
         self._servers = base.ServerSessions()
         self._steered_turn = 0
@@ -136,6 +136,9 @@ class AgentSteps:
             options = self._check.check_options(recorded, *_options_of(ctx, parameters.instruction_parts or ()))
             self.session.describe(ctx.agent, ctx.model.model_id, ctx.model_settings)
             await self.deferred.act_on()
+        dropped = messages.unread_results(self.unprocessed) - messages.unread_results(params.messages)
+        for id_ in dropped & self._recorded_calls.keys():  # by a history processor
+            self.session.note_unseen(self._recorded_calls[id_])
         recordable = cache(partial(recordable_request, list(params.messages), parameters))
         if self._servers.reconnected:
             parts = [*(parameters.instruction_parts or ()), InstructionPart(self._servers.NOTICE, dynamic=True)]
@@ -164,7 +167,7 @@ class AgentSteps:
         self.session.add_to_recording(
             partial(messages.recordable_model, model), recordable, partial(messages.recordable_reply, dumped)
         )
-        self._recorded_ids.clear()
+        self._recorded_calls.clear()
         self.deferred_ids.clear()
         self.overruled.clear()
         return dumped
@@ -176,7 +179,7 @@ class AgentSteps:
             part.tool_call_id: messages.dump_messages([ModelRequest([part])])
             for message in self.unprocessed[last:]
             for part in message.parts
-            if isinstance(part, ToolReturnPart) and part.tool_call_id not in self._recorded_ids
+            if isinstance(part, ToolReturnPart) and part.tool_call_id not in self._recorded_calls
             if part.outcome != "success" or part.tool_call_id in self.deferred_ids
         }
 
@@ -216,7 +219,7 @@ class AgentSteps:
         """Return the `CallToolResult` of a call. `handler` takes the operation's `params`, and runs the tool."""
         ctx, codec, id_ = params.ctx, operation.result_codec, cast("ToolsetCallToolId", operation.operation_id)
         call = replace(self.placed(ctx, ctx.tool_call_id, params.name), input=params.tool_args, policy=policy)
-        if call.id in self._recorded_ids:  # a hook, or the caller of `iter`, dispatches it again
+        if call.id in self._recorded_calls:  # a hook, or the caller of `iter`, dispatches it again
             call = replace(call, repeats=[self.session.name_of(call)])
         is_server = id_.toolset_kind == "mcp" or id_.toolset_id.startswith(tools.UNNAMED_SERVER)
         server = id_.toolset_id if is_server else None
@@ -258,7 +261,7 @@ class AgentSteps:
             result = await self.session.tool(call, run)
             payload: dict[str, Any] = result.payload or {}
             if payload.get("call", {}).get("kind") not in ("approval_required", "call_deferred"):
-                self._recorded_ids.add(call.id)
+                self._recorded_calls[call.id] = call
             if result.error is not None and result.error.__cause__ is not None:
                 self.failures[call.id] = result.error.message
                 raise result.error.__cause__

@@ -730,3 +730,43 @@ async def test_a_loop_needs_an_approval_for_its_own_fallback_after_an_unknown_ou
         with suppress(ToolError):
             await by_wire()
     assert paid == ["card"]
+
+
+@pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
+@pytest.mark.parametrize(
+    ("options", "runs"),
+    [({}, False), ({"safe": ["charge"], "approve": ["charge"]}, False), ({"safe": ["charge"]}, True)],
+)
+def test_a_tool_inside_another_does_not_run_without_its_protection(book, paid, options, runs):
+    def charge() -> None:
+        paid.append(1)
+
+    def billing() -> None:
+        journaled_tools([charge], **options)[0]()
+
+    with suppress(agentbook.ConfigError), journaled("r"):
+        journaled_tools([billing])[0]()
+    assert bool(paid) == runs
+
+
+@pytest.mark.parametrize("is_restart", [False, True])
+def test_a_renamed_tool_needs_an_approval_to_repeat_a_call_that_the_model_has_not_seen(book, provider, is_restart):
+    refund, paid = refunds()
+
+    def pay_back(order: int) -> None:
+        paid.append(order)
+
+    (renamed,) = journaled_tools([pay_back])
+
+    def block(messages, *tools):
+        with suppress(Crash), openai.OpenAI() as client, journaled("r", on_change="continue"):
+            for tool in tools:
+                provider.say(calls((tool.__name__, {"order": 42})))
+                offered = [{"type": "function", "function": {"name": tool.__name__, "parameters": {}}}]
+                client.chat.completions.create(model="gpt-5", messages=messages, tools=offered)
+                tool(order=42)
+            raise Crash
+
+    block(START, refund)
+    second = (START, refund, renamed) if is_restart else (OTHER, renamed)
+    assert (approvals_denied(book, lambda: block(*second)), paid) == (1, [42])

@@ -3,6 +3,7 @@
 import asyncio
 import enum
 import time
+from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import pytest
@@ -648,3 +649,20 @@ async def test_a_safe_event_is_handled_once(book):
     for _ in range(2):
         await book.once("safe-event", handled.append, 1, replay="safe")
     assert handled == [1]
+
+
+@dataclass
+class Order:
+    paid: bool = False
+
+    def charge(self, *, returns_itself=False):
+        self.paid = True
+        return self if returns_itself else None
+
+
+async def test_a_method_that_assigns_to_its_data_object_is_reported(book, recwarn):
+    async with book.run("r") as run:
+        await run.step("changes", Order().charge)
+        await run.step("keeps", Order(paid=True).charge)
+        await run.step("returns", Order().charge, returns_itself=True)
+    assert [str(each.message).partition(":")[0] for each in recwarn] == ["step 'changes'"]

@@ -8,7 +8,7 @@ import time
 from contextlib import aclosing, suppress
 
 import pytest
-from live.durable.test_plain_python import Bank, asked, halted, of
+from live.durable.test_plain_python import Bank, asked, halted, of, result_or_halt
 from live.durable.test_replay_guards import LIMIT, charges, in_cell, run_twice
 from processes import wait_until
 
@@ -888,3 +888,63 @@ def test_the_override_that_a_halt_names_reaches_a_step_in_a_sub_agents_tool(book
     with suppress(RunHalted):
         run.wait(30)
     assert (run.status, bank.charged) == ("completed", ["ada", "tip"])
+
+
+@pytest.mark.parametrize(("old", "new"), [("step", "once"), ("once", "step"), ("step", "plain"), ("once", "once")])
+def test_a_tool_does_not_pay_again_after_its_payment_has_moved_to_or_from_another_run(book, new_book, old, new):
+    bank = Bank()
+
+    def start(book, way):
+        async def plain() -> None:
+            await book.once("card", bank.charge, "card")
+
+        async def pay(*, call: ToolCall) -> None:
+            await (call.step("card", bank.charge, "card") if way == "step" else plain())
+            await call.ask("Continue?")
+
+        tools = [tool(replay="safe", name="pay")(plain if way == "plain" else pay)]
+        model = ScriptedModel([ToolCall("pay", {}), "Paid."])
+        return book.start(Agent("billing", model=model, tools=tools), "Pay.", run_id="r")
+
+    question = asked(start(book, old))
+    book.close()
+    run = start(new_book(), new)
+    run.answer(question, True)
+    ended = str(result_or_halt(run))
+    assert bank.charged == ["card"]
+    assert ended == "Paid." if old == new else "run.removed(" in ended and "run.renamed(" not in ended
+
+
+def test_a_tool_may_report_the_status_of_a_run_that_it_has_started(book):
+    @workflow()
+    async def job(run, _):
+        await run.ask("finish", "Finish?")
+
+    @tool(replay="safe")
+    async def launch(*, call: ToolCall) -> str:
+        started = await book.astart(job, run_id="job", detached=True)
+        return await asyncio.to_thread(lambda: started.status)
+
+    agent = Agent("clerk", model=ScriptedModel([ToolCall("launch", {}), "Started."]), tools=[launch])
+    assert result_or_halt(book.start(agent, "Start.")) == "Started."
+
+
+@pytest.mark.parametrize("name", ["pay", "charge"])
+def test_renamed_does_not_cover_a_later_edit_of_the_arguments(book, name):
+    bank, calls = Bank(), [("pay", "visa")]
+
+    @workflow()
+    async def checkout(run, _):
+        await run.step(calls[-1][0], bank.charge, calls[-1][1])
+        raise ValueError("a bug")
+
+    halted(run := book.start(checkout), "a bug")
+    for card in ("VISA", "amex"):
+        calls.append((name, card))
+        run.resume()
+        halted(run, "StepMismatch")
+        run.renamed("pay", name)
+        halted(run, "a bug")
+        run.resume()
+        halted(run, "a bug")
+    assert bank.charged == ["visa"]

@@ -1121,3 +1121,14 @@ def test_a_tool_can_loop_ask_again_and_time_out_like_a_workflow(new_book):
     (result,) = [record for record in run.journal() if record.kind == "tool.result"]
     assert result.output == ["receipt for ada", "ben is declined", "receipt for ben", 100, 40, "no gift"]
     assert (bank.charged, len(of(run, StepValue))) == (["ada", "ben"], 2)
+
+
+def test_a_completed_step_cannot_be_retried(book):
+    @workflow()
+    async def checkout(run, _):
+        await run.step("pay", int)
+        raise ValueError("a bug")
+
+    halted(run := book.start(checkout), "a bug")
+    with pytest.raises(AgentbookError, match=r"Cannot retry step 'pay'.*another name"):
+        run.retry("pay")

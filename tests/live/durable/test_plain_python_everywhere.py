@@ -4,6 +4,7 @@ import asyncio
 import functools
 import time
 from dataclasses import dataclass, field
+from datetime import timedelta
 
 import pytest
 from processes import wait_until
@@ -262,3 +263,21 @@ def test_a_timeout_of_one_handler_turn_does_not_fire_in_the_next(book):
         await (ctx.complete(said) if ctx.iteration else ctx.continue_())
 
     assert book.start(twice).wait(20) == "seen"
+
+
+@pytest.mark.parametrize("replay_waits", [False, True])
+@pytest.mark.parametrize("place", ["workflow", "sub-agent"])
+@pytest.mark.parametrize(("limit", "paid"), [(600, ["late"]), (5400, [])])
+def test_the_earlier_of_a_timeout_and_its_sleep_wins_if_both_are_overdue(
+    new_book, clock, replay_waits, place, limit, paid
+):
+    book, bank = new_book(clock=clock, replay_waits=replay_waits), Bank()
+
+    async def code(run, _=None):
+        await or_late(run, bank.pay, limit, run.sleep("an hour", 3600))
+
+    run = book.start(workflow(place)(code) if place == "workflow" else agent_of(place, code), "go")
+    wait_until(lambda: run.status == "waiting")
+    clock.advance(timedelta(hours=2))
+    run.wait(20)
+    assert bank.paid == paid

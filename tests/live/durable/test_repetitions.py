@@ -143,6 +143,8 @@ def test_a_step_with_another_name_halts_until_the_user_executes_one(book, skippe
     def resolve(**outcome):
         wait_until(lambda: run.info.ended or [each for each in run.pending() if each.subject not in resolved])
         assert bank.refunds == [1]
+        assert ("may or may not" in run.info.cause) == (not resolved), "only the tool has run"
+        assert run.pending()[0].cause
         resolved.append(run.pending()[0].subject)
         run.resolve(resolved[-1], **outcome)
 
@@ -224,7 +226,7 @@ def test_an_agent_that_failed_after_paying_needs_an_approval_if_it_is_called_aga
 
     async def gives_up(request):
         if request.messages[-1].role == "user":
-            return refund(1)
+            return refund(1 + len(bank.refunds))  # for the same prompt, other arguments prove nothing
         raise Failure("no delivery date")
 
     @workflow()

@@ -492,7 +492,8 @@ async def test_a_timeout_around_parallel_steps_or_an_agent_halts_before_the_fall
 
     ends = await _outcomes(*(book.start(falls_back, work) for work in works))
     assert sorted(bank.charged) == ["by agent", "card"]
-    assert ["in flight" in str(end) for end in ends] == [True, True]
+    assert "in flight" in str(ends[0])
+    assert "its agent stopped" in str(ends[1])
 
 
 def test_equal_safe_steps_of_different_tasks_are_different_steps_and_each_task_gets_its_own_again(book):
@@ -672,6 +673,7 @@ def bills(bank, *cards):
 
 @pytest.mark.parametrize("host", ["cell", "workflow"])
 @pytest.mark.parametrize(("before", "after"), [("b", "ab"), ("bcd", "bacd"), ("bc", "xybc")])
+@pytest.mark.filterwarnings("ignore:.*although bill differs now")
 async def test_steps_that_have_moved_to_another_position_are_not_repeated(book, host, before, after):
     bank = Bank()
     if host == "cell":
@@ -694,7 +696,7 @@ async def test_a_step_does_not_get_the_result_of_a_removed_neighbor(book):
     pages = [{"text": text} for text in "abc"]
     await in_cell(book, program)
     del pages[0]
-    with pytest.raises(ConfigError):
+    with pytest.warns(AgentbookWarning, match="page differs now"), pytest.raises(ConfigError):
         await in_cell(book, program)
 
 

@@ -78,3 +78,25 @@ def test_a_step_that_has_moved_into_a_saga_halts_the_run_without_a_rollback(book
         with pytest.raises(RunCancelledError):
             run.wait(20)
     assert (bank.charged, undone) == (["visa"], [] if is_restored else ["reserve"])
+
+
+@pytest.mark.parametrize(
+    ("is_plain", "edited", "warning"), [(True, "ritz", "recorded outside of saga"), (False, "savoy", "other arguments")]
+)
+async def test_an_item_in_the_place_of_a_saga_that_failed_later_gets_a_warning(book, is_plain, edited, warning):
+    bank = Bank()
+
+    async def book_each(*hotels):
+        async with book.run("hotels") as run:
+            for hotel in hotels:
+                with suppress(SagaAborted):
+                    async with run.saga() as saga:
+                        await (run.step if is_plain else saga.do)("book", bank.charge, hotel)
+                        if hotel == "remote":
+                            raise ValueError("no flight")
+
+    for _ in range(2):
+        await book_each("remote", "ritz")
+    with pytest.warns(AgentbookWarning, match=warning):
+        await book_each(edited)
+    assert bank.charged == ["remote", "ritz"]

@@ -4,6 +4,7 @@ import asyncio
 import functools
 import imaplib
 import queue
+import threading
 from contextlib import suppress
 
 import anyio
@@ -29,6 +30,7 @@ from agentbook import (
 from agentbook.errors import (
     ConfigError,
     JournalError,
+    OperationRejected,
     OutcomeUnknown,
     ResumeHalt,
     RunHalted,
@@ -565,3 +567,166 @@ def test_no_fallback_starts_while_a_task_group_passes_on_a_cancellation(book):
     with suppress(RunHalted):
         book.start(sells).wait(20)
     assert bank.asked == ["card"]
+
+
+def test_one_yes_does_not_release_the_payments_of_two_tasks(new_book):
+    bank = Bank()
+
+    @workflow()
+    async def refunds(run, _):
+        async def refund(order):
+            if await run.ask("agreed", "Refund 20 EUR to Ada?", bool):
+                await run.step("refund", bank.charge, order)
+
+        await asyncio.gather(refund("first"), refund("second"))
+
+    run = new_book(replay_waits=True).start(refunds)
+    wait_until(run.pending)
+    for question, answer in zip(sorted(each.subject for each in run.pending()), (True, False), strict=False):
+        run.answer(question, answer)
+    run.wait(20)
+    assert bank.charged == ["first"]
+
+
+def test_an_answer_reaches_the_question_with_its_id_and_not_a_namesake(book):
+    @workflow()
+    async def refunds(run, _):
+        tasks = [asyncio.create_task(run.ask("agreed", f"Refund {euros}?", bool)) for euros in (5, 5000)]
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        return [not task.cancel() for task in tasks]
+
+    run = book.start(refunds)
+    wait_until(run.pending)
+    run.answer(next(each.subject for each in run.pending() if each.prompt == "Refund 5?"), True)
+    assert run.wait(20) == [True, False]
+
+
+def test_a_late_answer_does_not_reach_the_next_question_of_its_name(book):
+    @workflow()
+    async def refunds(run, _):
+        with suppress(TimeoutError):
+            await run.ask("agreed", "Refund 5?", bool, timeout=0.1)
+        await run.ask("agreed", "Refund 5000?", bool)
+
+    run = book.start(refunds)
+    wait_until(lambda: [each.subject for each in book.pending()] == ["agreed·2"])
+    with pytest.raises(OperationRejected, match="too late"):
+        run.answer("agreed", True)
+
+
+@pytest.mark.parametrize("host", ["workflow", "cell"])
+async def test_replayed_code_calls_an_unsafe_tool_only_in_a_step_or_a_compensation(book, host):
+    paid = []
+
+    @tool(replay="unsafe")
+    def pay(what: str) -> str:
+        paid.append(what)
+        return "compensation"
+
+    async def program(run, _=None):
+        with suppress(ConfigError):
+            pay("directly")
+        with suppress(SagaAborted):
+            async with run.saga() as saga:
+                await saga.do("pay", pay, "step", undo=pay)
+                raise ValueError("sold out")
+
+    await (outcome(book, program) if host == "cell" else book.start(workflow()(program)))
+    pay("outside of runs")
+    assert paid == ["step", "compensation", "outside of runs"]
+
+
+@pytest.mark.parametrize("host", ["workflow", "cell"])
+@pytest.mark.filterwarnings("ignore:Step .card. is recorded with equal arguments")
+@pytest.mark.parametrize("then", ["falls back", "falls back later", "awaits the payment", "tries again"])
+async def test_a_gather_that_raises_abandons_the_payment_in_flight(book, host, then):
+    bank, failed = Bank("voucher"), threading.Event()
+
+    def card():
+        failed.wait(20)
+        return bank.charge("card", 0.3)
+
+    async def program(run, _=None):
+        def start():
+            steps = run.step("voucher", bank.charge, "voucher"), run.step("card", card)
+            return [asyncio.create_task(step) for step in steps]
+
+        try:
+            await asyncio.gather(*(tasks := start()))
+        except ValueError:
+            failed.set()
+        if then in ("falls back later", "tries again"):
+            await asyncio.to_thread(wait_until, tasks[1].done)
+        if then == "awaits the payment":
+            await tasks[1]
+        if then == "tries again":
+            await asyncio.gather(*start())
+        await invoice(bank)(run)
+
+    with suppress(RunHalted):
+        await (outcome(book, program) if host == "cell" else book.start(workflow()(program)))
+    assert ("invoice" in bank.charged, bank.charged.count("card")) == (not then.startswith("falls back"), 1)
+
+
+async def test_a_cell_recognizes_a_renamed_step_whose_argument_is_now_passed_by_keyword(book):
+    bank = Bank()
+    await outcome(book, lambda run: run.step("pay", bank.charge, "visa"))
+    await outcome(book, lambda run: run.step("pay by visa", bank.charge, card="visa"))
+    assert bank.charged == ["visa"]
+
+
+@pytest.mark.parametrize("times_out_too", [False, True])
+def test_a_task_that_a_gather_has_left_continues_unless_it_abandons_a_payment_itself(book, times_out_too):
+    bank = Bank("voucher")
+
+    @workflow()
+    async def program(run, _):
+        failed, ended = asyncio.Event(), asyncio.Event()
+
+        async def sibling():
+            await failed.wait()
+            await (times_out(bank, gathered) if times_out_too else charges(bank, "card"))(run)
+            await invoice(bank)(run)
+            ended.set()
+
+        with suppress(ValueError):
+            await asyncio.gather(run.step("voucher", bank.charge, "voucher"), sibling())
+        failed.set()
+        await ended.wait()
+
+    with suppress(RunHalted):
+        book.start(program).wait(20)
+    assert bank.charged == (["card"] if times_out_too else ["card", "invoice"])
+
+
+class Row:
+    def __init__(self, number):
+        self.number, self.loaded_at = number, id(self)
+
+
+@pytest.mark.parametrize("kind", ["dict", "object"])
+@pytest.mark.parametrize(("second", "warnings"), [(41, 1), (42, 0)])
+async def test_a_result_for_other_captured_data_comes_with_a_warning(book, recwarn, kind, second, warnings):
+    paid = []
+
+    def payment(row):
+        order = {"number": row.number}
+        return (lambda: paid.append(order["number"])) if kind == "dict" else lambda: paid.append(row.number)
+
+    for row in (Row(42), Row(second)):
+        async with book.run("cell") as run:
+            await run.step("pay 0", payment(row))
+    assert (paid, sum("differs now" in str(each.message) for each in recwarn)) == ([42], warnings)
+
+
+@pytest.mark.filterwarnings("error")
+async def test_no_fallback_follows_a_warning_that_a_filter_raises_in_place_of_a_result(book):
+    bank = Bank()
+    with suppress(ConfigError):
+        async with book.run("cell") as run:
+            try:
+                for _ in range(2):
+                    await run.step("card", bank.charge, "card")
+            except AgentbookWarning:
+                await run.step("invoice", bank.charge, "invoice")
+    assert bank.charged == ["card"]

@@ -426,6 +426,7 @@ async def test_a_step_whose_value_cannot_be_stored_never_runs_again(runs):
         halt = await outcome(run.step("charge", runs.does("charge", value)))
         assert isinstance(halt, ResumeHalt)
         assert "ValueNotJournalable" in halt.cause
+        assert "may or may not" not in str(halt)
     with pytest.raises(ValueNotJournalable):
         await run.step("read", runs.does("read", object()), replay="safe")
     assert await run.step("read", runs.does("read"), replay="safe") == "read"

@@ -305,12 +305,12 @@ async def test_a_question_with_an_invalid_schema_is_rejected_before_it_is_asked(
     assert await runs.step.kinds() == ["claim"]
 
 
-async def test_equal_concurrent_questions_of_two_tasks_are_one_question(runs, clock):
+async def test_equal_concurrent_questions_of_two_tasks_are_two_questions(runs, clock):
     run = await runs.holder("pauses", clock=clock)
     with WorkflowControl(run).code():
         await asyncio.gather(run.ask("q", "?"), run.ask("q", "?"), return_exceptions=True)
-    assert (await runs.step.kinds()).count("question") == 1
-    assert (await runs.step.records())[-1].wait.questions == ["q"]
+    assert (await runs.step.kinds()).count("question") == 2
+    assert (await runs.step.records())[-1].wait.questions == ["q", "q·2"]
 
 
 async def test_a_cancelled_wait_is_no_reason_to_pause(runs, clock):

@@ -126,7 +126,7 @@ async def background_task(run, book):
     task.exception()
 
 
-@program("compensated: kept, booked")
+@program("ValueError: roll back")
 async def compensates_the_originals_steps(run, book):
     async with run.saga() as saga:
         await saga.do("booked", pay, undo=pay)

@@ -360,3 +360,22 @@ def test_a_steer_waits_for_the_point_of_a_fork_because_earlier_replies_cannot_re
     may_continue.set()
     assert fork.wait(30) == "user"
     assert fork.check()
+
+
+def test_a_fork_reports_only_the_compensations_that_ran(book):
+    undone = []
+
+    @workflow()
+    async def trip(run, _):
+        async with run.saga() as saga:
+            await saga.do("flight", str, "flight", undo=undone.append)
+            await saga.do("hotel", str, "hotel", undo=undone.append)
+            raise ValueError("no visa")
+
+    with pytest.raises(SagaAborted):
+        (original := book.start(trip)).wait(30)
+    undone.clear()
+    with pytest.raises(SagaAborted) as aborted:
+        (fork := original.fork(at="hotel", live=["hotel"])).wait(30)
+    assert list(aborted.value.compensated) == undone == ["hotel"]
+    assert "skipped: the call was not executed" in str(fork.timeline.to_json())

@@ -210,6 +210,7 @@ def test_rows_that_stop_do_not_stop_the_others_and_continue_in_the_next_call(boo
     results = book.map(varied, kinds, name="varied")
     assert results["status"].tolist() == ["completed", "failed", "completed", "waiting", "purged"]
     assert results["output"]["asks"] == "L"
+    assert pd.isna(results["seconds"]["naps"]), "the time until the purge is not its duration"
 
 
 def test_the_limits_on_concurrency_and_rate_hold(book):
@@ -339,3 +340,17 @@ def test_a_killed_script_continues_and_shows_a_bar_on_a_terminal(settings):
     assert "[bold]billing" in shown
     assert "10 of 10 · 5 from before · 3 new · 2 halted" in shown
     assert "2 halted: ValueError" in shown, "one line for each cause"
+
+
+@pytest.mark.parametrize("replay", ["safe", "unsafe"])
+def test_a_purged_row_has_no_columns_to_compare(book, replay):
+    @workflow()
+    async def pays(run, _):
+        await run.step("pay", int, replay=replay)
+
+    book.purge(book.map(pays, [{"order": 1}], name="orders")["run"][0])
+    try:
+        outcome = book.map(pays, [{"order": 2}], name="orders")["status"][0]
+    except OperationRejected as error:
+        outcome = str(error)
+    assert ("completed" if replay == "safe" else "made unsafe calls") in outcome

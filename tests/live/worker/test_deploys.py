@@ -25,6 +25,7 @@ from agentbook import (
     RunHalted,
     ScriptedModel,
     ToolCall,
+    current,
     handler,
     sub_agent,
     tool,
@@ -417,3 +418,15 @@ def test_two_deploys_with_real_processes(new_book, settings, tmp_path):
         wait_until(lambda: all(run.status == "halted" for run in checkouts))
     paid = Counter(line for line in (tmp_path / "effects").read_text().splitlines() if line != "model")
     assert (len(paid), set(paid.values())) == (approvals + chats, {1})
+
+
+def test_code_that_uses_the_book_is_reported_as_unchecked(new_book, monkeypatch):
+    @workflow("order")
+    async def flow(run, _):
+        current()
+        await run.ask("ok", "Go?", bool)
+
+    book = waiting(new_book, flow).book
+    with monkeypatch.context() as patch:
+        patch.setattr("agentbook.book.book.open_books", [])  # as in the command's process
+        assert outlook(book, flow) == "unchecked"

@@ -5,6 +5,7 @@ import threading
 
 import pydantic_ai
 import pytest
+from live.durable.test_plain_python import result_or_halt
 from pydantic_ai.models.function import FunctionModel
 
 from agentbook import Agent, Image, ModelError, RunHalted, ScriptedModel, ToolCall, codec, tool
@@ -147,3 +148,11 @@ def test_an_invalid_result_of_the_hook_halts_the_run_before_the_request(book, re
     with pytest.raises(RunHalted):
         run.wait(20)
     assert model_calls(run) == []
+
+
+@pytest.mark.parametrize(("kept", "halts"), [(1, True), (2, True), (3, False)])
+def test_a_hook_cannot_drop_an_unsafe_result_that_the_model_has_not_read(book, kept, halts):
+    tools = [tool(replay="unsafe", name="pay", description="Pay.")(lambda: "paid"), returning(1)]
+    model = ScriptedModel([[ToolCall("pay", {}), ToolCall("read", {})], "Done."])
+    run = book.start(Agent("a", model=model, tools=tools, history=lambda old: [old[0], *old[1:][-kept:]]), "Pay.")
+    assert ("dropped the result of pay" if halts else "Done.") in str(result_or_halt(run))

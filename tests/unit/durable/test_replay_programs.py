@@ -278,7 +278,7 @@ async def kill_everywhere(program, rng):
             async with asyncio.timeout(100_000):
                 end, seen = await play(program, world, lambda now=late: now is None or rng.random() < 0.5)
             assert seen[: len(before)] == before, at
-            abandoned = "was in flight when a timeout" in str(end)
+            abandoned = "has not received the result of step" in str(end)
             assert abandoned or not str(end).startswith("halted"), f"{end}, {at}"
             assert len(set(world.effects)) == len(world.effects), at
             records = [decode(each.data, each.seq) for each in world.stored]

@@ -103,6 +103,7 @@ CUT = [
     holding(http_status=504), holding(code=599), holding(response={"ResponseMetadata": {"HTTPStatusCode": 502}}),
     holding(reply=SimpleNamespace(statusCode="524")), RuntimeError("HTTP 504"), RuntimeError("502 Bad Gateway"),
     RuntimeError(f"Gave up: {TimeoutError()!r}"), Declined("last error: The read operation timed out"),
+    OSError("got end of file during message"),
     RuntimeError("Gave up: [Errno 104] Connection reset by peer"), RuntimeError("Gave up: ReadTimeout('')"),
     caused_by(RuntimeError(), aiohttp.http_exceptions.BadStatusLine()),
     holding(replies=[{"status": 504}, {"status": 402}]),
