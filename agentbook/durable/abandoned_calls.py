@@ -2,8 +2,9 @@
 
 A timeout or a cancellation never interrupts an unsafe step. Python delivers the late result through a direct ``await``
 or a single task, but `asyncio.gather` and `asyncio.TaskGroup` drop it, and `asyncio.wait` and `asyncio.shield` stop
-waiting for it. A cell that gets a halt has no result either, nor has the caller of an agent that fails after an unsafe
-call. The code's next unsafe call may then be a fallback for a payment that went through, so the gate halts the run.
+waiting for it. A `gather` or `TaskGroup` that raises also drops the results that it has collected. A cell that gets a
+halt has no result either, nor has the caller of an agent that fails after an unsafe call. The code's next unsafe call
+may then be a fallback for a payment that went through, so the gate halts the run.
 """
 
 from __future__ import annotations
@@ -22,6 +23,9 @@ from agentbook.journal.records import StepAbandoned
 
 Fate = Literal["delivered", "undecided", "abandoned"]
 
+_Group = asyncio.Future[Any] | asyncio.TaskGroup
+"""What collects the results of several tasks: the future of an `asyncio.gather` call, or a `TaskGroup`."""
+
 _DEFAULT_NAME = "agent"
 """The name of an adapter's agent that the user has not named. Two such agents need not be the same."""
 
@@ -36,6 +40,7 @@ class _WatchedCall:
         receivers: after a cancellation, the tasks that pass its result on, innermost first. None while it is in flight.
         agent: as in `StepAbandoned`.
         gathers: the futures of the `asyncio.gather` calls above its caller when it started.
+        groups: all groups above its caller when it started.
         was_dropped: True if it ended while `is_dropped`, and nothing else has abandoned it.
     """
 
@@ -47,6 +52,7 @@ class _WatchedCall:
     receivers: tuple[asyncio.Task[Any], ...] | None = None
     agent: str | None = None
     gathers: Sequence[asyncio.Future[Any]] = ()
+    groups: Sequence[_Group] = ()
     was_dropped: bool = False
 
     @property
@@ -97,17 +103,19 @@ class _WatchedCall:
 class AbandonedCalls:
     """Follows the unsafe steps of one execution, or of all blocks of a cell's run. Names are those of the journal."""
 
-    __slots__ = ("_calls", "_in_cell", "_interrupted", "_timed_out")
+    __slots__ = ("_calls", "_collected", "_in_cell", "_interrupted", "_timed_out")
 
     def __init__(self, *, in_cell: bool) -> None:
         self._in_cell = in_cell
         self._calls: dict[str, list[_WatchedCall]] = {}
+        self._collected: dict[_Group, dict[str, _WatchedCall]] = {}  # the finished calls of open and failed groups
         self._interrupted: set[CodeTask] = set()
         self._timed_out: dict[_WatchedCall, asyncio.Task[Any]] = {}  # each with the task that stopped waiting for it
 
     def __bool__(self) -> bool:
-        """Return whether a timeout or a cancellation has affected any watched call."""
-        return bool(self._interrupted or self._timed_out)
+        """Return whether a timeout, a cancellation or a group's error has affected any watched call."""
+        has_failed_group = self._collected and "abandoned" in map(_fate_of, list(self._collected))
+        return bool(self._interrupted or self._timed_out or has_failed_group)
 
     def restore(self, facts: Facts, root: CodeTask) -> None:
         """Load from the journal the steps that a cell abandoned earlier, or that were in flight when it crashed."""
@@ -136,6 +144,13 @@ class AbandonedCalls:
     def forget(self, name: str) -> None:
         """Record that the code has received the result of an abandoned step after all."""
         self._calls.pop(name, None)
+        self._forget_collected(name)
+
+    def _forget_collected(self, name: str) -> None:
+        for group, calls in list(self._collected.items()):
+            calls.pop(name, None)
+            if not calls or _fate_of(group) == "delivered":
+                del self._collected[group]
 
     def unrecorded(self, facts: Facts, root: CodeTask) -> list[StepAbandoned]:
         """Return the `StepAbandoned` records that a cell's journal lacks. An undecided step counts as abandoned."""
@@ -151,10 +166,13 @@ class AbandonedCalls:
         """Start watching unsafe steps for `caller`. Calling an abandoned step again clears its abandoned state."""
         cancellations = 0 if caller.asyncio_task is None else caller.asyncio_task.cancelling()
         gathers = () if caller.parent is None else _gathers(_receivers(caller.asyncio_task, cancelled=False))
+        groups = () if caller.parent is None else _groups(caller.asyncio_task)
         for name in names:
+            if self._collected:
+                self._forget_collected(name)
             calls, block = self._calls.get(name, ()), caller.execution
             in_flight = [call for call in calls if call.receivers is None and call.caller.execution is block]
-            new = _WatchedCall(name, caller, cancellations, is_iterated, gathers=gathers)
+            new = _WatchedCall(name, caller, cancellations, is_iterated, groups=groups, gathers=gathers)
             self._calls[name] = [*(call for call in in_flight if not call.is_dropped), new]
 
     def timeout_fired(self, owner: asyncio.Task[Any] | None) -> None:
@@ -181,6 +199,9 @@ class AbandonedCalls:
         for name in names:
             calls = self._calls.get(name, [])
             for call in [watched for watched in calls if watched.caller is caller and watched.receivers is None]:
+                for group in call.groups:
+                    if _fate_of(group) == "undecided":
+                        self._collected.setdefault(group, {})[name] = call
                 timed_out = self._timed_out.pop(call, None)
                 if (cancelled and not (returned and caller.parent is None)) or timed_out or halted:
                     call.receivers = _receivers(caller.asyncio_task, cancelled=True) if cancelled and returned else ()
@@ -227,7 +248,19 @@ class AbandonedCalls:
                     undecided = call.name, fate
                 elif fate == "abandoned" and needs_override(facts, call.name):
                     return call.name, fate
-        return undecided
+        return undecided or (self._dropped_by_group(facts, asker) if self._collected else None)
+
+    def _dropped_by_group(self, facts: Facts, asker: CodeTask) -> tuple[str, Fate] | None:
+        """Return a finished step of a group that has raised, and its fate. The group's own tasks may continue."""
+        for group, calls in self._collected.items():
+            if _fate_of(group) != "abandoned" or group in _groups(asker.asyncio_task):
+                continue
+            for name, call in calls.items():
+                if (self._in_cell or call.concerns(asker)) and needs_override(facts, name):
+                    # In a retry, a sibling may still call that step again.
+                    has_siblings = asker.parent is not None and asker.execution.tasks.difference(asker.lineage())
+                    return name, "undecided" if has_siblings else "abandoned"
+        return None
 
 
 def _may_follow(agent: str, new: StepCall) -> bool:
@@ -283,11 +316,34 @@ def _receiver(
 
 def _gathers(tasks: Iterable[asyncio.Task[Any]]) -> list[asyncio.Future[Any]]:
     """Return the futures of the `asyncio.gather` calls that collect the results of some tasks."""
+    return [group for group in _direct_groups(tasks) if not isinstance(group, asyncio.TaskGroup)]
+
+
+def _groups(task: asyncio.Task[Any] | None) -> list[_Group]:
+    """Return the groups through which the result of a task passes."""
+    groups = _direct_groups(_receivers(task, cancelled=False))
+    owners = [vars(group)["_parent_task"] for group in groups if isinstance(group, asyncio.TaskGroup)]
+    return [*groups, *(outer for owner in owners for outer in _groups(owner))]
+
+
+def _fate_of(group: _Group) -> Fate:
+    """Return what has become of the results that a group has collected."""
+    if isinstance(group, asyncio.TaskGroup):
+        state = vars(group)
+        has_ended = state["_exiting"] and not state["_tasks"]
+        return "abandoned" if state["_aborting"] else "delivered" if has_ended else "undecided"
+    if not group.done():
+        return "undecided"
+    return "abandoned" if group.cancelled() or group.exception() is not None else "delivered"
+
+
+def _direct_groups(tasks: Iterable[asyncio.Task[Any]]) -> list[_Group]:
     passed: set[asyncio.Future[Any]] = set()
     for task in tasks:
         _receiver(task, passed, cancelled=False)
     callbacks = (callback for future in passed for callback in _callbacks(future))
-    return [held for each in callbacks for held in _held_by(each) if type(held).__name__ == "_GatheringFuture"]
+    held = (each for callback in callbacks for each in _held_by(callback))
+    return [each for each in held if isinstance(each, asyncio.TaskGroup) or type(each).__name__ == "_GatheringFuture"]
 
 
 def _callbacks(future: asyncio.Future[Any]) -> list[Any]:

@@ -265,7 +265,7 @@ def why_abandoned(step: NamedStep | None) -> str:
         return "its agent stopped after an unsafe call"
     if step.resolution is not None:
         return "its outcome was unknown at the time"
-    return "it was in flight when a timeout, a cancellation, a race or a sibling's error abandoned it"
+    return "a timeout, a cancellation, a race, or an error in its gather or TaskGroup has abandoned it"
 
 
 def brief(text: str) -> str:

@@ -346,7 +346,7 @@ async def test_a_workflow_halts_before_a_fallback_exactly_if_a_timeout_dropped_t
     runs = [book.start(workflow(form.__name__)(checkout(bank, form))) for form, bank in banks.items()]
     ends = await _outcomes(*runs)
     found = {
-        form.__name__: (banks[form].charged, "in flight" in str(end)) for form, end in zip(banks, ends, strict=True)
+        form.__name__: (banks[form].charged, "abandoned it" in str(end)) for form, end in zip(banks, ends, strict=True)
     }
     assert found == {
         form.__name__: (["card", "receipt"], False) if form in DELIVERS else (["card"], True) for form in banks
@@ -372,7 +372,7 @@ async def test_a_cell_halts_before_a_fallback_exactly_if_a_timeout_dropped_the_r
 async def test_after_a_timeout_the_user_chooses_between_the_result_and_the_fallback(book, is_added):
     in_workflow, in_block = Bank(), Bank()
     run = book.start(workflow("checkout")(checkout(in_workflow, gathered)))
-    await asyncio.to_thread(halted, run, "in flight")
+    await asyncio.to_thread(halted, run, "abandoned it")
     with pytest.raises(StepMismatch):
         await in_cell(book, checkout(in_block, gathered))
     if is_added:
@@ -411,7 +411,7 @@ async def test_a_fallback_in_the_next_block_turn_or_reply_is_refused_too(book):
     invoice = in_cell(book, charges(in_block, "invoice", name="invoice"))
     ends = [*await asyncio.gather(invoice, return_exceptions=True), *await _outcomes(*runs)]
     assert [bank.charged for bank in banks] == [["card"]] * 3
-    assert ["in flight" in str(end) for end in ends] == [True] * 3
+    assert ["abandoned it" in str(end) for end in ends] == [True] * 3
 
 
 async def test_a_cell_does_not_retry_a_failed_step_past_a_later_call_of_another_cell(book):
@@ -455,9 +455,9 @@ def test_a_resume_does_not_start_a_refused_fallback_if_the_sibling_fails_again(b
             await run.step("invoice", bank.charge, "invoice")
 
     run = book.start(sells)
-    halted(run, "in flight")
+    halted(run, "abandoned it")
     run.resume()
-    halted(run, "in flight")
+    halted(run, "abandoned it")
     assert bank.charged == ["card"]
     run.added("invoice")
     run.wait(20)
@@ -492,7 +492,7 @@ async def test_a_timeout_around_parallel_steps_or_an_agent_halts_before_the_fall
 
     ends = await _outcomes(*(book.start(falls_back, work) for work in works))
     assert sorted(bank.charged) == ["by agent", "card"]
-    assert "in flight" in str(ends[0])
+    assert "abandoned it" in str(ends[0])
     assert "its agent stopped" in str(ends[1])
 
 
