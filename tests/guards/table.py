@@ -2115,6 +2115,20 @@ _SECOND_PAYMENTS = (
         "live/durable/test_second_payments.py::test_a_new_book_refuses_a_fallback_again_if_the_sibling_fails_again",
     ),
     Guard(
+        "second payments: a group that raises abandons its finished steps",
+        "durable/abandoned_calls.py",
+        "for group in call.groups:",
+        "for group in ():",
+        "live/durable/test_dropped_results.py::test_a_group_that_raises_abandons_its_finished_payment",
+    ),
+    Guard(
+        "second payments: a result that a loop has replaced is unseen",
+        "adapters/any_library/matching.py",
+        "self.session.note_unseen(call)",
+        "pass",
+        "live/adapters/test_repeated_payments.py::test_a_call_whose_result_the_loop_has_replaced_needs_an_approval",
+    ),
+    Guard(
         "second payments: a halted step counts as abandoned",
         "durable/abandoned_calls.py",
         " or halted:",

@@ -344,6 +344,9 @@ class LoopJournal:
                         f"The model received a result of {call.name} that did not come from the journaled tool. If the "
                         "loop ran the unwrapped function, a replay will run it again."
                     )
+            for position, call in enumerate(turn.calls, 1):
+                if (result := turn.results.get(position)) and not request.shows_result(call, result.output):
+                    self.session.note_unseen(call)
             turn.is_answered = True
         return [turn.number for turn in answered]
 

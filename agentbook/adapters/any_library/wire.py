@@ -16,7 +16,7 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
-from agentbook.adapters.base import AdapterCall, AdapterReply, Sent, digest
+from agentbook.adapters.base import AdapterCall, AdapterReply, Sent, as_json, digest
 from agentbook.models import ModelRequest, ToolSpec
 
 Json = dict[str, Any]
@@ -289,10 +289,26 @@ class WireRequest:
         return next((_text(each["content"]) for each in reversed(self.messages) if each["role"] == "user"), "")
 
     @cached_property
+    def _unread(self) -> list[Json]:
+        """The messages from the model's latest one onward."""
+        latest = max((at for at, each in enumerate(self.messages) if each["role"] == "assistant"), default=0)
+        return self.messages[latest:]
+
+    @cached_property
     def answered_calls(self) -> set[str]:
         """The ids of the calls whose results follow the model's latest message."""
-        latest = max((at for at, each in enumerate(self.messages) if each["role"] == "assistant"), default=0)
-        return {each["call_id"] for each in self.messages[latest:] if each["role"] == "tool"}
+        return {each["call_id"] for each in self._unread if each["role"] == "tool"}
+
+    def shows_result(self, call: AdapterCall, result: object) -> bool:
+        """Return True if the answer to a call quotes a string or number of its result, or if the result has none.
+
+        A loop may format or truncate a result. The call's arguments are no evidence, because an error may quote them.
+        """
+        answers = (each for each in self._unread if each["role"] == "user" or each.get("call_id") == call.id)
+        text = " ".join(_scalars([each.get("output") or each.get("content") for each in answers]))
+        values = set(_scalars(as_json(result)))
+        starts = (value[:20] for value in (str(result), *(values.difference(_scalars(call.input)) or values)))
+        return not values or any(_is_quoted(start, text) for start in starts if start)
 
     def has_result_of(self, call: AdapterCall) -> bool:
         """Return True if the history has a call's result. Some providers reuse ids, so the call must be equal too."""
@@ -412,6 +428,22 @@ def _content(content: Any) -> Any:
     """Return text parts as one string, and other content as it is."""
     is_text = isinstance(content, list) and all(isinstance(part, dict) and "text" in part for part in content)
     return _text(content) if is_text else content
+
+
+def _scalars(value: Any) -> Iterator[str]:
+    """Yield the numbers and non-blank strings of a JSON value, as text."""
+    if isinstance(value, dict | list):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _scalars(item)
+    elif value is not None and not isinstance(value, bool) and (text := str(value).strip()):
+        yield text
+
+
+def _is_quoted(value: str, text: str) -> bool:
+    """Return True if a word of `text` starts with `value`, which may be escaped as in JSON or Python."""
+    literals = repr(value), json.dumps(value), json.dumps(value, ensure_ascii=False)
+    forms = {value, *(literal[1:-1] for literal in literals)}
+    return any(re.search(rf"(?<!\w){re.escape(form)}", text) for form in forms if form in text)
 
 
 def _call(id_: str | None, name: str, arguments: Any) -> Json:

@@ -9,6 +9,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
+from decimal import Decimal
 
 import openai
 import pydantic_ai
@@ -770,3 +771,34 @@ def test_a_renamed_tool_needs_an_approval_to_repeat_a_call_that_the_model_has_no
     block(START, refund)
     second = (START, refund, renamed) if is_restart else (OTHER, renamed)
     assert (approvals_denied(book, lambda: block(*second)), paid) == (1, [42])
+
+
+RECEIPT = {"order": 42, "amount": Decimal("4.5"), "status": "ok"}
+
+
+@pytest.mark.parametrize(
+    ("result", "text", "payments"),
+    [
+        (RECEIPT, "Error: Object of type Decimal is not JSON serializable", 1),
+        (RECEIPT, "refund(order=42) took too long", 1),
+        ("refunded", "", 1),
+        (RECEIPT, str(RECEIPT), 2),
+        (RECEIPT, "Refunded 4.50 euros.", 2),
+        ({"order": 42}, '{"order": 42}', 2),
+        (['"é"\n'], json.dumps(['"é"\n']), 2),
+        ("refunded " * 100, "refunded " * 5 + "[truncated]", 2),
+        (None, "done", 2),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+def test_a_call_whose_result_the_loop_has_replaced_needs_an_approval(loop, paid, result, text, payments):
+    def refund(order: int):
+        paid.append(order)
+        return result
+
+    loop.script, loop.tools = [REFUND, REFUND], journaled_tools([refund], on_unknown="refuse")
+    with journaled("r"):
+        history = loop.ask(START)
+        history[-1]["content"] = text
+        loop.ask(history)
+    assert len(paid) == payments
