@@ -87,7 +87,8 @@ class Readable(ABC):
     @property
     def timeline(self) -> Timeline:
         """The run's calls by turn and position, showing which holder executed or replayed each."""
-        return views.timeline.build(self.journal(), self._facts())
+        records = self.journal()
+        return views.timeline.build(records, self._facts(records))
 
     @property
     def chat(self) -> Chat:
@@ -177,7 +178,7 @@ class Readable(ABC):
         """Return the records, with the large values that a chat displays loaded, and the run's `RunFacts`."""
 
     @abstractmethod
-    def _facts(self) -> RunFacts:
+    def _facts(self, records: list[Record]) -> RunFacts:
         """Return the state that views need in addition to the records."""
 
 
@@ -248,12 +249,13 @@ class LoadedRun(Readable):
         return self
 
     def _to_show(self) -> tuple[list[Record], RunFacts]:
-        return self.filled(), self._facts()
+        records = self.filled()
+        return records, self._facts(records)
 
     def _child(self, run: str) -> LoadedRun | None:
         return self.below.get(run)
 
-    def _facts(self) -> RunFacts:
+    def _facts(self, records: list[Record]) -> RunFacts:
         return views.run_facts.facts_of(self.snapshot)
 
 

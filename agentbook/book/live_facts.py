@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, cast
@@ -19,7 +20,7 @@ from agentbook.durable.gate import why_abandoned
 from agentbook.experiments.forks import FOR_REAL, load_original
 from agentbook.jetstream.connection import Connection
 from agentbook.journal.payloads import is_blob
-from agentbook.journal.records import Mismatch
+from agentbook.journal.records import Mismatch, Record
 from agentbook.notices import printable, what_happened
 from agentbook.runs import inputs, storage
 from agentbook.runs.inputs import StoredInput
@@ -56,9 +57,13 @@ def facts(book: BookBase, run: RunSnapshot, found: RunFacts) -> RunFacts:
     return replace(stored, live=found.live, no_holder=found.no_holder, silent=found.silent, refused=refused)
 
 
-async def facts_now(book: BookBase, run: RunSnapshot) -> RunFacts:
-    """Return the current `RunFacts`, including the holder's liveness. The run must have at least one record."""
-    return facts(book, run, await at_work(book.connection, run))
+async def facts_now(book: BookBase, run: RunSnapshot, records: Sequence[Record]) -> RunFacts:
+    """Return the current `RunFacts`, including the liveness of the holder of `records`, which were just read."""
+    found = await at_work(book.connection, run)
+    # A holder that has written more in the meantime may just have finished its turn.
+    if found.no_holder and (last := await storage.last_record(book.connection, run.run, run.step_name)):
+        found = replace(found, no_holder=bool(records) and last.seq == records[-1].seq)
+    return facts(book, run, found)
 
 
 async def inputs_of(connection: Connection, run: RunSnapshot) -> list[InputStatus]:

@@ -628,8 +628,8 @@ class Run(Readable):
     def _child(self, run: str) -> Run | None:
         return None if self.book.snapshot_of(run) is None else Run(self.book, run)
 
-    def _facts(self) -> RunFacts:
-        return self.book.service.call(facts_now, self.book, self.book.service.call(self._load))
+    def _facts(self, records: list[Record]) -> RunFacts:
+        return self.book.service.call(facts_now, self.book, self.book.service.call(self._load), records)
 
     def _beside(self) -> tuple[list[InputStatus], list[Ask]]:
         call, run = self.book.service.call, self._snapshot()
@@ -669,7 +669,7 @@ class Run(Readable):
     async def _filled(self) -> tuple[list[Record], RunFacts]:
         connection = self.book.connection
         records = [await filled_to_show(connection, record) for record in await self._records(1)]
-        return records, await facts_now(self.book, await storage.with_input(connection, await self._load()))
+        return records, await facts_now(self.book, await storage.with_input(connection, await self._load()), records)
 
     async def _tree(self) -> list[Whole]:
         tree = [await self._whole()]

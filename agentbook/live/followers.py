@@ -107,6 +107,7 @@ class LiveRun:
         self._loaded = self._announced = 0.0
         self._at_work = RunFacts()
         self._asking: asyncio.Task[RunFacts] | None = None
+        self._records_when_asked = 0
         book.refusals.listen(run, self._refused)
 
     def show(self, view: LiveView) -> None:
@@ -281,6 +282,9 @@ class LiveRun:
         for view in views:
             await view.reload(run)
         async with self._building:
+            if known.no_holder and len(self.records) > self._records_when_asked:
+                known = replace(known, no_holder=False)  # the probe may have come between two turns
+                self.mark_changed()
             build = partial(self._build, known, views)
             timeline, took = await asyncio.to_thread(build) if len(self.records) > _LONG else build()
         self.trouble = "" if run.ended else _trouble(self.book)
@@ -318,10 +322,13 @@ class LiveRun:
         if not self.records:
             return RunFacts()  # before the first record, no process can hold it
         if self._asking is None:
+            self._records_when_asked = len(self.records)
             self._asking = asyncio.create_task(at_work(self.book.connection, run), name=f"who works on {self.run}")
         await asyncio.wait([self._asking], timeout=_ANSWER_SECONDS)
         if self._asking.done():
             self._at_work, self._asking = self._asking.result(), None
+            if self._at_work.no_holder:
+                await self._catch_up()  # the holder's commit may not have arrived yet
         else:
             self._asking.add_done_callback(lambda _: self._changed.set())
             self._at_work = replace(self._at_work, no_holder=False)  # without a holder, the reply is immediate

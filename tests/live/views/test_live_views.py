@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import pytest
+from processes import wait_until
 
 from agentbook import Agent, Image, ScriptedModel, ToolCall, handler
+from agentbook.book.live_facts import facts_now
 from agentbook.live.followers import LiveChat, LiveRun, LiveTimeline
 
 pytestmark = pytest.mark.live
@@ -65,3 +68,41 @@ def test_call_to_an_unknown_tool_is_shown_as_neither_safe_nor_unsafe(book):
     run.wait(20)
     chip = run.timeline.blocks[0].rows[0].chips[-1]
     assert (chip.name, chip.state, chip.declared) == ("serach", "error", None)
+
+
+def test_a_failed_liveness_probe_does_not_apply_once_the_journal_has_grown(book, new_book):
+    claimed = threading.Semaphore(0)
+
+    @handler("holds")
+    async def holds(ctx):
+        await ctx.journal()
+        claimed.release()
+        await asyncio.Event().wait()
+
+    def take_over():
+        (worker := new_book()).start(holds, run_id="r")
+        assert claimed.acquire(timeout=30)
+        return worker
+
+    class Overtaken(LiveTimeline):
+        """A view during whose refresh, after the probe, a worker claims the run."""
+
+        successor = None
+
+        async def reload(self, run):
+            if self.successor is None and self.timeline.head.headline.startswith("interrupted"):
+                self.successor = await asyncio.to_thread(take_over)
+                await asyncio.to_thread(wait_until, lambda: len(self.live.records) > len(records))
+
+        def rebuild(self, timeline):
+            headlines.extend([timeline.head.headline] if self.successor else [])
+            return super().rebuild(timeline)
+
+    take_over().close()
+    records, headlines = book.get("r").journal(), []
+    probes = [book.service.call(facts_now, book, book.snapshot_of("r"), read) for read in (records, records[:-1])]
+    assert [facts.no_holder for facts in probes] == [True, False]
+
+    book.service.call(Overtaken(LiveRun(book, "r")).ready)
+    wait_until(lambda: headlines)
+    assert headlines[0].startswith("running")
