@@ -94,7 +94,13 @@ class SessionAgent(WrappedAgent):
     async def turn(self, ctx: Turn) -> None:
         run = await ctx.durable_run()
         await ctx.tally(self.budget)
-        state = cast("dict[str, Any] | None", await ctx.load_checkpoint())
+        checkpoint = await ctx.load_checkpoint()
+        if checkpoint is not None and not (isinstance(checkpoint, dict) and checkpoint.keys() == {"history", "answer"}):
+            raise ConfigError(
+                f"Run {ctx.run} was started by another kind of agent, whose history {self!r} cannot read. Restore the "
+                "old agent and resume the run. Use the new one for new runs."
+            )
+        state = cast("dict[str, Any] | None", checkpoint)
         messages = [] if state is None else [each.content for each in await ctx.opening_inputs()]
         if state is not None and not messages:  # they were withdrawn
             await _end_turn(ctx, codec.decode(state["answer"], self.returns))

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import re
-from collections.abc import Awaitable, Callable, Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -121,12 +121,9 @@ class Batches(InCells, Starting):
         Cancelling this call starts no further rows. The rows in flight continue.
         """
         batch, index = _table_batch(what, inputs, name, times, limit, per_minute, budget, keep_old, append)
-        async with using_other_run(name, read_only=is_read_only(what)) as effects:
+        async with self._admitted(batch):
             with self._executing(batch, budget, progress) as execution:
                 await awaited(execution, _stopped(batch))
-            if starts_of(name):
-                check = self.service.submit(_hides_effects(self.connection, batch))
-                effects.is_hidden = await awaited(check, _stopped(batch))
         return batch.frame(index)
 
     async def evaluate(
@@ -171,9 +168,19 @@ class Batches(InCells, Starting):
             per_minute=per_minute, keep_old=keep_old, append=append, fork=fork,
             parts={"live": fork.live, "pretend": codec.digest(fork.pretend)},
         )  # fmt: skip
-        with self._executing(batch, budget, progress) as execution, stop_button(_stopped(batch)):
-            await awaited(execution, _stopped(batch))
-            return await report_on(batch, dataset, self.once)
+        async with self._admitted(batch) if fork.live else nullcontext():
+            with self._executing(batch, budget, progress) as execution, stop_button(_stopped(batch)):
+                await awaited(execution, _stopped(batch))
+                return await report_on(batch, dataset, self.once)
+
+    @asynccontextmanager
+    async def _admitted(self, batch: Batch) -> AsyncGenerator[None]:
+        """Treat the block as one unsafe call of the calling run, if there is such a run."""
+        async with using_other_run(batch.name, read_only=is_read_only(batch.what)) as effects:
+            yield
+            if starts_of(batch.name):
+                check = self.service.submit(_hides_effects(self.connection, batch))
+                effects.is_hidden = await awaited(check, _stopped(batch))
 
     @contextmanager
     def _executing(

@@ -81,8 +81,8 @@ def attachable(run: RunSnapshot, requested: RunSnapshot) -> None:
             differences = "way of being started"
         raise OperationRejected(
             f"Run id {run.run} is taken by a run with a different {differences}:\n  existing: {_describe(run)}\n  "
-            f"requested: {_describe(requested)}\nUse another run id, or start it in the same way with the same agent "
-            "and input to attach to it.",
+            f"requested: {_describe(requested)}\nTo continue that run, start it in the same way with the same agent "
+            "and input. Use another run id only for new work: it repeats every call, including payments.",
             "run_conflict",
         )
 

@@ -9,6 +9,7 @@ from live.durable.test_plain_python import asked, result_or_halt
 from live.durable.test_second_payments import outcome, reopened
 from pydantic_ai.capabilities import ProcessHistory
 from pydantic_ai.messages import ModelRequest, UserPromptPart
+from pydantic_evals import Case, Dataset
 
 from agentbook import (
     Agent,
@@ -279,6 +280,9 @@ class LostResponse(Checkout):
             self.book.map(clerk, ["Pay."], name="cards", progress=False)
         elif self.way == "amap":
             await self.book.amap(clerk, ["Pay."], name="cards", progress=False)
+        elif self.way == "evaluate":
+            dataset = Dataset(name="cards", cases=[Case(inputs="Pay.")])
+            await self.book.evaluate("cards", dataset, clerk, live=["card"], progress=False)
         elif self.way == "block":
             async with self.book.run("card") as other:
                 with suppress(ResumeHalt):
@@ -296,7 +300,9 @@ class LostResponse(Checkout):
             assert self.way != "status" or other.status == "completed"
 
 
-@pytest.mark.parametrize("way", [*OTHER_RUNS, "synchronous", "await", "wait", "status", "sub-agent", "map", "amap"])
+@pytest.mark.parametrize(
+    "way", [*OTHER_RUNS, "synchronous", "await", "wait", "status", "sub-agent", "map", "amap", "evaluate"]
+)
 @pytest.mark.parametrize(("is_lost", "paid"), [(True, [5]), (False, [5, "invoice"])])
 async def test_no_fallback_follows_the_result_of_a_run_with_an_unknown_outcome(book, way, is_lost, paid):
     shop = LostResponse(book, way, is_lost)
@@ -324,3 +330,14 @@ def test_a_workflow_continues_after_a_run_with_an_unknown_outcome_only_with_an_o
     assert (type(result_or_halt(run)), shop.paid) == (RunHalted, [5])
     run.added("invoice")
     assert (run.wait(20), shop.paid) == (None, [5, "invoice"])
+
+
+@pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
+def test_another_librarys_agent_refuses_to_continue_the_run_of_an_agent(book, new_book):
+    run = book.start(Agent("shop", model=ScriptedModel(["Hello."])), "Hi.", run_id="r", conversation=True)
+    run.wait(20)
+    book.close()
+    run = new_book().start((shop := Shop("pay")).agent, "Hi.", run_id="r", conversation=True)
+    run.follow_up("Pay.")
+    assert "another kind of agent" in str(result_or_halt(run))
+    assert shop.paid == []
