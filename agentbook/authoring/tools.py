@@ -283,8 +283,10 @@ def tool(
     if function is not None and not callable(function):
         raise ConfigError(f"@tool must decorate a function, not {function!r}.")
     replay = replay or ("safe" if read_only else None)
-    if replay is None or function is not None:
+    if replay is None:
         raise ConfigError(_CHOOSE.format(name=name or (function_name(function) if function else "the tool")))
+    if function is not None:
+        raise ConfigError(f"tool() returns a decorator. Write tool(replay={replay!r})({function_name(function)}).")
     return partial(
         Tool, replay=replay, name=name, description=description, timeout=timeout, on_unknown=on_unknown,
         approve=approve, reconcile=reconcile, compensate=compensate, read_only=read_only,

@@ -35,7 +35,7 @@ UNKNOWN_ERRORS = frozenset(
         "http.client.HTTPException", "httpcore.ProtocolError", "httpcore2.ProtocolError", "psycopg.InterfaceError",
         "psycopg.OperationalError", "psycopg2.InterfaceError", "psycopg2.OperationalError", "redis.InvalidResponse",
         "requests.ChunkedEncodingError", "ssl.SSLError", "urllib.URLError", "urllib3.HTTPError", "zmq.Again",
-        "imaplib.IMAP4.abort", "_queue.Empty", "aiohttp.HttpProcessingError",
+        "imaplib.IMAP4.abort", "_queue.Empty", "aiohttp.HttpProcessingError", "aiohttp.WSMessageTypeError",
     }
 )  # fmt: skip
 """Transport errors whose names do not match `_TRANSPORT`. `Settings.unknown_errors` adds to them."""

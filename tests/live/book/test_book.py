@@ -319,7 +319,7 @@ def test_an_id_taken_by_another_run_is_a_conflict_that_shows_both(book, what, gi
     book.start(greeter(), "hi", run_id="r").wait(20)
     with raises_reason(OperationRejected, "run_conflict", match=r"existing: .*\n.*requested: ") as caught:
         book.start(what, given, run_id="r")
-    assert str(caught.value).count("input ") == 3
+    assert str(caught.value).count(", input ") == 2
     assert 'existing: agent greeter driven by a worker, input "hi"\n' in str(caught.value)
     assert len(book.runs()) == 1
 

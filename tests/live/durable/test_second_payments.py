@@ -11,6 +11,7 @@ import anyio
 import pydantic
 import pytest
 import zmq
+from aiohttp import WSMessageTypeError
 from live.durable.test_plain_python import Bank
 from live.durable.test_replay_guards import LIMIT, Photo, charges, gathered, in_cell, left_running, single_task
 from processes import wait_until
@@ -489,7 +490,8 @@ class DatabaseError(Exception):
 
 
 @pytest.mark.parametrize(
-    "kind", [queue.Empty, zmq.Again, imaplib.IMAP4.abort, DatabaseError, type("TIMEOUT", (Exception,), {})]
+    "kind",
+    [queue.Empty, zmq.Again, imaplib.IMAP4.abort, WSMessageTypeError, DatabaseError, type("TIMEOUT", (Exception,), {})],
 )
 async def test_a_timeout_with_an_unusual_name_leaves_the_outcome_unknown(book, kind):
     def charge():

@@ -337,3 +337,8 @@ def test_the_declaration_is_kept():
     subject = tool(replay="unsafe", timeout=3)(add)
     assert isinstance(subject, Tool)
     assert (subject.replay, subject.timeout) == ("unsafe", 3)
+
+
+def test_a_function_passed_with_options_gets_the_correct_form():
+    with pytest.raises(ConfigError, match=r"Write tool\(replay='unsafe'\)\(print\)"):
+        tool(print, replay="unsafe")
