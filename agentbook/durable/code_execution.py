@@ -153,7 +153,7 @@ class CodeExecution:
 
     def visible_errors(self, task: CodeTask | None) -> list[int]:
         """Return the sequences of the errors that `task` (None: any) may have seen, on which its calls may depend."""
-        return [seq for seq, observer in self._errors if task is None or task.can_see(observer)]
+        return [seq for seq, other in self._errors if task is None or task.can_see(other) or task.may_hear_of(other)]
 
     def unpinned_errors(self, facts: Facts, task: CodeTask | None) -> list[int]:
         """Return the `visible_errors` that a new try would not raise again."""

@@ -62,14 +62,16 @@ class CodeTask:
         children: how many tasks it has started.
         started: the `logical_time` of its start. `ended` is that of its end, or None while it runs.
         asyncio_task: the task that it represents, while that runs and if it is known.
+        code: the code object of that task's coroutine. The items of a batch have the same one.
+        has_raised: True if it has ended with an exception.
         callbacks: how many callbacks it has scheduled since its last durable call.
         overdue: True if it was cancelled during an unsafe step, which ran to its end regardless.
         after_block: True if it uses a cell's run outside of its block, which has ended.
     """
 
     __slots__ = (
-        "_counts", "_timers", "after_block", "asyncio_task", "callbacks", "children", "ended", "execution", "overdue",
-        "parent", "path", "started",
+        "_counts", "_timers", "after_block", "asyncio_task", "callbacks", "children", "code", "ended", "execution",
+        "has_raised", "overdue", "parent", "path", "started",
     )  # fmt: skip
 
     def __init__(self, execution: TaskOwner, path: tuple[int, ...] = (), parent: CodeTask | None = None) -> None:
@@ -81,7 +83,8 @@ class CodeTask:
         self.asyncio_task: asyncio.Task[Any] | None = None
         # Inherited, because a task can also spin by starting one short task after another.
         self.callbacks: int = 0 if parent is None else parent.callbacks
-        self.overdue = self.after_block = False
+        self.code: object = None
+        self.overdue = self.after_block = self.has_raised = False
         self.children = 0
         self._timers = 0
         # For each call, the history of its count as (logical time, count): children read it and copy nothing.
@@ -94,11 +97,13 @@ class CodeTask:
         return child
 
     def follow(self, task: asyncio.Task[Any]) -> None:
-        self.asyncio_task = task
+        self.asyncio_task, self.code = task, getattr(task.get_coro(), "cr_code", None)
         task.add_done_callback(self._end)
 
-    def _end(self, _: object) -> None:
+    def _end(self, task: asyncio.Task[Any]) -> None:
         assert self.parent is not None, "the root follows no task"
+        # Not `exception()`, which would silence asyncio's warning about an error that nobody has retrieved.
+        self.has_raised = getattr(task, "_exception", None) is not None
         self.ended, self.asyncio_task = logical_time(), None
         self.execution.tasks.discard(self)
         for call, history in self._counts.items():
@@ -154,6 +159,17 @@ class CodeTask:
             if sibling is not None:
                 return sibling.started > ended
         return False
+
+    def may_hear_of(self, other: CodeTask) -> bool:
+        """Return whether a concurrent task has caught an error that `other` received, and may have passed on the news.
+
+        It could do so through any shared variable. Tasks with the same code are taken for independent items of a batch.
+        """
+        own = list(self.lineage())
+        branch = [task for task in other.lineage() if task not in own]
+        if all(task.has_raised for task in branch) or (fork := branch[-1].parent) is None:
+            return False
+        return not any(task.parent is fork and task.code is branch[-1].code for task in own)
 
 
 class code_of:  # noqa: N801 - used as a function

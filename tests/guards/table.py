@@ -2119,7 +2119,7 @@ _SECOND_PAYMENTS = (
         "durable/abandoned_calls.py",
         "for group in call.groups:",
         "for group in ():",
-        "live/durable/test_dropped_results.py::test_a_group_that_raises_abandons_its_finished_payment",
+        "live/durable/test_concurrent_payments.py::test_a_group_that_raises_abandons_its_finished_payment",
     ),
     Guard(
         "second payments: a result that a loop has replaced is unseen",
@@ -2127,6 +2127,13 @@ _SECOND_PAYMENTS = (
         "self.session.note_unseen(call)",
         "pass",
         "live/adapters/test_repeated_payments.py::test_a_call_whose_result_the_loop_has_replaced_needs_an_approval",
+    ),
+    Guard(
+        "second payments: a concurrent task's fallback pins a caught error",
+        "durable/code_execution.py",
+        " or task.may_hear_of(other)",
+        "",
+        "live/durable/test_concurrent_payments.py::test_a_caught_error_is_not_retried_after_the_fallback_of_another_task",
     ),
     Guard(
         "second payments: a halted step counts as abandoned",

@@ -1,4 +1,4 @@
-"""A payment that has finished, and whose result a `gather` or a `TaskGroup` then drops."""
+"""Payments in concurrent tasks: a group drops a finished result, or a sibling pays the fallback."""
 
 import asyncio
 from contextlib import suppress
@@ -6,8 +6,9 @@ from contextlib import suppress
 import pytest
 from live.durable.test_plain_python import Bank
 from live.durable.test_second_payments import invoice, outcome
+from processes import wait_until
 
-from agentbook import RunHalted, SagaAborted, workflow
+from agentbook import RetryPolicy, RunHalted, SagaAborted, workflow
 
 pytestmark = [
     pytest.mark.live,
@@ -147,3 +148,33 @@ async def test_a_compensated_payment_is_not_abandoned(execute):
 
     await execute(program)
     assert bank.charged == ["card", "refund", "invoice"]
+
+
+@pytest.mark.parametrize(("host", "in_subtask"), [("workflow", False), ("workflow", True), ("cell", False)])
+@pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
+async def test_a_caught_error_is_not_retried_after_the_fallback_of_another_task(book, host, in_subtask):
+    bank, mail = Bank("card"), Bank("receipt")
+
+    async def program(run, _=None):
+        receipts = []
+
+        async def by_card():
+            with suppress(ValueError):
+                payment = run.step("card", bank.charge, "card")
+                receipts.append(await (asyncio.create_task(payment) if in_subtask else payment))
+
+        async def by_invoice():
+            await run.step("pack", lambda: wait_until(first.done), replay="safe")
+            if not receipts:
+                await invoice(bank)(run)
+
+        await asyncio.gather(first := asyncio.create_task(by_card()), by_invoice())
+        await run.step("mail", mail.charge, "receipt", replay="safe")
+
+    if host == "workflow":
+        await book.start(workflow(retry=RetryPolicy(max_attempts=2, delay=0.01))(program))
+    else:
+        with pytest.raises(ValueError, match="receipt"):
+            await outcome(book, program)
+        await outcome(book, program)
+    assert (bank.charged, mail.charged) == (["invoice"], ["receipt"])
