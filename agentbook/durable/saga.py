@@ -364,10 +364,15 @@ class Sagas:
             if aborted.uncompensated:
                 warnings.warn(str(aborted), AgentbookWarning, stacklevel=1)
             return  # the code sees the timeout instead
-        if undoing is None:
+        if undoing is None or self._has_later_steps(saga):
             raise aborted from self._cause(saga, error)
         if error is None or isinstance(error, Exception):
             raise RollingBack(f"Saga {saga!r} of run {self.id} was rolled back.") from error
+
+    def _has_later_steps(self, saga: str) -> bool:
+        """Return whether the code has continued after a saga failed. The run's rollback must replay that part too."""
+        facts = self.named.facts
+        return any(step.sagas and step.first_record.seq > facts.failed[saga].seq for step in facts.steps.values())
 
     async def compensate_remaining(self) -> None:
         """Wait for rollbacks in progress, and fail the sagas that this execution did not enter.

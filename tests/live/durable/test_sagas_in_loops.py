@@ -3,10 +3,10 @@
 from contextlib import suppress
 
 import pytest
-from live.durable.test_plain_python import Bank, halted
+from live.durable.test_plain_python import Bank, asked, halted
 
 from agentbook import workflow
-from agentbook.errors import ConfigError, JournalError, RunCancelledError, SagaAborted
+from agentbook.errors import ConfigError, JournalError, RunCancelledError, RunHalted, SagaAborted
 from agentbook.notices import AgentbookWarning
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
@@ -100,3 +100,22 @@ async def test_an_item_in_the_place_of_a_saga_that_failed_later_gets_a_warning(b
     with pytest.warns(AgentbookWarning, match=warning):
         await book_each(edited)
     assert bank.charged == ["remote", "ritz"]
+
+
+def test_a_cancellation_rolls_back_the_saga_that_follows_a_failed_one(book):
+    bank, released = Bank("expired"), []
+
+    @workflow()
+    async def checkout(run, _):
+        for card in ("expired", "visa"):
+            with suppress(SagaAborted):
+                async with run.saga() as saga:
+                    await saga.do("reserve", str, card, undo=released.append)
+                    await saga.do("pay", bank.charge, card)
+                    await run.ask("ship", "Ship it?")
+
+    asked(run := book.start(checkout))
+    run.cancel()
+    with pytest.raises((RunCancelledError, RunHalted)) as end:
+        run.wait(20)
+    assert (end.type, released) == (RunCancelledError, ["expired", "visa"])
