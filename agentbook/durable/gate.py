@@ -304,7 +304,7 @@ def _explain_mismatch(recorded: str, attempted: str, *, abandoned: str) -> str:
         what = "starts a run with another id" if is_other_id else f"asks for {attempted!r}"
         return (
             f"step {recorded!r} is recorded, and this code {what} instead: that might do the same work "
-            "twice, so nothing was started. A run that the code starts needs the same run_id in every execution. "
+            "twice, so this call was refused. A run that the code starts needs the same run_id in every execution. "
             f"Restore the old code and resume, or confirm the change, with run = book.get(…):\n{added}\n{removed}"
         )
     if recorded.partition("·")[0] == attempted:
@@ -316,8 +316,8 @@ def _explain_mismatch(recorded: str, attempted: str, *, abandoned: str) -> str:
     else:
         what, hint = f"is recorded, and this code asks for {attempted!r} instead", ""
     return (
-        f"step {recorded!r} {what}: that might do the same work twice, so nothing was started. {hint}A step that only "
-        "reads should be declared replay='safe'. Restore the old code and resume, or say what has changed, with "
+        f"step {recorded!r} {what}: that might do the same work twice, so this call was refused. {hint}A step that "
+        "only reads should be declared replay='safe'. Restore the old code and resume, or say what has changed, with "
         f"run = book.get(…):\n  run.renamed({recorded!r}, {attempted!r})   it is the recorded call: use its result\n"
         f"{added}\n{removed}"
     )
