@@ -2,7 +2,7 @@
 
 A timeout or a cancellation never interrupts an unsafe step. Python delivers the late result through a direct ``await``
 or a single task, but `asyncio.gather` and `asyncio.TaskGroup` drop it, and `asyncio.wait` and `asyncio.shield` stop
-waiting for it. A `gather` or `TaskGroup` that raises also drops the results that it has collected. A cell that gets a
+waiting for it. A `gather` or `TaskGroup` that raises may drop the results that it has collected. A cell that gets a
 halt has no result either, nor has the caller of an agent that fails after an unsafe call. The code's next unsafe call
 may then be a fallback for a payment that went through, so the gate halts the run.
 """
@@ -10,14 +10,14 @@ may then be a fallback for a payment that went through, so the gate halts the ru
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
-from agentbook.durable.code_tasks import CodeTask, logical_time
+from agentbook.durable.code_tasks import CodeTask, coroutine_code, logical_time
 from agentbook.durable.replay_catch_up import may_have_effect
-from agentbook.durable.step_functions import StepCall
+from agentbook.durable.step_functions import StepCall, identity
 from agentbook.journal.fold import Facts
 from agentbook.journal.records import StepAbandoned
 
@@ -25,6 +25,9 @@ Fate = Literal["delivered", "undecided", "abandoned"]
 
 _Group = asyncio.Future[Any] | asyncio.TaskGroup
 """What collects the results of several tasks: the future of an `asyncio.gather` call, or a `TaskGroup`."""
+
+_Members = Mapping[_Group, asyncio.Task[Any]]
+"""The groups through which a result passes, each with the task from which it receives that result."""
 
 _DEFAULT_NAME = "agent"
 """The name of an adapter's agent that the user has not named. Two such agents need not be the same."""
@@ -40,7 +43,9 @@ class _WatchedCall:
         receivers: after a cancellation, the tasks that pass its result on, innermost first. None while it is in flight.
         agent: as in `StepAbandoned`.
         gathers: the futures of the `asyncio.gather` calls above its caller when it started.
-        groups: all groups above its caller when it started.
+        groups: the `_groups` of its caller when it started.
+        work: in a group, its function and the digest of its arguments.
+        is_bare: True if the step itself was an argument of `gather`, so that no other code can read its result.
         was_dropped: True if it ended while `is_dropped`, and nothing else has abandoned it.
     """
 
@@ -52,7 +57,9 @@ class _WatchedCall:
     receivers: tuple[asyncio.Task[Any], ...] | None = None
     agent: str | None = None
     gathers: Sequence[asyncio.Future[Any]] = ()
-    groups: Sequence[_Group] = ()
+    groups: _Members | None = None
+    work: Hashable = None
+    is_bare: bool = False
     was_dropped: bool = False
 
     @property
@@ -98,6 +105,18 @@ class _WatchedCall:
         """Return whether `asker` may be reacting to this call: it is the caller, an ancestor, or their later task."""
         earlier = next((task for task in asker.lineage() if task.started < self.started), None)
         return any(task is earlier for task in self.caller.lineage())
+
+    def is_of_other_item(self, asker: CodeTask) -> bool:
+        """Return whether this call and `asker` belong to two tasks of one group that run the same code."""
+        if not self.groups:
+            return False
+        pairs = ((task, self.groups.get(group, task)) for group, task in _groups(asker.asyncio_task).items())
+        return any(one is not other and coroutine_code(one) is coroutine_code(other) for one, other in pairs)
+
+    def is_left_with(self, new: _WatchedCall) -> bool:
+        """Return whether `new`, which a failed `gather` has left running, is of this `gather` or an earlier block."""
+        (*_, own_root), (*_, new_root) = self.caller.lineage(), new.caller.lineage()
+        return new_root.started < own_root.started or any(each.done() for each in new.gathers if each in self.gathers)
 
 
 class AbandonedCalls:
@@ -162,17 +181,22 @@ class AbandonedCalls:
             *(StepAbandoned(name=name, received=True) for name in facts.abandoned if name not in lost),
         ]
 
-    def calls_started(self, names: Iterable[str], caller: CodeTask, *, is_iterated: bool = False) -> None:
+    def calls_started(
+        self, names: Iterable[str], caller: CodeTask, steps: Sequence[StepCall] = (), *, is_iterated: bool = False
+    ) -> None:
         """Start watching unsafe steps for `caller`. Calling an abandoned step again clears its abandoned state."""
         cancellations = 0 if caller.asyncio_task is None else caller.asyncio_task.cancelling()
         gathers = () if caller.parent is None else _gathers(_receivers(caller.asyncio_task, cancelled=False))
-        groups = () if caller.parent is None else _groups(caller.asyncio_task)
+        groups = None if caller.parent is None else _groups(caller.asyncio_task)
+        work = {step.name: _work_of(step) for step in steps} if groups else {}
         for name in names:
             if self._collected:
                 self._forget_collected(name)
             calls, block = self._calls.get(name, ()), caller.execution
             in_flight = [call for call in calls if call.receivers is None and call.caller.execution is block]
-            new = _WatchedCall(name, caller, cancellations, is_iterated, groups=groups, gathers=gathers)
+            new = _WatchedCall(name, caller, cancellations, is_iterated, gathers=gathers)
+            if groups:
+                new.groups, new.work, new.is_bare = groups, work.get(name), _is_bare(caller.asyncio_task)
             self._calls[name] = [*(call for call in in_flight if not call.is_dropped), new]
 
     def timeout_fired(self, owner: asyncio.Task[Any] | None) -> None:
@@ -199,7 +223,7 @@ class AbandonedCalls:
         for name in names:
             calls = self._calls.get(name, [])
             for call in [watched for watched in calls if watched.caller is caller and watched.receivers is None]:
-                for group in call.groups:
+                for group in call.groups or ():
                     if _fate_of(group) == "undecided":
                         self._collected.setdefault(group, {})[name] = call
                 timed_out = self._timed_out.pop(call, None)
@@ -227,7 +251,7 @@ class AbandonedCalls:
         sees_later_calls, undecided = self._in_cell or asker.children or asker in self._interrupted, None
         # A task that a `gather` has left running knows nothing of that error, so it does not fall back because of it.
         own = self._calls.get(new.name, ()) if new else ()
-        is_left = any(call.caller is asker and call.is_dropped for call in own)
+        left = next((call for call in own if call.caller is asker and call.is_dropped), None)
         for calls in self._calls.values():
             if not sees_later_calls and calls[0].started > asker.started:
                 break  # this one and all later ones are of siblings
@@ -235,10 +259,10 @@ class AbandonedCalls:
                 if call.is_awaited() and call not in self._timed_out:
                     continue  # in a cell, each step of a batch checks all earlier ones
                 fate = "undecided" if call in self._timed_out else call.fate(asker)
-                if is_left and call.was_dropped:
-                    continue
-                if not is_left and call.receivers is None and call.is_dropped:
-                    fate = "undecided"
+                if call.was_dropped or (fate == "delivered" and call.receivers is None and call.is_dropped):
+                    if (left is not None and call.is_left_with(left)) or not self._sees_group(call, asker):
+                        continue
+                    fate = "abandoned" if call.was_dropped else "undecided"
                 # A cell cannot tell which task started which.
                 if fate == "delivered" or not (self._in_cell or call.concerns(asker)):
                     continue
@@ -248,15 +272,25 @@ class AbandonedCalls:
                     undecided = call.name, fate
                 elif fate == "abandoned" and needs_override(facts, call.name):
                     return call.name, fate
-        return undecided or (self._dropped_by_group(facts, asker) if self._collected else None)
+        return undecided or (self._dropped_by_group(facts, asker, new) if self._collected else None)
 
-    def _dropped_by_group(self, facts: Facts, asker: CodeTask) -> tuple[str, Fate] | None:
-        """Return a finished step of a group that has raised, and its fate. The group's own tasks may continue."""
+    def _sees_group(self, call: _WatchedCall, asker: CodeTask) -> bool:
+        """Return whether `asker` may be reacting to the error of a call's group."""
+        return not call.is_of_other_item(asker) if self._in_cell else call.concerns(asker)
+
+    def _dropped_by_group(self, facts: Facts, asker: CodeTask, new: StepCall | None) -> tuple[str, Fate] | None:
+        """Return a finished step of a group that has raised, and its fate. The group's own tasks may continue.
+
+        Unless the step is bare, the code may have kept its result. Then only a repetition of its work is refused.
+        """
         for group, calls in self._collected.items():
             if _fate_of(group) != "abandoned" or group in _groups(asker.asyncio_task):
                 continue
+            work = new and _work_of(new)
             for name, call in calls.items():
-                if (self._in_cell or call.concerns(asker)) and needs_override(facts, name):
+                is_lost = call.is_bare and group is next(iter(call.groups or ()))
+                may_replace = is_lost or (work is not None and call.work == work)
+                if may_replace and self._sees_group(call, asker) and needs_override(facts, name):
                     # In a retry, a sibling may still call that step again.
                     has_siblings = asker.parent is not None and asker.execution.tasks.difference(asker.lineage())
                     return name, "undecided" if has_siblings else "abandoned"
@@ -319,11 +353,23 @@ def _gathers(tasks: Iterable[asyncio.Task[Any]]) -> list[asyncio.Future[Any]]:
     return [group for group in _direct_groups(tasks) if not isinstance(group, asyncio.TaskGroup)]
 
 
-def _groups(task: asyncio.Task[Any] | None) -> list[_Group]:
-    """Return the groups through which the result of a task passes."""
-    groups = _direct_groups(_receivers(task, cancelled=False))
-    owners = [vars(group)["_parent_task"] for group in groups if isinstance(group, asyncio.TaskGroup)]
-    return [*groups, *(outer for owner in owners for outer in _groups(owner))]
+def _groups(task: asyncio.Task[Any] | None) -> _Members:
+    """Return the groups above a task, innermost first."""
+    found = {group: each for each in _receivers(task, cancelled=False) for group in _direct_groups([each])}
+    for group in [group for group in found if isinstance(group, asyncio.TaskGroup)]:
+        found.update(_groups(vars(group)["_parent_task"]))
+    return found
+
+
+def _is_bare(task: asyncio.Task[Any] | None) -> bool:
+    """Return whether `gather` has created a task, which it marks as its own, for a coroutine of this library."""
+    frame = getattr(task and task.get_coro(), "cr_frame", None)
+    is_library = frame is not None and str(frame.f_globals.get("__name__")).startswith("agentbook.")
+    return is_library and not getattr(task, "_log_destroy_pending", True)
+
+
+def _work_of(call: StepCall) -> Hashable:
+    return identity(call.function), call.digest
 
 
 def _fate_of(group: _Group) -> Fate:

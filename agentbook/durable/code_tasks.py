@@ -97,7 +97,7 @@ class CodeTask:
         return child
 
     def follow(self, task: asyncio.Task[Any]) -> None:
-        self.asyncio_task, self.code = task, getattr(task.get_coro(), "cr_code", None)
+        self.asyncio_task, self.code = task, coroutine_code(task)
         task.add_done_callback(self._end)
 
     def _end(self, task: asyncio.Task[Any]) -> None:
@@ -170,6 +170,10 @@ class CodeTask:
         if all(task.has_raised for task in branch) or (fork := branch[-1].parent) is None:
             return False
         return not any(task.parent is fork and task.code is branch[-1].code for task in own)
+
+
+def coroutine_code(task: asyncio.Task[Any]) -> object:
+    return getattr(task.get_coro(), "cr_code", None)
 
 
 class code_of:  # noqa: N801 - used as a function

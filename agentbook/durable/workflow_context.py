@@ -536,7 +536,7 @@ class WorkflowContext:
         shielded = len(unsafe) == len(calls) and group is None and not (calls and calls[0].agent)
         cancellations, returned, halted = task.cancelling(), False, False
         if unsafe:
-            execution.abandoned.calls_started(unsafe, caller)
+            execution.abandoned.calls_started(unsafe, caller, calls)
         try:
             follows_timeout = execution.cancelled_calls and unsafe
             if follows_timeout and not execution.abandoned.blocking(self._named.facts, caller, calls[0]):

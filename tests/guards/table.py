@@ -2117,9 +2117,9 @@ _SECOND_PAYMENTS = (
     Guard(
         "second payments: a group that raises abandons its finished steps",
         "durable/abandoned_calls.py",
-        "for group in call.groups:",
+        "for group in call.groups or ():",
         "for group in ():",
-        "live/durable/test_concurrent_payments.py::test_a_group_that_raises_abandons_its_finished_payment",
+        "live/durable/test_concurrent_payments.py::test_the_payment_of_a_failed_group_is_not_repeated_under_another_name",
     ),
     Guard(
         "second payments: a result that a loop has replaced is unseen",
@@ -2134,6 +2134,20 @@ _SECOND_PAYMENTS = (
         " or task.may_hear_of(other)",
         "",
         "live/durable/test_concurrent_payments.py::test_a_caught_error_is_not_retried_after_the_fallback_of_another_task",
+    ),
+    Guard(
+        "second payments: no fallback follows a result that only a gather had",
+        "durable/abandoned_calls.py",
+        "is_lost = call.is_bare and",
+        "is_lost = False and",
+        "live/durable/test_concurrent_payments.py::test_no_fallback_follows_a_result_that_only_a_failed_gather_had",
+    ),
+    Guard(
+        "second payments: a retry is not exempt because its own gather fails",
+        "durable/abandoned_calls.py",
+        " and call.is_left_with(left)",
+        "",
+        "live/durable/test_concurrent_payments.py::test_a_retry_whose_gather_fails_again_does_not_repeat_the_payment_in_flight",
     ),
     Guard(
         "second payments: a halted step counts as abandoned",

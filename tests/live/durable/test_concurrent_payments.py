@@ -54,22 +54,33 @@ def pay_then_fail(run, bank):
     return payment(), sibling()
 
 
+async def fail_after_card(run, book):
+    """Raise once the step "card" has returned: results are released in the order of the journal."""
+
+    def is_stored():
+        return any(record.kind == "step.value" and record.name == "card" for record in book.get(run.id).journal())
+
+    await run.step("wait", lambda: wait_until(is_stored), replay="safe")
+    raise ValueError("sold out")
+
+
 @pytest.mark.parametrize("together", [asyncio.gather, task_group, nested])
-@pytest.mark.parametrize("then", ["retries under another name", "falls back"])
-async def test_a_group_that_raises_abandons_its_finished_payment(execute, together, then):
+@pytest.mark.parametrize(("then", "charged"), [("card", ["card"]), ("refund", ["card", "refund"])])
+async def test_the_payment_of_a_failed_group_is_not_repeated_under_another_name(execute, together, then, charged):
     bank = Bank()
 
     async def program(run):
         with suppress(ValueError, ExceptionGroup):
             await together(*pay_then_fail(run, bank))
-        await (invoice(bank)(run) if then == "falls back" else asyncio.gather(run.step("again", bank.charge, "card")))
+        await together(run.step("second try", bank.charge, then), asyncio.sleep(0))
 
-    await execute(program)
-    assert bank.charged == ["card"]
+    with suppress(ExceptionGroup):
+        await execute(program)
+    assert bank.charged == charged
 
 
 @pytest.mark.parametrize("together", [asyncio.gather, task_group])
-async def test_a_group_that_times_out_abandons_its_finished_payment(execute, together):
+async def test_the_payment_of_a_group_that_times_out_is_not_repeated(execute, together):
     bank = Bank()
 
     async def program(run):
@@ -80,24 +91,46 @@ async def test_a_group_that_times_out_abandons_its_finished_payment(execute, tog
         with suppress(TimeoutError):
             async with asyncio.timeout(None) as limit:
                 await together(payment(), asyncio.Event().wait())
-        await invoice(bank)(run)
+        await run.step("second try", bank.charge, "card")
 
     await execute(program)
     assert bank.charged == ["card"]
 
 
-async def test_a_gather_that_returns_its_exceptions_abandons_nothing(execute):
+@pytest.mark.parametrize("keeps", ["nothing", "the task", "all results"])
+async def test_no_fallback_follows_a_result_that_only_a_failed_gather_had(book, execute, keeps):
     bank = Bank()
 
     async def program(run):
-        await asyncio.gather(*pay_then_fail(run, bank), return_exceptions=True)
+        payment = run.step("card", bank.charge, "card")
+        payment = asyncio.create_task(payment) if keeps == "the task" else payment
+        with suppress(ValueError):
+            await asyncio.gather(payment, fail_after_card(run, book), return_exceptions=keeps == "all results")
+        if keeps == "the task":
+            await payment
         await invoice(bank)(run)
 
     await execute(program)
-    assert bank.charged == ["card", "invoice"]
+    assert bank.charged == (["card"] if keeps == "nothing" else ["card", "invoice"])
 
 
-async def test_a_retry_continues_once_a_slow_sibling_has_received_the_payment(execute):
+async def test_a_retry_whose_gather_fails_again_does_not_repeat_the_payment_in_flight(execute):
+    bank = Bank()
+
+    async def program(run):
+        tasks = []
+        for attempt in range(2):
+            tasks.append(asyncio.create_task(run.step(f"card {attempt}", bank.charge, "card", 0.5)))
+            with suppress(ValueError):
+                await asyncio.gather(tasks[-1], run.step("stock", int, "none", replay="safe"))
+        await run.step("pack", asyncio.sleep, 1, replay="safe")
+        await tasks[-1]
+
+    await execute(program)
+    assert bank.charged == ["card"]
+
+
+async def test_a_retry_continues_once_a_slow_sibling_has_received_the_payment(book, execute):
     bank = Bank()
 
     async def program(run):
@@ -106,48 +139,47 @@ async def test_a_retry_continues_once_a_slow_sibling_has_received_the_payment(ex
             await run.step("card", bank.charge, "card")
 
         with suppress(ValueError):
-            await asyncio.gather(*pay_then_fail(run, bank))
-        await asyncio.gather(invoice(bank)(run), slow())
+            await asyncio.gather(run.step("card", bank.charge, "card"), fail_after_card(run, book))
+        await asyncio.gather(slow(), invoice(bank)(run))
 
     await execute(program)
     assert bank.charged == ["card", "invoice"]
 
 
-async def test_a_task_that_has_received_its_payment_may_refund_it_when_its_group_fails(execute):
-    bank = Bank()
+@pytest.mark.parametrize("seconds", [0, 0.6], ids=["finished", "in flight"])
+async def test_the_failed_gather_of_one_item_does_not_stop_the_others(execute, seconds):
+    bank = Bank("voucher")
 
     async def program(run):
-        payment, sibling = pay_then_fail(run, bank)
+        failed = asyncio.Event()
 
-        async def refunded():
-            try:
-                await payment
-                await asyncio.Event().wait()
-            finally:
-                await run.step("refund", bank.charge, "refund")
+        async def item(fails):
+            if not fails:
+                await failed.wait()
+                return await invoice(bank)(run)
+            with suppress(ValueError):
+                card = run.step("card", bank.charge, "card", seconds)
+                await asyncio.gather(card, run.step("voucher", bank.charge, "voucher", 0.3))
+            return failed.set()
 
-        with suppress(ExceptionGroup):
-            await task_group(refunded(), sibling)
+        await asyncio.gather(item(True), item(False))
 
     await execute(program)
-    assert bank.charged == ["card", "refund"]
+    assert "invoice" in bank.charged
 
 
-async def test_a_compensated_payment_is_not_abandoned(execute):
+async def test_a_compensated_payment_may_be_repeated(book, execute):
     bank = Bank()
 
     async def program(run):
-        async def order(saga):
-            await saga.do("card", bank.charge, "card", undo=lambda _: bank.charge("refund"))
-            raise ValueError("sold out")
-
         with suppress(SagaAborted):
             async with run.saga() as saga:
-                await asyncio.gather(order(saga))
-        await invoice(bank)(run)
+                payment = saga.do("card", bank.charge, "card", undo=lambda _: bank.charge("refund"))
+                await asyncio.gather(payment, fail_after_card(run, book))
+        await run.step("second try", bank.charge, "card")
 
     await execute(program)
-    assert bank.charged == ["card", "refund", "invoice"]
+    assert bank.charged == ["card", "refund", "card"]
 
 
 @pytest.mark.parametrize(("host", "in_subtask"), [("workflow", False), ("workflow", True), ("cell", False)])
