@@ -6,7 +6,8 @@ halts the run if the replay does not catch up.
 
 A cell is only part of a program, and never matches the calls of other cells. So in a cell only related calls count,
 and those on a branch that the cell may have left: it has now made again a call that it was waiting for when they
-started (`StepAttempt.beside`), or that it had given up (`StepAttempt.instead_of`).
+started (`StepAttempt.beside`), or that it had given up (`StepAttempt.instead_of`), or it has received the result of a
+safe step that had failed when they started.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from collections.abc import Hashable, Iterator, Mapping
 from agentbook.durable.step_functions import StepCall, identity
 from agentbook.journal.fenced_writer import Writer
 from agentbook.journal.fold import Facts, NamedStep
-from agentbook.journal.records import Resolution, Role, StepAttempt
+from agentbook.journal.records import Resolution, Role, StepAttempt, StepError
 
 _REPETITION = re.compile(r"·\d+")
 _TOOL_CALL = re.compile(r".*?-\d+(r\d+)?\.\d+(?=/|$)")
@@ -31,7 +32,7 @@ class UnmatchedCalls:
         given_up: the names, in the code, of the calls that the execution has cancelled and of its agents that raised.
     """
 
-    __slots__ = ("_asked", "_in_cell", "_matched", "_started", "given_up")
+    __slots__ = ("_asked", "_failed", "_in_cell", "_matched", "_started", "given_up")
 
     def __init__(self, facts: Facts, steps: Mapping[str, NamedStep], turn: int, *, in_cell: bool) -> None:
         failed = {step.error.seq: step for step in steps.values() if in_cell and step.error is not None}
@@ -42,6 +43,7 @@ class UnmatchedCalls:
         ]
         started.sort(key=lambda entry: entry[1].seq)
         self._in_cell = in_cell
+        self._failed = tuple(step.error.name for step in failed.values() if step.error and step.marker is None)
         self._matched: dict[str | None, None] = {}
         self._asked: set[str] = set()
         self.given_up: frozenset[str] = frozenset()
@@ -96,12 +98,14 @@ class UnmatchedCalls:
             if (role and role.form) or (call.agent and call.agent.read_only):
                 # Until the block has replayed something, this is a new message to the agent and not a replay.
                 after = first or writer.fold.upto
-            elif (step := facts.steps.get(call.name)) and step.error and step.error.outcome == "failed":
+            elif (step := facts.steps.get(call.name)) and step.error and _was_received(step.error):
                 failed_at = step.error.seq  # any later call may have been its fallback, even in another cell
         made_again = self._asked - self.given_up if related else set[str]()
+        outages = [_outage(facts.steps[each]) for each in self._failed if each in self._matched] if related else ()
         for recorded, (marker, relations) in self._started.items():
             is_related = related is None or not related.isdisjoint(relations) or marker.seq > failed_at
             is_other_branch = marker.beside in self._matched or not made_again.isdisjoint(marker.instead_of or ())
+            is_other_branch |= any(marker.seq in outage for outage in outages)
             if (marker.seq <= after or not is_related) and not is_other_branch:
                 continue
             if (not name or is_retry) and not facts.retried.isdisjoint(marker.after):
@@ -137,6 +141,15 @@ def may_have_effect(facts: Facts, name: str) -> bool:
         return step.final_record.outcome != "failed"
     # An agent or an adapter's tool may have done part of its work before it raised.
     return step.value is not None or step.outcome_unknown or bool(step.marker.child or step.marker.role)
+
+
+def _was_received(error: StepError) -> bool:
+    return error.outcome == "failed" or error.raised is not None
+
+
+def _outage(step: NamedStep) -> range:
+    """Return the sequences between the first error of a safe step and its result; none while it has no result."""
+    return range(step.error.first or step.error.seq, step.value.seq) if step.error and step.value else range(0)
 
 
 def _counts(facts: Facts, name: str) -> bool:

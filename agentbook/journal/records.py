@@ -429,6 +429,7 @@ class StepError(_Named, WithRequest, frozen=True):
         args: see `StepValue`.
         raised: the serialized exception, if the code received it. Replay raises it again.
         partial: True for an agent or another run that ended after one of its unsafe calls may have taken effect.
+        first: the sequence of the first error of a safe step that has failed before.
     """
 
     kind: Literal["step.error"] = "step.error"
@@ -438,6 +439,7 @@ class StepError(_Named, WithRequest, frozen=True):
     args: str | None = None
     raised: JsonValue = None
     partial: bool = False
+    first: int | None = None
     role: Role | None = None
     printed: str = ""
     shown: JsonValue = None

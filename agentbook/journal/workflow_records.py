@@ -118,6 +118,8 @@ class NamedRecords:
             asked: the call's description, if the step has no intent that holds it.
         """
         fields = _present(name=name, error=error_info(error), outcome=outcome, raised=raised) | {**(asked or {})}
+        if (step := self.facts.steps.get(name)) is not None and step.marker is None and step.error is not None:
+            fields["first"] = step.error.first or step.error.seq
         return await self.writer.append(StepError.model_validate(fields))
 
     async def store_resolution(self, of: int, *, happened: bool, value: JsonValue, by: str) -> Resolution:

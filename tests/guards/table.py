@@ -2150,6 +2150,20 @@ _SECOND_PAYMENTS = (
         "live/durable/test_concurrent_payments.py::test_a_retry_whose_gather_fails_again_does_not_repeat_the_payment_in_flight",
     ),
     Guard(
+        "second payments: another block's fallback for a safe step",
+        "durable/replay_catch_up.py",
+        "marker.seq in outage",
+        "False",
+        "live/durable/test_second_payments.py::test_a_retried_step_leads_to_no_payment_after_a_fallback_in_another_block",
+    ),
+    Guard(
+        "second payments: another block's fallback for a step that did not start",
+        "durable/replay_catch_up.py",
+        " or error.raised is not None",
+        "",
+        "live/durable/test_second_payments.py::test_a_retried_step_leads_to_no_payment_after_a_fallback_in_another_block",
+    ),
+    Guard(
         "second payments: a halted step counts as abandoned",
         "durable/abandoned_calls.py",
         " or halted:",

@@ -732,3 +732,27 @@ async def test_no_fallback_follows_a_warning_that_a_filter_raises_in_place_of_a_
             except AgentbookWarning:
                 await run.step("invoice", bank.charge, "invoice")
     assert bank.charged == ["card"]
+
+
+@pytest.mark.parametrize(
+    ("fails", "outages", "falls_back"), [("check", 1, True), ("check", 2, True), ("card", 1, True), ("check", 1, False)]
+)
+async def test_a_retried_step_leads_to_no_payment_after_a_fallback_in_another_block(book, fails, outages, falls_back):
+    bank, remaining = Bank(), [ConnectionRefusedError()] * outages
+
+    def call(service):
+        if service == fails and remaining:
+            raise remaining.pop()
+        return service == "card" and bank.charge("card")
+
+    async def by_card(run):
+        await run.step("check", call, "check", replay="safe")
+        await run.step("card", call, "card")
+
+    for _ in range(outages + 2):
+        try:
+            await outcome(book, by_card)
+        except ConnectionRefusedError:
+            if falls_back:
+                await outcome(book, invoice(bank))
+    assert bank.charged == (["invoice"] if falls_back else ["card"])
