@@ -306,7 +306,10 @@ class WireRequest:
         """
         answers = (each for each in self._unread if each["role"] == "user" or each.get("call_id") == call.id)
         text = " ".join(_scalars([each.get("output") or each.get("content") for each in answers]))
-        values = set(_scalars(as_json(result)))
+        try:
+            values = set(_scalars(as_json(result)))
+        except TypeError:  # the journal stores more types than JSON has
+            values = {str(result)}
         starts = (value[:20] for value in (str(result), *(values.difference(_scalars(call.input)) or values)))
         return not values or any(_is_quoted(start, text) for start in starts if start)
 

@@ -788,6 +788,7 @@ RECEIPT = {"order": 42, "amount": Decimal("4.5"), "status": "ok"}
         (['"é"\n'], json.dumps(['"é"\n']), 2),
         ("refunded " * 100, "refunded " * 5 + "[truncated]", 2),
         (None, "done", 2),
+        ({frozenset("a"): 1}, "{frozenset({'a'}): 1}", 2),
     ],
     ids=lambda value: str(value)[:20],
 )
