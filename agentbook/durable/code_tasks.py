@@ -18,7 +18,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import Context, ContextVar
 from itertools import count
-from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, Protocol, TypeVar, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from agentbook import system
@@ -332,6 +332,12 @@ class UserLoop(_Loop):
         if executor is None or type(executor) is ThreadPoolExecutor:
             func = functools.partial(contextvars.copy_context().run, func)
         return super().run_in_executor(executor, func, *args)
+
+    def _asyncgen_finalizer_hook(self, agen: object) -> None:
+        """Close a collected generator in a task that is not the code's: a replay collects garbage at other times."""
+        context = contextvars.copy_context()
+        context.run(active_task.set, None)
+        context.run(cast("Any", super())._asyncgen_finalizer_hook, agen)
 
     def keep(self, task: asyncio.Task[Any], code: Code) -> None:
         """Exempt a task from cancellation when the loop closes, unless `code` has ended by then."""

@@ -1,6 +1,7 @@
 """Payments in concurrent tasks: a group drops a finished result, or a sibling pays the fallback."""
 
 import asyncio
+import gc
 from contextlib import suppress
 
 import pytest
@@ -210,3 +211,26 @@ async def test_a_caught_error_is_not_retried_after_the_fallback_of_another_task(
             await outcome(book, program)
         await outcome(book, program)
     assert (bank.charged, mail.charged) == (["invoice"], ["receipt"])
+
+
+def test_a_collected_generator_does_not_change_the_numbering_of_tasks(book):
+    @workflow()
+    async def program(run, _):
+        closed = asyncio.Event()
+
+        async def stream():
+            try:
+                yield
+            finally:
+                closed.set()
+
+        cycle = [stream()]
+        cycle.append(cycle)
+        await anext(cycle[0])
+        del cycle
+        gc.collect()  # in a replay, this may happen at any other time
+        await closed.wait()
+        await asyncio.create_task(run.step("quote", int, replay="safe"))
+
+    (run := book.start(program)).wait(20)
+    assert [record.branch for record in run.journal() if record.kind == "step.value"] == [[1]]
