@@ -495,7 +495,7 @@ def test_a_loop_that_repeats_the_calls_of_a_reply_does_not_pay_again(book, provi
     with openai.OpenAI() as client, journaled("r"):
         reply = client.chat.completions.create(model="gpt-5", messages=[asked]).choices[0].message
         assert [tool(order=42), tool(order=again)] == ["refunded 42", f"refunded {again}"]
-        result = {"role": "tool", "tool_call_id": reply.tool_calls[0].id, "content": "refunded"}
+        result = {"role": "tool", "tool_call_id": reply.tool_calls[0].id, "content": "refunded 42"}
         client.chat.completions.create(model="gpt-5", messages=[asked, reply, result])
         assert tool(order=42) == "refunded 42"  # as after a restart whose first reply comes from a cache
     assert paid == payments

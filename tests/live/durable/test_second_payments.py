@@ -543,7 +543,9 @@ def test_a_timeout_that_fires_again_in_a_new_attempt_still_abandons_its_payment(
     async def sells(run, _):
         try:
             async with run.timeout("limit", LIMIT):
-                await asyncio.gather(run.step("card", bank.charge, "card", LIMIT + 0.7), run.sleep("rest", 60))
+                # In a task, or the rule for a result that only the `gather` has would halt the run too.
+                card = asyncio.create_task(run.step("card", bank.charge, "card", LIMIT + 0.7))
+                await asyncio.gather(card, run.sleep("rest", 60))
         except TimeoutError:
             await run.step("log", bank.charge, "log", replay="safe")
             await invoice(bank)(run)
