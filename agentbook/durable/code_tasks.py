@@ -102,7 +102,7 @@ class CodeTask:
 
     def _end(self, task: asyncio.Task[Any]) -> None:
         assert self.parent is not None, "the root follows no task"
-        # Not `exception()`, which would silence asyncio's warning about an error that nobody has retrieved.
+        # Not `exception()`, which would silence asyncio's warning about an unretrieved exception.
         self.has_raised = getattr(task, "_exception", None) is not None
         self.ended, self.asyncio_task = logical_time(), None
         self.execution.tasks.discard(self)
