@@ -310,8 +310,8 @@ class WireRequest:
             values = set(_scalars(as_json(result)))
         except TypeError:  # the journal stores more types than JSON has
             values = {str(result)}
-        starts = (value[:20] for value in (str(result), *(values.difference(_scalars(call.input)) or values)))
-        return not values or any(_is_quoted(start, text) for start in starts if start)
+        evidence = str(result), *(values.difference(_scalars(call.input)) or values)
+        return not values or any(_is_quoted(value, text) for value in evidence if value)
 
     def has_result_of(self, call: AdapterCall) -> bool:
         """Return True if the history has a call's result. Some providers reuse ids, so the call must be equal too."""
@@ -443,10 +443,12 @@ def _scalars(value: Any) -> Iterator[str]:
 
 
 def _is_quoted(value: str, text: str) -> bool:
-    """Return True if a word of `text` starts with `value`, which may be escaped as in JSON or Python."""
-    literals = repr(value), json.dumps(value), json.dumps(value, ensure_ascii=False)
-    forms = {value, *(literal[1:-1] for literal in literals)}
-    return any(re.search(rf"(?<!\w){re.escape(form)}", text) for form in forms if form in text)
+    """Return True if `text` has `value` as whole words, or the start of a long one. It may be escaped."""
+    start = value[:20]
+    end = "" if start != value else r"0*(?!\w)" if "." in value else r"(?!\w)"  # 4.5 may be shown as 4.50
+    literals = repr(start), json.dumps(start), json.dumps(start, ensure_ascii=False)
+    forms = {start, *(literal[1:-1] for literal in literals)}
+    return any(re.search(rf"(?<!\w){re.escape(form)}{end}", text) for form in forms if form in text)
 
 
 def _call(id_: str | None, name: str, arguments: Any) -> Json:

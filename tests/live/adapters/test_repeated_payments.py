@@ -782,6 +782,7 @@ RECEIPT = {"order": 42, "amount": Decimal("4.5"), "status": "ok"}
         (RECEIPT, "Error: Object of type Decimal is not JSON serializable", 1),
         (RECEIPT, "refund(order=42) took too long", 1),
         ("refunded", "", 1),
+        ({"cents": 50}, "Error 500", 1),
         (RECEIPT, str(RECEIPT), 2),
         (RECEIPT, "Refunded 4.50 euros.", 2),
         ({"order": 42}, '{"order": 42}', 2),
