@@ -42,12 +42,11 @@ def agentbook_server(tmp_path_factory: pytest.TempPathFactory) -> Generator[embe
 
 @pytest.fixture
 def agentbook_settings(agentbook_server: embedded.Lease) -> Settings:
-    """Settings for a book on the session's server, with a unique namespace and an ack wait of 1 s."""
+    """Settings for a book on the session's server, with a unique namespace."""
     return Settings(
         dir=agentbook_server.dir,
         durability="process",
         server_grace=2.0,
-        ack_wait=1.0,
         namespace=f"test{os.urandom(4).hex()}",
     )
 

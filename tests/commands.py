@@ -8,12 +8,14 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from deadlines import DEADLINE
+
 from agentbook.crashlab import fork_server
 
 _STREAMS = {1: "stdout", 2: "stderr"}
 
 
-def run_agentbook(*arguments, env, timeout=50) -> subprocess.CompletedProcess[str]:
+def run_agentbook(*arguments, env, timeout=DEADLINE) -> subprocess.CompletedProcess[str]:
     """Run ``python -m agentbook ARGUMENTS`` to its end, without input, and capture its output.
 
     The child is a real process with its own environment and exit code. Variables that the interpreter reads when it
@@ -27,7 +29,7 @@ def run_agentbook(*arguments, env, timeout=50) -> subprocess.CompletedProcess[st
             code = child.wait(timeout)
         finally:
             child.kill()
-            child.wait(30)
+            child.wait(DEADLINE)
         outputs = [Path(folder, name).read_text("utf-8") for name in _STREAMS.values()]
     return subprocess.CompletedProcess(arguments, code, *outputs)
 

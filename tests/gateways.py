@@ -10,6 +10,7 @@ from pathlib import Path
 
 import httpx2
 import uvicorn
+from deadlines import DEADLINE
 
 from agentbook import gateway
 from agentbook.gateway import tokens
@@ -30,7 +31,7 @@ class Gateway(ExitStack):
 
     def client(self, token=None):
         headers = {"Authorization": f"Bearer {token}"} if token else {}
-        client = httpx2.Client(base_url=self.url, headers=headers, timeout=55, trust_env=False, verify=False)
+        client = httpx2.Client(base_url=self.url, headers=headers, timeout=DEADLINE, trust_env=False, verify=False)
         return self.enter_context(client)
 
 
@@ -46,7 +47,7 @@ def serving(book, app=None):
                 yield served
         finally:
             server.should_exit = True
-            thread.join(20)
+            thread.join(DEADLINE)
 
 
 def environment_of(book):

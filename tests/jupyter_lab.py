@@ -16,6 +16,7 @@ from pathlib import Path
 
 import nbformat
 import pytest
+from deadlines import DEADLINE
 from playwright.sync_api import Locator, Page
 from processes import wait_until
 
@@ -95,7 +96,7 @@ class Lab:
             self._process = subprocess.Popen(
                 command, cwd=self.folder, env=self.environment, stdout=log, stderr=log, start_new_session=True
             )
-        wait_until(self._answers, 60)
+        wait_until(self._answers)
         return self
 
     def _answers(self) -> bool:
@@ -113,7 +114,7 @@ class Lab:
     def stop(self) -> None:
         """End it; its kernels end with it."""
         self._process.send_signal(signal.SIGTERM)
-        self._process.wait(30)
+        self._process.wait(DEADLINE)
 
     def write(self, name: str, cells: list[str]) -> None:
         """A notebook of code cells."""

@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import zmq
+from deadlines import DEADLINE
 from jupyter_client.session import Session
 
 from agentbook import system
@@ -80,7 +81,7 @@ class Kernel:
                 [self._python, "-m", "ipykernel_launcher", "-f", str(file), "--colors=nocolor"],
                 cwd=self.folder, env=self._environment, start_new_session=True, stdout=log, stderr=log,
             )  # fmt: skip
-        ports = self.until(lambda: self._connection_info(file), 60)
+        ports = self.until(lambda: self._connection_info(file))
         self._session = Session(key=ports["key"].encode())
         self._context = zmq.Context()
         self._shell = self._context.socket(zmq.DEALER)
@@ -88,7 +89,7 @@ class Kernel:
         self._open = True
         self._listening = threading.Thread(target=self._listen, args=(ports["iopub_port"],), daemon=True)
         self._listening.start()
-        self.until(self._answers, 60)
+        self.until(self._answers)
         return self
 
     def _check_alive(self) -> None:
@@ -122,7 +123,7 @@ class Kernel:
         sent = self._session.send(self._shell, "execute_request", request, metadata=metadata)
         return Cell(self, sent["header"]["msg_id"])
 
-    def execute(self, code: str, seconds: float = 30.0, **metadata: object) -> Cell:
+    def execute(self, code: str, seconds: float = DEADLINE, **metadata: object) -> Cell:
         """Execute a cell to its end."""
         return self.begin(code, **metadata).wait(seconds)
 
@@ -136,7 +137,7 @@ class Kernel:
         """The stop button."""
         os.killpg(self.pid, signal.SIGINT)
 
-    def died(self, seconds: float = 20.0) -> int:
+    def died(self, seconds: float = DEADLINE) -> int:
         """Wait until the kernel's process has ended by itself; its return code."""
         assert self._process is not None
         return self._process.wait(seconds)
@@ -175,7 +176,7 @@ class Kernel:
         """What came out in a cell so far."""
         return [each for each in list(self.heard) if each.parent == cell and each.kind in OUTPUTS]
 
-    def until(self, condition, seconds: float = 20.0):
+    def until(self, condition, seconds: float = DEADLINE):
         """Wait until a condition on what was heard is true, and return its value."""
         end = time.monotonic() + seconds
         while not (value := condition()):
@@ -220,7 +221,7 @@ class Cell:
         self.kernel = kernel
         self.message = message
 
-    def wait(self, seconds: float = 30.0) -> Cell:
+    def wait(self, seconds: float = DEADLINE) -> Cell:
         """Wait for its end."""
         self.kernel.reply(self.message, seconds)
         self.kernel.until(lambda: self._idle, seconds)

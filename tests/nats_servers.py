@@ -10,6 +10,8 @@ import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
+from deadlines import DEADLINE
+
 from agentbook.jetstream.messages import Target
 from agentbook.jetstream.server import find_server
 
@@ -40,7 +42,7 @@ class NatsServer:
         log = self.folder / "server.log"
         self._process = subprocess.Popen([find_server(), "-c", config, "-l", log])
         ports = self.folder / f"{find_server().name}_{self.pid}.ports"
-        end = time.monotonic() + 10
+        end = time.monotonic() + DEADLINE
         while time.monotonic() < end and self._process.poll() is None:
             with suppress(OSError, ValueError):
                 self.listening = json.loads(ports.read_text())
@@ -76,7 +78,7 @@ class Cluster:
     def start(self) -> Cluster:
         for server in self.servers:
             server.start()
-        end = time.monotonic() + 60
+        end = time.monotonic() + DEADLINE
         while not any("metadata leader" in (each.folder / "server.log").read_text() for each in self.servers):
             assert time.monotonic() < end, "the servers found no leader"
             time.sleep(0.05)

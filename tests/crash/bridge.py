@@ -119,7 +119,7 @@ def gateway_process(place, fault: Fault | None = None):
     said.touch()
     with HolderProcess(fork(environment(place.settings), __name__)) as child:
         send_json(child.process, {"said": str(said), "fault": fault and asdict(fault)})
-        wait_until(lambda: "token is in" in said.read_text() or child.state != "running", 60)
+        wait_until(lambda: "token is in" in said.read_text() or child.state != "running")
         yield child, int(re.search(r":(\d+) ", said.read_text())[1])
 
 

@@ -32,6 +32,7 @@ from crash.cells import (
     prove_inside,
 )
 from crash.side_by_side import beginning, cell
+from deadlines import DEADLINE
 from gateways import Gateway
 from processes import wait_until
 
@@ -125,7 +126,7 @@ class Order(ExitStack):
         stop = Stop(failpoint, turn)
         self.callback(stop.lose)
         worker, proxy = self.javascript(stop)
-        assert stop.entered.wait(40)
+        assert stop.entered.wait(DEADLINE)
         return worker, proxy, stop
 
     def at_its_claim(self, language: str, turn: int) -> Gate:
@@ -135,7 +136,7 @@ class Order(ExitStack):
         book = self.enter_context(self.place.book())
         gate = self.enter_context(gates.at_claim(book))
         book.register(billing.agent)
-        assert gate.entered.wait(40)
+        assert gate.entered.wait(DEADLINE)
         return gate
 
     def proven_at(self, failpoint: str, turn: int):
@@ -148,12 +149,12 @@ class Order(ExitStack):
         return standing
 
     def ends_as_in_python(self, before, failpoint: str, turn: int, *, woken: bool = False) -> None:
-        assert self.run.wait(40) == answer_of(failpoint, turn)
+        assert self.run.wait(DEADLINE) == answer_of(failpoint, turn)
         assert_nothing_repeated(self.ledger, finished(before))
         assert_counts(self.ledger, failpoint, turn, woken=woken)
 
     def ends_as_without_a_fault(self) -> None:
-        assert self.run.wait(40) == billing.ANSWER
+        assert self.run.wait(DEADLINE) == billing.ANSWER
         assert_counts(self.ledger, "before_claim", 0, woken=False)
 
 
@@ -191,7 +192,7 @@ def test_a_stalled_worker_that_wakes_changes_nothing(place, failpoint, turn, suc
         proxy.watch = no_more_tasks
         stop.released.set()
         worker.wake()
-        assert polls.wait(30)
+        assert polls.wait(DEADLINE)
         assert order.run.journal() == taken_over
         gate.released.set()
         order.ends_as_in_python(before, failpoint, turn, woken=True)
@@ -204,7 +205,7 @@ def test_a_worker_that_dies_with_its_gateway_is_replaced(place, failpoint, turn)
         gateway = order.gateway(Fault(failpoint, iteration=turn))
         order.start()
         worker, _ = order.javascript()
-        assert gateway.wait(40) == -signal.SIGKILL
+        assert gateway.wait(DEADLINE) == -signal.SIGKILL
         worker.end()
         before = order.proven_at(failpoint, turn)
         order.gateway()
@@ -225,7 +226,7 @@ def test_a_task_outlives_its_gateway_and_nothing_is_repeated_or_left_in_doubt(pl
         order.proven_at(failpoint, turn)
         order.gateway()
         proxy.given_up.add(port)
-        assert stop.entered.wait(40)
+        assert stop.entered.wait(DEADLINE)
         first.wake()
         stop.released.set()
         order.ends_as_without_a_fault()
@@ -243,7 +244,7 @@ def test_a_gateway_that_wakes_places_no_input_for_a_request_that_was_given_up(pl
         first.wait_stalled()
         order.gateway()
         proxy.given_up.add(port)
-        assert stop.entered.wait(40)
+        assert stop.entered.wait(DEADLINE)
         order.run.steer("hurry")
         written = order.run.journal()
         first.wake()
@@ -332,5 +333,5 @@ if WHOLE:
                     time.sleep(rng.random() * 2 * place.settings.ack_wait)
                     members[n].wake()
             for run in runs:
-                ended = run.wait(120), RunLedger(order.ledger.path, run.id).count("refund")
+                ended = run.wait(DEADLINE), RunLedger(order.ledger.path, run.id).count("refund")
                 assert ended in [(billing.ANSWER, 1), (billing.UNSURE, 0), (billing.UNSURE, 1)]

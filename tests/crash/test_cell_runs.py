@@ -62,7 +62,6 @@ async def run_again(book, run, ledger):
             return halted
 
 
-@pytest.mark.timeout(180)
 async def test_a_cell_killed_at_each_write_in_turn_repeats_nothing_that_is_unsafe(book, ledger):
     halts, nth = [], 0
     while True:

@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from clock_jumps import WORKS, set_clock
 from crash.side_by_side import beginning, cell
+from deadlines import DEADLINE
 from nats_servers import NatsServer
 from processes import environment, python, wait_until
 
@@ -90,6 +91,7 @@ async def naps(run, seconds):
     await run.sleep("nap", seconds)
 
 
+@pytest.mark.rule("the-servers-clock-decides")
 @pytest.mark.parametrize(("at_first", "then"), [(-HOUR, YEAR), (YEAR, -31)])
 @cell
 def test_runs_go_by_the_servers_clock_whatever_their_workers_says(place, at_first, then):
@@ -100,14 +102,15 @@ def test_runs_go_by_the_servers_clock_whatever_their_workers_says(place, at_firs
         set_clock(worker.pid, then)
         go_on(worker, "[True, True]")
         with agentbook.open(server.target.url, settings=place.settings) as book:
-            wait_until(book.pending, 20)
+            wait_until(book.pending)
             run = book.get("asks")
             run.answer("ok", "yes")
-            assert run.wait(20) == "yes"
+            assert run.wait(DEADLINE) == "yes"
             for record in (*run.journal(), *book.get("pays").journal()):
                 assert abs(datetime.fromisoformat(record.at) - datetime.now(UTC)) < timedelta(seconds=30)
 
 
+@pytest.mark.rule("timeouts-exclude-waits-and-outages")
 @pytest.mark.parametrize("stopped", ["worker", "server", "both, and the clocks jump"])
 @cell
 def test_time_in_which_nobody_could_work_counts_towards_no_timeout(place, stopped):
@@ -138,7 +141,7 @@ def test_a_timeout_that_was_put_off_comes_all_the_same(place, jump):
         set_clock(server.pid, jump)
         book.service.call(book.connection.read_clock)
         with pytest.raises(agentbook.LimitReached):
-            run.wait(20)
+            run.wait(DEADLINE)
 
 
 @pytest.mark.parametrize("suspend", [HOUR])
@@ -152,7 +155,7 @@ def test_a_book_that_is_opened_after_a_suspend_learns_of_it_from_a_late_timer(pl
         set_clock(server.pid, suspend)
         with agentbook.open(server.target.url, settings=place.settings) as book:
             book.service.call(book.engine.reconciler.look, book.connection.clock.now())
-            book.start(naps, 1).wait(20)
+            book.start(naps, 1).wait(DEADLINE)
 
 
 @pytest.mark.parametrize("suspend", [HOUR])
@@ -165,7 +168,7 @@ def test_sleeps_end_in_time_after_a_suspend(place, suspend):
         set_clock(server.pid, suspend)
         book.service.call(book.connection.read_clock)
         runs.append(book.start(naps, 1))
-        wait_until(lambda: [run.status for run in runs] == ["completed", "completed", "waiting", "completed"], 20)
+        wait_until(lambda: [run.status for run in runs] == ["completed", "completed", "waiting", "completed"])
 
 
 @pytest.mark.parametrize(("at_first", "then"), [(0, YEAR), (-YEAR, 0)])
@@ -179,7 +182,7 @@ def test_a_jump_of_the_servers_clock_purges_nothing_and_a_month_of_days_does(pla
         set_clock(server.pid, at_first)
         with agentbook.open(server.target.url, settings=place.settings) as book:
             run = book.start(naps, 0)
-            run.wait(20)
+            run.wait(DEADLINE)
             book.service.call(new_engine_looks, book)
             for day in range(32):
                 assert day > 28 or run.status == "completed"

@@ -8,6 +8,7 @@ import time
 
 import pytest
 from crash.races import race
+from deadlines import DEADLINE
 from nats_servers import Cluster
 from processes import wait_until
 
@@ -34,7 +35,7 @@ def replicas_check(settings, url):
     return next(check for check in asyncio.run(doctor(settings, url)) if check.name == "replicas")
 
 
-@pytest.mark.timeout(180)
+@pytest.mark.rule("one-server-of-three-may-fail")
 def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(cluster):
     paid, reached, go_on = [], threading.Event(), threading.Event()
 
@@ -43,7 +44,7 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
         """Pay."""
         paid.append("paid")
         reached.set()
-        assert go_on.wait(60)
+        assert go_on.wait(DEADLINE)
         return "receipt"
 
     agent = Agent("payer", model=ScriptedModel([ToolCall("pay"), "done"]), tools=[pay])
@@ -56,7 +57,7 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
         assert {stream["config"]["num_replicas"] for stream in found} == {3}
         assert {stream["config"]["compression"] for stream in found} == {"none"}
         run = book.start(agent, "go", run_id="r")
-        assert reached.wait(30)
+        assert reached.wait(DEADLINE)
         leader = book.service.call(book.connection.info, JOURNAL)["cluster"]["leader"]
         server = cluster.servers[int(leader[1:])]
         server.kill()
@@ -70,7 +71,6 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
         server.start()
 
 
-@pytest.mark.timeout(120)
 def test_a_book_opens_though_the_servers_have_no_leader_yet(cluster):
     """Of three, two are gone: the one that is left takes the connection, and answers nothing."""
     for server in cluster.servers[1:]:
@@ -83,7 +83,6 @@ def test_a_book_opens_though_the_servers_have_no_leader_yet(cluster):
     back.join()
 
 
-@pytest.mark.timeout(120)
 def test_a_new_book_waits_for_as_many_servers_as_it_has_replicas(tmp_path):
     """Two have a leader, and the third is not there yet: so it is in a cluster that is just starting."""
     cluster = Cluster(tmp_path, founders=2)
@@ -101,13 +100,13 @@ def test_a_new_book_waits_for_as_many_servers_as_it_has_replicas(tmp_path):
         with open_book(url, settings=Settings(replicas=3, append_deadline=60.0)) as book:
             assert book.runs() is not None
         coming.join()
-        wait_until(lambda: replicas_check(Settings(), url).verdict == "ok", 30)  # new consumers elect their leaders
+        wait_until(lambda: replicas_check(Settings(), url).verdict == "ok")  # new consumers elect their leaders
     finally:
         cluster.kill()
         late.kill()
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.rule("one-server-of-three-may-fail")
 @pytest.mark.exhaustive
 def test_of_two_writers_with_one_expectation_one_wins_while_leaders_fall(cluster):
     report = asyncio.run(race(cluster, 320))

@@ -14,6 +14,7 @@ import pytest
 from agents import fleet
 from crash.side_by_side import beginning, cell
 from crash.test_waits import count, events, start
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook.jetstream.streams import HISTORY, TASKS, TIMERS
@@ -100,7 +101,7 @@ def due(found):
 
 def assert_nothing_twice(book, run, name, ledger):
     """One answer and one end, one claim of each dispatch, one effect."""
-    assert run.wait(30) == fleet.EXPECTED[name]
+    assert run.wait(DEADLINE) == fleet.EXPECTED[name]
     wait_until(lambda: "run.completed" in events(book, run.id) and at_rest(book))
     claims = Counter((record.step, record.dispatch) for record in run.journal() if isinstance(record, Claim))
     assert set(claims.values()) == {1}, claims
@@ -125,7 +126,7 @@ def test_what_a_killed_engine_has_left_undone_is_done_once_by_two_that_race_for_
         victim = member("engine", failpoint, nth)
         member("worker")
         run = start(reader, name)
-        assert victim.wait(30) == -signal.SIGKILL
+        assert victim.wait(DEADLINE) == -signal.SIGKILL
         prove_inside(reader, run, left)
         member("engine")
         member("engine")
@@ -150,9 +151,9 @@ def test_an_engine_that_stalled_at_an_effect_and_wakes_repeats_nothing(place, na
             before = standing(reader, run)
             wait_until(lambda: standing(reader, run) != before)
         else:
-            run.wait(30)
+            run.wait(DEADLINE)
         victim.wake()
-        run.wait(30)
+        run.wait(DEADLINE)
         # It ends only after what it had in hand.
         victim.process.stdin.close()
         assert victim.wait() == 0

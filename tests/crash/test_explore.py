@@ -10,7 +10,7 @@ from repetitions import EXHAUSTIVE
 from agentbook import Failure, crashlab, happened, workflow
 from agentbook.errors import ConfigError, UsageError
 
-pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.crash, pytest.mark.live]
 
 
 @pytest.fixture(autouse=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import pytest
 from agents import fleet, stormy
 from crash.side_by_side import beginning, cell
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import SagaAborted, system
@@ -57,7 +58,7 @@ def test_a_worker_that_stops_at_a_failpoint_is_replaced_and_nothing_happens_twic
         for number, said in enumerate(stormy.TOLD if name == "reader" else ()):
             run.steer(said, request_id=f"r-{number}")
         if kind == "crash":
-            assert victim.wait(30) == system.KILLED
+            assert victim.wait(DEADLINE) == system.KILLED
         else:
             victim.wait_stalled()
         assert run.info.ended is None, "it stopped after the end"
@@ -90,7 +91,7 @@ def test_a_mistake_halts_its_run_though_its_worker_stops_before_that_is_told(pla
         reader.service.call(reader._start, first_snapshot(fleet.clumsy, "r", "r", book=reader.id))
         run = reader.get("r")
         if kind == "crash":
-            assert victim.wait(30) == system.KILLED
+            assert victim.wait(DEADLINE) == system.KILLED
         else:
             victim.wait_stalled()
         member("worker")
@@ -101,7 +102,7 @@ def test_a_mistake_halts_its_run_though_its_worker_stops_before_that_is_told(pla
             victim.wake()
         ledger.with_name("mended").touch()
         assert run.resume() == "dispatched"
-        assert run.wait(40) == 7
+        assert run.wait(DEADLINE) == 7
         assert ledger.read_text().splitlines() == ["charge r", "mistake r", "mistake r"]
         assert {record.attempt for record in run.journal()} == {1}
         assert run.check()
@@ -114,6 +115,7 @@ SALE = [
 """The records of a sale whose first question is given up: a process dies, or stands still, after each."""
 
 
+@pytest.mark.rule("waiting-code-stays-suspended")
 @cell
 @pytest.mark.parametrize("kind", ["crash", "stall"])
 @pytest.mark.parametrize("nth", range(1, len(SALE) + 1), ids=lambda nth: f"{nth}-{SALE[nth - 1]}")
@@ -137,14 +139,14 @@ def test_what_stands_around_waits_is_left_once_though_a_worker_stops_before_with
             agree()
             return victim.state != "running"
 
-        wait_until(stopped, 30)
+        wait_until(stopped)
         assert [record.kind for record in run.journal()[:nth]] == SALE[:nth], "it stopped elsewhere"
         before = len(run.journal())
         member("worker")
         if kind == "stall" and SALE[nth - 1] == "step.attempt":
             wait_until(lambda: len(run.journal()) > before)
             victim.wake()  # it sells, and its successor halts
-        wait_until(lambda: agree() or run.status not in ("running", "waiting"), 40)
+        wait_until(lambda: agree() or run.status not in ("running", "waiting"))
         assert answer(run, ledger, alive=kind == "stall") == "r/sell"
 
         if kind == "stall":
@@ -166,19 +168,20 @@ def test_a_holder_that_wakes_up_in_an_ended_run_leaves_its_code_unless_nobody_el
         victim = member("worker")
         reader.service.call(reader._start, first_snapshot(fleet.dozer, "r", "r", book=reader.id))
         run = reader.get("r")
-        wait_until(lambda: victim.state == "stalled", 30)
+        wait_until(lambda: victim.state == "stalled")
         if ended == "completed":
             member("worker")
         else:
             run.cancel()
-        wait_until(lambda: run.status == ended, 40)
+        wait_until(lambda: run.status == ended)
         victim.wake()
-        wait_until(lambda: "release r" in ledger.read_text(), 30)
+        wait_until(lambda: "release r" in ledger.read_text())
         victim.process.stdin.close()
         assert victim.wait() == 0
         assert ledger.read_text().splitlines() == ["doze r", *["do r/sell"] * (ended == "completed"), "release r"]
 
 
+@pytest.mark.rule("write-behind-loses-a-bounded-number-of-steps")
 @cell
 @pytest.mark.parametrize("kind", ["crash", "stall"])
 def test_a_worker_that_stops_within_a_group_loses_no_more_and_no_effect_stands_on_what_is_lost(place, kind):
@@ -187,7 +190,7 @@ def test_a_worker_that_stops_within_a_group_loses_no_more_and_no_effect_stands_o
         victim = member("worker", "inside_step", stormy.DRAWS, kind)
         reader.service.call(reader._start, first_snapshot(stormy.tally, "r", "r", book=reader.id))
         run = reader.get("r")
-        wait_until(lambda: victim.state != "running", 30)
+        wait_until(lambda: victim.state != "running")
         assert sum(each.kind == "step.value" for each in ungrouped(*run.journal())) >= stormy.DRAWS - GROUP
 
         member("worker")
@@ -208,7 +211,7 @@ def answer(run, ledger, *, alive):
     """
     while True:
         try:
-            return run.wait(40)
+            return run.wait(DEADLINE)
         except SagaAborted:
             return None
         except RunHalted as halted:

@@ -41,7 +41,7 @@ def holder_of_r(settings):
 def holding(agentbook_settings, ledger):
     """A child process that holds run r inside its tool."""
     with holder_of_r(agentbook_settings) as child:
-        wait_until(lambda: ledger.count("hold") == 1, 20)
+        wait_until(lambda: ledger.count("hold") == 1)
         yield child
 
 
@@ -56,7 +56,7 @@ def test_a_run_that_is_live_elsewhere_is_only_watched(book, holding, ledger):
     again = book.start(held.agent, "hi", run_id="r")
     assert len(claims(run)) == 1
     open_gate(ledger)
-    assert again.wait(20) == held.ANSWER
+    assert again.wait() == held.ANSWER
     assert ledger.count("hold") == 1
 
 
@@ -65,12 +65,12 @@ def test_a_live_holder_is_fenced_by_force_alone_and_says_by_whom(book, holding, 
     stay.touch()  # a holder that finds another turn under way does not ask who took it over
     book.register(held.agent)
     run = book.attach("r", force=True)
-    wait_until(lambda: len(claims(run)) == 2, 20)
+    wait_until(lambda: len(claims(run)) == 2)
     # The new dispatch may go to the very process that was fenced: it serves the agent too.
     taker = claims(run)[1].worker
     ledger.await_log(holding.pid, f"fenced: {taker} took over run r")
     stay.unlink()
-    assert run.wait(20) == held.ANSWER
+    assert run.wait() == held.ANSWER
     assert ledger.count("hold") == 2
 
 
@@ -82,7 +82,7 @@ def test_a_stalled_holder_is_viewed_and_force_fences_it_and_it_wakes_to_nothing(
     assert len(claims(run)) == 1
     assert run.resume(force=True) == "dispatched"
     book.register(held.agent)
-    assert run.wait(20) == held.ANSWER
+    assert run.wait() == held.ANSWER
     records, starts = run.journal(), ledger.entries()
     open_gate(ledger)
     holding.wake()
@@ -101,7 +101,7 @@ def test_a_dead_holder_is_replaced_by_attach_without_waiting_for_the_ack_wait(ne
         assert child.wait() == system.KILLED
     book.register(billing.agent)
     begun = time.monotonic()
-    assert book.attach("r").wait(30) == billing.ANSWER
+    assert book.attach("r").wait() == billing.ANSWER
     assert time.monotonic() - begun < 20
     assert ledger.count("refund") == 1
 
@@ -158,13 +158,13 @@ def test_a_tool_that_takes_its_process_down_each_time_halts_at_the_restart_limit
     while True:
         with crashlab.holder(f"agents.dying:{top}", settings=book.settings, start=start, input="hi") as child:
             start = None
-            wait_until(lambda child=child: child.process.poll() is not None or _halted(book), 30)
+            wait_until(lambda child=child: child.process.poll() is not None or _halted(book))
             if child.process.poll() is None:
                 break
             assert child.process.returncode == dying.CODE
             deaths += 1
     with pytest.raises(RunHalted, match=rf"restart_limit is {limit}\): its workers keep crashing"):
-        book.get("r").wait(20)
+        book.get("r").wait()
     assert deaths == ledger.count("crash") == limit
     assert [record.kind for record in book.get(dies).journal()][-limit:] == ["claim"] * (limit - 1) + ["commit"]
 
@@ -173,11 +173,12 @@ def _halted(book):
     return any(run.id == "r" for run in book.runs(status="halted"))
 
 
+@pytest.mark.rule("at-most-once")
 def test_a_process_that_dies_inside_an_unsafe_tool_after_its_effect_is_not_started_again(book, ledger):
     with crashlab.holder("agents.dying:payer", settings=book.settings, start="r", input="hi") as child:
         assert child.wait() == dying.CODE
     book.register(dying.payer)
-    assert book.attach("r").wait(20) == "told"
+    assert book.attach("r").wait() == "told"
     assert ledger.count("pay") == 1
     results = [record for record in book.get("r").journal() if record.kind == "tool.result"]
     assert results[0].interrupted is not None

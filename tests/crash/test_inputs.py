@@ -7,6 +7,7 @@ import random
 
 import pytest
 from agents import fleet
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook.book.starting import first_snapshot
@@ -25,6 +26,7 @@ def placed(run):
     return [record.request_id for record in run.journal() if isinstance(record, InputPlaced)]
 
 
+@pytest.mark.rule("messages-are-read-once")
 @pytest.mark.parametrize(
     ("failpoint", "nth", "proof"),
     [
@@ -43,12 +45,12 @@ def test_a_holder_that_dies_while_it_reads_has_its_inputs_read_once_and_in_order
     for number in range(3):
         run.steer(number, request_id=f"z{3 - number}")
     victim = member("worker", failpoint, nth)
-    assert victim.wait(20) == -9
+    assert victim.wait() == -9
     states = [each.state for each in run.inputs()]
     assert proof([record.kind for record in run.journal()], states), (states, run.journal())
     member("worker")
     run.steer("end", request_id="end")
-    assert run.wait(30) == [0, 1, 2, "end"]
+    assert run.wait() == [0, 1, 2, "end"]
     assert placed(run) == ["z3", "z2", "z1", "end"]
     wait_until(lambda: [each.state for each in run.inputs()] == ["done"] * 4)
     assert run.check()
@@ -58,18 +60,17 @@ def test_an_input_that_comes_after_the_recorded_answer_is_not_done_unseen(reader
     member("engine")
     victim = member("worker", "after_model", 1)
     run = start(reader, "listener")
-    assert victim.wait(20) == -9
+    assert victim.wait() == -9
     assert [record.kind for record in run.journal()] == ["claim", "model"]
     run.steer("after the answer", request_id="late")
     member("worker")
-    assert run.wait(30) == "told ['go', 'after the answer']"
+    assert run.wait() == "told ['go', 'after the answer']"
     wait_until(lambda: [each.state for each in run.inputs()] == ["done"])
     assert run.inputs()[0].iteration == 0
     assert sum(record.kind == "model" for record in run.journal()) == 2
     assert run.check()
 
 
-@pytest.mark.timeout(180)
 def test_a_thousand_inputs_of_twenty_clients_are_each_read_once_though_the_worker_is_killed_twice(reader, member):
     seed = random.SystemRandom().randrange(1_000_000)
     print(f"seed {seed}")
@@ -97,21 +98,21 @@ def test_a_thousand_inputs_of_twenty_clients_are_each_read_once_though_the_worke
 
     sending = reader.service.submit(clients())
     for share in (250, 600):
-        wait_until(lambda share=share: len(sent) >= share, 60)
+        wait_until(lambda share=share: len(sent) >= share)
         assert not sending.done(), "the kill fell after the last submission"
         workers[-1].kill()
         workers.append(member("worker"))
     reader.service.loop.call_soon_threadsafe(killed_twice.set)
-    sending.result(100)
+    sending.result(DEADLINE)
     # A slow machine may have begun no turn yet, and the step has as many queued inputs as it may have.
-    wait_until(lambda: placed(run), 60)
+    wait_until(lambda: placed(run))
     run.steer("end", request_id="end")
-    read = run.wait(60)
+    read = run.wait()
     assert len(read) == len(set(read)) == 1001
     for number in range(20):
         mine = [each for each in read if each.startswith(f"c{number}-")]
         assert mine == [f"c{number}-{at}" for at in range(50)], "one client's inputs keep their order"
-    wait_until(lambda: {each.state for each in run.inputs()} == {"done"}, 60)
+    wait_until(lambda: {each.state for each in run.inputs()} == {"done"})
     assert len(run.inputs()) == 1001
     assert placed(run) == [each.request_id for each in run.inputs()]
     assert run.check()

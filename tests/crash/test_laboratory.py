@@ -28,7 +28,7 @@ def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(
         # This book has given the agent up, else it would take the run before the second process does.
         assert (pair.first.state, book.worker.types) == ("stalled", [])
         pair.take_over()
-        assert pair.run.wait(30) == billing.UNSURE
+        assert pair.run.wait() == billing.UNSURE
         assert pair.wake() == "the result of refund"
     assert Ledger(tmp_path / "ledger").count("refund") == 1
     assert "⊘ woke up: the result of refund rejected by the fence" in str(pair.run.timeline)

@@ -28,6 +28,7 @@ from crash.cells import (
     prove_inside,
 )
 from crash.side_by_side import Place, beginning, cell
+from deadlines import DEADLINE
 
 from agentbook import crashlab
 from agentbook.crashlab import Fault
@@ -78,6 +79,7 @@ class Order:
         return look(self.place.settings, self.id)
 
 
+@pytest.mark.rule("recorded-work-is-not-repeated")
 @cell
 @pytest.mark.parametrize(("failpoint", "turn"), CELLS)
 def test_a_killed_holder_is_replaced_and_nothing_finished_is_repeated(place, failpoint, turn):
@@ -89,12 +91,13 @@ def test_a_killed_holder_is_replaced_and_nothing_finished_is_repeated(place, fai
 
     with place.book() as book:
         book.register(billing.agent)
-        assert book.get(order.id).wait(30) == answer_of(failpoint, turn)
+        assert book.get(order.id).wait(DEADLINE) == answer_of(failpoint, turn)
 
     assert_nothing_repeated(order.ledger, finished(before))
     assert_counts(order.ledger, failpoint, turn, woken=False)
 
 
+@pytest.mark.rule("one-writer")
 @cell
 @pytest.mark.parametrize(("failpoint", "turn"), CELLS)
 def test_a_stalled_holder_that_wakes_changes_nothing(place, failpoint, turn):
@@ -105,10 +108,10 @@ def test_a_stalled_holder_that_wakes_changes_nothing(place, failpoint, turn):
         prove_inside(before, failpoint, turn, order.ledger)
         with place.book() as book, gates.at_claim(book) as gate:
             book.register(billing.agent)
-            assert gate.entered.wait(30)
+            assert gate.entered.wait(DEADLINE)
             wakes_to_nothing(order, child, before, failpoint, turn)
             gate.released.set()
-            assert book.get(order.id).wait(30) == answer_of(failpoint, turn)
+            assert book.get(order.id).wait(DEADLINE) == answer_of(failpoint, turn)
     assert_nothing_repeated(order.ledger, finished(before))
     assert_counts(order.ledger, failpoint, turn, woken=True)
 
@@ -142,7 +145,7 @@ def test_a_run_whose_starter_stopped_before_its_first_dispatch_is_finished_by_at
     order = Order(place)
     if kind == "neither":
         with place.book() as book:
-            assert book.start(billing.agent, order.id, run_id=order.id).wait(30) == billing.ANSWER
+            assert book.start(billing.agent, order.id, run_id=order.id).wait(DEADLINE) == billing.ANSWER
     else:
         with order.victim("after_save", kind) as child:
             _ = child.wait() if kind == "crash" else child.wait_stalled()
@@ -151,7 +154,7 @@ def test_a_run_whose_starter_stopped_before_its_first_dispatch_is_finished_by_at
             assert order.ledger.entries() == []
             with place.book() as book:
                 book.register(billing.agent)
-                assert book.attach(order.id).wait(30) == billing.ANSWER
+                assert book.attach(order.id).wait(DEADLINE) == billing.ANSWER
             if kind == "stall":
                 written = order.look().records
                 child.wake()

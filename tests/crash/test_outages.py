@@ -9,6 +9,7 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
+from deadlines import DEADLINE
 from live.journal_steps import Proxy, Step, outcome, through_proxy
 
 import agentbook
@@ -42,7 +43,7 @@ def _bank():
 def pay(who: str, size: int = 1) -> str:
     """Pay."""
     bank.paid[who] += 1
-    bank.open.wait(60)
+    bank.open.wait(DEADLINE)
     return "r" * size
 
 
@@ -105,6 +106,7 @@ def ask(book, operation, body=None):
     return book.service.call(book.connection.api.call, operation, body)
 
 
+@pytest.mark.rule("outages-are-waited-out")
 async def test_results_outlast_an_outage_and_so_do_those_who_wait_for_them(own_server, books, caplog):
     book = await books()
     runs = [book.start(order, 1), book.start(order, LARGE), book.start(clerk, "go"), book.start(thinker, "go")]
@@ -125,6 +127,7 @@ async def test_results_outlast_an_outage_and_so_do_those_who_wait_for_them(own_s
     assert all(run.check() for run in runs)
 
 
+@pytest.mark.rule("outages-are-waited-out")
 async def test_results_wait_for_room(books, caplog):
     book = await books()
     runs = [book.start(order, 1), book.start(order, LARGE)]
@@ -144,6 +147,7 @@ async def test_results_wait_for_room(books, caplog):
     assert [record.output for record in cancelled.journal() if record.kind == "tool.result"] == ["r"]
 
 
+@pytest.mark.rule("outages-are-waited-out")
 async def test_who_is_back_first_leaves_the_others_their_runs(own_server, books):
     async with Line(own_server.target) as line:
         late, first = await books(line.url), await books()
@@ -164,6 +168,7 @@ async def test_who_is_back_first_leaves_the_others_their_runs(own_server, books)
         await asyncio.to_thread(late.close)
 
 
+@pytest.mark.rule("outages-are-waited-out")
 async def test_a_task_that_comes_again_under_the_same_number_fences_nobody(books, caplog):
     caplog.set_level("INFO", "agentbook")
     book = await books()
@@ -179,6 +184,7 @@ async def test_a_task_that_comes_again_under_the_same_number_fences_nobody(books
     assert await ends(run) == ["paid"]
 
 
+@pytest.mark.rule("outages-are-waited-out")
 async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, monkeypatch):
     monkeypatch.setattr("agentbook.book.book._STOP_SECONDS", 0.5)
     monkeypatch.setattr("agentbook.worker.worker._STOP_SECONDS", 0.3)
@@ -203,6 +209,7 @@ async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, m
     await paying
 
 
+@pytest.mark.rule("outages-are-waited-out")
 async def test_deliveries_that_an_outage_has_used_up_make_no_dead_letter(own_server):
     with agentbook.open(own_server.target.url, settings=own_server.settings, engine=False) as book:
         bank.open.set()
@@ -223,6 +230,7 @@ async def test_deliveries_that_an_outage_has_used_up_make_no_dead_letter(own_ser
         assert not book.dead_letters()
 
 
+@pytest.mark.rule("outages-are-waited-out")
 async def test_a_holder_that_leaves_says_which_call_never_began(server, settings, connection):
     async with through_proxy(server, settings) as (proxy, lossy):
         step = Step(lossy)
@@ -238,6 +246,7 @@ async def test_a_holder_that_leaves_says_which_call_never_began(server, settings
         await step.audit()
 
 
+@pytest.mark.rule("outages-are-waited-out")
 async def test_results_whose_caller_is_cancelled_are_stored_all_the_same(server, settings, connection):
     async with through_proxy(server, settings) as (proxy, lossy):
         step, both = Step(lossy), asyncio.Barrier(2)
@@ -257,6 +266,7 @@ async def test_results_whose_caller_is_cancelled_are_stored_all_the_same(server,
         assert {record.output for record in await step.audit() if record.kind == "tool.result"} == {"a", "b"}
 
 
+@pytest.mark.rule("outages-are-waited-out")
 async def test_a_large_value_is_whole_though_the_server_has_forgotten_a_chunks_id(server, settings, connection):
     stream = connection.names.stream(PAYLOADS)
     config = (await connection.api.call(f"STREAM.INFO.{stream}"))["config"]
@@ -274,6 +284,7 @@ async def test_a_large_value_is_whole_though_the_server_has_forgotten_a_chunks_i
     assert len(await connection.blobs.get("large") or b"") == LARGE
 
 
+@pytest.mark.rule("outages-are-waited-out")
 async def test_a_connection_that_the_server_ends_with_an_error_comes_back(server, settings):
     told = []
     connection = await connect(server.target, settings, on_status=told.append)

@@ -55,7 +55,7 @@ def test_a_death_after_a_question_was_stored_asks_it_once(work, fleet_ledger, nt
     if nth == 2:
         paused(run, [ASKED])
         run.approve("r.agent.0.1")
-    assert victim.wait(30) == -9
+    assert victim.wait() == -9
     assert len(of(run, Question)) == nth
     begin()
     if nth == 1:
@@ -64,7 +64,7 @@ def test_a_death_after_a_question_was_stored_asks_it_once(work, fleet_ledger, nt
         run.approve("r.agent.0.1")
     paused(run, [COLOUR])
     run.answer(COLOUR, "blue")
-    assert run.wait(30) == "done"
+    assert run.wait() == "done"
     assert [question.id for question in of(run, Question)] == [ASKED, COLOUR]
     assert fleet_ledger.read_text() == "send r\n"
     assert run.check()
@@ -80,13 +80,13 @@ def test_a_death_after_an_answer_was_stored_does_not_lose_it(work, fleet_ledger,
     if nth == 2:
         paused(run, [COLOUR])
         run.answer(COLOUR, "blue", by="bob")
-    assert victim.wait(30) == -9
+    assert victim.wait() == -9
     assert len(of(run, Answer)) == nth
     begin()
     if nth == 1:
         paused(run, [COLOUR])
         run.answer(COLOUR, "blue", by="bob")
-    assert run.wait(30) == "done"
+    assert run.wait() == "done"
     assert [(answer.id, answer.by) for answer in of(run, Answer)] == [(ASKED, "ada"), (COLOUR, "bob")]
     assert fleet_ledger.read_text() == "send r\n"
     assert run.check()
@@ -98,12 +98,12 @@ def test_a_death_between_the_intent_of_what_was_denied_and_its_result_runs_nothi
     run = start(book, clerks.sender)
     paused(run, [ASKED])
     run.deny("r.agent.0.1", by="ada", reason="not him")
-    assert victim.wait(30) == -9
+    assert victim.wait() == -9
     assert not [record for record in of(run, ToolResult) if record.position == 1]
     begin()
     paused(run, [COLOUR])
     run.answer(COLOUR, "blue")
-    assert run.wait(30) == "done"
+    assert run.wait() == "done"
     denied = next(record for record in of(run, ToolResult) if record.position == 1)
     assert (denied.error.type, denied.error.message) == ("Denied", "ada denied it: not him")
     assert len([record for record in of(run, ToolIntent) if record.name == "send"]) == 1
@@ -115,13 +115,13 @@ def test_a_death_in_a_reconciler_asks_it_again_and_charges_nothing_twice(work, f
     book, begin = work
     victim = begin("inside_tool", 1, "charge")
     run = start(book, clerks.charger)
-    assert victim.wait(30) == -9
+    assert victim.wait() == -9
     monkeypatch.setenv("DIES_LOOKING", "1")
     looking = begin()
-    assert looking.wait(30) == -9
+    assert looking.wait() == -9
     monkeypatch.delenv("DIES_LOOKING")
     begin()
-    assert run.wait(30) == "done"
+    assert run.wait() == "done"
     find = f"find {run.journal()[0].book}.r.agent.0.1"
     assert fleet_ledger.read_text().split("\n")[:-1] == ["charge r", find, find]
     assert [record.output for record in of(run, ToolResult)] == ["receipt 7"]

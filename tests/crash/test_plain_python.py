@@ -47,7 +47,6 @@ def expected(program):
     return [said[0], None, True, said[1]], effects
 
 
-@pytest.mark.timeout(170)
 def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_happened(settings, tmp_path, monkeypatch):
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
     seed = random.SystemRandom().randrange(1_000_000)
@@ -83,7 +82,7 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
         print(f"{struck} processes, {end - time.monotonic():.0f} s left")
         done = Ledger(tmp_path / "ledger").starts()
         for number, (run, program) in enumerate(programs.items()):
-            said = book.get(run).wait(5)
+            said = book.get(run).wait()
             did = {name: count for (name, of), count in done.items() if of == run}
             if number % 2:  # what comes first is another thing each time
                 assert all(count == 1 for count in did.values()), f"{run}: {program}"

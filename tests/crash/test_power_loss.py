@@ -84,12 +84,13 @@ def pays(paid):
     return Agent("payer", model=ScriptedModel([ToolCall("pay"), "done"]), tools=[pay])
 
 
+@pytest.mark.rule("a-power-cut-loses-nothing")
 @pytest.mark.parametrize("durability", ["disk", "process"])
 def test_what_is_acknowledged_outlives_a_power_cut_if_the_server_syncs_always(disk, durability):
     image, folder = disk()
     acknowledged, paid = [], []
     with agentbook.open(settings=settings(folder, durability)) as book:
-        assert book.start(pays(paid), "go", run_id="r").wait(30) == "done"
+        assert book.start(pays(paid), "go", run_id="r").wait() == "done"
         writing = book.service.submit(write_until_it_stands_still(book.connection, acknowledged))
         while len(acknowledged) < 200:
             assert not writing.done()
@@ -114,6 +115,6 @@ def test_what_is_acknowledged_outlives_a_power_cut_if_the_server_syncs_always(di
             assert lost, "nothing was lost: no power was cut"
             return
         assert lost == []
-        assert book.start(pays(paid), "go", run_id="r").wait(30) == "done"
+        assert book.start(pays(paid), "go", run_id="r").wait() == "done"
         assert paid == ["paid"]
         assert book.get("r").check()

@@ -10,6 +10,7 @@ from agents import provided
 from agents.ledger import Ledger
 from agents.program import SLOW_TO_LOAD
 from crash import pydantic_ai_kills
+from deadlines import DEADLINE
 from processes import wait_until
 from providers.script import Answer, Call, Held, Refusal
 
@@ -60,7 +61,7 @@ def kinds(book, run):
     return [record.kind for record in book.get(run).journal()]
 
 
-@pytest.mark.timeout(180)  # eleven processes at once, on a machine that may be busy
+@pytest.mark.rule("an-interrupted-model-request-is-sent-again")
 def test_at_each_kill_point_only_a_request_without_its_answer_is_sent_again(settings, new_book, server, ledger):
     apart = replace(settings, namespace=f"{settings.namespace}e")  # an engine dies there, which may be any run's
     victims = {
@@ -71,7 +72,7 @@ def test_at_each_kill_point_only_a_request_without_its_answer_is_sent_again(sett
         )
         for failpoint in FAILPOINTS
     }  # fmt: skip
-    assert {each: child.wait(60) for each, child in victims.items()} == dict.fromkeys(FAILPOINTS, -signal.SIGKILL)
+    assert {each: child.wait() for each, child in victims.items()} == dict.fromkeys(FAILPOINTS, -signal.SIGKILL)
     for child in victims.values():
         child.end()
     asked = {failpoint: server.replies_of(failpoint) for failpoint in FAILPOINTS}
@@ -81,7 +82,7 @@ def test_at_each_kill_point_only_a_request_without_its_answer_is_sent_again(sett
     book, other = new_book(), new_book(namespace=apart.namespace)
     book.register(*(provided.of_failpoint[failpoint] for failpoint in FAILPOINTS))
     other.register(provided.of_failpoint["after_save"])
-    answers = {each: (other if each == "after_save" else book).get(each).wait(60) for each in FAILPOINTS}
+    answers = {each: (other if each == "after_save" else book).get(each).wait() for each in FAILPOINTS}
     assert {failpoint: server.replies_of(failpoint) for failpoint in FAILPOINTS} == {
         failpoint: [0, 0, 1] if failpoint == "inside_model" else [0, 1] for failpoint in FAILPOINTS
     }
@@ -94,7 +95,7 @@ def test_a_kill_in_the_middle_of_an_answer_sends_the_request_again(settings, new
     held = Held(BOTH, after=3)
     server.say(held, BOTH, Answer("Done."))
     with victim(settings, "mid") as child:
-        assert held.reached.wait(30)
+        assert held.reached.wait(DEADLINE)
         child.kill()
         assert child.wait() == -signal.SIGKILL
     held.released.set()
@@ -102,7 +103,7 @@ def test_a_kill_in_the_middle_of_an_answer_sends_the_request_again(settings, new
     assert kinds(book, "mid") == ["claim"]
     assert server.replies() == [0]
     book.register(provided.agent)
-    assert book.get("mid").wait(30) == "Done."
+    assert book.get("mid").wait() == "Done."
     assert server.replies() == [0, 0, 1]
 
 
@@ -114,7 +115,7 @@ def test_a_kill_in_the_pause_between_two_requests_leaves_the_rest_of_the_pause_t
     provided.agent.model.check()  # it loads its client, which may take seconds
     book = new_book()
     with victim(settings, "paused") as child:
-        wait_until(lambda: server.asked and kinds(book, "paused")[-1:] == ["model.failed"], 30)
+        wait_until(lambda: server.asked and kinds(book, "paused")[-1:] == ["model.failed"])
         # Half of it is over then, so that a whole one would be seen to be longer.
         wait_until(lambda: time.monotonic() > server.asked[0].at + pause / 2)
         child.kill()
@@ -122,7 +123,7 @@ def test_a_kill_in_the_pause_between_two_requests_leaves_the_rest_of_the_pause_t
     assert server.replies() == [0]
     book.register(provided.agent)
     run = book.attach("paused")
-    assert run.wait(30) == "Done."
+    assert run.wait() == "Done."
     first, second = server.asked
     assert second.at - first.at >= pause
     assert kinds(book, "paused") == ["claim", "model.failed", "claim", "model", "commit"]
@@ -133,12 +134,12 @@ def test_a_kill_in_the_pause_between_two_requests_leaves_the_rest_of_the_pause_t
 
 def test_a_kill_between_two_parallel_tools_repeats_neither_them_nor_the_request(settings, new_book, server, ledger):
     with victim(settings, "between", Fault("after_result", tool="search"), WAITS="1") as child:
-        assert child.wait(30) == -signal.SIGKILL
+        assert child.wait() == -signal.SIGKILL
     assert [ledger.count(name) for name in ("search", "refund")] == [1, 1]
     book = new_book()
     assert kinds(book, "between").count("tool.result") == 1
     book.register(provided.agent)
-    answer = book.get("between").wait(30)
+    answer = book.get("between").wait()
     assert answer.startswith("order of ada / Outcome unknown: this call may have taken effect")
     assert server.replies() == [0, 1]
     assert [ledger.count(name) for name in ("search", "refund")] == [1, 1]

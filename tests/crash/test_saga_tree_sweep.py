@@ -9,6 +9,7 @@ from contextlib import suppress
 
 import pytest
 from agents import sagas
+from deadlines import DEADLINE
 
 from agentbook import SagaAborted, crashlab
 from agentbook.book.starting import first_snapshot
@@ -75,7 +76,7 @@ def goes_on(run, ledger):
     """Wait for the run to end as it must; how often a person had to say how a call ended."""
     for asked in range(10):
         with pytest.raises((RunHalted, SagaAborted)) as ended:
-            run.wait(30)
+            run.wait(DEADLINE)
         if isinstance(told := ended.value, SagaAborted):
             assert len(told.compensated) == len(UNDONE)
             assert (told.uncompensated, told.unknown, told.rollback_error) == ((), (), None)
@@ -84,7 +85,6 @@ def goes_on(run, ledger):
     raise AssertionError("it halts again and again")
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", ["tree", "mixed"])
 def test_a_saga_over_sub_agents_killed_at_any_write_happens_once_and_is_undone_in_reverse(new_book, fleet_ledger, kind):
     engine, nth, met, code = new_book(), FIRST[kind], Counter(), getattr(sagas, kind)

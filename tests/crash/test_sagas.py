@@ -40,19 +40,20 @@ AT = {
 PLACES = [(name, *place) for name in WHAT for place in AT]
 
 
+@pytest.mark.rule("sagas-survive-crashes")
 @pytest.mark.parametrize(("name", "failpoint", "nth"), PLACES, ids=lambda part: str(part))
 def test_killed_in_a_rollback_each_effect_is_there_once_and_each_undo_until_it_is_stored(
     reader, fleet_ledger, name, failpoint, nth
 ):
     run = start(reader, name)
     with child(reader, name, Fault(failpoint, nth=nth)) as victim:
-        assert victim.wait(30) == -9
+        assert victim.wait() == -9
     failed, undone, ledger = AT[failpoint, nth]
     assert (told(run, SagaFailed), told(run, SagaCompensated)) == (failed, undone), "it died elsewhere"
     effects = ["do a", "do b", "do c"]
     assert fleet_ledger.read_text().splitlines() == [*effects, *ledger], "it died elsewhere"
     with child(reader, name), pytest.raises(SagaAborted) as aborted:
-        run.wait(30)
+        run.wait()
     again = ["undo b", "undo a"][undone:]
     assert fleet_ledger.read_text().splitlines() == [*effects, *ledger, *again]
     assert len(aborted.value.compensated) == 2
@@ -67,14 +68,14 @@ def test_killed_after_an_effect_nothing_is_undone_before_a_person_has_said_that_
 ):
     run = start(reader, name)
     with child(reader, name, Fault(failpoint, nth=2)) as victim:
-        assert victim.wait(30) == -9
+        assert victim.wait() == -9
     run.cancel()
     with child(reader, name):
         with pytest.raises(RunHalted) as halted:
-            run.wait(30)
+            run.wait()
         assert fleet_ledger.read_text().splitlines() == ["do a", "do b"]
         run.resolve(halted.value.halt.subject, value="b")
         with pytest.raises(RunCancelledError):
-            run.wait(30)
+            run.wait()
     assert fleet_ledger.read_text().splitlines() == ["do a", "do b", "undo b", "undo a"]
     assert run.check()

@@ -5,6 +5,7 @@ import time
 
 import pytest
 from agents.ledger import Ledger
+from deadlines import DEADLINE
 from processes import alive, wait_until
 
 import agentbook
@@ -25,6 +26,7 @@ def folder(tmp_path, monkeypatch):
     return Settings(dir=tmp_path / "store", durability="process", server_grace=GRACE, ack_wait=1)
 
 
+@pytest.mark.rule("a-killed-server-loses-nothing")
 @pytest.mark.parametrize("where", ["model", "tool"])
 def test_the_supervisor_brings_a_killed_server_back_and_the_turn_goes_on(folder, where):
     reached, go_on = threading.Event(), threading.Event()
@@ -34,7 +36,7 @@ def test_the_supervisor_brings_a_killed_server_back_and_the_turn_goes_on(folder,
         starts.append(place)
         if place == where and not reached.is_set():
             reached.set()
-            assert go_on.wait(30)
+            assert go_on.wait(DEADLINE)
 
     @tool(replay="unsafe")
     def refund() -> str:
@@ -49,13 +51,13 @@ def test_the_supervisor_brings_a_killed_server_back_and_the_turn_goes_on(folder,
     agent = Agent("billing", model=ScriptedModel([first, "refunded"]), tools=[refund])
     with agentbook.open(settings=folder) as book:
         run = book.start(agent, "hi", run_id="r")
-        assert reached.wait(20)
+        assert reached.wait(DEADLINE)
         server = embedded.status(folder).server_pid
         system.kill(server)
         wait_until(lambda: embedded.status(folder).server_pid not in (None, server))
         back = time.monotonic()
         go_on.set()
-        assert run.wait(30) == "refunded"
+        assert run.wait() == "refunded"
         assert time.monotonic() - back < 7
         assert starts == ["model", "tool"]
         assert len([record for record in run.journal() if record.kind == "claim"]) == 2
@@ -68,7 +70,7 @@ def test_two_processes_in_one_folder_share_a_server_which_outlives_both_by_the_g
         crashlab.holder("agents.billing:agent", settings=folder) as one,
         crashlab.holder("agents.billing:agent", settings=folder) as two,
     ):
-        wait_until(lambda: (found := embedded.status(folder)) and len(found.leases) == 2, 30)
+        wait_until(lambda: (found := embedded.status(folder)) and len(found.leases) == 2)
         found = embedded.status(folder)
         assert sorted(found.leases) == sorted([one.pid, two.pid])
         one.kill()
@@ -86,8 +88,8 @@ def test_two_processes_in_one_folder_share_a_server_which_outlives_both_by_the_g
 def test_the_last_book_out_does_not_take_the_others_server(folder):
     with agentbook.open(settings=folder) as book:
         with crashlab.holder("agents.billing:agent", settings=folder, start="r", input="hi"):
-            wait_until(lambda: book.runs(status="completed"), 30)
+            wait_until(lambda: book.runs(status="completed"))
         assert book.get("r").check()
-        assert book.start(Agent("other", model=ScriptedModel(["hello"])), "hi").wait(20) == "hello"
+        assert book.start(Agent("other", model=ScriptedModel(["hello"])), "hi").wait() == "hello"
         assert Ledger(folder.dir.with_name("ledger")).count("refund") == 1
     audit(folder)

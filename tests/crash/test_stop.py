@@ -20,12 +20,12 @@ def test_a_stop_survives_kills_and_reports_the_interrupted_payment(book, tmp_pat
     agent = Agent("payer", model=ScriptedModel([ToolCall("pay", {}), "Please check the payment."]), tools=[pay])
     for fault in ("inside_tool", second_kill):
         with crashlab.holder(agent, fault=fault, start="r", input="Pay.", conversation=True) as victim:
-            assert victim.wait(30) == -9
+            assert victim.wait() == -9
         if fault == "inside_tool":
             assert book.get("r").stop()
     run = book.start(agent, "Pay.", run_id="r", conversation=True)
-    assert run.wait(30) is None
+    assert run.wait() is None
     assert "pay" in run.info.warning
     assert [record.kind for record in run.journal() if record.kind in ("model", "stopped")] == ["model", "stopped"]
     run.follow_up("And now?")
-    assert (run.wait(30), ledger.read_text()) == ("Please check the payment.", "paid\n")
+    assert (run.wait(), ledger.read_text()) == ("Please check the payment.", "paid\n")

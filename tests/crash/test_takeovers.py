@@ -49,7 +49,7 @@ def test_takeovers_that_a_person_forces_do_not_count_as_restarts(new_book, ledge
         assert [record.kind for record in run.journal()] == ["claim"] * 4
         ledger.path.with_name(held.GATE).touch()
         book.register(held.agent)
-        assert book.attach("r", force=True).wait(30) == held.ANSWER
+        assert book.attach("r", force=True).wait() == held.ANSWER
     assert [claim.forced for claim in claims(run, 0)] == [False, True, True, True, True]
 
 
@@ -62,7 +62,7 @@ def test_a_restart_after_a_death_counts_though_it_is_asked_for_with_force(new_bo
     ledger.path.with_name(held.GATE).touch()
     book.register(held.agent)
     run = book.attach("r", force=True)
-    assert run.wait(30) == held.ANSWER
+    assert run.wait() == held.ANSWER
     assert [claim.forced for claim in claims(run, 0)] == [False, False]
 
 
@@ -75,7 +75,7 @@ def test_a_turn_whose_holder_died_before_it_told_of_its_commit_goes_on_at_once(n
     run = book.get("r")
     assert isinstance(run.journal()[-1], Commit)
     book.register(billing.agent)
-    assert book.attach("r").wait(30) == billing.ANSWER
+    assert book.attach("r").wait() == billing.ANSWER
     assert ledger.count("refund") == 1
 
 
@@ -103,11 +103,11 @@ def test_whoever_dies_or_stalls_between_taking_a_run_over_and_dispatching_it_is_
         child.stdin.flush()
         wait_until(lambda: run._snapshot().step.dispatch == number + 1)
         if kind == "crash":
-            assert child.wait(20) == -signal.SIGKILL
+            assert child.wait() == -signal.SIGKILL
         assert not standing(dead, run).sent, "it was dispatched"
         book = new_book(ack_wait=60.0)
         book.register(billing.agent)
-        assert book.attach("r").wait(30) == billing.UNSURE
+        assert book.attach("r").wait() == billing.UNSURE
         if kind == "stall":
             written = run.journal()
             child.send_signal(signal.SIGCONT)
@@ -129,7 +129,7 @@ def test_a_starter_that_dies_before_its_first_dispatch_is_finished_by_attach(new
     assert run.journal() == []
     assert standing(book, run)[:4] == ("running", 0 if failpoint == "after_save" else 1, 0, False)
     book.register(fleet.late)
-    assert book.attach("r").wait(30) == "late"
+    assert book.attach("r").wait() == "late"
     assert fleet_ledger.read_text() == "late r\n"
 
 
@@ -156,12 +156,12 @@ def test_a_commit_whose_holder_died_before_it_said_so_wins_its_race_with_the_tim
             assert run._snapshot().step.attempt == 2
             assert commits(run) == []
         fleet_ledger.with_name("go").touch()
-        assert victim.wait(20) == -signal.SIGKILL
+        assert victim.wait() == -signal.SIGKILL
         assert commits(run) == [(0, 1)]
         assert events(book, "r") == [], "it said so"
         engine.wake()
         book.register(fleet.hurried)
-        assert run.wait(30) == 1
+        assert run.wait() == 1
     assert commits(run) == [(0, 1), (1, 1)]
     assert fleet_ledger.read_text() == "worked r\n", "the turn was thrown away"
     assert len(claims(run, 0)) == 1

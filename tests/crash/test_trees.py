@@ -44,7 +44,7 @@ def starts(ledger, run):
     return Counter((kind, key) for kind, key in lines if key.startswith((f"{run}.", f"{run}~")))
 
 
-@pytest.mark.timeout(240)
+@pytest.mark.rule("sub-agents-are-fenced")
 def test_a_tree_whose_holder_dies_at_any_write_goes_on_where_it_was(new_book, fleet_ledger):
     engine = new_book()
     kinds, deaths, nth = Counter(), 0, 1
@@ -60,7 +60,7 @@ def test_a_tree_whose_holder_dies_at_any_write_goes_on_where_it_was(new_book, fl
         with new_book() as successor:
             successor.register(trees.tree)
             run.resume()
-            assert run.wait(30) == "done", nth
+            assert run.wait() == "done", nth
             assert run.check(), nth
         after = starts(fleet_ledger, name)
         charges = {key: count for (kind, key), count in after.items() if kind == "charge"}
@@ -73,6 +73,7 @@ def test_a_tree_whose_holder_dies_at_any_write_goes_on_where_it_was(new_book, fl
     assert set(kinds) > {"claim", "model", "tool.intent"}
 
 
+@pytest.mark.rule("sub-agents-are-fenced")
 @pytest.mark.parametrize("nth", [2, 3, 4, 6])
 def test_a_stalled_holder_that_wakes_starts_nothing_more_in_its_tree(new_book, fleet_ledger, monkeypatch, nth):
     monkeypatch.setenv("LEDGER", str(fleet_ledger))
@@ -87,7 +88,7 @@ def test_a_stalled_holder_that_wakes_starts_nothing_more_in_its_tree(new_book, f
         with new_book() as successor:
             successor.register(trees.tree)
             run.resume(force=True)
-            assert run.wait(30) == "done"
+            assert run.wait() == "done"
             before = starts(fleet_ledger, "t")
             written = {each: len(records) for each, records in journals(engine, "t").items()}
             stalled.wake()

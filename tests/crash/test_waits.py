@@ -57,13 +57,13 @@ def test_a_holder_that_dies_after_its_pause_neither_wakes_the_run_early_nor_lose
     member("engine")
     victim = member("worker", failpoint, 1)
     run = start(reader, "pauser")
-    assert victim.wait(20) == -9
+    assert victim.wait() == -9
     paused = run.journal()[-1]
     assert isinstance(paused, Pause), "it died elsewhere"
     if failpoint == "after_pause":
         assert "step.paused" not in events(reader, "r"), "it died after the event"
     member("worker")
-    assert run.wait(30) == ["receipt", "timer"]
+    assert run.wait() == ["receipt", "timer"]
     assert [record for record in run.journal() if isinstance(record, Pause)] == [paused], "it paused again"
     assert instant(paused.wait.until) <= instant(claims(run, 0)[-1].at)
     assert fleet_ledger.read_text().split("\n").count("charge r") == 1
@@ -76,22 +76,23 @@ def test_a_holder_that_dies_as_a_budget_is_used_up_leaves_it_used_up_and_the_nex
     member("engine")
     victim = member("worker", "after_pause", 1)
     run = start(reader, "payer", budget=Budget(max_model_calls=2))
-    assert victim.wait(30) == -9
+    assert victim.wait() == -9
     assert run.journal()[-1].over.reached == 2, "it died elsewhere"
     assert "step.paused" not in events(reader, "r"), "it died after the event"
     member("worker")
     for limit in (2, 3):
         with pytest.raises(LimitReached) as halted:
-            run.wait(30)
+            run.wait()
         assert (halted.value.limit, halted.value.reached) == (limit, limit)
         run.resume(budget=Budget(max_model_calls=limit + 1))
-    assert run.wait(30) == "paid"
+    assert run.wait() == "paid"
     assert sum(isinstance(record, ModelResponse) for record in run.journal()) == 4
     assert {record.attempt for record in run.journal()} == {1}
     assert fleet_ledger.read_text().split("\n").count("pay r") == 1
     assert run.check()
 
 
+@pytest.mark.rule("waits-are-deadlines")
 @pytest.mark.parametrize("name", ["sleeper", "pauser"])
 def test_of_a_wait_whose_process_dies_only_the_rest_is_left(new_book, fleet_ledger, name):
     """Engine and worker die together, and are replaced after five sixths of the wait."""
@@ -104,13 +105,14 @@ def test_of_a_wait_whose_process_dies_only_the_rest_is_left(new_book, fleet_ledg
     until = instant(run.journal()[-1].wait.until)
     time.sleep(max(0.0, (until - datetime.now(UTC)).total_seconds() - fleet.PAUSE / 6))
     new_book().register(fleet.WAITS[name])
-    assert run.wait(20) == fleet.EXPECTED[name]
+    assert run.wait() == fleet.EXPECTED[name]
     waits = [record.wait for record in run.journal() if getattr(record, "wait", None)]
     assert [instant(wait.until) for wait in waits] == [until], "it waited all over again"
     woken = instant(claims(run, 0 if name == "pauser" else 1)[-1].at)
     assert 0 <= (woken - until).total_seconds() < BUSY
 
 
+@pytest.mark.rule("waits-need-no-process")
 def test_a_wait_over_the_death_of_every_engine_ends_once_and_on_time(reader, member, fleet_ledger):
     first = member("engine")
     member("worker")
@@ -120,7 +122,7 @@ def test_a_wait_over_the_death_of_every_engine_ends_once_and_on_time(reader, mem
     first.wait()
     member("engine")
     back = datetime.now(UTC)
-    assert [run.wait(20) for run in runs] == ["timer"] * 10
+    assert [run.wait() for run in runs] == ["timer"] * 10
     assert sorted(fleet_ledger.read_text().split()[1::2]) == sorted(f"r{number}" for number in range(10))
     for run in runs:
         commit = next(record for record in run.journal() if record.kind == "commit")
@@ -129,6 +131,7 @@ def test_a_wait_over_the_death_of_every_engine_ends_once_and_on_time(reader, mem
         assert (woken - max(until, back)).total_seconds() < BUSY
 
 
+@pytest.mark.rule("waits-need-no-process")
 @pytest.mark.parametrize("down", ["over the instant", "before the instant"])
 def test_a_wait_over_the_death_of_the_server_fires_once_and_soon(own_server, down):
     woken = {}
@@ -154,7 +157,7 @@ def test_a_wait_over_the_death_of_the_server_fires_once_and_soon(own_server, dow
         back = datetime.now(UTC)
         late = []
         for run in runs:
-            assert run.wait(30) == "timer"
+            assert run.wait() == "timer"
             (at,) = woken[run.id]
             assert instants[run.id] <= at
             late.append((at - max(instants[run.id], back)).total_seconds())
@@ -164,7 +167,6 @@ def test_a_wait_over_the_death_of_the_server_fires_once_and_soon(own_server, dow
         assert min(late) < 1, "a machine may be busy, but not each time"
 
 
-@pytest.mark.timeout(180)
 def test_many_runs_wait_on_one_worker_while_it_serves_others(new_book):
     book, waiting = new_book(concurrency=4), times(2000)
 
@@ -190,10 +192,10 @@ def test_many_runs_wait_on_one_worker_while_it_serves_others(new_book):
         await asyncio.gather(*(one(number) for number in range(waiting)))
 
     book.service.call(begin)
-    wait_until(lambda: count(book, TIMERS, "timer", ">") == waiting, 120)
+    wait_until(lambda: count(book, TIMERS, "timer", ">") == waiting)
     assert book.worker.holding == []
     assert count(book, TASKS, "task", ">") == 0
     begun = time.monotonic()
-    assert book.start(quick).wait(20) == "served"
+    assert book.start(quick).wait() == "served"
     assert time.monotonic() - begun < BUSY
     assert len(book.runs(status="waiting", limit=3000)) == waiting

@@ -16,7 +16,7 @@ from processes import wait_until
 from pypdf import PdfReader
 from repetitions import nightly
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.e2e]
 
 HOSTILE = "<img src=x onerror=\"window.hacked='image'\"><script>window.hacked='script'</script>"
 
@@ -134,7 +134,7 @@ class Gates:
 
     def await_begun(self, name):
         """Wait until somebody waits for this gate."""
-        wait_until(lambda: (self.folder / f"{name}-began").exists(), 30)
+        wait_until(lambda: (self.folder / f"{name}-began").exists())
 
 
 @pytest.fixture

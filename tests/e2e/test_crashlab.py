@@ -7,7 +7,7 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-pytestmark = [pytest.mark.e2e, pytest.mark.crash, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.e2e, pytest.mark.crash]
 
 CELLS = [
     "%load_ext agentbook\nfrom agentbook.notebook.example_agent import clerk\n"

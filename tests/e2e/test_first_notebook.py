@@ -11,7 +11,7 @@ import pytest
 from jupyter_lab import ROOT
 from playwright.sync_api import expect
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.e2e]
 
 EXAMPLES = True
 """The lab's folder holds the example notebooks."""

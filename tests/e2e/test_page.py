@@ -11,7 +11,7 @@ from playwright.sync_api import expect
 from agentbook import Agent, OutcomeUnknown, ScriptedModel, ToolCall, gateway, tool, verify, workflow
 from agentbook.gateway import tokens
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.e2e]
 
 HOSTILE = "<img src=x onerror=window.hacked=1>"
 
@@ -176,7 +176,7 @@ def test_a_link_offers_what_it_may_do_and_says_when_it_has_ended(served, visit, 
     page.get_by_role("link", name="Back to your run").click()
     expect(offered).to_have_text(["Answer"])
     enter(page, "Your answer", "large")
-    assert asking.wait(30) == "large"
+    assert asking.wait() == "large"
     shows(page, "ada", ".ab-log")
 
     book.service.call(tokens.revoke, book.connection, "ada")
@@ -279,7 +279,7 @@ def test_an_approval_shows_its_recipient_and_a_second_click_does_not_approve_the
     assert cards.inner_text().count("not public yet") == 40
     shoot(page, "page-long-approval-unfolded")
     choose(button(page, "Approve"))
-    assert book.get(stays).wait(20) == "Sent."
+    assert book.get(stays).wait() == "Sent."
 
 
 def test_resume_all_resumes_the_filtered_runs_and_reports_what_it_skipped(served, visit):
@@ -301,14 +301,14 @@ def test_resume_all_resumes_the_filtered_runs_and_reports_what_it_skipped(served
     page.get_by_label("Filter by name").fill("")
     button(page, "Resume all").click()
     shows(page, "skipped unknown", ".ab-report")
-    assert [run.wait(20) for run in runs] == ["done", "done"]
+    assert [run.wait() for run in runs] == ["done", "done"]
 
 
 def test_a_proof_is_downloaded_once_the_server_has_a_key(served, visit, shoot, tmp_path):
     run = served.book.start(order, HOSTILE, run_id="proved")
     run.pending(30)
     run.answer("which", "large")
-    run.wait(30)
+    run.wait()
     page = visit(f"{served.page}#/runs/proved?token={served.issue('auditor', 'read', run='proved')}")
     page.get_by_text("Proofs", exact=True).click()
     expect(page.get_by_label("call to prove").locator("option")).to_have_count(2)
@@ -342,7 +342,7 @@ def test_stop_ends_the_answer_and_the_conversation_continues(served, visit, shoo
     shows(page, "answer stopped", ".ab-log")
     expect(button(page, "Stop")).to_be_hidden()
     shoot(page, "page-stopped-420-light", full_page=True)
-    assert (run.wait(20), run.status) == (None, "waiting")
+    assert (run.wait(), run.status) == (None, "waiting")
     enter(page, "message to the run", "Only the ending.")
     shows(page, "They lived happily.", ".ab-log")
     shows(page, "Once upon a time", ".ab-log")

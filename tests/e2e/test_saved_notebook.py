@@ -10,7 +10,7 @@ from jupyter_lab import ROOT
 from playwright.sync_api import expect
 from repetitions import nightly
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.e2e]
 
 
 @pytest.mark.parametrize("scheme", ["light", nightly("dark")])

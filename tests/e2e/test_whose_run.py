@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import expect
 from processes import wait_until
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.e2e]
 
 OLDER = '''
 %load_ext agentbook
@@ -48,7 +48,7 @@ def test_a_cut_run_is_for_its_own_cell_not_an_older_one_nor_another_notebook(lab
 
     def come(*more):
         seen.extend(more)
-        wait_until(lambda: len(calls.read_text().splitlines()) >= len(seen), 60)
+        wait_until(lambda: len(calls.read_text().splitlines()) >= len(seen))
         assert calls.read_text().splitlines() == seen
 
     lab.write("first.ipynb", [OLDER, "%%turn billing --wait\nhello", NEWER, f"%%turn billing\n{TURN}"])

@@ -15,7 +15,7 @@ def gateway(server):
     from agentbook.testing import audit  # not before the plugin of that name is loaded
 
     namespace = f"test{os.urandom(4).hex()}"
-    settings = Settings(dir=server.dir, durability="process", server_grace=2.0, ack_wait=1.0, namespace=namespace)
+    settings = Settings(dir=server.dir, durability="process", server_grace=2.0, namespace=namespace)
     with agentbook.open(settings=settings) as book, serving(book) as served:
         yield served
     audit(settings)

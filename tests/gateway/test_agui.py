@@ -12,6 +12,7 @@ from types import SimpleNamespace
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from gateways import serve_command
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from shop_agents import AGENTS, refunded
@@ -191,14 +192,14 @@ def test_a_stop_ends_the_answer_and_keeps_the_thread(gateway, chat):
 
     gateway.book.register(Agent("bard", model=model))
     run = gateway.book.start("bard", "A story", run_id="bard", conversation=True)
-    assert speaking.acquire(timeout=20)
+    assert speaking.acquire(timeout=DEADLINE)
     reader = gateway.issue("listener", "read", run="bard")
     assert "403" in chat("bard", "bard", token=reader, forwardedProps={"stop": True}).error
     stopped = chat("bard", "bard", forwardedProps={"stop": True})
     assert stopped.shown == ["user: A story", "assistant: Once upon"]
     assert stopped.events[-1]["outcome"] == {"type": "cancelled"}
     run.follow_up("Another")
-    assert speaking.acquire(timeout=20)
+    assert speaking.acquire(timeout=DEADLINE)
     assert gateway.http.post("/runs/bard/stop").status_code == 202
     seen = chat("bard", "bard", say="The end?")
     assert seen.shown.count("assistant: Once upon") == 3

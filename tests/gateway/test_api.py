@@ -8,6 +8,7 @@ import api_agents
 import jsonschema_rs
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from pydantic_ai.models.test import TestModel
 from reasons import raises_reason
 
@@ -40,7 +41,7 @@ def http(gateway):
 
 
 def settled(http, run):
-    return http.get(f"/runs/{run}?wait=50s", timeout=40).json()
+    return http.get(f"/runs/{run}?wait=50s", timeout=DEADLINE).json()
 
 
 def started(http, run, agent, given="hi", **more):

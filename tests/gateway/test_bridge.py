@@ -191,10 +191,11 @@ def test_each_request_of_a_turn_is_recorded_once_and_the_next_turn_has_its_state
     commit = worker.run.journal()[-1]
     assert task.once("GET", "checkpoint") == {"state": {"paid": True}, "source": "journal", "seq": commit.seq}
     assert task.post("complete", output="done") == 204
-    assert worker.run.wait(20) == "done"
+    assert worker.run.wait() == "done"
     assert task.post("complete", output="done") == 204
 
 
+@pytest.mark.rule("a-fork-survives-crashes")
 def test_a_request_that_is_repeated_late_does_not_end_the_next_turn(worker):
     first = worker.start()
     assert first.once("POST", "continue", {"state": 1}) == 204
@@ -203,7 +204,7 @@ def test_a_request_that_is_repeated_late_does_not_end_the_next_turn(worker):
     assert first.once("PUT", "calls/0/tools", [PAY], at=-1) == (410, "committed")
     assert worker.kinds() == ["commit"]
     assert second.post("complete", output="done") == 204
-    assert worker.run.wait(20) == "done"
+    assert worker.run.wait() == "done"
 
 
 @pytest.mark.parametrize(
@@ -237,7 +238,7 @@ def test_the_calls_of_a_remote_worker_pass_the_gate(alone, intercept):
     intercept("pay", Halt(JournalError("not this one")))
     task.once("PUT", "calls/3/tools", [PAY])
     with pytest.raises(RunHalted, match="not this one"):
-        alone.run.wait(20)
+        alone.run.wait()
     assert alone.kinds().count("tool.intent") == 2
 
 
@@ -253,7 +254,7 @@ def test_requests_that_meet_their_own_repeats_are_recorded_once(worker):
         for request in (*REQUESTS[1:4], ("POST", "complete", {"output": "done"})):
             first, *others = pool.map(answered, [request] * 4, [0, -1, 0, -1])
             assert others == [first] * 3
-    assert worker.run.wait(20) == "done"
+    assert worker.run.wait() == "done"
     assert worker.kinds() == ["tool.intent", "tool.partial", "tool.result", "commit"]
 
 
@@ -329,7 +330,7 @@ def test_replay_mismatch_halts_the_run(worker):
     first.put("calls/0/result", {"output": "paid"})
     assert worker.take_over().put("calls/0/tools", [PAY | {"input": {"order": 43}}]) == (409, "waiting")
     with pytest.raises(RunHalted, match="43"):
-        worker.run.wait(20)
+        worker.run.wait()
 
 
 def test_another_call_under_the_number_of_an_open_one_is_not_run(worker):
@@ -377,7 +378,7 @@ def test_halted_call_resumes_according_to_its_resolution(worker, happened):
     (first,) = worker.start().put("calls/0/tools", calls)
     assert worker.take_over().put("calls/0/tools", calls) == (409, "waiting")
     with pytest.raises(RunHalted) as halted:
-        worker.run.wait(20)
+        worker.run.wait()
     worker.run.resolve(halted.value.halt.subject, **({"value": "paid"} if happened else {"did_not_happen": True}))
     (told,) = worker.take().put("calls/0/tools", calls)
     assert told == ({"do": "use", "why": "resolved", "result": {"output": "paid"}} if happened else first)
@@ -402,6 +403,7 @@ def test_a_remote_worker_cannot_repeat_a_call_whose_outcome_is_unknown(worker, o
     assert [task.put(f"calls/{n}/tools", calls)[0]["do"] for n in (0, 1)] == ["use", "run"]
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_call_that_was_interrupted_while_declared_safe_blocks_its_unsafe_repetition(worker):
     worker.start().put("calls/0/tools", [PAY | {"replay": "safe"}])
     task = worker.take_over()
@@ -443,7 +445,7 @@ def test_serialized_looking_value_stays_data_for_a_python_worker(worker):
         return "seen"
 
     worker.book.register(agentbook.Agent(worker.agent, model=model))
-    worker.run.wait(20)
+    worker.run.wait()
     assert read == [hostile] * 3
 
 
@@ -453,7 +455,7 @@ def test_a_budget_counts_what_the_worker_reports(worker):
     assert task.put("calls/0/result", REPLY) == 204
     assert task.put("calls/1/model", ASK) == (409, "waiting")
     with pytest.raises(LimitReached):
-        worker.run.wait(20)
+        worker.run.wait()
 
 
 def test_a_model_that_failed_is_asked_again_under_its_number(worker):
@@ -488,7 +490,7 @@ def test_a_turn_that_waits_for_an_input_is_followed_by_one_that_reads_it(worker,
         worker.run.follow_up("more")
     assert task.post("continue", state=1, until_input=True, answer="so far") == 204
     if not queued:
-        assert worker.run.wait(20) == "so far"
+        assert worker.run.wait() == "so far"
         assert worker.poll("0s").status_code == 204
         worker.run.follow_up("more")
     assert [each["content"] for each in worker.take().post("inputs", mode="follow_up", n=0)] == ["more"]
@@ -512,7 +514,7 @@ def test_a_retry_of_a_halted_turn_does_not_pay_again(worker, ended):
         task.put("calls/0/result", {"output": "paid"})
     assert task.post("pause", error=ERROR) == 204
     with pytest.raises(RunHalted, match="the bank says no"):
-        worker.run.wait(20)
+        worker.run.wait()
     if not ended:
         with pytest.raises(RunHalted, match="cannot retry") as refused:
             worker.run.retry()
@@ -531,7 +533,7 @@ def test_a_retry_is_given_the_inputs_of_the_attempt_before(worker):
     placed = task.post("inputs", mode="steer", n=1)
     task.post("pause", error=ERROR)
     with pytest.raises(RunHalted):
-        worker.run.wait(20)
+        worker.run.wait()
     worker.run.retry()
     again = worker.take()
     assert again["inputs"] == placed != []
@@ -544,7 +546,7 @@ def test_a_retry_is_given_the_inputs_of_the_attempt_before(worker):
 def test_a_task_that_fails_ends_its_run(worker):
     assert worker.start().post("fail", error=ERROR) == 204
     with pytest.raises(RunFailed, match="the bank says no"):
-        worker.run.wait(20)
+        worker.run.wait()
 
 
 def test_a_raw_record_is_stored_once_and_only_after_the_tail(worker):
@@ -577,7 +579,7 @@ def test_a_value_comes_back_as_it_was_sent(worker, value):
     task = worker.take()
     assert task["state"] == value
     assert task.post("complete", output=value) == 204
-    assert worker.run.wait(20) == value
+    assert worker.run.wait() == value
 
 
 def test_heartbeat_text_reaches_observers(gateway, alone):
@@ -619,6 +621,7 @@ def test_a_task_of_a_cancelled_run_is_refused(worker):
     task.assert_all_refused(409, "cancelled")
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_result_that_arrives_after_a_cancellation_resolves_its_call(worker):
     task = worker.start()
     task.put("calls/0/tools", [PAY])
@@ -633,7 +636,7 @@ def test_a_result_that_arrives_after_a_cancellation_resolves_its_call(worker):
 def test_a_task_that_has_committed_is_gone(worker):
     task = worker.start()
     task.post("complete", output="done")
-    assert worker.run.wait(20) == "done"
+    assert worker.run.wait() == "done"
     task.assert_all_refused(410, "committed")
 
 

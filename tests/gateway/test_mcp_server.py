@@ -4,6 +4,7 @@ from contextlib import asynccontextmanager
 
 import httpx2
 import pytest
+from deadlines import DEADLINE
 from gateways import serving
 from mcp import Client
 from mcp.client.streamable_http import streamable_http_client
@@ -24,7 +25,7 @@ def shop(gateway):
 async def assistant(gateway, token=None, mode="auto", path="/mcp", **options):
     headers = {"Authorization": f"Bearer {token or gateway.token}"}
     async with (
-        httpx2.AsyncClient(headers=headers, timeout=55, trust_env=False, verify=False, **options) as http,
+        httpx2.AsyncClient(headers=headers, timeout=DEADLINE, trust_env=False, verify=False, **options) as http,
         Client(streamable_http_client(gateway.url + path, http_client=http), mode=mode) as client,
     ):
         yield client

@@ -11,6 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
+from deadlines import DEADLINE
 from gateways import environment_of, serving
 from processes import wait_until
 from prometheus_client.parser import text_string_to_metric_families
@@ -60,7 +61,7 @@ def nonzero(gateway):
 def assert_reaches(gateway, expected):
     """A run's handle can report a change before the engine has saved the snapshot."""
     with suppress(AssertionError):
-        wait_until(lambda: nonzero(gateway) == expected, 20)
+        wait_until(lambda: nonzero(gateway) == expected)
     assert nonzero(gateway) == expected
 
 
@@ -98,18 +99,18 @@ def test_a_task_ages_only_without_a_holder_and_its_takeover_is_counted(new_book)
     def slow() -> None:
         """Take a while."""
         started.set()
-        finish.wait(30)
+        finish.wait(DEADLINE)
 
     first, agent = new_book(), paying(slow)
     first.start(agent, "hi", run_id="r")
-    assert started.wait(20)
+    assert started.wait(DEADLINE)
     with serving(second := new_book()) as gateway:
-        wait_until(lambda: scraped(gateway)["oldest_task_seconds"] == 0, 20)
+        wait_until(lambda: scraped(gateway)["oldest_task_seconds"] == 0)
         first.close()
         finish.set()
-        wait_until(lambda: scraped(gateway)["oldest_task_seconds"] > 0, 20)
-        second.start(agent, "hi", run_id="r").wait(20)
-        wait_until(lambda: scraped(gateway)["oldest_task_seconds"] == 0, 20)
+        wait_until(lambda: scraped(gateway)["oldest_task_seconds"] > 0)
+        second.start(agent, "hi", run_id="r").wait()
+        wait_until(lambda: scraped(gateway)["oldest_task_seconds"] == 0)
         found = scraped(gateway)
     assert (found["takeovers_total"], found["tokens_total scripted input"]) == (1, 20)
 
@@ -126,7 +127,7 @@ def test_model_labels_are_bounded_and_neither_a_fork_nor_a_sleep_counts(book):
         await run.sleep("long", 600)
 
     run = book.start(compares)
-    wait_until(lambda: run.status == "waiting", 20)
+    wait_until(lambda: run.status == "waiting")
     run.fork()
     costs = {f"cost_total model-{number}": 1 for number in range(50)}
     with serving(book) as gateway:
@@ -135,7 +136,7 @@ def test_model_labels_are_bounded_and_neither_a_fork_nor_a_sleep_counts(book):
 
 def test_the_prometheus_format_has_every_metric_of_the_documents(book):
     """`make promtool` also has the output checked."""
-    book.start(Agent("a", model=ScriptedModel([ModelReply(text="done", usage=USAGE)])), "hi").wait(20)
+    book.start(Agent("a", model=ScriptedModel([ModelReply(text="done", usage=USAGE)])), "hi").wait()
     with serving(book) as gateway:
         text = gateway.http.get("/metrics").text
         limited = [gateway.issue("ada", "read", run="r"), gateway.issue("bob", "work", agents=("a",)), None]
@@ -171,7 +172,7 @@ print(data.to_json())
 
 
 def test_opentelemetry_receives_the_same_metrics_also_from_a_reopened_book(book):
-    book.start(Agent("a", model=ScriptedModel([ModelReply(text="done", usage=USAGE)])), "hi").wait(20)
+    book.start(Agent("a", model=ScriptedModel([ModelReply(text="done", usage=USAGE)])), "hi").wait()
     environment = environment_of(book) | {"AGENTBOOK_METRICS": "1"}
     printed = subprocess.run([sys.executable, "-c", EXPORTING], env=environment, capture_output=True, check=True).stdout
     [scope] = json.loads(printed)["resource_metrics"][0]["scope_metrics"]
@@ -186,7 +187,7 @@ def test_the_access_log_names_the_caller_and_never_a_token(book):
     with serving(book, Server(agentbook.gateway.app(book), access_log=lines.put).config.app) as gateway:
         token = gateway.issue("ada", "read")
         gateway.client(token).get(f"/runs/{token}%0A?token={token}")
-        line = lines.get(timeout=20)
+        line = lines.get(timeout=DEADLINE)
     entry = json.loads(line)
     assert (entry["caller"], entry["method"], entry["path"], entry["status"]) == ("ada", "GET", "/runs/ab_…\n", 422)
     assert token not in line

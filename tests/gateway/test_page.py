@@ -57,7 +57,7 @@ def test_a_token_for_one_run_sees_no_other(gateway):
         with http.stream("GET", "/page/stream", params=query) as response:
             assert response.status_code == 403
     assert send(http, other.id, "earlier").status_code == 403
-    wait_until(other.journal, 30)
+    wait_until(other.journal)
     assert send(http, mine.id, "record", seq=other.journal()[0].seq).json()["type"] == "error"
 
 
@@ -80,7 +80,7 @@ def test_an_answer_is_plain_data(gateway):
     run, given = gateway.book.start(asking, None), {"$type": "dataclass", "class": "this:Order", "fields": {}}
     with watching(gateway.http, run=run.id) as told:
         send(gateway.http, run.id, "answer", subject=first_ask(told)["subject"], value=json.dumps(given))
-    assert run.wait(30) == given
+    assert run.wait() == given
     assert "this" not in sys.modules
 
 
@@ -97,7 +97,7 @@ def test_pages_share_one_follower_that_ends_with_the_last(gateway, monkeypatch):
     with watching(gateway.http, run=run.id) as one, watching(gateway.http, run=run.id) as two:
         assert first_ask(one) == first_ask(two)
         assert followers(run).count("view") == 1
-    wait_until(lambda: not followers(run), 20)
+    wait_until(lambda: not followers(run))
 
 
 def test_a_stream_is_closed_when_its_client_disconnects_during_a_send(gateway, monkeypatch, request):
@@ -123,7 +123,7 @@ def test_a_stream_is_closed_when_its_client_disconnects_during_a_send(gateway, m
                     run.steer(f"message {number}")
                     assert any(f"message {number}" in json.dumps(message) for message in other)
             assert "view" in followers(run)
-        wait_until(lambda: not followers(run), 20)
+        wait_until(lambda: not followers(run))
 
 
 @pytest.mark.parametrize("name", ["package.json", "..%2Fpyproject.toml", "tests%2Fpage.js", "%00.js"])
@@ -133,7 +133,7 @@ def test_only_the_pages_files_are_served(gateway, name):
 
 def test_a_dashboard_opens_with_its_questions_so_that_a_page_that_reconnects_keeps_them(gateway):
     run = gateway.book.start(asking, None)
-    wait_until(lambda: run.status == "waiting", 30)
+    wait_until(lambda: run.status == "waiting")
     with watching(gateway.http, text=run.id) as told:
         (line,) = next(told)["dashboard"]["lines"]
     assert [ask["title"] for ask in line["asks"]] == ["Which?"]
@@ -141,7 +141,7 @@ def test_a_dashboard_opens_with_its_questions_so_that_a_page_that_reconnects_kee
 
 def test_a_message_cannot_pass_for_an_answer(gateway):
     run = gateway.book.start(asking, None)
-    wait_until(run.pending, 30)
+    wait_until(run.pending)
     (question,) = run.pending()
     said = send(gateway.http, run.id, "say", mode="answer", text="x", request=inputs.ANSWER + question.subject)
     assert said.is_client_error

@@ -74,7 +74,7 @@ def remote(gateway, tmp_path_factory):
 def test_the_documented_worker_has_approvals_a_chat_and_costs(remote):
     run = remote.start("billing", "Refund order 42")
     run.approve(run.pending(30)[0].subject)
-    assert run.wait(30) == "Refunded order 42."
+    assert run.wait() == "Refunded order 42."
     assert "Refunded order 42." in run.chat._repr_mimebundle_()["text/plain"]
     assert "24" in run.costs()._repr_mimebundle_()["text/plain"].split()
     assert not remote.start("billing", "Refund order 42", run_id=run.id).is_new
@@ -85,39 +85,39 @@ def test_the_documented_worker_refunds_once_when_it_is_steered(remote):
     (asked,) = run.pending(30)
     run.steer("Only half of it")
     run.approve(asked.subject)
-    assert run.wait(30, until="pause") == "Refunded order 42."
+    assert run.wait(until="pause") == "Refunded order 42."
 
 
 def test_conversation_with_a_remote_agent_continues(remote):
     run = remote.start("echo", "one", conversation=True)
-    assert run.wait(30) == "one"
+    assert run.wait() == "one"
     run.follow_up("two")
-    assert run.wait(30) == "one,two"
+    assert run.wait() == "one,two"
 
 
 def test_an_error_in_a_remote_worker_halts_its_run_until_it_is_resumed(remote):
     run = remote.start("flaky", "hi")
     with pytest.raises(RunHalted, match="no key"):
-        run.wait(30)
+        run.wait()
     run.resume()
-    assert run.wait(30) == "mended"
+    assert run.wait() == "mended"
 
 
 def test_a_time_out_leaves_an_unsafe_call_in_doubt(remote):
     pay, find, wire = (remote.start("bank", tool) for tool in ("pay", "find", "wire"))
-    assert '"interrupted"' in pay.wait(30)
-    assert '"error"' in find.wait(30)
+    assert '"interrupted"' in pay.wait()
+    assert '"error"' in find.wait()
     with pytest.raises(RunHalted) as halted:
-        wire.wait(30)
+        wire.wait()
     wire.resolve(halted.value.halt.subject, value="wired")
-    assert "wired" in wire.wait(30)
+    assert "wired" in wire.wait()
 
 
 @pytest.mark.parametrize(
     "tool", ["wrapped", "raced", "proxied", "http504", "http520", "http524", "http599", "killed", "declined"]
 )
 def test_a_lost_connection_anywhere_in_an_errors_chain_leaves_the_outcome_unknown(remote, tool):
-    assert ('"interrupted"' in remote.start("client", tool).wait(30)) == (tool != "declined")
+    assert ('"interrupted"' in remote.start("client", tool).wait()) == (tool != "declined")
 
 
 def test_poll_for_several_agents_releases_extra_tasks(gateway):
@@ -139,22 +139,22 @@ def test_a_worker_whose_gateway_has_stopped_is_not_shown_as_dead(gateway):
         http.put(f"{task}/calls/0/tools", json=[{"name": "pay"}])
     gateway.http.put(f"{task}/calls/0/result", json={"output": "paid"})
     gateway.http.post(f"{task}/complete", json={"output": "done"})
-    assert run.wait(30) == "done"
+    assert run.wait() == "done"
     assert [record.kind for record in run.journal()].count("claim") == 2
     assert "taken over" not in str(run.timeline)
 
 
 def test_a_run_of_a_python_object_does_not_go_to_a_remote_worker(remote):
     ours = Agent("echo", model=ScriptedModel(["from Python"]))
-    assert {remote.start(ours, "hi").wait(30) for _ in range(2)} == {"from Python"}
-    assert {remote.start("echo", "hi").wait(30) for _ in range(2)} == {"hi"}
+    assert {remote.start(ours, "hi").wait() for _ in range(2)} == {"from Python"}
+    assert {remote.start("echo", "hi").wait() for _ in range(2)} == {"hi"}
     remote.unregister(ours)
 
 
 def test_name_starts_the_registered_agent(book):
     book.register(agent := Agent("greeter", model=ScriptedModel(["Hello."])))
     assert book.agents() == {"greeter": "agent"}
-    assert book.start("greeter", "hi").wait(30) == "Hello."
+    assert book.start("greeter", "hi").wait() == "Hello."
     book.unregister(agent)
     with pytest.raises(UsageError, match="Unknown agent 'greeter'"):
         book.start("greeter", "hi")

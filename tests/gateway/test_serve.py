@@ -8,6 +8,7 @@ import subprocess
 
 import httpx2
 import pytest
+from deadlines import DEADLINE
 from gateways import environment_of, serve_command
 from processes import wait_until
 from typer.testing import CliRunner
@@ -125,7 +126,7 @@ def test_link_survives_a_restart_on_an_external_server_with_tls(own_server, tmp_
             with first.http.stream("GET", "/runs/r/steps/main/journal?follow=1") as stream:
                 first.process.terminate()
                 stream.read()  # would raise if it broke off
-            assert first.process.wait(20) == 0
+            assert first.process.wait() == 0
             assert token not in first.process.stdout.read()
         (kept,) = (tmp_path / ".agentbook").glob("token*")
         assert (kept.read_text(), kept.stat().st_mode & 0o777) == (token, 0o600)
@@ -134,7 +135,7 @@ def test_link_survives_a_restart_on_an_external_server_with_tls(own_server, tmp_
             address = f"https://127.0.0.1:{second.port}"
             assert second.link == f"{address}/#token={token}"
             run = httpx2.get(
-                f"{address}/runs/r?wait=30s", headers={"Authorization": f"Bearer {token}"}, timeout=40,
+                f"{address}/runs/r?wait=30s", headers={"Authorization": f"Bearer {token}"}, timeout=DEADLINE,
                 verify=ssl.create_default_context(cafile=tmp_path / "cert"), trust_env=False,
             )  # fmt: skip
             assert run.json()["output"] == second.process.pid

@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 
 import pytest
+from deadlines import DEADLINE
 from gateways import serve_command
 from processes import wait_until
 
@@ -45,7 +46,7 @@ def waiting(gateway, sizes=(), flow=writer):
 
 
 def opened(stack, gateway, path, last="", *, slow=False):
-    connection = stack.enter_context(closing(HTTPConnection("127.0.0.1", gateway.port, timeout=50)))
+    connection = stack.enter_context(closing(HTTPConnection("127.0.0.1", gateway.port, timeout=DEADLINE)))
     connection.connect()
     if slow:
         connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 128 * 1024)
@@ -114,7 +115,7 @@ def test_stalled_reader_blocks_neither_others_nor_shutdown(gateway):
         assert [len(each["data"]["value"]) - 1 for each in got if each["data"].get("kind") == "step.value"] == sizes
         assert parsed(late.read()) == got
         served.process.terminate()
-        served.process.wait(20)
+        served.process.wait()
         assert parsed(watching.read())[-1]["data"].get("kind") == "paused", "no `end`: its reader is to come back"
 
 

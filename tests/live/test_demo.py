@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 import pytest
+from deadlines import DEADLINE
 from processes import naming, wait_until
 from repetitions import EXHAUSTIVE, nightly
 
@@ -39,7 +40,11 @@ def demo(tmp_path, *arguments, code="from agentbook.cli import main; main()"):
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "TMPDIR": str(tmp_path / "tmp"), "COLUMNS": "200"}
     begun = time.monotonic()
     done = subprocess.run(
-        [sys.executable, "-c", code, "demo", *arguments], env=environment, capture_output=True, text=True, timeout=55
+        [sys.executable, "-c", code, "demo", *arguments],
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE,
     )
     assert "Traceback" not in done.stderr
     return done.returncode, done.stdout + done.stderr, time.monotonic() - begun
@@ -47,7 +52,7 @@ def demo(tmp_path, *arguments, code="from agentbook.cli import main; main()"):
 
 def nothing_left(tmp_path):
     """Assert that the demo left no process or file behind."""
-    wait_until(lambda: naming(tmp_path) == [], 10)
+    wait_until(lambda: naming(tmp_path) == [])
     assert list((tmp_path / "tmp").iterdir()) == []
 
 

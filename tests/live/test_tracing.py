@@ -4,6 +4,7 @@ import asyncio
 import threading
 
 import pytest
+from deadlines import DEADLINE
 from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -76,7 +77,7 @@ def test_steps_with_a_role_have_the_spans_of_an_agents_calls(book, spans):
         await run.step("ask", model_step(lambda: {"usage": {"prompt_tokens": 7}}, "openai:gpt-5"), replay="safe")
         await run.step("c1", tool_step(lambda: "paid", "pay"))
 
-    book.start(own, None).wait(20)
+    book.start(own, None).wait()
     found = {span.name: span.attributes for span in spans()}
     assert {"chat gpt-5", "execute_tool pay"} <= found.keys()
     assert found["chat gpt-5"]["gen_ai.usage.input_tokens"] == 7
@@ -86,7 +87,7 @@ def test_spans_of_a_run_form_one_tree(book, spans):
     agent = Agent("clerk", model=ScriptedModel([[ToolCall("look"), ToolCall("read")], "done"]), tools=[look, read])
     with trace.get_tracer("mine").start_as_current_span("request"):
         run = book.start(agent, "hi", run_id="r")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     wait_until(lambda: len(named(spans(), "invoke_agent clerk")) == 2)
     found = {span.name: span for span in spans()}
     assert len({span.context.trace_id for span in spans()}) == 1
@@ -105,7 +106,7 @@ def test_spans_of_a_run_form_one_tree(book, spans):
 
 def test_every_event_of_a_run_carries_its_trace(book, spans):
     run = book.start(Agent("clerk", model=ScriptedModel(["done"])), "hi", run_id="r")
-    run.wait(20)
+    run.wait()
 
     async def history():
         subject = book.connection.names.history("r")
@@ -128,7 +129,7 @@ def test_replayed_call_is_an_event_not_a_span(book, spans):
         await journal.tool(ToolCall("look"), "safe", lambda call: look())
         await (ctx.pause(0.1) if ctx.woken is None else ctx.complete())
 
-    book.start(pausing).wait(20)
+    book.start(pausing).wait()
     wait_until(lambda: len(named(spans(), "process pausing")) == 2)
     assert len(named(spans(), "execute_tool look")) == 1
     events = [event for span in named(spans(), "process pausing") for event in span.events]
@@ -137,7 +138,7 @@ def test_replayed_call_is_an_event_not_a_span(book, spans):
 
 def test_turn_span_records_holder_and_outcome(book, spans):
     run = book.start(Agent("clerk", model=ScriptedModel(["done"])), "hi", run_id="r")
-    run.wait(20)
+    run.wait()
     wait_until(lambda: named(spans(), "invoke_agent clerk"))
     (turn,) = named(spans(), "invoke_agent clerk")
     (claim,) = [record for record in run.journal() if record.kind == "claim"]
@@ -161,7 +162,7 @@ def test_cancelled_turn_is_recorded_without_error_status(book, spans):
         await asyncio.Event().wait()
 
     run = book.start(endless)
-    assert started.wait(20)
+    assert started.wait(DEADLINE)
     run.cancel()
     wait_until(lambda: named(spans(), "process endless"))
     (turn,) = named(spans(), "process endless")
@@ -180,7 +181,7 @@ def test_untraced_run_does_not_join_the_trace_that_opened_its_book(new_book, exp
     finally:
         trace._TRACER_PROVIDER = provider
     exporter.clear()
-    run.wait(20)
+    run.wait()
     wait_until(lambda: named(exporter.get_finished_spans(), "process waiting"))
     assert [span.parent for span in exporter.get_finished_spans()] == [None]
 
@@ -207,7 +208,7 @@ def test_failure_message_is_redacted(book, spans):
         else:
             await ctx.complete()
 
-    book.start(fails).wait(20)
+    book.start(fails).wait()
     wait_until(lambda: len(named(spans(), "process fails")) == 2)
     (broken, *_) = named(spans(), "execute_tool broken")
     assert broken.status.description == "«redacted: PASSWORD» is wrong"
@@ -233,9 +234,9 @@ def test_unknown_outcome_is_an_event_of_the_successors_turn(book, spans):
         await ctx.complete(outcome.source)
 
     run = book.start(cut, run_id="r")
-    assert began.wait(20)
+    assert began.wait(DEADLINE)
     book.attach("r", force=True)
-    assert run.wait(20) == "interrupted"
+    assert run.wait() == "interrupted"
     wait_until(lambda: len(named(spans(), "process cut")) == 2)
     turns = {span.attributes["agentbook.outcome"]: span for span in named(spans(), "process cut")}
     assert [event.name for event in turns["step.completed"].events] == ["agentbook.interrupted"]
@@ -248,7 +249,7 @@ def test_named_step_that_ran_has_a_span_and_a_replayed_one_an_event(book, spans)
         assert await plain.step("look", look_up) == "seen"
         await (ctx.pause(0.1) if ctx.woken is None else ctx.complete())
 
-    book.start(stepping).wait(20)
+    book.start(stepping).wait()
     wait_until(lambda: len(named(spans(), "process stepping")) == 2)
     (step,) = named(spans(), "step look")
     (inner,) = named(spans(), "in the step")
@@ -266,7 +267,7 @@ def test_request_span_records_token_usage(book, spans):
     async def thrifty(request):
         return ModelReply(text="done", usage={"input_tokens": 12, "output_tokens": 3})
 
-    book.start(Agent("clerk", model=thrifty), "hi").wait(20)
+    book.start(Agent("clerk", model=thrifty), "hi").wait()
     (chat,) = named(spans(), "chat thrifty")
     counts = (chat.attributes["gen_ai.usage.input_tokens"], chat.attributes["gen_ai.usage.output_tokens"])
     assert counts == (12, 3)
@@ -284,7 +285,7 @@ def test_turn_halted_by_a_bug_is_an_error_and_a_pause(book, spans):
 
     run = book.start(drifting)
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     wait_until(lambda: len(named(spans(), "process drifting")) == 2)
     drifted = named(spans(), "process drifting")[1]
     assert drifted.attributes["error.type"] == "ReplayMismatch"
@@ -304,10 +305,10 @@ def test_resolving_a_halted_call_continues_the_runs_trace(book, spans):
 
     run = book.start(halting, run_id="r")
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait()
     assert halted.value.halt is not None
     run.resolve(halted.value.halt.subject, value="it happened", min_age=0)
-    assert run.wait(20) == "it happened"
+    assert run.wait() == "it happened"
 
     async def history():
         subject = book.connection.names.history("r")
@@ -334,6 +335,6 @@ def test_named_step_that_fails_is_an_error(book, spans):
             await (await ctx.workflow()).step("walk", stumble, replay="safe")
         await ctx.complete()
 
-    book.start(stumbling).wait(20)
+    book.start(stumbling).wait()
     (step,) = named(spans(), "step walk")
     assert (step.attributes["error.type"], step.status.description) == ("ValueError", "a stone")

@@ -67,7 +67,7 @@ def kernel(tmp_path_factory, ipykernel):
     environment = path_of(ipykernel, tmp_path_factory.mktemp("ipykernel"))
     kernel = Kernel(tmp_path_factory.mktemp("kernel"), **environment).start()
     try:
-        cell = kernel.execute(SETUP, 60)
+        cell = kernel.execute(SETUP)
         assert not cell.errors, cell.errors[0]
         yield kernel
     finally:

@@ -27,7 +27,7 @@ async def wait_for(gate):
 
 
 def set_up(kernel, setup_cell):
-    kernel.execute(setup_cell, 60)
+    kernel.execute(setup_cell)
     cell = kernel.execute(CELL)
     assert not cell.errors, cell.errors[0]
 
@@ -101,6 +101,7 @@ CAUGHT = WAYS | {
 }
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("way", CAUGHT)
 def test_a_cell_that_catches_the_interrupt_starts_no_fallback(kernel, ledger, setup_cell, way):
     set_up(kernel, setup_cell)
@@ -143,7 +144,6 @@ def test_interrupt_waits_for_an_unsafe_pydantic_ai_tool(kernel, ledger):
     kernel.execute(
         "import agentbook, pydantic_ai\nshop = pydantic_ai.Agent('test', name='shop')\n"
         f"@shop.tool_plain\nasync def ship():\n    return await wait_for('shipped')\n{CELL}",
-        120,
     )
     ask = "print((await shop.run('go', capabilities=[agentbook.Durable('shop')])).output)"
     cell = kernel.begin(ask)

@@ -82,7 +82,7 @@ counter = Agent("counter", model=ScriptedModel([ToolCall("count_them", {}), ende
 @pytest.fixture(scope="module")
 def talk(kernel):
     """The kernel, with the agents of these tests."""
-    cell = kernel.execute(AGENTS, 60)
+    cell = kernel.execute(AGENTS)
     assert not cell.errors, cell.errors[0]
     return kernel
 

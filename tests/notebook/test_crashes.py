@@ -100,7 +100,7 @@ def test_armed_kernel_dies_and_a_new_one_resumes_the_run(kernel, ledger, setup_c
     assert ledger.count("pay") == paid
     kernel.stop()
     kernel.start()
-    kernel.execute(setup_cell, 60)
+    kernel.execute(setup_cell)
     kernel.open_gate("selfmade")
     assert kernel.execute("%%turn holder --run selfmade --wait\nselfmade").result["text/plain"] == "'done'"
     # The unsafe call never started, but the journal cannot tell, so it is not started now.

@@ -86,7 +86,7 @@ def test_token_counts_include_sub_agents(kernel, shown):
 
 def test_more_runs_than_a_page_holds_are_counted_and_shown_when_asked_for(kernel, shown):
     before = ask(kernel, shown.dashboard, type="snapshot")["dashboard"]
-    cell = kernel.execute("for n in range(40):\n    book.start(greeter, 'hi', run_id=f'many-{n}')", 60)
+    cell = kernel.execute("for n in range(40):\n    book.start(greeter, 'hi', run_id=f'many-{n}')")
     assert not cell.errors, cell.errors[0]
     kernel.until(lambda: more(kernel, shown.dashboard) >= 40 + len(before["lines"]) - 25)
     snapshot = ask(kernel, shown.dashboard, type="snapshot")["dashboard"]

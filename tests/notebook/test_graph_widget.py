@@ -133,7 +133,7 @@ def test_each_view_reports_a_server_outage_until_it_ends(kernel):
     finally:
         os.kill(int(supervisor), signal.SIGCONT)
     for comm in (shown, board, graph):
-        kernel.until(lambda comm=comm: not gone(kernel, comm), 40)
+        kernel.until(lambda comm=comm: not gone(kernel, comm))
     kernel.open_gate("outlives")
     assert kernel.value("await run") == "'done'"
     kernel.until(lambda: told(kernel, graph, "graph")[-1]["head"]["status"] == "completed")

@@ -9,6 +9,7 @@ pytestmark = pytest.mark.live
 TURN = "%%turn holder --run order --wait\norder"
 
 
+@pytest.mark.rule("a-kernel-restart-is-survived")
 def test_new_kernel_resumes_the_run_of_a_killed_one(kernel, ledger, setup_cell):
     kernel.begin(TURN)
     # Second turn: the payment is recorded, and the next tool is in flight.
@@ -17,7 +18,7 @@ def test_new_kernel_resumes_the_run_of_a_killed_one(kernel, ledger, setup_cell):
     kernel.stop()
 
     kernel.start()
-    kernel.execute(setup_cell, 60)
+    kernel.execute(setup_cell)
     cell = kernel.begin(TURN)
     kernel.until(lambda: ledger.count("hold") == 2)
     kernel.open_gate("order")
@@ -39,10 +40,11 @@ def first(ledger):
     return ledger.entries()[0].pid
 
 
+@pytest.mark.rule("a-kernel-restart-is-survived")
 def test_the_finished_cell_run_again_answers_and_runs_nothing(kernel, ledger, setup_cell):
     before = ledger.starts()
     kernel.stop()
     kernel.start()
-    kernel.execute(setup_cell, 60)
+    kernel.execute(setup_cell)
     assert kernel.execute(TURN).result["text/plain"] == "'done'"
     assert ledger.starts() == before

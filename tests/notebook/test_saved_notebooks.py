@@ -13,7 +13,6 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.live
-@pytest.mark.timeout(120)
 def test_a_notebook_is_executed_by_nbconvert_too(tmp_path):
     """Scheduled jobs and `make notebooks-update` execute notebooks this way."""
     command = [sys.executable, "-m", "nbconvert", "--to", "notebook", "--execute", "--output-dir", str(tmp_path)]

@@ -18,7 +18,7 @@ talker = Agent("talker", model=echo)
 
 
 def ran(kernel, code, **metadata):
-    cell = kernel.execute(code, 60, **metadata)
+    cell = kernel.execute(code, **metadata)
     assert not cell.errors, cell.errors[0]
     return cell
 
@@ -171,7 +171,7 @@ def test_crashed_cell_resumes_but_leaves_a_later_cells_message_alone(kernel, led
 def test_a_cell_whose_agent_was_renamed_pays_again_only_if_asked(kernel, ledger):
     def cell(name, options=""):
         ran(kernel, f"payer = Agent({name!r}, model=holder.model, tools=holder.tools)")
-        kernel.execute(f"%%turn payer --wait {options}\nrenamed", 60, cellId="a")
+        kernel.execute(f"%%turn payer --wait {options}\nrenamed", cellId="a")
         return ledger.count("pay") - before
 
     before = ledger.count("pay")
@@ -179,47 +179,51 @@ def test_a_cell_whose_agent_was_renamed_pays_again_only_if_asked(kernel, ledger)
     assert [cell("old"), cell("new"), cell("new", "--again"), cell("new")] == [1, 1, 2, 2]
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_cell_whose_run_was_purged_does_not_pay_again_with_a_renamed_agent(kernel, ledger):
     before = ledger.count("pay")
     kernel.open_gate("purged")
     ran(kernel, "%%turn holder --wait -o run\npurged", cellId="a")
     ran(kernel, "run.book.purge(run.id)\npayer = Agent('new', model=holder.model, tools=holder.tools)")
-    kernel.execute("%%turn payer --wait\npurged", 60, cellId="a")
+    kernel.execute("%%turn payer --wait\npurged", cellId="a")
     assert ledger.count("pay") - before == 1
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_renamed_agent_does_not_start_beside_its_cells_running_run(kernel):
     ran(kernel, "import asyncio\nasync def think(request): await asyncio.Event().wait()")
     ran(kernel, "thinker = Agent('old', model=think, tools=holder.tools)")
     ran(kernel, "%%turn thinker -o run\nthinking", cellId="a")
     ran(kernel, "thinker = Agent('new', model=think, tools=holder.tools)")
-    refusal = kernel.execute("%%turn thinker\nthinking", 60, cellId="a").text
+    refusal = kernel.execute("%%turn thinker\nthinking", cellId="a").text
     ran(kernel, "run.cancel()")
     assert "may make unsafe calls" in refusal
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_cell_does_not_resume_its_first_agent_after_another_has_paid(kernel, ledger):
     before = ledger.count("pay")
     kernel.open_gate("there and back")
     ran(kernel, "async def down(request): raise ValueError('down')")
     ran(kernel, "big = Agent('big', model=down, tools=holder.tools)")
-    kernel.execute("%%turn big --wait\nthere and back", 60, cellId="a")
+    kernel.execute("%%turn big --wait\nthere and back", cellId="a")
     ran(kernel, "%%turn holder --wait\nthere and back", cellId="a")
     ran(kernel, "big = Agent('big', model=holder.model, tools=holder.tools)")
-    kernel.execute("%%turn big --wait\nthere and back", 60, cellId="a")
+    kernel.execute("%%turn big --wait\nthere and back", cellId="a")
     assert ledger.count("pay") - before == 1
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_cell_without_an_id_pays_again_only_if_asked(kernel, ledger):
     def cell(options=""):
-        kernel.execute(f"%%turn holder --wait -o run {options}\nunidentified", 60)
+        kernel.execute(f"%%turn holder --wait -o run {options}\nunidentified")
         return ledger.count("pay") - before
 
     before = ledger.count("pay")
     kernel.open_gate("unidentified")
     assert [cell(), cell()] == [1, 1]
     first = kernel.value("run.id").strip("'")
-    assert f"--run {first}" in kernel.execute("%%turn holder\nunidentified", 60).text
+    assert f"--run {first}" in kernel.execute("%%turn holder\nunidentified").text
     assert [cell(f"--run {first}"), cell("--again")] == [1, 2]
 
 
@@ -241,7 +245,6 @@ def test_child_that_cannot_start_reports_the_reason(kernel):
 
 
 @pytest.mark.crash
-@pytest.mark.timeout(180)
 def test_run_never_executes_another_notebooks_code_despite_kernel_kills(tmp_path):
     storm(tmp_path, runs=6, kills=1, seed=1)
 

@@ -37,8 +37,8 @@ def colab(tmp_path_factory):
     kernel = Kernel(folder, python).start()
     try:
         kernel.execute(f"import sys; sys.path.remove({str(ROOT)!r})")
-        kernel.execute(f"%pip install {' '.join(quickly)} '{build(ROOT, 'wheel', folder / 'dist')}[notebook]'", 200)
-        kernel.execute("%load_ext agentbook", 60)
+        kernel.execute(f"%pip install {' '.join(quickly)} '{build(ROOT, 'wheel', folder / 'dist')}[notebook]'")
+        kernel.execute("%load_ext agentbook")
         yield kernel, before, installed(venv)
     finally:
         kernel.stop()
@@ -58,7 +58,7 @@ def test_the_first_notebook_runs_without_a_restart_and_its_widgets_answer(colab)
     cells = nbformat.read(ROOT / "notebooks" / "01_first_agent.ipynb", as_version=4).cells
     widgets = []
     for source in [cell.source for cell in cells if cell.cell_type == "code"]:
-        cell = kernel.execute(source, 60)
+        cell = kernel.execute(source)
         assert kernel.reply(cell.message, 0)["status"] == "ok", (source, cell.errors, cell.text)
         widgets += [each["data"][WIDGET]["model_id"] for each in cell.displays if WIDGET in each["data"]]
     kernel.send(widgets[0], {"type": "snapshot", "id": "view"})

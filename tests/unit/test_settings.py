@@ -19,6 +19,7 @@ def test_dir_accepts_a_string() -> None:
     assert Settings(dir="elsewhere").dir == Path("elsewhere")
 
 
+@pytest.mark.rule("a-power-cut-loses-nothing")
 def test_default_durability_is_disk() -> None:
     assert Settings().durability == "disk"
 

@@ -14,6 +14,7 @@ import pytest
 from agent_hosts import AGENT_HOSTS, TOKENS, HostedTool
 from agents import checkout
 from crash.side_by_side import beginning, cell
+from deadlines import DEADLINE
 from library_loops import LOOPS, SLOW_IMPORTS
 from processes import wait_until
 from repetitions import EXHAUSTIVE
@@ -112,7 +113,7 @@ def approval(run):
 
 def halt(run):
     with pytest.raises(RunHalted) as halted:
-        run.wait(30)
+        run.wait(DEADLINE)
     return halted.value
 
 
@@ -184,7 +185,7 @@ def test_after_a_kill_only_unrecorded_safe_work_is_repeated(place, name, fault):
                     run.approve(item.subject)
             return is_over()
 
-        wait_until(attend, 60)
+        wait_until(attend)
 
     with place.book(engine=False) as reader:
         reader.service.call(reader._start, first_snapshot(agent, "r", str(ledger), book=reader.id))
@@ -194,12 +195,12 @@ def test_after_a_kill_only_unrecorded_safe_work_is_repeated(place, name, fault):
             run.steer(steer)
         with crashlab.holder(f"agents.checkout:{name}", settings=place.settings, fault=fault) as victim:
             approve_until(run, lambda: victim.state != "running" or run.info.ended)
-            assert victim.wait(10) == system.KILLED
+            assert victim.wait(DEADLINE) == system.KILLED
         with place.book() as successor:
             successor.register(agent)
             approve_until(run, lambda: run.status == "completed")
         outcome, payments, repeated = KILLS[fault]
-        assert sorted(json.loads(run.wait(30))) == sorted([*steers, "done", outcome])
+        assert sorted(json.loads(run.wait(DEADLINE))) == sorted([*steers, "done", outcome])
         expected = ["request 1", "look", "request 2", *["pay"] * payments, "request 3", *filter(None, [repeated])]
         assert Counter(ledger.read_text().splitlines()) == Counter(expected)
         assert sum(record.kind == "question" for record in run.journal()) == 1
@@ -211,7 +212,7 @@ def test_after_a_kill_only_unrecorded_safe_work_is_repeated(place, name, fault):
 def test_the_same_id_gives_the_same_answer_without_any_work(book, host):
     shop = Shop([1], [2])
     agent = shop.agent(host)
-    assert [book.start(agent, "Pay.", run_id="r").wait(30) for _ in range(2)] == ["done done"] * 2
+    assert [book.start(agent, "Pay.", run_id="r").wait() for _ in range(2)] == ["done done"] * 2
     assert (shop.paid, len(shop.requests)) == ([1, 2], 3)
     assert [each.content for each in shop.requests[-1]] == ["Pay.", "receipt 1", "receipt 2"]
     total = book.get("r").costs().total
@@ -220,15 +221,15 @@ def test_the_same_id_gives_the_same_answer_without_any_work(book, host):
 
 def test_equal_calls_are_different_calls_with_different_keys(book, host):
     shop = Shop([1, 1], [1])
-    assert book.start(shop.agent(host), "Pay.").wait(30) == "done done done"
+    assert book.start(shop.agent(host), "Pay.").wait() == "done done done"
     assert len(set(shop.keys)) == 3
 
 
 def test_a_result_of_other_code_comes_with_a_warning(book, host):
     shop = Shop([1])
-    book.start(shop.agent(host, instructions="Be kind."), "Pay.", run_id="r").wait(30)
+    book.start(shop.agent(host, instructions="Be kind."), "Pay.", run_id="r").wait()
     with pytest.warns(AgentbookWarning, match="instructions|function"):  # a `FunctionAgent` is known by its function
-        assert book.start(shop.agent(host, instructions="Be brief."), "Pay.", run_id="r").wait(30) == "done"
+        assert book.start(shop.agent(host, instructions="Be brief."), "Pay.", run_id="r").wait() == "done"
     assert shop.paid == [1]
 
 
@@ -240,16 +241,16 @@ def test_a_failed_request_is_sent_again_and_the_payment_before_it_is_not(book, h
     if how != "policy":
         halt(run)
         getattr(run, how)()
-    assert (run.wait(30), shop.paid, len(shop.requests)) == ("done", [1], 3)
+    assert (run.wait(), shop.paid, len(shop.requests)) == ("done", [1], 3)
 
 
 def test_an_unsafe_call_that_raised_is_reported_and_not_started_again(book, host):
     shop = Shop([1], errors={1: ValueError("no such account")})
     run = book.start(shop.agent(host), "Pay.")
     with suppress(RunHalted):  # most libraries let the error end their loop
-        run.wait(30)
+        run.wait()
     run.resume()
-    assert (run.wait(30), shop.paid) == ("failed", [1])
+    assert (run.wait(), shop.paid) == ("failed", [1])
     assert "no such account" in shop.requests[-1][-1].content
 
 
@@ -258,10 +259,10 @@ def test_closing_the_book_lets_an_unsafe_call_finish(new_book, host):
     agent = shop.agent(host)
     shop.may_return.clear()
     first.start(agent, "Pay.", run_id="r")
-    assert shop.paying.wait(30)
+    assert shop.paying.wait(DEADLINE)
     threading.Timer(0.2, shop.may_return.set).start()
     first.close()
-    assert (new_book().start(agent, "Pay.", run_id="r").wait(30), shop.paid) == ("done", [1])
+    assert (new_book().start(agent, "Pay.", run_id="r").wait(), shop.paid) == ("done", [1])
 
 
 def test_a_saga_lists_the_calls_of_its_agent_as_uncompensated(book, host):
@@ -274,7 +275,7 @@ def test_a_saga_lists_the_calls_of_its_agent_as_uncompensated(book, host):
             raise ValueError("the hotel is full")
 
     with pytest.raises(SagaAborted) as aborted:
-        book.start(trip, None).wait(30)
+        book.start(trip, None).wait()
     assert (len(aborted.value.uncompensated), aborted.value.compensated) == (1, ())
 
 
@@ -290,7 +291,7 @@ def test_a_call_runs_only_after_its_approval_and_a_denial_reaches_the_model(new_
     run.approve(first.subject)
     wait_until(lambda: [each for each in run.pending(0) if each.subject != first.subject])
     run.deny(approval(run).subject, reason="too expensive")
-    assert (run.wait(30), shop.paid, len(shop.requests)) == ("done denied", [1], 3)
+    assert (run.wait(), shop.paid, len(shop.requests)) == ("done denied", [1], 3)
     assert "too expensive" in shop.requests[-1][-1].content
 
 
@@ -301,7 +302,7 @@ def test_an_approval_shows_every_argument_and_covers_one_call(book, host):
     for item in run.pending():
         assert item.prompt.count("Dear Sir") == 2000
         (run.approve if "to-bob" in item.prompt else run.deny)(item.subject)
-    assert (run.wait(30), shop.paid) == ("denied done", ["to-bob"])
+    assert (run.wait(), shop.paid) == ("denied done", ["to-bob"])
 
 
 def test_a_cancelled_run_does_not_make_the_call_that_waited(book, host):
@@ -322,12 +323,12 @@ def test_a_steer_reaches_the_next_request_and_a_follow_up_the_one_after_the_answ
     shop = Shop([1], [2])
     shop.may_return.clear()
     run = book.start(shop.agent(host), "Pay.")
-    assert shop.paying.wait(30)
+    assert shop.paying.wait(DEADLINE)
     run.follow_up("thanks")
     run.steer("hurry")
     assert run.withdraw(run.steer("never mind").request_id)
     shop.may_return.set()
-    assert (run.wait(30), shop.paid) == ("done hurry done thanks", [1, 2])
+    assert (run.wait(), shop.paid) == ("done hurry done thanks", [1, 2])
     assert [len(each) for each in shop.requests] == [1, 3, 4, 5]
 
 
@@ -341,7 +342,7 @@ def test_a_steer_is_read_once_although_the_request_that_read_it_failed(book, hos
     run.approve(item.subject)
     halt(run)
     run.retry()
-    assert (run.wait(30), shop.paid) == ("done hurry", [1])
+    assert (run.wait(), shop.paid) == ("done hurry", [1])
 
 
 @steering
@@ -349,10 +350,10 @@ def test_a_conversation_continues_in_another_process_with_its_history(new_book, 
     shop = Shop([1])
     agent = shop.agent(host)
     with new_book() as first:
-        assert first.start(agent, "Pay.", run_id="r", conversation=True).wait(30) == "done"
+        assert first.start(agent, "Pay.", run_id="r", conversation=True).wait() == "done"
     run = new_book().start(agent, "Pay.", run_id="r", conversation=True)
     run.follow_up("thanks")
-    assert (run.wait(30), shop.paid, len(shop.requests)) == ("done thanks", [1], 3)
+    assert (run.wait(), shop.paid, len(shop.requests)) == ("done thanks", [1], 3)
 
 
 # Budgets
@@ -368,7 +369,7 @@ def test_a_limit_halts_the_run_before_the_next_request_until_it_is_raised(book, 
     run.resume()
     assert (type(halt(run)), shop.paid, len(shop.requests)) == (LimitReached, [1, 2], 2)
     run.resume(**{limit: 2 * value})
-    assert (run.wait(30), shop.paid, len(shop.requests)) == ("done done", [1, 2], 3)
+    assert (run.wait(), shop.paid, len(shop.requests)) == ("done done", [1, 2], 3)
 
 
 def boss(agent, delegations=1, **options):
@@ -385,7 +386,7 @@ def test_a_sub_agent_spends_the_budget_of_its_parent(book, host):
     assert isinstance(halt(run), LimitReached)
     assert len(shop.requests) == 1
     run.resume(max_model_calls=4)
-    assert (run.wait(30), shop.paid, len(shop.requests)) == ("done", [1], 2)
+    assert (run.wait(), shop.paid, len(shop.requests)) == ("done", [1], 2)
 
 
 # Unknown outcomes
@@ -398,7 +399,7 @@ def test_a_call_after_an_unknown_one_needs_an_approval_that_shows_it(book, host,
     item = approval(run)
     assert (shop.paid, "first" in item.prompt, "again" in item.prompt) == (["first", "beside"], True, True)
     (run.approve if approved else run.deny)(item.subject)
-    assert run.wait(30) == f"unknown done {'done' if approved else 'denied'}"
+    assert run.wait() == f"unknown done {'done' if approved else 'denied'}"
     assert shop.paid == ["first", "beside", *["again"] * approved]
 
 
@@ -406,21 +407,21 @@ def test_other_tools_need_no_approval_after_an_unknown_call(book, host):
     shop = Shop([1], [("look", {"order": "looked"})], [("wire", {"order": 2})], errors={1: TimeoutError()})
     tools = [HostedTool("look", shop.pay, "safe"), HostedTool("wire", shop.pay)]
     run = book.start(shop.agent(host, tools), "Pay.")
-    assert (run.wait(30), shop.paid) == ("unknown done done", [1, "looked", 2])
+    assert (run.wait(), shop.paid) == ("unknown done done", [1, "looked", 2])
 
 
 @pytest.mark.parametrize(("policy", "answer", "paid"), [("refuse", "denied", [1]), ("tell_model", "done", [1, 1])])
 def test_a_policy_decides_about_a_repetition_without_waiting(book, host, policy, answer, paid):
     shop = Shop([1], [1], errors={1: TimeoutError()})
     run = book.start(shop.agent(host, policy={"on_unknown": policy}), "Pay.")
-    assert (run.wait(30), shop.paid) == (f"unknown {answer}", paid)
+    assert (run.wait(), shop.paid) == (f"unknown {answer}", paid)
 
 
 def test_a_new_sub_agent_cannot_repeat_the_unknown_call_of_an_earlier_one(book, host):
     shop = Shop([1], errors={1: TimeoutError()})
     run = book.start(boss(shop.agent(host), delegations=2), "Delegate.")
     run.deny(approval(run).subject)
-    assert (run.wait(30), shop.paid) == ("unknown, denied", [1])
+    assert (run.wait(), shop.paid) == ("unknown, denied", [1])
 
 
 @pytest.mark.parametrize(
@@ -435,7 +436,7 @@ def test_a_halted_call_cannot_be_retried_and_continues_as_it_is_resolved(book, h
     with pytest.raises(RunHalted):
         run.retry()
     run.resolve(subject, **resolution)
-    assert (run.wait(30), shop.keys) == (answer, shop.keys[:1] * payments)
+    assert (run.wait(), shop.keys) == (answer, shop.keys[:1] * payments)
 
 
 @pytest.mark.parametrize(
@@ -447,5 +448,5 @@ def test_a_reconciler_can_confirm_a_call_that_timed_out_but_not_rule_it_out(book
         return verdict
 
     shop, asked = Shop([1], errors={1: TimeoutError()}), []
-    assert book.start(shop.agent(host, policy={"reconcile": reconcile}), "Pay.").wait(30) == answer
+    assert book.start(shop.agent(host, policy={"reconcile": reconcile}), "Pay.").wait() == answer
     assert (asked, shop.paid) == ([({"given": {"order": 1}}, shop.keys[0])], [1])

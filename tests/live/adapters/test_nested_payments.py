@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from deadlines import DEADLINE
 from live.adapters.test_pydantic_ai_durable import Shop
 from live.durable.test_plain_python import asked, result_or_halt
 from live.durable.test_second_payments import outcome, reopened
@@ -60,7 +61,7 @@ class Checkout(Shop):
         if self.way.startswith("Durable"):
             await self.run(durable=Durable() if self.way == "Durable()" else Durable("card"))
         elif self.way == "start":
-            await asyncio.get_running_loop().run_in_executor(None, lambda: self.book.start(in_child).wait(20))
+            await asyncio.get_running_loop().run_in_executor(None, lambda: self.book.start(in_child).wait(DEADLINE))
         elif self.way == "map":
             await self.book.amap(in_child, [1], name="cards", progress=False)
         elif self.way == "block":
@@ -89,6 +90,7 @@ class Checkout(Shop):
             await self.by_invoice(run)
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("way", [*OTHER_RUNS, "synchronous"])
 async def test_a_cell_refuses_the_fallback_of_another_run_that_has_paid(book, new_book, way):
     shop = Checkout(book, way)
@@ -103,6 +105,7 @@ async def test_a_cell_refuses_the_fallback_of_another_run_that_has_paid(book, ne
     assert shop.paid == [5, "invoice"], "the cell has received the result, so this is no fallback"
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("way", OTHER_RUNS)
 @pytest.mark.parametrize(("fails", "paid"), [("before", ["invoice"]), ("after", [5])])
 def test_a_replayed_error_of_another_run_allows_a_fallback_only_if_nothing_was_paid(new_book, way, fails, paid):
@@ -122,6 +125,7 @@ def test_a_replayed_error_of_another_run_allows_a_fallback_only_if_nothing_was_p
     assert (isinstance(result_or_halt(run), RunHalted), shop.paid) == (fails == "after", paid)
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("way", [*OTHER_RUNS, "Durable()", "start", "map"])
 async def test_a_step_that_raises_after_a_nested_payment_has_an_unknown_outcome(book, way):
     shop = Checkout(book, way, fails=None)
@@ -147,10 +151,11 @@ def test_a_tool_that_raises_after_a_nested_payment_is_not_repeated(book):
         raise ValueError("no receipt")
 
     model = ScriptedModel([ToolCall("delegate", {}), ToolCall("delegate", {}), "done"])
-    book.start(Agent("clerk", model=model, tools=[delegate]), "Pay.").wait(20)
+    book.start(Agent("clerk", model=model, tools=[delegate]), "Pay.").wait()
     assert shop.paid == [5]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(("name", "paid"), [({}, [5]), ({"name": "clerk"}, [5, "invoice"])])
 async def test_only_a_name_shows_that_a_block_is_the_agent_that_has_failed(book, name, paid):
     shop = Checkout(book, "journaled")
@@ -166,6 +171,7 @@ async def test_only_a_name_shows_that_a_block_is_the_agent_that_has_failed(book,
     assert shop.paid == paid
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(("drops", "paid"), [(True, [5]), (False, [5, 5])])
 async def test_a_call_whose_result_a_history_processor_has_dropped_needs_an_approval(book, drops, paid):
     def shorten(messages):
@@ -177,6 +183,7 @@ async def test_a_call_whose_result_a_history_processor_has_dropped_needs_an_appr
     assert shop.paid == paid
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("kind", ["tool", "wrapped"])
 @pytest.mark.parametrize("in_thread", [False, True])
 async def test_a_cell_calls_an_unsafe_tool_only_where_the_call_is_recorded(book, kind, in_thread):
@@ -209,6 +216,7 @@ async def test_a_synchronous_block_is_refused_where_it_would_deadlock_the_book(b
             await run.step("pay", Checkout(book, "synchronous").by_card)
 
 
+@pytest.mark.rule("approvals-come-first")
 async def test_a_step_does_not_bypass_the_approval_of_a_tool(book):
     shop = Checkout(book, "", fails=None)
     with suppress(ConfigError):
@@ -300,6 +308,7 @@ class LostResponse(Checkout):
             assert self.way != "status" or other.status == "completed"
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(
     "way", [*OTHER_RUNS, "synchronous", "await", "wait", "status", "sub-agent", "map", "amap", "evaluate"]
 )
@@ -329,13 +338,13 @@ def test_a_workflow_continues_after_a_run_with_an_unknown_outcome_only_with_an_o
     run.resume()
     assert (type(result_or_halt(run)), shop.paid) == (RunHalted, [5])
     run.added("invoice")
-    assert (run.wait(20), shop.paid) == (None, [5, "invoice"])
+    assert (run.wait(), shop.paid) == (None, [5, "invoice"])
 
 
 @pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
 def test_another_librarys_agent_refuses_to_continue_the_run_of_an_agent(book, new_book):
     run = book.start(Agent("shop", model=ScriptedModel(["Hello."])), "Hi.", run_id="r", conversation=True)
-    run.wait(20)
+    run.wait()
     book.close()
     run = new_book().start((shop := Shop("pay")).agent, "Hi.", run_id="r", conversation=True)
     run.follow_up("Pay.")

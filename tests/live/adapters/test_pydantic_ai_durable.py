@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Annotated
 
 import pytest
+from deadlines import DEADLINE
 from fastmcp import FastMCP
 from mcp.shared.exceptions import ConnectionClosedError, RequestTimeoutError
 from pydantic import BaseModel, Field
@@ -123,6 +124,7 @@ class Receipt(BaseModel):
     cents: int
 
 
+@pytest.mark.rule("existing-agents-are-durable")
 async def test_a_typed_answer_completes_the_run_and_comes_again_without_any_work(book):
     shop = Shop("pay pay", "final_result", output_type=Receipt, name=None)
 
@@ -302,6 +304,7 @@ async def retry_after_timeout():
         raise ModelRetry("try again") from None
 
 
+@pytest.mark.rule("existing-agents-are-durable")
 @pytest.mark.parametrize(
     ("paying", "timeout"), [(no_answer, None), (unstorable, None), (Gate(), 0.01), (retry_after_timeout, None)]
 )
@@ -522,7 +525,7 @@ async def by_iter(agent):
 async def test_the_caller_reads_text_while_it_comes_and_a_recorded_one_whole(book, read):
     shop, pieces = Shop("pay"), []
     shop.talking = gate = Gate()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(DEADLINE):
         async for text in read(shop.agent):
             pieces.append(text)
             gate.opened.set()
@@ -552,7 +555,7 @@ async def test_who_watches_the_run_reads_text_while_it_comes_also_after_a_cut_ca
     shop.paying, shop.talking = cut, Gate()
     script = asyncio.create_task(shop.run(durable=Durable("order", stream=True)))
     await paying.reached.wait()
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(DEADLINE):
         async for event in book.get("order").stream():
             paying.opened.set()
             if event.kind == "token":
@@ -681,7 +684,7 @@ async def test_nobody_is_asked_to_approve_a_call_that_has_its_result(book):
     shop, careful = Shop("pay"), Shop("pay", tool={"requires_approval": True})
     with pytest.raises(UsageLimitExceeded):
         await shop.run(usage_limits=UsageLimits(request_limit=1))
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(DEADLINE):
         assert (await careful.run(), shop.paid, careful.paid) == ("go, paid", [5], [])
 
 

@@ -7,6 +7,7 @@ import uuid
 from dataclasses import dataclass, field
 
 import pytest
+from deadlines import DEADLINE
 from fastmcp import FastMCP
 from processes import wait_until
 from providers import script
@@ -237,7 +238,7 @@ def test_such_an_agent_counts_in_the_budget(book):
 
     agent = Agent(calling(), capabilities=[ProcessHistory(shorten)])
     with pytest.raises(RunHalted, match="spent 5,000"):
-        book.start(PydanticAgent(agent, budget=agentbook.Budget(max_tokens=1000)), "go").wait(30)
+        book.start(PydanticAgent(agent, budget=agentbook.Budget(max_tokens=1000)), "go").wait()
     assert agent.model.asked == []
 
 
@@ -328,9 +329,9 @@ def test_a_started_agent_halts_on_a_stream_that_ends_early_and_can_do_without_st
     answer, agent = script.Answer("Take two tablets only if the fever is high."), Agent("openai-chat:local")
     provider.say(script.Cut(answer, 2, politely=True))
     with pytest.raises(RunHalted, match="stream=False"):
-        book.start(agent, "go").wait(30)
+        book.start(agent, "go").wait()
     provider.say(answer)
-    assert book.start(PydanticAgent(agent, stream=False), "go").wait(30) == answer.text
+    assert book.start(PydanticAgent(agent, stream=False), "go").wait() == answer.text
 
 
 def test_a_started_agent_asks_for_a_whole_reply_if_the_stream_is_refused(book):
@@ -339,7 +340,7 @@ def test_a_started_agent_asks_for_a_whole_reply_if_the_stream_is_refused(book):
         yield
 
     model = FunctionModel(lambda *_: ModelResponse([TextPart("Hello.")]), stream_function=refuse)
-    assert book.start(Agent(model), "go").wait(30) == "Hello."
+    assert book.start(Agent(model), "go").wait() == "Hello."
 
 
 async def test_a_reply_that_made_the_loop_fail_is_requested_again(book, bank, paid):
@@ -441,7 +442,7 @@ def test_a_started_agent_does_not_truncate_a_document_in_a_tuple(book):
 
     export = Tool(lambda: ("Orders:", BinaryContent(b"1,2\n" * 500, media_type="text/csv")), name="export")
     agent = PydanticAgent(Agent(FunctionModel(reply), tools=[export]), max_result_characters=1000)
-    assert book.start(agent, "go").wait(30) == "[2000]"
+    assert book.start(agent, "go").wait() == "[2000]"
 
 
 def refuses_logs(messages, info):
@@ -461,18 +462,18 @@ def test_a_message_that_the_provider_refuses_can_be_withdrawn(book, ours, other_
 
     agent = agentbook.Agent("chat", model=model) if ours else Agent(FunctionModel(refuses_logs))
     chat = book.start(agent, "one", conversation=True)
-    chat.wait(30)
+    chat.wait()
     chat.follow_up("log", request_id="log")
     with pytest.raises(RunHalted, match=r"withdraw\('log'\)"):
-        chat.wait(30)
+        chat.wait()
     assert chat.withdraw("log")
     if not other_message:
         chat.resume()
-        assert chat.wait(30) == "one"
+        assert chat.wait() == "one"
     chat.follow_up("two", request_id="two")
     if other_message:
         chat.resume()
-    assert (chat.wait(30), chat.withdraw("two"), chat.check().violations) == ("one two", False, ())
+    assert (chat.wait(), chat.withdraw("two"), chat.check().violations) == ("one two", False, ())
 
 
 async def silent():
@@ -538,7 +539,7 @@ async def test_the_model_still_reads_what_it_was_told_after_the_call_is_resolved
     agent = Agent(calling("silent", "pay"), tools=[silent], toolsets=[bank])
     await crash(agent)
     book.get("order").resolve("silent-1.1", did_not_happen=True)
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(DEADLINE):
         assert ("Outcome unknown" in (await run(agent)).output, paid) == (True, [1])
     assert not book.get("order").check().violations
 
@@ -554,7 +555,7 @@ async def test_the_late_result_of_a_threaded_tool_resolves_its_halt(book, id_):
     released = threading.Event()
 
     def pay():
-        released.wait(20)
+        released.wait(DEADLINE)
         return "receipt"
 
     bank = FunctionToolset([pay], id=id_, timeout=0.2, metadata={"agentbook": {"on_unknown": "halt"}})

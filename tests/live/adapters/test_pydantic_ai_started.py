@@ -10,6 +10,7 @@ import pytest
 from agents import support
 from agents.ledger import Ledger
 from agents.support import Answer, calling, careful, pay, payer
+from deadlines import DEADLINE
 from openai import AsyncOpenAI
 from processes import environment, python
 from providers import script
@@ -43,7 +44,7 @@ def ledger(tmp_path, monkeypatch):
 
 def approval(run):
     with pytest.raises(agentbook.RunWaiting):
-        run.wait(30, until="pause")
+        run.wait(DEADLINE, until="pause")
     (asked,) = run.pending()
     assert (asked.kind, run.status) == ("approval", "waiting")
     return asked.subject
@@ -51,23 +52,24 @@ def approval(run):
 
 def test_a_started_agent_answers_once_with_its_type_under_the_name_of_its_variable(new_book, ledger):
     book = new_book()
-    assert [book.start(payer, "go", run_id="r").wait(30) for _ in range(2)] == [Answer("go | paid")] * 2
+    assert [book.start(payer, "go", run_id="r").wait() for _ in range(2)] == [Answer("go | paid")] * 2
     assert (book.get("r").info.type, ledger.count("pay"), ledger.count("model")) == ("payer", 1, 2)
 
 
 def test_its_input_is_any_value_or_the_librarys_own_content(new_book):
     book, echo = new_book(), Agent(calling())
-    assert book.start(echo, {"order": 42}).wait(30) == '{"order":42}'
-    assert "BinaryContent(data=b'%PDF'" in book.start(
-        echo, ["see", BinaryContent(b"%PDF", media_type="application/pdf")]
-    ).wait(30)
+    assert book.start(echo, {"order": 42}).wait() == '{"order":42}'
+    assert (
+        "BinaryContent(data=b'%PDF'"
+        in book.start(echo, ["see", BinaryContent(b"%PDF", media_type="application/pdf")]).wait()
+    )
 
 
 def test_a_conversation_keeps_its_history_and_replays_as_a_golden_run(new_book, ledger):
     run = new_book().start(payer, "go", conversation=True)
-    run.wait(30)
+    run.wait()
     run.follow_up("go")
-    assert run.wait(30).text.count("go | paid") == 2
+    assert run.wait().text.count("go | paid") == 2
     assert_replays(run, payer)
     assert ledger.count("pay") == 2
     with pytest.raises(AssertionError, match="diverged"):
@@ -83,7 +85,7 @@ def test_what_is_said_while_it_waits_for_an_approval_gets_an_answer_of_its_own(n
         run.follow_up(text)
         run.approve(asked)
     run.deny(approval(run), reason="enough")
-    assert run.wait(30).startswith("one | paid | two | paid | three | ")
+    assert run.wait().startswith("one | paid | two | paid | three | ")
     assert (ledger.count("pay"), ledger.count("model")) == (2, 6)
 
 
@@ -109,7 +111,7 @@ async def delegates(request):
 def test_below_another_run_it_is_approved_on_that_ones_handle(new_book, ledger, above, replayed):
     run = new_book(replay_waits=replayed).start(above, "go")
     run.approve(approval(run))
-    assert (run.wait(30), ledger.count("pay"), ledger.count("model")) == ("go | paid", 1, 2)
+    assert (run.wait(), ledger.count("pay"), ledger.count("model")) == ("go | paid", 1, 2)
 
 
 @pytest.mark.anyio
@@ -124,7 +126,7 @@ async def test_a_cell_asks_it_once(new_book, ledger):
 def test_an_agent_that_was_made_with_durable_is_recorded_once(new_book):
     made = [Agent(calling("pay"), tools=[pay], capabilities=own) for own in ([], [Durable(replay="safe")])]
     runs = [new_book().start(each, "go") for each in made]
-    assert [run.wait(30) for run in runs] == ["go | paid"] * 2
+    assert [run.wait() for run in runs] == ["go | paid"] * 2
     assert len(runs[0].journal()) == len(runs[1].journal())
     assert [sum(record.kind == "step.started" for record in run.journal()) for run in runs] == [0, 1]
     assert [PydanticAgent(each).replays for each in made] == [{"pay": "unsafe"}, {"pay": "safe"}]
@@ -200,7 +202,7 @@ def test_a_saga_above_it_names_the_calls_that_it_cannot_undo(new_book):
     model = agentbook.ScriptedModel([agentbook.ToolCall("ask", {"input": "go"}), agentbook.ToolCall("fail", {})])
     boss = agentbook.Agent("boss", model=model, tools=[sub_agent("ask", "Ask.", payer), fail])
     with pytest.raises(agentbook.SagaAborted, match=r"not compensated: payer/pay-1\.1$"):
-        new_book().start(boss, "go", saga=True).wait(30)
+        new_book().start(boss, "go", saga=True).wait()
 
 
 def test_a_worker_takes_over_after_a_kill_and_makes_the_deps_anew(new_book, ledger):
@@ -208,8 +210,8 @@ def test_a_worker_takes_over_after_a_kill_and_makes_the_deps_anew(new_book, ledg
     with crashlab.holder(
         support.for_customers, engine=False, fault="after_result:pay", start="r", input=given
     ) as first:
-        first.wait(60)
+        first.wait()
     command = "import runpy; runpy.run_module('agentbook', run_name='__main__')", "worker", "agents.support"
     with python(*command, env=environment(book.settings), cwd=Path(__file__).parents[2]):
-        assert book.get("r").wait(60) == "go | paid | customer 7"
+        assert book.get("r").wait() == "go | paid | customer 7"
     assert (ledger.count("pay"), ledger.count("model")) == (1, 3)

@@ -121,13 +121,13 @@ def test_a_denied_call_is_shown_as_a_call(book):
     run = book.start(pydantic_ai.Agent(TestModel(), tools=[pydantic_ai.Tool(find, requires_approval=True)]), "go")
     wait_until(run.pending)
     run.deny(run.pending()[0].subject, by="Ann")
-    run.wait(20)
+    run.wait()
     assert [(each.call, each.error) for each in run.chat.entries if each.call] == [("find(0)", "Denied: Ann denied it")]
 
 
 def test_a_conversation_shows_each_message_and_each_typed_answer_once(book):
     run = book.start(pydantic_ai.Agent(TestModel(), name="counter", output_type=int), "one", conversation=True)
-    run.wait(20)
+    run.wait()
     run.follow_up("two")
-    run.wait(20)
+    run.wait()
     assert [each.text for each in run.chat.entries] == ["one", "0", "two", "0"]

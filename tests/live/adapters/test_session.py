@@ -8,6 +8,7 @@ from contextlib import suppress
 import anthropic
 import openai
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 from providers import script
 
@@ -45,7 +46,7 @@ def test_a_synchronous_caller_does_each_piece_of_work_once(book):
     done = []
     assert synchronous_loop(done, crash=True) == synchronous_loop(done) == ["paid", "paid"]
     run = book.get("order")
-    assert (sorted(done), run.wait(10), run.check().violations) == (["model", "pay-1.1", "pay-1.2"], ["paid"] * 2, ())
+    assert (sorted(done), run.wait(), run.check().violations) == (["model", "pay-1.1", "pay-1.2"], ["paid"] * 2, ())
     assert [(call.kind, call.name) for call in run.calls()][1:] == [("model", "test"), ("tool", "pay"), ("tool", "pay")]
 
 
@@ -57,7 +58,7 @@ def test_a_loop_that_skips_a_recorded_unsafe_call_does_not_complete(book):
 
 def test_an_unknown_outcome_of_the_callers_work_follows_the_policy(book):
     def silent():
-        both.wait(10)
+        both.wait(DEADLINE)
         raise OutcomeUnknown("the bank is silent")
 
     done, both = [], threading.Barrier(2)
@@ -68,7 +69,7 @@ def test_an_unknown_outcome_of_the_callers_work_follows_the_policy(book):
 
 def test_work_that_finishes_after_a_cancellation_is_recorded(book):
     def pay():
-        both.wait(10)
+        both.wait(DEADLINE)
         book.get("order").cancel()
         wait_until(lambda: sum(each.kind == "step.error" for each in book.get("order").journal()) == 2)
         return "paid"

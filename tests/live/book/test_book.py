@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from deadlines import DEADLINE
 from processes import environment, python, suspend, wait_until
 from reasons import raises_reason
 
@@ -29,7 +30,7 @@ def greeter(*replies, **more):
 
 def test_a_script_starts_a_run_and_waits(book):
     run = book.start(greeter(), "hi")
-    assert run.wait(20) == HELLO
+    assert run.wait() == HELLO
     assert run.status == "completed"
     result = run.result()
     assert (result.output, result.turns, result.ran, result.replayed) == (HELLO, 1, 1, 0)
@@ -37,7 +38,9 @@ def test_a_script_starts_a_run_and_waits(book):
 
 def test_a_thread_starts_a_run_and_waits(book):
     answers = []
-    threads = [threading.Thread(target=lambda: answers.append(book.start(greeter(), "hi").wait(20))) for _ in range(8)]
+    threads = [
+        threading.Thread(target=lambda: answers.append(book.start(greeter(), "hi").wait(DEADLINE))) for _ in range(8)
+    ]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -50,9 +53,9 @@ def test_an_agent_is_registered_twice_at_once_and_served_once(book):
         await asyncio.gather(*(book.worker.register(greeter()) for _ in range(2)))
         return [task.get_name() for task in asyncio.all_tasks() if task.get_name().startswith("pull ")]
 
-    assert book.service.submit(both()).result(10) == ["pull greeter"]
+    assert book.service.submit(both()).result(DEADLINE) == ["pull greeter"]
     assert book.status()["types"] == ["greeter"]
-    assert book.start(greeter(), "hi").wait(20) == HELLO
+    assert book.start(greeter(), "hi").wait() == HELLO
 
 
 def test_a_wait_until_something_unknown_is_refused_and_does_not_hang(book):
@@ -107,8 +110,8 @@ def test_an_async_tool_starts_an_agent_that_is_new_to_the_book(book):
         return await (await book.astart(Agent("other", model=ScriptedModel(["I know."])), "hi", run_id="other"))
 
     boss = Agent("boss", model=ScriptedModel([ToolCall("ask"), HELLO]), tools=[ask])
-    assert book.start(boss, "hi").wait(20) == HELLO
-    assert book.get("other").wait(20) == "I know."
+    assert book.start(boss, "hi").wait() == HELLO
+    assert book.get("other").wait() == "I know."
 
 
 def test_a_run_whose_process_died_after_taking_its_task_resumes_immediately(new_book):
@@ -121,10 +124,10 @@ with crashlab.crash("before_claim"):
     book.start(Agent("greeter", model=ScriptedModel(["Hello."])), "hi", run_id="r").wait()
 """
     with python(code, env=environment(book.settings)) as child:
-        assert child.wait(30) == -signal.SIGKILL
+        assert child.wait() == -signal.SIGKILL
     assert book.get("r").journal() == [], "it died before its claim"
     begun = time.monotonic()
-    assert book.start(greeter(), "hi", run_id="r").wait(40) == HELLO
+    assert book.start(greeter(), "hi", run_id="r").wait() == HELLO
     assert time.monotonic() - begun < 15, "the ack wait is 30 s"
 
 
@@ -141,14 +144,14 @@ def test_an_abandoned_wait_does_not_stop_the_run(book):
     @tool(replay="safe")
     def hold() -> str:
         """Wait for the test."""
-        assert gate.wait(20)
+        assert gate.wait(DEADLINE)
         return "held"
 
     run = book.start(greeter(ToolCall("hold"), HELLO, tools=[hold]), "hi")
     with pytest.raises(TimeoutError, match="it continues"):
         run.wait(0.05)
     gate.set()
-    assert run.wait(20) == HELLO
+    assert run.wait() == HELLO
 
 
 class Calls:
@@ -245,9 +248,9 @@ def test_the_table_of_calls_is_complete(book):
 @pytest.mark.parametrize("loop", ["user", "service"])
 def test_a_synchronous_call_on_one_of_the_books_loops_raises_at_once_and_says_what_to_await(book, loop):
     run = book.start(greeter(), "hi", run_id="r")
-    run.wait(20)
+    run.wait()
     calls = Calls(book, run)
-    outcomes = getattr(book, loop).submit(calls.outcomes()).result(10)
+    outcomes = getattr(book, loop).submit(calls.outcomes()).result(DEADLINE)
     assert {name for name, error in outcomes.items() if not isinstance(error, UsageError)} == set()
     assert {name for name, error in outcomes.items() if "await asyncio.to_thread(" not in str(error)} == set()
     assert [info.id for info in book.runs()] == ["r"]
@@ -271,7 +274,7 @@ def test_a_tool_that_calls_its_book_gets_the_error_and_a_plain_one_may_call_it(b
 
     model = ScriptedModel([[ToolCall("wrong"), ToolCall("right"), ToolCall("awaited")], HELLO])
     agent = Agent("greeter", model=model, tools=[wrong, right, awaited])
-    assert book.start(agent, "hi", run_id="r").wait(20) == HELLO
+    assert book.start(agent, "hi", run_id="r").wait() == HELLO
     first, second, third = model.received()[1].messages[-3:]
     assert first.error is not None
     assert first.error.type == "UsageError"
@@ -286,7 +289,7 @@ def test_a_tool_awaits_another_run(book):
         return await other
 
     agent = greeter(ToolCall("delegate"), lambda request: request.messages[-1].output, tools=[delegate])
-    assert book.start(agent, "hi").wait(20) == "from the other"
+    assert book.start(agent, "hi").wait() == "from the other"
 
 
 def test_start_is_idempotent_on_the_id(book):
@@ -294,18 +297,18 @@ def test_start_is_idempotent_on_the_id(book):
     agent = Agent("greeter", model=model)
     first = book.start(agent, {"b": 1, "a": [2]}, run_id="r")
     second = book.start(agent, {"a": [2], "b": 1}, run_id="r")
-    assert (first.wait(20), second.wait(20)) == (HELLO, HELLO)
+    assert (first.wait(), second.wait()) == (HELLO, HELLO)
     assert model.requests == 1
     assert len(book.runs()) == 1
 
 
 def test_a_finished_run_started_again_answers_from_the_journal_and_asks_no_model(book, new_book):
-    book.start(greeter(), "hi", run_id="r").wait(20)
+    book.start(greeter(), "hi", run_id="r").wait()
     records = book.get("r").journal()
     model = ScriptedModel(["something else"])
     with pytest.warns(agentbook.AgentbookWarning, match=r"other code \(changed: model\)"):
         again = new_book().start(Agent("greeter", model=model), "hi", run_id="r")
-    assert again.wait(20) == HELLO
+    assert again.wait() == HELLO
     assert model.requests == 0
     assert again.journal() == records
 
@@ -316,7 +319,7 @@ def test_a_finished_run_started_again_answers_from_the_journal_and_asks_no_model
     ids=["input", "agent"],
 )
 def test_an_id_taken_by_another_run_is_a_conflict_that_shows_both(book, what, given):
-    book.start(greeter(), "hi", run_id="r").wait(20)
+    book.start(greeter(), "hi", run_id="r").wait()
     with raises_reason(OperationRejected, "run_conflict", match=r"existing: .*\n.*requested: ") as caught:
         book.start(what, given, run_id="r")
     assert str(caught.value).count(", input ") == 2
@@ -352,11 +355,11 @@ def test_only_agents_are_registered(book):
 
 
 def test_runs_are_listed_newest_first_and_found_by_label_and_status(book):
-    book.start(greeter(), 1, run_id="one", labels={"team": "red", "hot": ""}, title="The first").wait(20)
-    book.start(greeter(), 2, run_id="two", labels={"team": "blue"}).wait(20)
+    book.start(greeter(), 1, run_id="one", labels={"team": "red", "hot": ""}, title="The first").wait()
+    book.start(greeter(), 2, run_id="two", labels={"team": "blue"}).wait()
     failing = Agent("refuser", model=ScriptedModel([agentbook.Failure("no")]))
     with pytest.raises(agentbook.RunFailed):
-        book.start(failing, 3, run_id="three").wait(20)
+        book.start(failing, 3, run_id="three").wait()
     assert [info.id for info in book.runs()] == ["three", "two", "one"]
     assert [info.id for info in book.runs(limit=1)] == ["three"]
     assert [info.id for info in book.runs(status="completed")] == ["two", "one"]
@@ -372,7 +375,7 @@ def test_runs_are_listed_newest_first_and_found_by_label_and_status(book):
 
 def test_a_purged_run_is_listed_only_where_it_is_asked_for(book):
     for run_id in ("kept", "gone"):
-        book.start(greeter(), 1, run_id=run_id).wait(20)
+        book.start(greeter(), 1, run_id=run_id).wait()
     book.purge("gone")
     assert [info.id for info in book.runs()] == ["kept"]
     assert [info.id for info in book.runs(limit=1, status="purged")] == ["gone"]
@@ -381,15 +384,15 @@ def test_a_purged_run_is_listed_only_where_it_is_asked_for(book):
 def test_several_books_in_one_process_share_the_work_and_see_the_same_runs(book, new_book):
     other = new_book()
     runs = [where.start(greeter(), n, run_id=f"r{n}") for n, where in enumerate([book, other] * 5)]
-    assert [run.wait(20) for run in runs] == [HELLO] * 10
+    assert [run.wait() for run in runs] == [HELLO] * 10
     assert {info.id for info in book.runs()} == {info.id for info in other.runs()} == {f"r{n}" for n in range(10)}
 
 
 def test_books_of_different_namespaces_do_not_see_each_other(book, agentbook_settings):
-    book.start(greeter(), "hi", run_id="r").wait(20)
+    book.start(greeter(), "hi", run_id="r").wait()
     with agentbook.open(settings=agentbook_settings, namespace=f"{agentbook_settings.namespace}x") as elsewhere:
         assert elsewhere.runs() == []
-        elsewhere.start(greeter(), "another input", run_id="r").wait(20)
+        elsewhere.start(greeter(), "another input", run_id="r").wait()
         assert elsewhere.get("r").check()
     assert len(book.runs()) == 1
 
@@ -407,7 +410,7 @@ def test_current_is_the_book_opened_last_that_is_still_open(book, new_book):
 
 def test_a_closed_book_says_so_and_closing_twice_is_fine(book):
     run = book.start(greeter(), "hi")
-    run.wait(20)
+    run.wait()
     book.close()
     book.close()
     for call in (book.runs, book.status, lambda: book.start(greeter(), "hi"), lambda: run.status, run.wait):
@@ -423,16 +426,16 @@ def test_status_describes_this_process(book):
     def hold() -> str:
         """Wait for the test."""
         reached.set()
-        assert gate.wait(20)
+        assert gate.wait(DEADLINE)
         return "held"
 
     run = book.start(greeter(ToolCall("hold"), HELLO, tools=[hold]), "hi", run_id="r")
-    assert reached.wait(20)
+    assert reached.wait(DEADLINE)
     status = book.status()
     assert (status["connected"], status["engine"], status["worker"]) == (True, "healthy", "healthy")
     assert (status["types"], status["holding"]) == (["greeter"], ["r"])
     gate.set()
-    run.wait(20)
+    run.wait()
 
 
 def test_an_unassigned_book_is_still_the_current_one(agentbook_settings):
@@ -446,7 +449,7 @@ def test_an_unassigned_book_is_still_the_current_one(agentbook_settings):
 
 
 def test_a_run_of_a_newer_version_is_left_out_of_the_list_and_keeps_no_other_from_it(book, caplog):
-    book.start(Agent("quick", model=ScriptedModel(["done"])), "hi", run_id="mine").wait(20)
+    book.start(Agent("quick", model=ScriptedModel(["done"])), "hi", run_id="mine").wait()
 
     async def newer():
         await book.connection.publish(book.connection.names.run("newer"), b'{"v": 99, "shape": "other"}')

@@ -8,6 +8,7 @@ import threading
 import time
 
 import pytest
+from deadlines import DEADLINE
 from processes import environment
 
 from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
@@ -42,7 +43,7 @@ class Blocker:
         async def blocking() -> str:
             """Block the loop it runs on."""
             await self._begin()
-            assert not self.blocks or self.release.wait(30)
+            assert not self.blocks or self.release.wait(DEADLINE)
             return "done"
 
         @tool(replay=replay)
@@ -50,7 +51,7 @@ class Blocker:
             """Block a thread."""
             self.starts.append(threading.get_ident())
             self.started.set()
-            assert not self.blocks or self.release.wait(30)
+            assert not self.blocks or self.release.wait(DEADLINE)
             return "done"
 
         return [awaiting, blocking, threaded]
@@ -76,7 +77,7 @@ def agent_of(blocker, name, replay="safe"):
 def test_close_is_prompt_while_a_tool_runs(new_book, blocker, name):
     book = new_book()
     book.start(agent_of(blocker, name), "hi")
-    assert blocker.started.wait(20)
+    assert blocker.started.wait(DEADLINE)
     begun = time.monotonic()
     book.close()
     assert time.monotonic() - begun < PROMPT
@@ -87,13 +88,13 @@ def test_close_releases_the_task_to_another_book_immediately(new_book, blocker, 
     first = new_book(ack_wait=30)
     agent = agent_of(blocker, name)
     first.start(agent, "hi", run_id="r")
-    assert blocker.started.wait(20)
+    assert blocker.started.wait(DEADLINE)
     second = new_book(ack_wait=30)
     second.register(agent)
     blocker.blocks = False
     begun = time.monotonic()
     first.close()
-    assert second.get("r").wait(20) == "done"
+    assert second.get("r").wait() == "done"
     assert time.monotonic() - begun < 10
     assert len(blocker.starts) == 2
 
@@ -106,19 +107,19 @@ def test_close_also_releases_a_task_that_has_not_started(new_book):
             first.start(agent, run_id=f"r{number}")
     second = new_book(ack_wait=30)
     second.register(agent)
-    assert [second.get(f"r{number}").wait(15) for number in range(3)] == ["hello"] * 3
+    assert [second.get(f"r{number}").wait() for number in range(3)] == ["hello"] * 3
 
 
 def test_a_call_interrupted_by_close_runs_again_only_if_safe(new_book, blocker):
     first = new_book(ack_wait=30)
     agent = agent_of(blocker, "awaiting", "unsafe")
     first.start(agent, "hi", run_id="r")
-    assert blocker.started.wait(20)
+    assert blocker.started.wait(DEADLINE)
     first.close()
     blocker.blocks = False
     second = new_book(ack_wait=30)
     second.register(agent)
-    second.get("r").wait(20)
+    second.get("r").wait()
     assert len(blocker.starts) == 1
     results = [record for record in second.get("r").journal() if record.kind == "tool.result"]
     assert [result.interrupted is not None for result in results] == [True]
@@ -129,12 +130,12 @@ def test_a_blocked_books_run_is_recovered_after_the_ack_wait(new_book, blocker):
     first = new_book()
     agent = agent_of(blocker, "blocking")
     first.start(agent, "hi", run_id="r")
-    assert blocker.started.wait(20)
+    assert blocker.started.wait(DEADLINE)
     first.close()
     blocker.blocks = False
     second = new_book()
     second.register(agent)
-    assert second.get("r").wait(20) == "done"
+    assert second.get("r").wait() == "done"
     blocker.release.set()
     assert len(blocker.starts) == 2
 
@@ -142,7 +143,7 @@ def test_a_blocked_books_run_is_recovered_after_the_ack_wait(new_book, blocker):
 def test_closing_a_book_frees_a_thread_that_waits_for_a_run(new_book, blocker):
     book = new_book()
     run = book.start(agent_of(blocker, "awaiting"), "hi")
-    assert blocker.started.wait(20)
+    assert blocker.started.wait(DEADLINE)
     caught = []
 
     def wait():
@@ -154,7 +155,7 @@ def test_closing_a_book_frees_a_thread_that_waits_for_a_run(new_book, blocker):
     waiting = threading.Thread(target=wait)
     waiting.start()
     book.close()
-    waiting.join(10)
+    waiting.join(DEADLINE)
     assert not waiting.is_alive()
     assert "closed" in str(caught[0])
 
@@ -186,7 +187,7 @@ def test_waiting_callers_get_an_error_when_the_book_closes(new_book):
                 await asyncio.sleep(0.05)
 
     run = book.start(stubborn)
-    assert began.wait(20)
+    assert began.wait(DEADLINE)
 
     def waits():
         try:
@@ -199,7 +200,7 @@ def test_waiting_callers_get_an_error_when_the_book_closes(new_book):
     waiting.start()
     book.close()
     gate.set()
-    waiting.join(20)
+    waiting.join(DEADLINE)
     assert isinstance(told[0], UsageError)
     assert "This book is closed" in str(told[0])
 
@@ -209,10 +210,10 @@ def test_a_connection_lost_by_close_is_reported_as_a_closed_book(book):
         raise NotConnected("not connected (nats: connection closed)")
 
     with pytest.raises(NotConnected):
-        book.service.submit(subscribes()).result(10)
+        book.service.submit(subscribes()).result(DEADLINE)
     book.service.closing = True
     with pytest.raises(UsageError, match="This book is closed"):
-        book.service.submit(subscribes()).result(10)
+        book.service.submit(subscribes()).result(DEADLINE)
 
 
 FORKS = """
@@ -246,7 +247,7 @@ async def test_a_forked_child_is_told_to_open_its_own_book_and_neither_closes_no
     with subprocess.Popen(command, env=environment(book.settings), text=True, **pipes) as parent:  # noqa: ASYNC220 - nothing else runs
         assert parent.stdout.readline() == "True 1 0 7 running\n"
         parent.wait()
-        async with asyncio.timeout(10), book.run("r") as run:  # while the second child lives
+        async with asyncio.timeout(DEADLINE), book.run("r") as run:  # while the second child lives
             await run.complete()
         assert parent.communicate() == ("", "")
 
@@ -256,7 +257,7 @@ async def test_a_task_that_waits_for_an_unsafe_result_ends_when_the_book_closes(
     book, started, proceed = new_book(), threading.Event(), threading.Event()
 
     async with book.run("r") as run:
-        charge = asyncio.create_task(run.step("charge", lambda: (started.set(), proceed.wait(20))))
+        charge = asyncio.create_task(run.step("charge", lambda: (started.set(), proceed.wait(DEADLINE))))
         rest = asyncio.create_task(run.sleep("rest", 60))
         await asyncio.to_thread(started.wait, 20)
     proceed.set()

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 from compose_runs import Work
+from deadlines import DEADLINE
 from reasons import raises_reason
 
 import agentbook
@@ -172,6 +173,7 @@ async def test_close_releases_the_run_and_the_next_book_resumes_it(new_book, ste
     assert "replayed" in str(handle.timeline)
 
 
+@pytest.mark.rule("a-cell-owns-its-run")
 async def test_a_run_of_a_live_book_is_held_elsewhere(new_book, steps):
     first, second = new_book(), new_book()
     async with first.run("r") as run:
@@ -194,7 +196,7 @@ async def test_a_takeover_fences_the_other_books_handle_and_ends_what_it_waits_f
             assert await new.step("a", steps.does("a")) == "a"
             for ended in (sleeping, asking):
                 with pytest.raises(Fenced, match=second.name):
-                    await asyncio.wait_for(ended, 20)
+                    await asyncio.wait_for(ended, DEADLINE)
             with pytest.raises(Fenced):
                 await old.step("b", steps.does("b"))
             with pytest.raises(HeldElsewhere):
@@ -274,6 +276,7 @@ async def test_complete_waits_for_steps_in_flight(book, steps):
     assert kinds(run.handle)[-2:] == ["step.value", "commit"]
 
 
+@pytest.mark.rule("an-ended-run-starts-nothing")
 async def test_cancel_interrupts_steps_and_ends_waits(book, steps):
     gate, entered = asyncio.Event(), asyncio.Event()
     async with book.run("r") as run:
@@ -284,7 +287,7 @@ async def test_cancel_interrupts_steps_and_ends_waits(book, steps):
         run.cancel("no more")
         for ended in (working, sleeping):
             with pytest.raises(CancelSignal):
-                await asyncio.wait_for(ended, 20)
+                await asyncio.wait_for(ended, DEADLINE)
     (cut,) = [record for record in run.handle.journal() if isinstance(record, StepError)]
     assert (cut.name, cut.outcome, run.handle.status) == ("slow", "unknown", "cancelled")
     async with book.run("r") as again:
@@ -308,7 +311,7 @@ async def test_a_cancelled_saga_is_undone_by_the_next_entry(book, steps):
     await eventually(lambda: book.runs() and "timer" in kinds(book.get("r")))
     book.get("r").cancel("no more")
     with pytest.raises((CancelSignal, Stale)):
-        await asyncio.wait_for(first, 20)
+        await asyncio.wait_for(first, DEADLINE)
     assert (book.get("r").status, steps.starts) == ("rolling_back", ["a", "b"])
     with pytest.raises(RunCancelledError, match="no more"):
         await cell()
@@ -342,7 +345,7 @@ async def test_a_question_waits_in_place_and_is_listed_as_pending(new_book):
     async with book.run("r") as run:
         asking = asyncio.create_task(run.ask("ok", "May I?", bool))
         other.get("r").answer("ok", True)
-        assert await asyncio.wait_for(asking, 20) is True
+        assert await asyncio.wait_for(asking, DEADLINE) is True
     async with book.run("r") as run:
         assert await run.ask("ok", "May I?", bool) is True
         assert list(other.pending()) == []
@@ -466,6 +469,7 @@ async def test_an_invalid_block_is_rejected_before_any_write(book):
         await enter(book, "other")
 
 
+@pytest.mark.rule("a-cell-owns-its-run")
 async def test_no_worker_advances_a_run_that_a_cell_released(book, steps):
     async with book.run("r") as run:
         await run.step("a", steps.does("a"))

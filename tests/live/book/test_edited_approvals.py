@@ -8,6 +8,7 @@ from datetime import date
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -62,7 +63,7 @@ def test_a_tool_its_reconciler_its_halt_and_its_proof_see_the_approved_arguments
     wait_until(lambda: [item.kind for item in run.pending(0)] == ["halt"])
     assert (seen, held(run).input) == ([APPROVED, APPROVED], APPROVED)
     run.resolve(waiting.subject, value="refunded")  # the turn is replayed with the model's arguments
-    assert run.wait(30) == "done"
+    assert run.wait() == "done"
     assert (len(seen), run.calls().find("refund").input, run.prove("refund").statement.input) == (2, APPROVED, APPROVED)
     assert run.check()
 
@@ -81,7 +82,7 @@ def test_a_saga_compensates_the_approved_arguments_and_no_supplied_result(book):
     held(run)
     run.cancel()
     with pytest.raises((RunCancelledError, SagaAborted)):
-        run.wait(30)
+        run.wait()
     supplied = [call for call in run.calls() if call.kind == "tool"][1]
     assert (paid, repaid, supplied.source) == ([590], [590], "supplied")
     assert run.prove(supplied.number).statement.status == "not_executed"
@@ -118,7 +119,7 @@ def test_a_stepping_workflow_stops_before_each_step_and_each_tool_of_its_agents(
     assert rejection(run, arguments={"order": 1}) == "wrong_answer", "its compensation would not know"
     run.approve("again", value="skipped")
     run.approve(held(run).subject, arguments={"cents": 590})
-    assert (run.wait(30), done) == (["shipped", "skipped", "over"], [(42, date(2031, 2, 3)), 590])
+    assert (run.wait(), done) == (["shipped", "skipped", "over"], [(42, date(2031, 2, 3)), 590])
     ran = run.calls().find("ship").start.record
     assert run.prove("ship").statement.input_sha256 == ran.approved != ran.args
     assert run.check()
@@ -127,7 +128,7 @@ def test_a_stepping_workflow_stops_before_each_step_and_each_tool_of_its_agents(
 
     fork = run.fork(at="ship")
     fork.approve(held(fork).subject, arguments={"order": 7})
-    assert (fork.wait(30), done[2]) == (run.wait(), (7, date(2030, 1, 1)))
+    assert (fork.wait(), done[2]) == (run.wait(), (7, date(2030, 1, 1)))
 
 
 @pytest.mark.parametrize("step", [False, True])
@@ -153,7 +154,7 @@ def test_a_pydantic_ai_tool_takes_approved_arguments_that_its_validator_accepts(
     assert rejection(run, arguments={"cents": "many"}) == "wrong_answer"
     for amendment in ({"arguments": {"cents": 590}}, {"value": "pretended"}, {"arguments": {"cents": 5000}}):
         run.approve(held(run).subject, **amendment)
-    assert (run.wait(30), paid, read[:2]) == ("done", [590], ["refunded 590", "pretended"])
+    assert (run.wait(), paid, read[:2]) == ("done", [590], ["refunded 590", "pretended"])
     first, second, third = (call for call in run.calls() if call.kind == "tool")
     assert (first.input, second.source, third.status) == (APPROVED, "supplied", "failed")
     assert run.check()
@@ -179,4 +180,4 @@ def test_a_plain_function_of_another_library_takes_approved_arguments(book):
             assert rejection(run, arguments={"order": 1}) == "wrong_answer"
         finally:
             run.approve(held(run).subject, value="pretended")
-        assert answer.result(30) == ("42 on 03.02.", "pretended")
+        assert answer.result(DEADLINE) == ("42 on 03.02.", "pretended")

@@ -11,6 +11,7 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+from deadlines import DEADLINE
 from gateways import environment_of
 from processes import wait_until
 
@@ -51,7 +52,7 @@ def consumer(book, name):
 
 
 def drained(book, name):
-    wait_until(lambda: (info := consumer(book, name))["num_pending"] == info["num_ack_pending"] == 0, 20)
+    wait_until(lambda: (info := consumer(book, name))["num_pending"] == info["num_ack_pending"] == 0)
 
 
 @pytest.fixture
@@ -62,7 +63,7 @@ def receiver():
         def do_POST(self):
             body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
             server.requests.put((self.command, self.headers, body))
-            self.send_response(server.statuses.get(timeout=30))
+            self.send_response(server.statuses.get(timeout=DEADLINE))
             self.send_header("Location", "/elsewhere")
             self.end_headers()
 
@@ -87,17 +88,17 @@ def test_each_item_is_delivered_once_among_all_books_with_the_hook(book, new_boo
         seen.append(notification)
 
     book.start(agent(charge, "pays"), "hi", run_id="before-the-hook")
-    wait_until(book.pending, 20)
+    wait_until(book.pending)
     for each in (book, new_book()):
         each.on_pending("ops", hook)
     questions = book.start(asks, ["colour", "size"], run_id="questions")
     delegate = sub_agent("delegate", "Delegate it.", agent(send, "sender", to="ada"))
     book.start(agent(delegate, "boss", input="go"), "hi", run_id="below")
-    wait_until(lambda: len(seen) >= 4, 20)
+    wait_until(lambda: len(seen) >= 4)
     drained(book, "ops")
     revision = questions.revision
     questions.answer("colour", "red")  # the other question stays open in the next snapshot
-    wait_until(lambda: questions.revision > revision and questions.status == "waiting", 20)
+    wait_until(lambda: questions.revision > revision and questions.status == "waiting")
     drained(book, "ops")
     assert sorted((each.item.run, each.agent, each.item.kind) for each in seen) == [
         ("before-the-hook", "pays", "halt"),
@@ -116,9 +117,9 @@ def test_a_run_that_halts_again_is_a_new_item(book):
     seen = queue.Queue()
     book.on_pending("ops", seen.put)
     run = book.start(broken)
-    first = seen.get(timeout=20)
+    first = seen.get(timeout=DEADLINE)
     run.resume()
-    second = seen.get(timeout=20)
+    second = seen.get(timeout=DEADLINE)
     assert (first.item.kind, second.item.kind) == ("error", "error")
     assert first.id != second.id
 
@@ -126,7 +127,7 @@ def test_a_run_that_halts_again_is_a_new_item(book):
 @pytest.mark.anyio
 async def test_the_question_of_a_block_is_delivered(book):
     book.on_pending("answers", lambda notice: book.get(notice.item.run).answer(notice.item.subject, "red"))
-    async with book.run("block") as run, asyncio.timeout(20):
+    async with book.run("block") as run, asyncio.timeout(DEADLINE):
         await asyncio.to_thread(wait_until, lambda: consumer(book, "answers").get("num_ack_pending"), 20)
         assert await run.ask("colour", "Which colour?", str) == "red"
 
@@ -140,9 +141,9 @@ def test_a_hook_that_exits_is_retried_and_harms_no_run(book):
 
     book.on_pending("ops", hook)
     run = book.start(asks, ["colour"])
-    assert seen.get(timeout=20) == seen.get(timeout=20)
+    assert seen.get(timeout=DEADLINE) == seen.get(timeout=DEADLINE)
     run.answer("colour", "red")
-    assert run.wait(20) == ["red"]
+    assert run.wait() == ["red"]
 
 
 def test_a_webhook_is_signed_and_redacted_and_a_redirect_is_no_delivery(book, receiver, caplog):
@@ -151,7 +152,10 @@ def test_a_webhook_is_signed_and_redacted_and_a_redirect_is_no_delivery(book, re
         receiver.statuses.put(status)
     book.on_pending("chat", Webhook(receiver.url, "whsec_" + base64.b64encode(KEY).decode()))
     book.start(agent(send, "sender", to="<!channel> sk-12345678"), "hi", run_id="r")
-    (_, _, refused), (method, headers, body) = receiver.requests.get(timeout=20), receiver.requests.get(timeout=20)
+    (_, _, refused), (method, headers, body) = (
+        receiver.requests.get(timeout=DEADLINE),
+        receiver.requests.get(timeout=DEADLINE),
+    )
     assert (method, body) == ("POST", refused)
     signed = f"{headers['webhook-id']}.{headers['webhook-timestamp']}.".encode() + body
     assert headers["webhook-signature"] == "v1," + base64.b64encode(hmac.digest(KEY, signed, "sha256")).decode()
@@ -171,13 +175,13 @@ def test_a_notification_survives_a_kill_of_the_gateway_that_is_sending_it(book, 
     environment = environment_of(book) | {"AGENTBOOK_WEBHOOK_URL": receiver.url, "AGENTBOOK_ACK_WAIT": "1"}
     with subprocess.Popen(command, env=environment, stdout=subprocess.DEVNULL) as process:
         try:
-            _, _, unanswered = receiver.requests.get(timeout=40)
+            _, _, unanswered = receiver.requests.get(timeout=DEADLINE)
         finally:
             process.kill()
     for _ in range(2):
         receiver.statuses.put(200)
     book.on_pending("webhook", Webhook(receiver.url))
-    assert receiver.requests.get(timeout=20)[2] == unanswered
+    assert receiver.requests.get(timeout=DEADLINE)[2] == unanswered
     assert json.loads(unanswered)["url"] == "https://example.com/agents/#/runs/r"
 
 

@@ -56,7 +56,7 @@ def start_with_bug(book, **agents):
         return ModelReply(text=answers["order"])
 
     runs = [book.start(Agent(name, model=model), "hi", run_id=run) for run, name in agents.items()]
-    wait_until(lambda: all(run.status == "halted" for run in runs), 20)
+    wait_until(lambda: all(run.status == "halted" for run in runs))
     answers["order"] = "42"
     return runs
 
@@ -70,9 +70,9 @@ def test_it_resumes_halted_runs_and_leaves_every_decision_to_the_user(book):
         book.start(what, "hi", run_id=run)
         for run, what in {"unknown": calling(charge), "approval": calling(send), "ask": asks, "sleep": sleeps}.items()
     ]
-    book.start(calling(look), "hi", run_id="done").wait(20)
+    book.start(calling(look), "hi", run_id="done").wait()
     fixed = start_with_bug(book, a="billing", b="billing")
-    wait_until(lambda: [run.status for run in untouched] == ["halted", "waiting", "waiting", "waiting"], 20)
+    wait_until(lambda: [run.status for run in untouched] == ["halted", "waiting", "waiting", "waiting"])
     before = [(run.revision, run.journal()) for run in untouched]
 
     report = book.resume_all()
@@ -80,7 +80,7 @@ def test_it_resumes_halted_runs_and_leaves_every_decision_to_the_user(book):
     assert reasons(report.resumed) == {"a": "error", "b": "error"}
     assert reasons(report.skipped) == {"unknown": "halt", "approval": "approval", "ask": "question", "sleep": None}
     assert report.failed == []
-    assert [run.wait(20) for run in fixed] == ["42", "42"]
+    assert [run.wait() for run in fixed] == ["42", "42"]
     assert book.resume_all(reason="halt").resumed == book.resume_all(reason="approval").resumed == []
     assert [(run.revision, run.journal()) for run in untouched] == before
 
@@ -91,7 +91,7 @@ def test_filters_select_by_status_reason_and_agent(book):
         report = book.resume_all(**filters)
         assert report.resumed == report.skipped == []
     assert reasons(book.resume_all(status="halted", reason="error", agent="billing").resumed) == {"a": "error"}
-    assert (billing.wait(20), support.status) == ("42", "halted")
+    assert (billing.wait(), support.status) == ("42", "halted")
     for invalid in ({"status": "completed"}, {"reason": "bug"}, {"agents": "billing"}, {"max_cost": -1}):
         with pytest.raises(ConfigError):
             book.resume_all(**invalid)
@@ -99,23 +99,23 @@ def test_filters_select_by_status_reason_and_agent(book):
 
 def test_a_limit_is_changed_only_for_the_runs_that_reached_it(book):
     spent = book.start(calling(look), "hi", run_id="spent", budget=Budget(max_model_calls=1))
-    wait_until(lambda: spent.status == "halted", 20)
+    wait_until(lambda: spent.status == "halted")
     assert reasons(book.resume_all(max_cost=5).skipped) == {"spent": "budget"}
     assert reasons(book.resume_all(max_model_calls=5, max_iterations=1).resumed) == {"spent": "budget"}
-    assert spent.wait(20) == "done"
+    assert spent.wait() == "done"
 
 
 def test_a_run_is_resumed_only_once_its_process_is_gone(book, agentbook_settings, tmp_path, monkeypatch):
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
     ledger = Ledger(tmp_path / "ledger")
     with crashlab.holder("agents.held:agent", settings=agentbook_settings, start="r", input="hi") as child:
-        wait_until(lambda: ledger.count("hold") == 1, 20)
+        wait_until(lambda: ledger.count("hold") == 1)
         assert reasons(book.resume_all().skipped) == {"r": None}
         child.kill()
     ledger.path.with_name(held.GATE).touch()
-    wait_until(lambda: reasons(book.resume_all(status="running").resumed) == {"r": "interrupted"}, 20)
+    wait_until(lambda: reasons(book.resume_all(status="running").resumed) == {"r": "interrupted"})
     book.register(held.agent)
-    assert book.get("r").wait(20) == held.ANSWER
+    assert book.get("r").wait() == held.ANSWER
 
 
 @pytest.fixture
@@ -141,4 +141,4 @@ def test_the_cli_reports_damaged_runs_and_resumes_the_others(unaudited_book):
     result = cli("--all", "--agent", "billing", "--json")
     report = {action: [each["run"] for each in entries] for action, entries in json.loads(result.stdout).items()}
     assert (result.exit_code, report) == (1, {"resumed": ["whole"], "skipped": [], "failed": ["damaged", "garbled"]})
-    assert whole.wait(20) == "42"
+    assert whole.wait() == "42"

@@ -4,6 +4,7 @@ import asyncio
 import threading
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
@@ -60,7 +61,7 @@ def test_a_plain_async_function_is_a_model(book):
         return f"{request.system}: {request.messages[0].content}"
 
     run = book.start(Agent("asked", model=model, instructions="be brief"), {"order": 42})
-    assert run.wait(20) == "be brief: {'order': 42}"
+    assert run.wait() == "be brief: {'order': 42}"
 
 
 def test_sync_and_async_tools_run_and_their_results_reach_the_model_in_call_order(book):
@@ -102,7 +103,7 @@ def test_a_sync_tool_blocks_no_other_tool(book):
     @tool(replay="safe")
     def meet(name: str) -> str:
         """Wait for the other call."""
-        met.wait(20)
+        met.wait(DEADLINE)
         return name
 
     answer, _ = ask(book, [ToolCall("meet", {"name": "a"}), ToolCall("meet", {"name": "b"})], DONE, tools=[meet])
@@ -197,9 +198,9 @@ def test_a_model_error_halts_the_run_and_resume_repeats_the_request(book, retria
     model = ScriptedModel([ModelError("the provider is down", retriable=retriable), DONE])
     run = book.start(Agent("asked", model=model), "hi", run_id="r")
     with pytest.raises(RunHalted, match="Run r is halted: ModelError: the provider is down\n"):
-        run.wait(20)
+        run.wait()
     run.resume()
-    assert run.wait(20) == DONE
+    assert run.wait() == DONE
     assert [record.kind for record in run.journal()] == ["claim", "model.failed", "pause", "claim", "model", "commit"]
 
 
@@ -208,14 +209,14 @@ def test_a_model_that_raises_cancelled_by_itself_halts_the_run(book):
         raise asyncio.CancelledError("gave up")
 
     with pytest.raises(RunHalted, match="CancelledError: gave up"):
-        book.start(Agent("asked", model=model), "hi").wait(20)
+        book.start(Agent("asked", model=model), "hi").wait()
 
 
 def test_max_iterations_allows_exactly_so_many_turns_and_names_itself(book):
     calls = [ToolCall("double", {"number": n}) for n in range(5)]
     model = ScriptedModel([*calls, DONE])
     with pytest.raises(LimitReached, match="max_iterations") as caught:
-        book.start(Agent("asked", model=model, tools=[double], max_iterations=3), "hi", run_id="r").wait(20)
+        book.start(Agent("asked", model=model, tools=[double], max_iterations=3), "hi", run_id="r").wait()
     assert caught.value.limit == 3
     assert model.requests == 3
     assert book.get("r").info.turns == 3
@@ -247,7 +248,7 @@ def test_a_handler_that_swallows_every_exception_swallows_no_cancellation(book):
                 pass
 
     run = book.start(Agent("asked", model=ScriptedModel([ToolCall("stubborn"), DONE]), tools=[stubborn]), "hi")
-    assert started.wait(20)
+    assert started.wait(DEADLINE)
     run.cancel()
     wait_until(lambda: book.status()["holding"] == [])
     assert [record.kind for record in run.journal()] == ["claim", "model", "tool.intent", "tool.result"]
@@ -276,7 +277,7 @@ class Cancelled:
         model = ScriptedModel([[ToolCall("look"), ToolCall("pay")], DONE])
         self.model = model
         self.run = book.start(Agent("asked", model=model, tools=[look, pay]), "hi", run_id="r")
-        assert all(event.wait(20) for event in self.started.values())
+        assert all(event.wait(DEADLINE) for event in self.started.values())
 
 
 def test_cancel_takes_effect_immediately_and_waiters_get_the_reason(book):
@@ -285,7 +286,7 @@ def test_cancel_takes_effect_immediately_and_waiters_get_the_reason(book):
 
     def wait():
         try:
-            cancelled.run.wait(20)
+            cancelled.run.wait(DEADLINE)
         except RunCancelledError as error:
             caught.append(error)
 
@@ -293,7 +294,7 @@ def test_cancel_takes_effect_immediately_and_waiters_get_the_reason(book):
     waiting.start()
     cancelled.run.cancel("changed my mind")
     assert cancelled.run.status == "cancelled"
-    waiting.join(20)
+    waiting.join(DEADLINE)
     assert caught[0].reason == "changed my mind"
 
 
@@ -319,11 +320,11 @@ def test_a_cancelled_run_leaves_no_task_and_cannot_resume(book):
         cancelled.run.retry()
     cancelled.run.cancel("again")
     with pytest.raises(RunCancelledError) as caught:
-        cancelled.run.wait(20)
+        cancelled.run.wait()
     assert caught.value.reason is None
 
 
 def test_the_error_of_a_run_that_vanished_names_it(book):
     run = type(book.start(Agent("asked", model=ScriptedModel([DONE])), "hi"))(book, "nobody")
     with pytest.raises(RunNotFound, match="nobody"):
-        run.wait(20)
+        run.wait()

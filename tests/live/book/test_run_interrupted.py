@@ -6,6 +6,7 @@ import os
 import signal
 
 import pytest
+from deadlines import DEADLINE
 from processes import suspend
 
 from agentbook.jetstream.connection import connect
@@ -27,7 +28,7 @@ async def test_cancelling_a_subscription_never_breaks_the_connection(server, set
         subscribing.cancel()
         await asyncio.wait([subscribing])
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(DEADLINE):
                 assert await connection.last(RUNS, connection.names.run("nobody")) is None
                 continue
         deaf = moments
@@ -43,7 +44,7 @@ async def test_the_connection_recovers_from_a_server_stall_longer_than_a_flush(o
     os.kill(own_server.pid, signal.SIGCONT)
     hears = False
     with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(8):
+        async with asyncio.timeout(DEADLINE):
             hears = await connection.last(RUNS, connection.names.run("nobody")) is None
     await connection.close()
     assert hears

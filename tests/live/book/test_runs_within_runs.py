@@ -5,6 +5,7 @@ import threading
 from dataclasses import dataclass
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import Agent, Failure, ScriptedModel, ToolCall, handler, tool, workflow
@@ -59,7 +60,7 @@ def test_each_call_of_an_agent_is_a_child_whose_typed_answer_is_replayed(new_boo
         return [each.stars for each in said]
 
     run = new_book(replay_waits=True).start(review, "a text", run_id="r")
-    assert run.wait(20) == [1, 2, 1, 2]
+    assert run.wait() == [1, 2, 1, 2]
     assert [model.requests for model in models] == [2, 2]
     assert run.costs().total.requests == len(run._loaded().below) == 4
 
@@ -69,7 +70,7 @@ def test_an_agent_resumes_in_the_next_process(new_book):
     first.start(calling(agent := payer(paid, never)), run_id="r")
     wait_until(lambda: agent.model.requests == 2)
     first.close()
-    assert new_book().start(calling(payer(paid)), run_id="r").wait(20) == "paid"
+    assert new_book().start(calling(payer(paid)), run_id="r").wait() == "paid"
     assert paid == [1]
 
 
@@ -85,7 +86,7 @@ def test_a_handler_waits_for_the_approval_that_its_agent_asks_for(new_book, repl
 
     run = book.start(order, run_id="r")
     approve(book)
-    assert (run.wait(20), paid) == (["paid", None], [1])
+    assert (run.wait(), paid) == (["paid", None], [1])
     assert [record.kind for record in book.get(CHILD).journal()].count("pause") == 1
 
 
@@ -97,9 +98,9 @@ def test_a_halt_of_an_agent_is_resolved_on_its_workflow(book):
     paid = []
     run = book.start(calling(payer(paid, within=unknown, on_unknown="halt")), run_id="r")
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait()
     run.resolve(halted.value.halt.subject, value=None)
-    assert (run.wait(20), paid) == ("paid", [1])
+    assert (run.wait(), paid) == ("paid", [1])
 
 
 @pytest.mark.anyio
@@ -133,9 +134,9 @@ async def test_a_rerun_cell_resumes_the_agent_that_it_abandoned(book):
 def test_a_workflow_agents_limit_is_raised_on_the_workflow(book):
     run = book.start(calling(Agent("payer", model=ScriptedModel([ToolCall("look"), "paid"]), max_iterations=1)))
     with pytest.raises(RunHalted, match="max_iterations"):
-        run.wait(20)
+        run.wait()
     run.resume(max_iterations=2)
-    assert run.wait(20) == "paid"
+    assert run.wait() == "paid"
 
 
 @pytest.mark.anyio
@@ -160,7 +161,7 @@ def test_code_can_catch_the_failure_of_its_agent(new_book):
             return failed.error_message
 
     run = new_book(replay_waits=True).start(order)
-    assert run.wait(20) == "no funds"
+    assert run.wait() == "no funds"
     assert [record.kind for record in run.journal()].count("step.error") == 1
 
 
@@ -182,7 +183,7 @@ def test_a_timeout_cancels_an_agent_without_interrupting_an_unsafe_call(new_book
             await run.sleep("rest", 0.2)
             return "late"
 
-    assert book.start(order, run_id="r").wait(20) == "late"
+    assert book.start(order, run_id="r").wait() == "late"
     assert (book.get(CHILD).status, paid) == ("cancelled", [] if asks else [1, "whole"])
 
 
@@ -205,7 +206,7 @@ def test_a_run_started_by_a_tool_is_cancelled_with_its_parent_unless_detached(bo
         begun.set()
 
     run = book.start(Agent("boss", model=ScriptedModel([ToolCall("delegate"), never]), tools=[delegate]), "go")
-    assert begun.wait(20)
+    assert begun.wait(DEADLINE)
     run.cancel()
     assert [book.get(each).status for each in ("child", "free")] == ["cancelled", "running"]
 
@@ -217,10 +218,10 @@ def test_a_run_that_waits_for_another_leaves_it_the_slot(new_book, polls):
     def ask(depth):
         below = book.start(nested, depth - 1)
         wait_until(lambda: not polls or below.status == "completed")
-        return below.wait(20) + 1
+        return below.wait(DEADLINE) + 1
 
     @workflow()
     async def nested(run, depth):
         return await run.step("ask", ask, depth) if depth else 0
 
-    assert book.start(nested, 2).wait(20) == 2
+    assert book.start(nested, 2).wait() == 2

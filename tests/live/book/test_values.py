@@ -14,6 +14,7 @@ from typing import Annotated
 
 import pydantic
 import pytest
+from deadlines import DEADLINE
 from processes import environment
 from pydantic import AfterValidator, BaseModel, SecretStr
 from pydantic_core import PydanticCustomError
@@ -44,13 +45,13 @@ awkward = pytest.mark.parametrize("text", ["ü" * 600_000, HALF], ids=["large", 
 
 def asked(run):
     with pytest.raises(RunWaiting):
-        run.wait(20, until="pause")
+        run.wait(DEADLINE, until="pause")
     return run
 
 
 def halted(run, why=None):
     with pytest.raises(RunHalted, match=why):
-        run.wait(20)
+        run.wait(DEADLINE)
     return run
 
 
@@ -78,7 +79,7 @@ def test_any_text_goes_through_a_workflow_and_its_replay(new_book, tmp_path, tex
     run.answer("more", text)
     look_at(halted(run, "may or may not"))
     run.resolve("r.main.@lost", value=text, evidence=text[:9])
-    assert book.start(flow, text, run_id="r").wait(20) == [text] * 4
+    assert book.start(flow, text, run_id="r").wait() == [text] * 4
     with raises_reason(OperationRejected, "run_conflict"):
         book.start(flow, text + ".", run_id="r")
     look_at(run)
@@ -100,7 +101,7 @@ def test_any_text_goes_through_an_agent_its_tools_and_its_sub_agents(book, text)
     look_at(run)
     run.steer(text)
     run.approve("r.agent.0.1")
-    assert run.wait(20) == text.replace("\udce9", "\ufffd"), "no provider would take half a character back"
+    assert run.wait() == text.replace("\udce9", "\ufffd"), "no provider would take half a character back"
     errors = [record.error and record.error.type for record in run.journal() if record.kind == "tool.result"]
     assert errors == ["ValueError", None, "LookupError"]
     look_at(run)
@@ -119,13 +120,14 @@ def test_any_text_may_be_why_a_run_stops(book, text):
     halted(book.start(flow, False), text[:3]).cancel(text)
     halted(book.start(bare, text), text[:3])
     with pytest.raises(RunFailed, match=text[:3]):
-        book.start(flow, True).wait(20)
+        book.start(flow, True).wait()
 
 
 class Login(BaseModel):
     password: SecretStr | None = None
 
 
+@pytest.mark.rule("unsupported-values-are-refused-early")
 def test_a_type_that_cannot_be_stored_is_refused_before_anything_is_done(book):
     paid = []
 
@@ -155,7 +157,7 @@ def test_a_right_answer_that_cannot_be_stored_is_paid_for_once(book):
 
     odd = Annotated[list[int], AfterValidator(iter)]
     halted(book.start(Agent("a", model=model, output=odd), "?", run_id="r"), "output= type")
-    assert book.start(Agent("a", model=model, output=list[int]), "?", run_id="r").wait(20) == [1]
+    assert book.start(Agent("a", model=model, output=list[int]), "?", run_id="r").wait() == [1]
     assert len(requests) == 1
 
 
@@ -180,6 +182,7 @@ def order_class(request, monkeypatch):
     return define
 
 
+@pytest.mark.rule("classes-may-change")
 def test_a_field_that_may_be_left_out_changes_no_input_step_race_or_question(book, order_class):
     done = []
 
@@ -199,7 +202,7 @@ def test_a_field_that_may_be_left_out_changes_no_input_step_race_or_question(boo
     for other in (order(number=42, gift=True), order(number=41), filled):
         with raises_reason(OperationRejected, "run_conflict"):
             book.start(ship, other, run_id="r")
-    assert book.start(ship, order(number=42), run_id="r").wait(20) is False
+    assert book.start(ship, order(number=42), run_id="r").wait() is False
     assert len(done) == 3
 
 
@@ -215,7 +218,7 @@ def test_a_field_that_may_be_left_out_changes_no_call_of_a_tool(book, order_clas
         await ctx.complete(ctx.input.gift)
 
     halted(book.start(ship, order_class(more=False)(number=42), run_id="r"), "gift")
-    assert book.start(ship, order_class(more=True)(number=42), run_id="r").wait(20) is False
+    assert book.start(ship, order_class(more=True)(number=42), run_id="r").wait() is False
     assert len(done) == 1
 
 
@@ -232,7 +235,7 @@ def test_a_secret_changes_no_input_or_question_whenever_it_is_named(new_book):
     book.redact("sk-later")
     run = book.start(flow, "sk-later", run_id="r")
     run.answer("use", True)
-    assert run.wait(20) is True
+    assert run.wait() is True
     assert calls == {"a": 1}
 
 
@@ -258,7 +261,7 @@ def test_a_validation_error_in_a_step_is_caught_as_pydantics_own(book, raised):
         except pydantic.ValidationError as error:
             return error.errors()[0]["msg"]
 
-    assert book.start(flow).wait(20).endswith("too few")
+    assert book.start(flow).wait().endswith("too few")
 
 
 def test_a_terminal_shows_typed_values_without_their_classes(book, order_class, monkeypatch):
@@ -268,7 +271,7 @@ def test_a_terminal_shows_typed_values_without_their_classes(book, order_class, 
 
     run = asked(book.start(flow, run_id="r"))
     run.answer("next", order_class(more=False)(number=42))
-    run.wait(20)
+    run.wait()
     monkeypatch.delitem(globals(), "Order")
     monkeypatch.setenv("AGENTBOOK_NAMESPACE", book.settings.namespace)
     monkeypatch.setenv("AGENTBOOK_DURABILITY", book.settings.durability)
@@ -333,6 +336,7 @@ def test_the_classes_of_a_script_are_those_of_its_code_in_any_other_process(book
     assert python("shop.py") == ["True"]
 
 
+@pytest.mark.rule("classes-may-change")
 @pytest.mark.parametrize("where", ["input", "step", "parallel", "answer"])
 def test_a_value_that_its_class_no_longer_takes_halts_the_run_and_an_answer_is_still_read(new_book, monkeypatch, where):
     def define(hint):
@@ -369,11 +373,11 @@ def test_a_value_that_its_class_no_longer_takes_halts_the_run_and_an_answer_is_s
     look_at(halted(run, "field amount no longer accepts the stored int"))
     define(int | str)
     run.resume()
-    assert run.wait(20).amount == 5
+    assert run.wait().amount == 5
     define(str)
     with pytest.raises(JournalError, match=r"run\.wait\(plain=True\)"):
-        run.wait(20)
-    assert run.wait(20, plain=True) == run._loaded().output(plain=True) == {"amount": 5}
+        run.wait()
+    assert run.wait(plain=True) == run._loaded().output(plain=True) == {"amount": 5}
 
 
 def test_secrets_are_redacted_from_every_logger(book, caplog):
@@ -430,7 +434,7 @@ def test_printed_run_data_cannot_control_a_terminal_or_forge_a_line(book):
     shown = [trip.steer(hostile, by=hostile)]
     for run in (trip, *(book.start(raises, kind) for kind in ("failed", "parked", "unknown"))):
         with pytest.raises(agentbook.AgentbookError) as stopped:
-            run.wait(20, until="pause")
+            run.wait(until="pause")
         shown += [stopped.value, run.info, run.timeline, run.chat, run.graph(), run.gantt(), run.costs()]
         shown += [typed("show", run.id, "--full"), typed("journal", "show", run.id)]
     shown += [typed("runs"), typed("pending"), typed("inputs", trip.id), listed := typed("pending", "--json")]
@@ -478,7 +482,7 @@ def test_a_forged_export_runs_no_validator(book, tmp_path):
         return "placeholder"
 
     def forged(run):
-        run.wait(20)
+        run.wait(DEADLINE)
         value = {"$type": "pydantic", "class": f"{__name__}:Watched", "dumped": {"number": 1}}
         file = run.export(tmp_path / run.id)
         file.write_text(file.read_text().replace('"placeholder"', json.dumps(value)))
@@ -489,7 +493,7 @@ def test_a_forged_export_runs_no_validator(book, tmp_path):
     assert [call.request for call in conversation.calls()]
     assert str(conversation.chat)
     replayed = Agent("reader", model=agentbook.RecordedModel(conversation, strict=False), tools=[fetch])
-    assert book.start(replayed, "go").wait(20) == "done"
+    assert book.start(replayed, "go").wait() == "done"
     assert result.output() == {"number": 1}
     assert not validated
     assert type(result.output(trusted=True)) is Watched

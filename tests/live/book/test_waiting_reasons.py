@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 from agents import held
 from agents.ledger import Ledger
+from deadlines import DEADLINE
 from processes import python, wait_until
 
 from agentbook import (
@@ -58,7 +59,7 @@ def waiting():
 
     yield wait
     for thread in threads:
-        thread.join(20)
+        thread.join(DEADLINE)
 
 
 def test_an_approval_is_reported_once_with_its_command(book, told, waiting):
@@ -114,7 +115,7 @@ def test_a_call_with_a_timeout_is_not_reported_as_a_wait(book, told):
         async with run.timeout("decide", days=3):
             await run.step("look", time.sleep, 4, replay="safe")
 
-    book.start(bounded, run_id="r").wait(20)
+    book.start(bounded, run_id="r").wait()
     assert told() == []
 
 
@@ -131,7 +132,7 @@ def test_a_run_of_a_dead_process_reports_when_and_how_it_recovers(new_book, told
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
     book = new_book(ack_wait=600)
     with crashlab.holder(held.agent, settings=book.settings, start="r", input="hi") as child:
-        wait_until(lambda: Ledger(tmp_path / "ledger").count("hold") == 1, 20)
+        wait_until(lambda: Ledger(tmp_path / "ledger").count("hold") == 1)
         child.kill()
     book.register(held.agent)
     waiting(book.get("r"))
@@ -163,7 +164,7 @@ def test_the_command_printed_on_a_terminal_works(agentbook_settings, tmp_path):
         assert line.startswith("agentbook: run r needs your input: Release 1.0? Run: ")
         command = line.partition("Run: ")[2].strip().rpartition(" ")[0]
         subprocess.run(f"{command} true", shell=True, check=True, env=ENVIRONMENT, stdout=subprocess.DEVNULL)
-        assert child.communicate(timeout=20)[0] == "True\n"
+        assert child.communicate(timeout=DEADLINE)[0] == "True\n"
 
 
 def test_a_fast_run_prints_no_notice(book, told):
@@ -173,7 +174,7 @@ def test_a_fast_run_prints_no_notice(book, told):
         threading.Event().wait(2.5)
         return "slow"
 
-    assert book.start(Agent("a", model=ScriptedModel([ToolCall("slow"), "done"]), tools=[slow])).wait(20) == "done"
+    assert book.start(Agent("a", model=ScriptedModel([ToolCall("slow"), "done"]), tools=[slow])).wait() == "done"
     assert told() == []
 
 
@@ -182,10 +183,10 @@ def test_starting_a_held_run_reports_the_holder_and_how_to_take_over(book, new_b
 
     @workflow()
     async def slow(run, given):
-        return await run.step("work", lambda: began.set() or go.wait(20))
+        return await run.step("work", lambda: began.set() or go.wait(DEADLINE))
 
     book.start(slow, run_id="r")
-    assert began.wait(20)
+    assert began.wait(DEADLINE)
     late = new_book()
     late.name = "another process"
     waiting(late.start(slow, run_id="r"))

@@ -4,6 +4,7 @@ import asyncio
 import time
 
 import pytest
+from deadlines import DEADLINE
 from engine_driver import a_run
 from live.journal_steps import through_proxy
 
@@ -63,7 +64,7 @@ async def test_an_end_is_noticed_whose_announcement_was_lost_with_the_connection
         waiting = asyncio.create_task(until(distant, "r", lambda run: run.ended))
         await looked.wait()
         await cancel(connection, "r")
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(DEADLINE):
             assert (await waiting).status == "cancelled"
         assert proxy.lost == 1
     await connection.close()
@@ -83,6 +84,6 @@ async def test_an_end_that_was_announced_before_and_is_stored_after_the_first_lo
 
     monkeypatch.setattr(outcome, "_POLL_SECONDS", 60)
     monkeypatch.setattr(connection, "last", behind)
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(DEADLINE):
         assert (await until(connection, "r", lambda run: run.ended)).status == "cancelled"
     assert len(looks) == 2

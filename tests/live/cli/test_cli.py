@@ -11,6 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from commands import run_agentbook
+from deadlines import DEADLINE
 from processes import environment, wait_until
 
 import agentbook
@@ -65,7 +66,7 @@ def two_turns(book, run_id="r", **more):
 
     agent = Agent("looker", model=ScriptedModel([ToolCall("look", {"what": "order 42"}), DONE]), tools=[look])
     run = book.start(agent, "hi", run_id=run_id, **more)
-    run.wait(20)
+    run.wait(DEADLINE)
     return run
 
 
@@ -78,11 +79,11 @@ def held(book):
     def hold() -> str:
         """Wait for the gate."""
         reached.set()
-        assert gate.wait(50)
+        assert gate.wait(DEADLINE)
         return "held"
 
     book.start(Agent("holder", model=ScriptedModel([ToolCall("hold"), DONE]), tools=[hold]), "hi", run_id="r")
-    assert reached.wait(20)
+    assert reached.wait(DEADLINE)
     yield gate
     gate.set()
 
@@ -99,7 +100,7 @@ def halted(book):
         await ctx.complete(DONE)
 
     run = book.start(Handler("hand", handle), "hi", run_id="r")
-    wait_until(lambda: run.status == "halted", 20)
+    wait_until(lambda: run.status == "halted")
     fixed.set()
     return run
 
@@ -109,7 +110,7 @@ def test_status_reports_a_halted_run_after_its_server_has_stopped(folder):
         raise JournalError("too many calls", "call_limit")
 
     with agentbook.open(settings=folder.settings) as book, pytest.raises(agentbook.RunHalted):
-        book.start(Handler("hand", handle)).wait(20)
+        book.start(Handler("hand", handle)).wait()
     folder("down")
     assert "1 halted" in folder("status", code=1)
     assert "no server runs" in folder("down")
@@ -186,7 +187,7 @@ def test_piped_runs_are_a_line_each_however_narrow_the_terminal_is(book, agentbo
     run_id = "a-run-with-an-id-that-alone-is-longer-than-forty-columns"
     two_turns(book, run_id)
     narrow = {**environment(agentbook_settings), "COLUMNS": "40"}
-    said = subprocess.run([*COMMAND, "runs"], env=narrow, capture_output=True, text=True, timeout=50).stdout
+    said = subprocess.run([*COMMAND, "runs"], env=narrow, capture_output=True, text=True, timeout=DEADLINE).stdout
     (line,) = said.splitlines()[1:]
     assert line.split()[:3] == [run_id, "looker", "completed"]
 
@@ -197,7 +198,7 @@ def test_runs_shows_age_and_wait(book, cli):
         await ctx.continue_(until=datetime(2030, 1, 1, 9, tzinfo=UTC), until_input="follow_up")
 
     run = book.start(waits, run_id="r")
-    wait_until(lambda: run.status == "waiting", 20)
+    wait_until(lambda: run.status == "waiting")
     two_turns(book, "done")
     (done, waiting) = cli.json("runs")
     said = "until 2030-01-01 09:00:00 UTC, or for a follow-up"
@@ -238,7 +239,7 @@ def test_show_truncates_a_long_message_unless_full(book, cli):
         """Fail at length."""
         raise LookupError(" ".join(words))
 
-    book.start(Agent("a", model=ScriptedModel([ToolCall("speak"), "done"]), tools=[speak]), run_id="r").wait(20)
+    book.start(Agent("a", model=ScriptedModel([ToolCall("speak"), "done"]), tools=[speak]), run_id="r").wait()
     text = cli("show", "r")
     said = re.findall(r"word\d+", text)
     assert said[:-1] == words[: len(said) - 1]
@@ -312,7 +313,7 @@ def test_failed_run_shows_its_error_and_location(book, cli):
         raise Failure("down")
 
     book.start(Agent("looker", model=model), "hi", run_id="r")
-    wait_until(lambda: book.get("r").status == "failed", 20)
+    wait_until(lambda: book.get("r").status == "failed")
     where = f"raised at test_cli.py:{model.__code__.co_firstlineno + 1}, in model: raise Failure"
     assert f"Failure: down · {where}" in " ".join(cli("attach", "r", code=1).split())
     assert where in cli("show", "r")
@@ -326,7 +327,7 @@ def test_runs_halted_by_a_bug_show_it_and_resume_together(book, cli):
 
     for run in "ab":
         book.start(Agent("looker", model=model), "hi", run_id=run)
-    wait_until(lambda: len(book.runs(status="halted")) == 2, 20)
+    wait_until(lambda: len(book.runs(status="halted")) == 2)
     assert 'return ModelReply(text=prices["order"])' in cli("pending")
     assert "Traceback (most recent call last)" not in cli("show", "a")
     assert "Traceback (most recent call last)" in (full := cli("show", "a", "--full"))
@@ -334,7 +335,7 @@ def test_runs_halted_by_a_bug_show_it_and_resume_together(book, cli):
     prices["order"] = "42"
     told = cli("resume", "a", "b")
     assert [line.partition(":")[0] for line in told.splitlines()] == ["run a", "run b"]
-    assert [book.get(run).wait(20) for run in "ab"] == ["42", "42"]
+    assert [book.get(run).wait() for run in "ab"] == ["42", "42"]
 
 
 def test_attach_waits_for_a_live_run_and_an_interrupt_leaves_it(book, cli, held):
@@ -343,29 +344,29 @@ def test_attach_waits_for_a_live_run_and_an_interrupt_leaves_it(book, cli, held)
     with subprocess.Popen(command, env=given, stdout=piped, stderr=piped, text=True) as attached:
         assert "running" in attached.stdout.readline()
         attached.send_signal(signal.SIGINT)
-        told = attached.communicate(timeout=40)
+        told = attached.communicate(timeout=DEADLINE)
     assert attached.returncode == 130, told
     held.set()
-    assert book.get("r").wait(20) == DONE
+    assert book.get("r").wait() == DONE
     assert [record.kind for record in book.get("r").journal()].count("claim") == 2
 
 
 def test_resume_leaves_a_live_run_alone_and_an_ended_one_too(book, cli, held):
     assert "left alone" in cli("resume", "r")
     held.set()
-    book.get("r").wait(20)
+    book.get("r").wait()
     assert "has ended" in cli("resume", "r")
 
 
 def test_resume_dispatches_a_halted_run(halted, cli):
     assert "dispatched" in cli("resume", "r")
-    assert halted.wait(20) == DONE
+    assert halted.wait() == DONE
     assert {record.attempt for record in halted.journal()} == {1}
 
 
 def test_retry_starts_a_new_attempt(halted, cli):
     assert "new attempt" in cli("retry", "r")
-    assert halted.wait(20) == DONE
+    assert halted.wait() == DONE
     assert {record.attempt for record in halted.journal()} == {1, 2}
 
 
@@ -433,13 +434,13 @@ def test_a_value_may_begin_with_a_dash_and_a_mistyped_option_is_no_value(book, c
         return [degrees, content, await run.ask("open", "Is it open?", bool)]
 
     run = book.start(freezer, run_id="r")
-    wait_until(book.pending, 20)
+    wait_until(book.pending)
     cli("answer", "r", "open", "true", "--early", "--id", "door")
     cli("answer", "r", "degrees", "-5.5", "--by", "ada")
-    wait_until(book.pending, 20)
+    wait_until(book.pending)
     cli("answer", "r", "list", "--jsno", code=2)
     cli("answer", "r", "list", "- peas")
-    assert run.wait(20) == [-5.5, "- peas", True]
+    assert run.wait() == [-5.5, "- peas", True]
 
 
 def test_server_commands_use_agentbook_url_unless_dir_is_given(book, tmp_path):
@@ -474,7 +475,7 @@ def test_fork_reports_a_held_call_without_a_terminal(book, cli, tmp_path):
     with errors.open("w") as stderr:
         child = subprocess.Popen(command, env=environment(cli.settings), stdout=subprocess.DEVNULL, stderr=stderr)
     try:
-        wait_until(lambda: "May mail()" in errors.read_text(), 30)
+        wait_until(lambda: "May mail()" in errors.read_text())
     finally:
         child.kill()
         child.wait()

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import psutil
 import pytest
+from deadlines import DEADLINE
 from live.project.test_documented_code import blocks
 from processes import wait_until
 from repetitions import nightly
@@ -119,11 +120,11 @@ def test_sigterm_drains_the_turn_in_flight(book, folder, start):
         worker.send_signal(signal.SIGTERM)
         assert "1 turn in flight" in worker.stdout.readline()
         (folder / "gate").touch()
-        assert worker.wait(20) == 0
+        assert worker.wait() == 0
     assert [record.kind for record in run.journal()][-1] == "commit"
     assert run.status == "running"
     with a_worker(book, folder, "agents.py", "--no-engine"):
-        assert run.wait(20) == "done"
+        assert run.wait() == "done"
     assert len((folder / "calls").read_text().split()) == 1
     assert {claim.delivery for claim in claims(run)} == {1}
 
@@ -138,11 +139,11 @@ def test_second_signal_releases_the_turn_to_another_worker(new_book, folder, sta
         for _ in range(2):
             worker.send_signal(signal.SIGTERM)
             worker.stdout.readline()
-        assert worker.wait(20) == 0
+        assert worker.wait() == 0
     (folder / "gate").touch()
     begun = time.monotonic()
     with a_worker(book, folder, "agents.py", "--no-engine"):
-        assert run.wait(20) == "done"
+        assert run.wait() == "done"
     assert time.monotonic() - begun < 15, "it did not wait for the ack wait"
     assert len(claims(run)) == 3  # two of the first turn, one of the second
 
@@ -161,10 +162,10 @@ def test_a_process_that_is_killed_is_replaced_and_none_outlives_the_command(new_
         wait_until(lambda: (folder / "calls").exists() and (folder / "calls").read_text())
         system.kill(killed := int((folder / "calls").read_text()))
         assert pid_that("serves", worker) not in pids
-        assert run.wait(20) == "done"
+        assert run.wait() == "done"
         assert (folder / "calls").read_text() == f"{killed}\n"
         worker.kill()
-        worker.communicate(timeout=20)  # An orphan would keep the output open.
+        worker.communicate(timeout=DEADLINE)  # An orphan would keep the output open.
 
 
 def test_a_signal_to_the_command_and_its_processes_alike_counts_once(book, folder, start):
@@ -178,14 +179,14 @@ def test_a_signal_to_the_command_and_its_processes_alike_counts_once(book, folde
         with pytest.raises(subprocess.TimeoutExpired):
             worker.wait(0.3)
         (folder / "gate").touch()
-        assert worker.wait(20) == 0
+        assert worker.wait() == 0
     assert [record.kind for record in run.journal()][-1] == "commit"
 
 
 def test_import_error_is_reported_once_for_all_processes(book, folder):
     (folder / "bad.py").write_text("import gc\nprint('threshold', gc.get_threshold()[0])\n1 / 0")
     with a_worker(book, folder, "bad.py", processes=3) as worker:
-        text, _ = worker.communicate(timeout=30)
+        text, _ = worker.communicate(timeout=DEADLINE)
     assert (worker.returncode, text.count("ZeroDivisionError"), text.count("threshold 20000")) == (2, 1, 1)
     assert [Path(line.split('"')[1]).name for line in text.splitlines() if 'File "' in line] == ["bad.py"]
 
@@ -194,7 +195,7 @@ def test_import_error_is_reported_once_for_all_processes(book, folder):
 def test_import_error_exits_despite_a_running_thread(book, folder, processes):
     (folder / "bad.py").write_text("import threading\nthreading.Thread(target=threading.Event().wait).start()\n1 / 0")
     with a_worker(book, folder, "bad.py", processes=processes) as worker:
-        text, _ = worker.communicate(timeout=20)
+        text, _ = worker.communicate(timeout=DEADLINE)
     assert (worker.returncode, text.count("ZeroDivisionError")) == (2, 1)
 
 
@@ -216,7 +217,7 @@ def test_ctrl_c_during_a_clean_shutdown_is_ignored(book, folder):
     with a_worker(book, folder, "late.py", "--no-engine", processes=2) as worker:
         assert len({pid_that("serves", worker) for _ in range(2)}) == 2
         worker.terminate()
-        assert worker.wait(20) == 0
+        assert worker.wait() == 0
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="Ctrl-C cannot be sent to one process")
@@ -232,7 +233,7 @@ def test_ctrl_c_while_a_process_starts_prints_no_traceback(book, folder, monkeyp
     )
     monkeypatch.setenv("PYTHONPATH", str(folder), prepend=os.pathsep)
     with a_worker(book, folder, "agents.py", "--no-engine", processes=2) as worker:
-        text, _ = worker.communicate(timeout=30)
+        text, _ = worker.communicate(timeout=DEADLINE)
     assert (worker.returncode, "KeyboardInterrupt" in text) == (0, False)
 
 
@@ -271,7 +272,7 @@ def test_of_a_notebook_only_the_tagged_cells_run_and_its_agent_has_the_notebooks
     run = start("clerk", "hi")
     (folder / "gate").touch()
     with a_worker(book, folder, notebook, "--no-engine"):
-        assert run.wait(20) == "done"
+        assert run.wait() == "done"
     # The starter is alive, so the worker would have handed the run back had the digests differed.
     assert claims(run)[0].code == run._snapshot().digest
 
@@ -304,7 +305,7 @@ def test_invalid_notebook_source_is_rejected_with_advice(book, folder, cells, sa
     import re
 
     with a_worker(book, folder, a_notebook(folder / "bad.ipynb", *cells)) as worker:
-        text, _ = worker.communicate(timeout=30)
+        text, _ = worker.communicate(timeout=DEADLINE)
     assert worker.returncode == 2
     assert re.search(said, text), text
     assert "Traceback" not in text
@@ -320,7 +321,7 @@ def test_invalid_notebook_source_is_rejected_with_advice(book, folder, cells, sa
 )
 def test_a_source_or_type_that_is_not_there_is_named(book, folder, arguments, said):
     with a_worker(book, folder, *arguments) as worker:
-        text, _ = worker.communicate(timeout=30)
+        text, _ = worker.communicate(timeout=DEADLINE)
     assert worker.returncode == 2
     assert said in text
 
@@ -342,7 +343,7 @@ def test_a_worker_serves_the_example_of_the_readme_and_starts_no_run_of_its_own(
 def test_a_file_that_would_start_its_runs_in_each_worker_is_refused_with_what_to_do(book, folder):
     (folder / "script.py").write_text(f"{SOURCE}\nimport agentbook\nagentbook.open().start(count, 1)\n")
     with a_worker(book, folder, "script.py") as worker:
-        text, _ = worker.communicate(timeout=30)
+        text, _ = worker.communicate(timeout=DEADLINE)
     assert worker.returncode == 2
     assert "script.py opens a book while a worker loads it" in text
     assert '`if __name__ == "__main__":`' in text
@@ -355,7 +356,7 @@ def test_worker_recreates_its_deleted_consumer(book, folder, start):
     import agents_under_test as agents
 
     book.register(agents.count)
-    assert run.wait(20) == 2
+    assert run.wait() == 2
     connection = book.connection
     stream, durable = connection.names.stream(TASKS), connection.names.stream("w-count")
     seen = []
@@ -374,7 +375,7 @@ def test_worker_recreates_its_deleted_consumer(book, folder, start):
     book.service.call(deleted)
     wait_until(lambda: seen)
     wait_until(lambda: not book.worker.healthy or book.worker.broken_for == 0)
-    assert book.start(agents.count, 5, run_id="after").wait(40) == 6
+    assert book.start(agents.count, 5, run_id="after").wait() == 6
     wait_until(lambda: book.worker.healthy)
 
 
@@ -386,7 +387,7 @@ def test_worker_that_cannot_pull_exits_with_the_reason(new_book, folder, process
         connection = book.connection
         stream = connection.names.stream(TASKS)
         book.service.call(connection.api.call, f"STREAM.DELETE.{stream}")
-        text, _ = worker.communicate(timeout=60)
+        text, _ = worker.communicate(timeout=DEADLINE)
         assert worker.returncode == 1
         assert "could not pull tasks for 1 s" in text
 

@@ -26,13 +26,14 @@ def start(book, body):
     return book.start(Agent("office", model=model, tools=[send_mail]), "Send it.", run_id="mail")
 
 
+@pytest.mark.rule("approvals-come-first")
 @pytest.mark.parametrize("repeats", [15, 3000])
 def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
     book.redact(SECRET)
     letter = "<b>figures" * repeats
     run = start(book, f"{letter} {SECRET}")
     with pytest.raises(RunWaiting) as waiting:
-        run.wait(20, until="pause")
+        run.wait(until="pause")
     pending, card = book.pending()._repr_mimebundle_(), run.chat._repr_mimebundle_()
     pages = [pending["text/html"], card["text/html"]]
     shown = [

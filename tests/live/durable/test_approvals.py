@@ -54,6 +54,7 @@ class Charges:
         return Agent("payer", model=self.model, tools=[self.tool, *others], retry=RetryPolicy(max_attempts=2))
 
 
+@pytest.mark.rule("approvals-come-first")
 def test_a_call_runs_only_after_approval_and_the_approver_is_recorded(book):
     charges = Charges()
     run = book.start(charges.agent(500), run_id="r")
@@ -63,12 +64,13 @@ def test_a_call_runs_only_after_approval_and_the_approver_is_recorded(book):
     assert question.schema_ == {"type": "boolean"}
     assert (charges.made, of(run, ToolIntent)) == ([], [])
     run.approve("r.agent.0.1", by="ada")
-    run.wait(20)
+    run.wait()
     assert charges.made == [500]
     assert [(record.value, record.by) for record in of(run, Answer)] == [(True, "ada")]
     assert run.check()
 
 
+@pytest.mark.rule("approvals-come-first")
 def test_a_denial_is_final_and_the_model_sees_its_author_and_reason(book):
     charges = Charges()
     run = book.start(charges.agent(500), run_id="r")
@@ -76,7 +78,7 @@ def test_a_denial_is_final_and_the_model_sees_its_author_and_reason(book):
     run.deny("approve:r.agent.0.1", by="ada", reason="too much")
     with raises_reason(OperationRejected, "already_answered", match=r"r\.agent\.0\.1.*denied.*ada"):
         run.approve("r.agent.0.1")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     (result,) = of(run, ToolResult)
     assert (result.error.type, result.error.message) == ("Denied", "ada denied it: too much")
     assert charges.made == []
@@ -101,7 +103,7 @@ def test_all_approvals_of_a_turn_are_settled_before_any_of_its_calls_runs(book):
     wait_until(lambda: run.status == "waiting")
     assert (charges.made, looked) == ([], [])
     run.deny(second)
-    run.wait(20)
+    run.wait()
     assert (charges.made, looked) == ([1], [1])
     assert run.check()
 
@@ -112,7 +114,7 @@ def test_an_approval_rule_is_evaluated_once_and_only_flagged_calls_wait(book):
     waiting(run)
     assert of(run, Pause)[-1].wait.questions == ["approve:r.agent.0.2"]
     run.approve("r.agent.0.2")
-    run.wait(20)
+    run.wait()
     assert sorted(charges.made) == [1, 500]
     assert sorted(charges.asked) == [1, 500]
     assert run.check()
@@ -121,7 +123,7 @@ def test_an_approval_rule_is_evaluated_once_and_only_flagged_calls_wait(book):
 def test_no_question_is_asked_if_the_rule_passes_every_call(book):
     charges = Charges("over 100")
     run = book.start(charges.agent(1, 2), run_id="r")
-    run.wait(20)
+    run.wait()
     assert sorted(charges.made) == [1, 2]
     assert of(run, Question) == []
 
@@ -137,7 +139,7 @@ def test_a_rule_that_raises_or_returns_no_bool_requires_an_approval(book, rule, 
     waiting(run)
     assert says in of(run, Question)[0].prompt
     run.approve("r.agent.0.1")
-    run.wait(20)
+    run.wait()
     assert charges.made == [1]
 
 
@@ -149,7 +151,7 @@ def test_a_rule_may_be_async_or_take_the_whole_input(book):
     run = book.start(charges.agent(1, 500), run_id="r")
     assert set(waiting(run)) >= {"approve:r.agent.0.2"}
     run.deny("r.agent.0.2")
-    run.wait(20)
+    run.wait()
     assert charges.made == [1]
 
 
@@ -157,7 +159,7 @@ def test_a_call_with_invalid_input_needs_no_approval(book):
     charges = Charges()
     run = book.start(Agent("payer", model=ScriptedModel([ToolCall("charge", {"cents": "many"}), "done"]),
                            tools=[charges.tool]), run_id="r")  # fmt: skip
-    run.wait(20)
+    run.wait()
     assert of(run, Question) == []
     assert of(run, ToolResult)[0].error.type == "InvalidInput"
 
@@ -189,7 +191,7 @@ def test_an_approval_cannot_be_given_in_advance(book):
     with pytest.raises(UsageError, match=r"Pending approvals: r\.agent\.0\.1$"):
         run.approve("x")
     run.approve("r.agent.0.1")
-    run.wait(20)
+    run.wait()
     assert charges.made == [5]
 
 
@@ -202,7 +204,7 @@ def test_a_sub_agents_call_is_approved_through_its_root_or_its_own_run(book):
     (id_,) = of(run, Pause)[-1].wait.questions
     assert id_ == "approve:r~agent~0~1.agent.0.1"
     book.get("r~agent~0~1").approve(id_)
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert charges.made == [7]
     assert run.check()
 
@@ -252,6 +254,7 @@ async def test_a_handlers_calls_need_approvals_that_survive_a_code_change(step):
     assert [each.value() for each in await journal.tools([made.of(5)])] == [5]
 
 
+@pytest.mark.rule("approvals-come-first")
 @pytest.mark.anyio
 async def test_an_approval_is_never_used_for_another_call(step):
     made = Made()
@@ -263,6 +266,7 @@ async def test_an_approval_is_never_used_for_another_call(step):
     assert made == []
 
 
+@pytest.mark.rule("approvals-come-first")
 @pytest.mark.anyio
 async def test_a_later_attempt_keeps_its_approvals_and_asks_again_for_other_calls(step):
     made = Made()
@@ -341,7 +345,7 @@ def test_a_handler_may_ask_for_approval_of_one_call(book):
     assert waiting(run) == ["approve:r.main.0.0"]
     assert of(run, Question)[0].prompt == 'May send(to="ada") run?'
     run.approve("r.main.0.0")
-    assert run.wait(20) == "sent"
+    assert run.wait() == "sent"
     assert run.check()
 
 
@@ -351,8 +355,8 @@ def test_an_approval_larger_than_a_message_is_shown_in_full(book):
     model = ScriptedModel([ToolCall("mail", {"text": letter}), "Sent."])
     run = book.start(Agent("clerk", model=model, tools=[mail]), "Go")
     with pytest.raises(RunWaiting) as waiting:
-        run.wait(20, until="pause")
+        run.wait(until="pause")
     (pending,) = book.pending()
     assert [letter in text for text in (pending.prompt, str(waiting.value))] == [True, True]
     run.approve(pending.subject)
-    assert run.wait(20) == "Sent."
+    assert run.wait() == "Sent."

@@ -153,7 +153,7 @@ def test_a_sleeping_tool_occupies_no_worker_and_wakes_up(book):
 
     model = ScriptedModel([ToolCall("wait", {}), "done"])
     run = book.start(Agent("waits", model=model, tools=[wait]), run_id="r")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert [record.output for record in run.journal() if isinstance(record, ToolResult)] == ["awake"]
     assert [record.reason for record in run.journal() if record.kind == "pause"] == ["sleep"]
     assert run.check()
@@ -177,5 +177,5 @@ def test_a_handlers_own_tool_call_pauses_for_a_question_too(book):
     wait_until(lambda: run.status == "waiting")
     answered.append("yes")
     run.answer("ok", "yes")
-    assert run.wait(20) == "yes"
+    assert run.wait() == "yes"
     assert run.check()

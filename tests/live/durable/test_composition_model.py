@@ -9,6 +9,7 @@ import random
 import composition_model as model
 import pytest
 from compose_runs import Dies, Runs, dies_at
+from deadlines import DEADLINE
 from repetitions import times
 
 from agentbook import Agent, NotStarted, ScriptedModel, ToolCall, sub_agent, tool
@@ -149,7 +150,6 @@ async def agree(connection, seed):
 
 
 @pytest.mark.anyio
-@pytest.mark.timeout(240)
 async def test_random_programs_execute_and_compensate_as_the_reference_model_predicts(connection):
     met = {"done": 0, "dead": 0, "halted": 0, "failed": 0, "aborted": 0}
     for seed in range(SEED, SEED + MANY):
@@ -231,7 +231,7 @@ def settled(book, seed):
     halts = []
     while True:
         try:
-            found = ("completed", run.wait(30))
+            found = ("completed", run.wait(DEADLINE))
         except RunHalted as halted:
             halts.append(staff.answer(run, halted.halt))
             continue
@@ -258,7 +258,6 @@ def told(book, run, key):
     return next(record.input["call_id"] for record in of.journal() if getattr(record, "key", None) == key)
 
 
-@pytest.mark.timeout(240)
 def test_random_agents_execute_and_compensate_as_the_reference_model_predicts(book):
     met = {"completed": 0, "aborted": 0, "halts": 0, "interrupted": 0}
     for seed in range(SEED, SEED + MANY):

@@ -65,6 +65,7 @@ async def fail_after_card(run, book):
     raise ValueError("sold out")
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("together", [asyncio.gather, task_group, nested])
 @pytest.mark.parametrize(("then", "charged"), [("card", ["card"]), ("refund", ["card", "refund"])])
 async def test_the_payment_of_a_failed_group_is_not_repeated_under_another_name(execute, together, then, charged):
@@ -98,6 +99,7 @@ async def test_the_payment_of_a_group_that_times_out_is_not_repeated(execute, to
     assert bank.charged == ["card"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("keeps", ["nothing", "the task", "all results"])
 async def test_no_fallback_follows_a_result_that_only_a_failed_gather_had(book, execute, keeps):
     bank = Bank()
@@ -115,6 +117,7 @@ async def test_no_fallback_follows_a_result_that_only_a_failed_gather_had(book, 
     assert bank.charged == (["card"] if keeps == "nothing" else ["card", "invoice"])
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_a_retry_whose_gather_fails_again_does_not_repeat_the_payment_in_flight(execute):
     bank = Bank()
 
@@ -183,6 +186,7 @@ async def test_a_compensated_payment_may_be_repeated(book, execute):
     assert bank.charged == ["card", "refund", "card"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(("host", "in_subtask"), [("workflow", False), ("workflow", True), ("cell", False)])
 @pytest.mark.filterwarnings("ignore::agentbook.AgentbookWarning")
 async def test_a_caught_error_is_not_retried_after_the_fallback_of_another_task(book, host, in_subtask):
@@ -232,5 +236,5 @@ def test_a_collected_generator_does_not_change_the_numbering_of_tasks(book):
         await closed.wait()
         await asyncio.create_task(run.step("quote", int, replay="safe"))
 
-    (run := book.start(program)).wait(20)
+    (run := book.start(program)).wait()
     assert [record.branch for record in run.journal() if record.kind == "step.value"] == [[1]]

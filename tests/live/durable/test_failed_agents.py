@@ -106,6 +106,7 @@ def start(book, program):
     return book.start(order)
 
 
+@pytest.mark.rule("no-fallback-after-a-paying-agent")
 def test_a_workflow_halts_before_the_fallback_of_an_agent_that_has_paid(book, shop):
     run = start(book, shop.falls_back)
     assert (type(result_or_halt(run)), shop.paid) == (RunHalted, [1])
@@ -129,6 +130,7 @@ async def test_added_allows_the_fallback(book, shop, host):
     assert (await execute(), shop.paid) == ("invoiced", [1, "invoice 1"])
 
 
+@pytest.mark.rule("no-fallback-after-a-paying-agent")
 async def test_the_rules_hold_for_later_cells_in_a_new_book(book, new_book, shop):
     await outcome(book, shop.fail)
     book = await reopened(book, new_book)
@@ -145,6 +147,7 @@ async def test_a_cell_continues_once_the_agent_has_answered(book, shop):
     assert await outcome(book, lambda run: run.step("invoice", shop.invoice, 1)) == "invoiced"
 
 
+@pytest.mark.rule("no-fallback-after-a-paying-agent")
 def test_another_agent_does_not_replace_one_that_has_paid(book, shop):
     async def program(run):
         await shop.fail(run)
@@ -159,6 +162,7 @@ async def test_a_refusal_shows_the_agent_and_its_input(book):
     assert '(agent="backup", input="Pay 1")' in str(await outcome(book, lambda run: shop.ask(run, name="backup")))
 
 
+@pytest.mark.rule("no-fallback-after-a-paying-agent")
 def test_the_same_agent_continues_with_other_work_but_does_not_repeat_its_payment(book, shop):
     async def program(run):
         await shop.fail(run)
@@ -202,6 +206,7 @@ async def test_a_timeout_after_the_payment_of_a_durable_agent_refuses_the_fallba
     assert (type(await outcome(book, program)), shop.paid) == (StepMismatch, [1])
 
 
+@pytest.mark.rule("no-fallback-after-a-paying-agent")
 async def test_a_cell_refuses_the_fallback_of_an_agent_that_has_halted(book):
     shop = Shop("Agent")
     model = ScriptedModel([ToolCall("pay", {"order": 1}), "done"])

@@ -118,7 +118,7 @@ HOSTS = {
 def test_a_call_that_an_interceptor_answers_is_not_executed(book, intercept, host, kind):
     asked = intercept("target", Use(ModelReply(text="supplied").model_dump() if host == "agent_model" else "supplied"))
     target = Target(book)
-    assert "supplied" in getattr(target, host)().wait(20)
+    assert "supplied" in getattr(target, host)().wait()
     assert (target.executed, {call.kind for call in asked}) == (0, {kind})
 
 
@@ -127,18 +127,19 @@ def test_a_halt_of_the_gate_halts_the_run_before_the_call(book, intercept, host)
     intercept("target", Halt(JournalError("not this one")))
     target = Target(book)
     with pytest.raises(RunHalted, match="not this one"):
-        getattr(target, host)().wait(20)
+        getattr(target, host)().wait()
     assert target.executed == 0
 
 
 @pytest.mark.parametrize("host", ["agent_model", "agent_tool", "workflow_unsafe_step"])
 def test_a_call_that_waits_for_the_replay_asks_the_gate_again(book, intercept, host):
     asked, target = intercept("target", WaitForReplay(), WaitForReplay(), None), Target(book)
-    assert getattr(target, host)().wait(20) == "executed"
+    assert getattr(target, host)().wait() == "executed"
     assert target.executed == 1
     assert len(asked) >= 3
 
 
+@pytest.mark.rule("every-call-passes-the-gate")
 def test_a_halt_holds_although_the_code_catches_it(book, intercept):
     intercept("target", Halt(JournalError("not this one")))
     target = Target(book)
@@ -150,7 +151,7 @@ def test_a_halt_holds_although_the_code_catches_it(book, intercept):
         await journal.tool(ToolCall("fallback"), "unsafe", lambda _: target.effect())
 
     with pytest.raises(RunHalted, match="not this one"):
-        target.handling(call).wait(20)
+        target.handling(call).wait()
     assert target.executed == 0
 
 
@@ -162,14 +163,15 @@ def test_a_tool_call_waits_for_the_approval_that_an_interceptor_asks_for(book, i
     (question,) = [record for record in run.journal() if record.kind == "question"]
     assert (target.executed, "this is an experiment" in question.prompt) == (0, True)
     run.approve(question.id)
-    assert run.wait(20) == "executed"
+    assert run.wait() == "executed"
 
 
+@pytest.mark.rule("every-call-passes-the-gate")
 def test_a_model_request_that_would_need_an_approval_is_not_sent(book, intercept):
     intercept("target", AskApproval("this is an experiment"))
     target = Target(book)
     with pytest.raises(RunHalted, match="cannot wait for an approval"):
-        target.agent_model().wait(20)
+        target.agent_model().wait()
     assert target.executed == 0
 
 
@@ -210,6 +212,7 @@ async def test_a_call_that_starts_again_passes_the_gate_again(connection, replay
     await step.audit()
 
 
+@pytest.mark.rule("every-call-passes-the-gate")
 @pytest.mark.anyio
 async def test_no_reconciler_is_asked_about_a_tool_call_that_an_interceptor_answered(connection):
     async def found(value, key):
@@ -220,9 +223,10 @@ async def test_no_reconciler_is_asked_about_a_tool_call_that_an_interceptor_answ
     assert (await journal.tool(ToolCall("pay"), "unsafe", _dies, reconcile=found)).interrupted is not None
 
 
+@pytest.mark.rule("every-call-passes-the-gate")
 def test_no_reconciler_is_asked_about_a_step_that_an_interceptor_answered(book, intercept):
     intercept("target", Use(error=OutcomeUnknown("as recorded")))
     target = Target(book)
     run = target.in_workflow(lambda run: run.step("target", target.effect, reconcile=lambda *_: happened("found")))
     with pytest.raises(RunHalted, match="as recorded"):
-        run.wait(20)
+        run.wait()

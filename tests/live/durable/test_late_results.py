@@ -4,6 +4,7 @@ import asyncio
 import threading
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool, workflow
@@ -63,10 +64,11 @@ def resolutions(run):
 
 def halt_of(run):
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait(DEADLINE)
     return halted.value.halt
 
 
+@pytest.mark.rule("late-results-are-kept")
 @pytest.mark.parametrize("host", [Bank.as_workflow, Bank.as_agent, Bank.as_parent])
 def test_a_result_after_the_timeout_resolves_its_own_halt(book, host):
     bank = Bank()
@@ -74,9 +76,10 @@ def test_a_result_after_the_timeout_resolves_its_own_halt(book, host):
     halt_of(run)
     bank.release.set()
     wait_until(lambda: run.status == "completed")
-    assert (run.wait(20), bank.paid) == ("receipt", [1])
+    assert (run.wait(), bank.paid) == ("receipt", [1])
 
 
+@pytest.mark.rule("late-results-are-kept")
 @pytest.mark.anyio
 async def test_a_late_result_in_a_cell_is_recorded_without_fencing_the_cell(book):
     bank = Bank()
@@ -90,11 +93,12 @@ async def test_a_late_result_in_a_cell_is_recorded_without_fencing_the_cell(book
     assert bank.paid == [1]
 
 
+@pytest.mark.rule("late-results-are-kept")
 @pytest.mark.parametrize("host", [Bank.as_workflow, Bank.as_agent])
 def test_a_result_after_cancel_is_recorded(book, host):
     bank = Bank()
     run = book.start(host(bank), "go")
-    assert bank.started.wait(20)
+    assert bank.started.wait(DEADLINE)
     run.cancel()
     wait_until(lambda: not book.worker.holding)
     bank.release.set()
@@ -106,12 +110,13 @@ def test_a_late_result_after_an_operators_resolution_is_a_conflict(book, caplog)
     bank = Bank()
     run = book.start(bank.as_workflow(timeout=0.05), "go")
     run.resolve(halt_of(run).subject, value="typed in")
-    assert run.wait(20) == "typed in"
+    assert run.wait() == "typed in"
     bank.release.set()
     wait_until(lambda: "has already resolved the call" in caplog.text)
     assert [value for _, value in resolutions(run)] == ["typed in"]
 
 
+@pytest.mark.rule("late-results-are-kept")
 def test_a_late_result_is_a_conflict_once_the_model_has_seen_the_interruption(book, caplog):
     bank = Bank()
 
@@ -130,16 +135,17 @@ def test_a_late_result_is_a_conflict_once_the_model_has_seen_the_interruption(bo
     assert "pay returned 'receipt' late" in caplog.text
 
 
+@pytest.mark.rule("late-results-are-kept")
 @pytest.mark.parametrize("function", ["pay", "pay_async"])
 @pytest.mark.parametrize("host", [Bank.as_workflow, Bank.as_agent])
 def test_close_gives_an_unsafe_call_a_grace_period(new_book, host, function):
     bank, first = Bank(seconds=0.3), new_book(ack_wait=10)
     first.start(code := host(bank, function), "go", run_id="r")
-    assert bank.started.wait(20)
+    assert bank.started.wait(DEADLINE)
     first.close()
     records = (second := new_book()).get("r").journal()
     assert any(isinstance(each, StepValue | ToolResult) for each in records)
-    assert (second.start(code, "go", run_id="r").wait(20), bank.paid) == ("receipt", [1])
+    assert (second.start(code, "go", run_id="r").wait(), bank.paid) == ("receipt", [1])
 
 
 @pytest.mark.anyio
@@ -155,23 +161,25 @@ async def test_close_gives_a_cells_unsafe_step_a_grace_period(new_book):
     assert bank.paid == [1]
 
 
+@pytest.mark.rule("late-results-are-kept")
 def test_a_result_after_the_grace_period_is_recorded_although_the_book_is_closed(new_book):
     bank, first = Bank(), new_book()
     first.start(code := bank.as_workflow(), "go", run_id="r")
-    assert bank.started.wait(20)
+    assert bank.started.wait(DEADLINE)
     first.close()
     bank.release.set()
     second = new_book()
     wait_until(lambda: resolutions(second.get("r")))
-    assert (second.start(code, "go", run_id="r").wait(20), bank.paid) == ("receipt", [1])
+    assert (second.start(code, "go", run_id="r").wait(), bank.paid) == ("receipt", [1])
 
 
+@pytest.mark.rule("late-results-are-kept")
 @pytest.mark.parametrize("function", ["pay", "pay_async"])
 @pytest.mark.parametrize("host", [Bank.as_saga, Bank.as_agent])
 def test_the_rollback_of_a_cancelled_saga_waits_for_unsafe_calls_in_flight(new_book, host, function):
     bank = Bank()
     run = new_book(ack_wait=10).start(host(bank, function), "go", saga=host is Bank.as_agent)
-    assert bank.started.wait(20)
+    assert bank.started.wait(DEADLINE)
     run.cancel()
     threading.Timer(0.3, bank.release.set).start()  # time for a rollback that does not wait to show
     wait_until(lambda: run.status == "cancelled")

@@ -8,6 +8,7 @@ import time
 from contextlib import aclosing, suppress
 
 import pytest
+from deadlines import DEADLINE
 from live.durable.test_plain_python import Bank, asked, halted, of, result_or_halt
 from live.durable.test_replay_guards import LIMIT, charges, in_cell, run_twice
 from processes import wait_until
@@ -37,7 +38,7 @@ def fallback(way, book, bank, then=lambda: asyncio.sleep(0)):
         return await run.step("invoice", charge, "invoice")
 
     def start():
-        return book.start(by_invoice, run_id="invoice", detached=True).wait(20)
+        return book.start(by_invoice, run_id="invoice", detached=True).wait(DEADLINE)
 
     async def astart(_):
         await (await book.astart(by_invoice, run_id="invoice"))
@@ -75,9 +76,10 @@ async def retried(book, host, program, error):
         halted(run, error)
         run.resume()
         with suppress(RunHalted):  # the callers assert what was paid and shipped
-            run.wait(20)
+            run.wait(DEADLINE)
 
 
+@pytest.mark.rule("a-fallback-pins-the-error")
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
 @pytest.mark.parametrize("host", ["cell", "workflow"])
 @pytest.mark.parametrize("way", ["step", "thread", "astart", "once", "map", "block", "session", "journaled"])
@@ -96,6 +98,7 @@ async def test_an_error_is_pinned_by_a_fallback_in_another_run(book, way, host):
     assert (bank.charged, truck.charged) == (["invoice"], ["parcel"])
 
 
+@pytest.mark.rule("a-fallback-pins-the-error")
 @pytest.mark.parametrize("host", ["cell", "workflow"])
 @pytest.mark.parametrize("where", ["outside the step", "inside the step"])
 async def test_an_error_is_pinned_by_a_safe_fallback_that_has_an_idempotency_key(book, host, where):
@@ -161,7 +164,7 @@ def redeployed(book, bank, before, after):
     code.append(after)
     run.resume()
     with suppress(RunHalted):
-        run.wait(20)
+        run.wait(DEADLINE)
     return run
 
 
@@ -174,9 +177,10 @@ def test_a_payment_that_moves_into_another_run_halts_the_workflow(book, way):
     with pytest.raises(UsageError, match="Cannot rename"):
         run.renamed("card", "start of another run")
     run.removed("card")
-    run.wait(20)
+    run.wait()
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
 @IN_ITS_OWN_CODE
 def test_a_payment_that_moves_out_of_another_run_halts_the_workflow(book, way):
@@ -200,6 +204,7 @@ def test_a_replay_does_not_start_a_second_run_with_a_random_id(book):
     halted(run, "this code starts a run with another id instead")
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
 @IN_ITS_OWN_CODE
 def test_a_timeout_around_another_run_halts_the_workflow_before_its_fallback(book, way):
@@ -220,7 +225,7 @@ def test_a_timeout_around_another_run_halts_the_workflow_before_its_fallback(boo
 
     run = book.start(checkout)
     with suppress(RunHalted):
-        run.wait(20)
+        run.wait()
     ended.set()
     assert bank.charged == ["invoice"]
     halted(run, "may be a fallback")
@@ -246,10 +251,11 @@ def test_a_fallback_follows_another_run_only_if_that_run_has_completed_or_certai
         await run.step("wallet", bank.charge, "wallet")
 
     with suppress(RunHalted):
-        book.start(checkout).wait(20)
+        book.start(checkout).wait()
     assert bank.charged == charged
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
 @pytest.mark.parametrize("way", ["thread", "astart", "once", "map", "block", "session", "journaled"])
 async def test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid(book, way):
@@ -278,6 +284,7 @@ async def test_a_cell_starts_no_other_run_after_a_step_that_may_have_paid(book, 
     assert bank.charged == ["card"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(
     "way", ["cancelled", "purged", "waited for in a thread", "row", "polled", "attached again", "streamed"]
 )
@@ -317,17 +324,18 @@ def test_a_workflow_halts_before_its_fallback_if_another_run_gives_no_result(boo
     if way in ("cancelled", "purged"):
         card = book.start(by_card, run_id="card")
         with suppress(AgentbookError):
-            card.wait(20, until="pause")
+            card.wait(until="pause")
         card.cancel() if way == "cancelled" else book.purge("card")
     run = book.start(checkout)
     with suppress(RunHalted):
-        run.wait(20)
+        run.wait()
     assert bank.charged == ["card"]
     halted(run, "has not received the result of a run", "The recorded run: 'card")
     run.added("wallet")
-    run.wait(20)
+    run.wait()
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("caller", ["workflow", "safe step", "safe tool", "handler"])
 def test_an_unknown_outcome_in_another_run_halts_the_calling_run_until_it_is_resolved(book, caller):
     def charge():
@@ -350,9 +358,10 @@ def test_an_unknown_outcome_in_another_run_halts_the_calling_run_until_it_is_res
     halted(run, "waits for run once-card", "once-card.main.@event")
     book.get("once-card").resolve("once-card.main.@event", value="receipt")
     run.resume()
-    assert run.wait(20) == "receipt"
+    assert run.wait() == "receipt"
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_thread_of_a_workflow_cannot_start_a_run_without_an_id(book):
     bank = Bank()
 
@@ -362,13 +371,13 @@ def test_a_thread_of_a_workflow_cannot_start_a_run_without_an_id(book):
 
     @workflow()
     async def checkout(run, _):
-        await run.step("start", lambda: book.start(by_card, "in a step").wait(20))
-        await asyncio.to_thread(lambda: book.start(by_card, "with an id", run_id="card").wait(20))
-        await asyncio.to_thread(lambda: book.start(by_card, "without").wait(20))
+        await run.step("start", lambda: book.start(by_card, "in a step").wait(DEADLINE))
+        await asyncio.to_thread(lambda: book.start(by_card, "with an id", run_id="card").wait(DEADLINE))
+        await asyncio.to_thread(lambda: book.start(by_card, "without").wait(DEADLINE))
 
     run = book.start(checkout)
     with suppress(RunHalted):
-        run.wait(20)
+        run.wait()
     assert bank.charged == ["in a step", "with an id"]
     assert "Pass run_id=" in str(run.pending())
 
@@ -387,7 +396,7 @@ def test_an_unsafe_step_follows_a_run_whose_result_a_thread_has_received(book):
         await run.step("tip", bank.charge, "tip")
 
     with suppress(RunHalted):
-        book.start(checkout).wait(20)
+        book.start(checkout).wait()
     assert bank.charged == ["card", "tip"]
 
 
@@ -409,10 +418,11 @@ def test_renaming_the_first_call_of_a_step_is_refused_if_the_halt_names_a_later_
     with pytest.raises(UsageError, match=r"renamed\('pay·2', 'tip'\)"):
         run.renamed("pay", "tip")
     run.renamed("pay·2", "tip")
-    run.wait(20)
+    run.wait()
     assert bank.charged == ["visa", "amex"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("is_inside", [False, True])
 def test_a_renamed_step_keeps_its_idempotency_key(book, is_inside):
     names, keys = ["pay"], []
@@ -434,7 +444,7 @@ def test_a_renamed_step_keeps_its_idempotency_key(book, is_inside):
     run.renamed("pay", "charge")
     halted(run, "may or may not")
     run.resolve("pay", did_not_happen=True)
-    run.wait(20)
+    run.wait()
     assert keys == [keys[0]] * 2
 
 
@@ -450,6 +460,7 @@ def test_a_halt_shows_the_arguments_of_a_step_that_shares_its_name(book):
     halted(book.start(payouts), "its arguments: order=2")
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("host", ["cell", "workflow"])
 @pytest.mark.parametrize("way", ["once", "block"])
 @pytest.mark.parametrize("has_fallback", [True, False])
@@ -469,6 +480,7 @@ async def test_the_error_of_another_run_is_pinned_by_its_fallback(book, way, hos
     assert (bank.charged, truck.charged) == (["wallet" if has_fallback else "invoice"], ["parcel"])
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_saga_lists_the_start_of_another_run_as_uncompensated(book):
     @workflow()
     async def trip(run, _):
@@ -477,10 +489,11 @@ def test_a_saga_lists_the_start_of_another_run_as_uncompensated(book):
             raise ValueError("full")
 
     with pytest.raises(SagaAborted) as aborted:
-        book.start(trip).wait(20)
+        book.start(trip).wait()
     assert aborted.value.uncompensated == ("start of another run",)
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_run_is_not_resumed_as_another_kind_of_definition(book, new_book):
     bank, later = Bank(), new_book()
 
@@ -500,12 +513,13 @@ def test_a_run_is_not_resumed_as_another_kind_of_definition(book, new_book):
     )
     with suppress(AgentbookError):
         later.get("r").resume()
-        later.get("r").wait(20)
+        later.get("r").wait()
     assert bank.charged == ["refund"]
     with pytest.raises(AgentbookError, match="has changed from workflow to agent"):
         later.get("r").resume()
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_a_second_block_does_not_retry_a_step_while_the_first_may_fall_back(book):
     bank, declined, second_is_over = Bank("card"), asyncio.Event(), asyncio.Event()
 
@@ -526,6 +540,7 @@ async def test_a_second_block_does_not_retry_a_step_while_the_first_may_fall_bac
     assert bank.charged == ["wallet"]
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_a_fallback_is_refused_after_its_block_has_ended(book):
     bank = Bank("card")
     with suppress(ValueError):
@@ -537,6 +552,7 @@ async def test_a_fallback_is_refused_after_its_block_has_ended(book):
     assert bank.charged == ["card"]
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_fallback_stays_refused_if_a_rollback_has_left_the_abandoned_payment(book):
     bank = Bank()
 
@@ -551,10 +567,11 @@ def test_a_fallback_stays_refused_if_a_rollback_has_left_the_abandoned_payment(b
     halted(run, "may be a fallback")
     run.resume()
     with suppress(RunHalted):
-        run.wait(20)
+        run.wait()
     assert bank.charged == ["card"]
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_tool_that_pays_in_a_step_needs_an_approval_after_its_namesake_has_timed_out(book):
     bank = Bank()
 
@@ -575,11 +592,12 @@ def test_a_tool_that_pays_in_a_step_needs_an_approval_after_its_namesake_has_tim
             )
 
     with suppress(AgentbookError):
-        book.start(case).wait(20, until="pause")
+        book.start(case).wait(until="pause")
     assert bank.charged == ["billing"]
     assert "approval" in [each.kind for each in book.pending()]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("can_refund", [False, True])
 def test_a_saga_accounts_for_an_agent_that_finishes_as_its_sibling_fails(book, can_refund):
     def outcome(delay):
@@ -593,7 +611,7 @@ def test_a_saga_accounts_for_an_agent_that_finishes_as_its_sibling_fails(book, c
 
         def hotel(name):
             if name == "full":
-                has_paid.wait(20)
+                has_paid.wait(DEADLINE)
                 time.sleep(delay)
                 raise ValueError(name)
 
@@ -609,13 +627,14 @@ def test_a_saga_accounts_for_an_agent_that_finishes_as_its_sibling_fails(book, c
                 except SagaAborted as aborted:
                     uncompensated.append(len(aborted.uncompensated))
 
-        book.start(trip).wait(20)
+        book.start(trip).wait(DEADLINE)
         return bank, uncompensated
 
     # The delays place the failure before, during and after the agent's last records.
     assert [outcome(step / 2000) for step in range(30)] == [(["fee"], [0 if can_refund else 1])] * 30
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_tool_whose_replay_skips_its_payment_needs_an_approval_to_pay_again(book):
     bank, executions = Bank(), []
 
@@ -649,6 +668,7 @@ def test_a_step_with_an_unknown_outcome_cannot_be_retried_or_overridden(book, ov
         getattr(run, override)("card")
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(("card", "charged"), [("card", ["card"]), ("expired", ["invoice"])])
 @pytest.mark.parametrize("host", ["workflow", "cell"])
 async def test_no_fallback_follows_a_payment_that_has_lost_a_race_to_a_safe_step(book, host, card, charged):
@@ -678,7 +698,7 @@ def test_another_run_is_no_fallback_for_a_payment_that_a_timeout_has_abandoned(b
         await book.once("invoice", bank.charge, "invoice")
 
     with suppress(RunHalted):
-        book.start(checkout).wait(20)
+        book.start(checkout).wait()
     assert bank.charged == ["card"]
 
 
@@ -697,7 +717,7 @@ def test_a_workflow_may_deliver_an_event_twice_and_from_a_compensation(book):
                 await saga.do("card", bank.charge, "card", undo=refund)
                 await saga.do("hotel", bank.charge, "hotel")
 
-    book.start(checkout).wait(20)
+    book.start(checkout).wait()
     assert bank.charged == ["fee", "card", "refund"]
 
 
@@ -729,7 +749,7 @@ def test_another_run_does_not_pin_the_error_of_a_sibling_task(book):
     run = book.start(checkout)
     halted(run, "declined")
     run.resume()
-    run.wait(20)
+    run.wait()
     assert bank.charged == ["card"]
 
 
@@ -750,11 +770,12 @@ def test_a_cancelled_run_with_an_unpinned_error_can_start_a_detached_run(new_boo
             await book.astart(tidy, detached=True)
 
     run = book.start(checkout)
-    wait_until(lambda: of(run, Pause), 20)
+    wait_until(lambda: of(run, Pause))
     run.cancel()
-    wait_until(lambda: bank.charged == ["tidy"], 20)
+    wait_until(lambda: bank.charged == ["tidy"])
 
 
+@pytest.mark.rule("added-does-not-cover-a-later-change")
 def test_added_does_not_excuse_a_step_that_has_been_matched_since(book):
     bank, cards = Bank(), ["ben", "cleo", "ada"]
     run = run_twice(book, charges(bank, "ada"), lambda run: then_fail(run, charges(bank, *cards)))
@@ -767,6 +788,7 @@ def test_added_does_not_excuse_a_step_that_has_been_matched_since(book):
     assert bank.charged == ["ada", "ben", "cleo"]
 
 
+@pytest.mark.rule("added-does-not-cover-a-later-change")
 def test_removed_does_not_excuse_a_step_that_has_been_matched_since(book):
     bank, cards = Bank(), ["ada"]
 
@@ -789,6 +811,7 @@ async def then_fail(run, program):
     raise LookupError("no truck")
 
 
+@pytest.mark.rule("added-does-not-cover-a-later-change")
 @pytest.mark.parametrize("is_edited", [False, True])
 def test_added_holds_in_another_process_unless_the_code_has_changed(new_book, is_edited):
     bank, cards = Bank(), ["ada"]
@@ -822,10 +845,11 @@ def test_added_holds_in_another_process_unless_the_code_has_changed(new_book, is
     if is_edited:
         halted(run, "StepMismatch", "Ada")
     else:
-        run.wait(20)
+        run.wait()
     assert bank.charged == (["ada", "ben"] if is_edited else ["ada", "ben", "cleo"])
 
 
+@pytest.mark.rule("added-does-not-cover-a-later-change")
 @pytest.mark.parametrize("before", [[], ["ben"]])
 async def test_added_lapses_for_a_step_that_a_cell_has_matched_after_an_added_call(book, before):
     bank = Bank()
@@ -848,6 +872,7 @@ async def test_added_holds_for_a_later_cell_when_all_cells_are_run_again(book):
     assert bank.charged == ["ada", "ben", "cleo", "dan"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(("declared", "edited"), [(("pay", 0.0), ("charge", 0.0)), (("charge",), ("pay", 0.0))])
 async def test_a_cell_notices_another_edit_of_a_step_that_was_declared_renamed(book, declared, edited):
     bank = Bank()
@@ -883,13 +908,14 @@ def test_the_override_that_a_halt_names_reaches_a_step_in_a_sub_agents_tool(book
     cards.insert(0, "tip")
     run.answer(asked.subject, "yes")
     with pytest.raises(RunHalted) as halt:
-        run.wait(30)
+        run.wait()
     run.added(re.search(r"run\.added\('(.*?)'\)", str(halt.value))[1])
     with suppress(RunHalted):
-        run.wait(30)
+        run.wait()
     assert (run.status, bank.charged) == ("completed", ["ada", "tip"])
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(("old", "new"), [("step", "once"), ("once", "step"), ("step", "plain"), ("once", "once")])
 def test_a_tool_does_not_pay_again_after_its_payment_has_moved_to_or_from_another_run(book, new_book, old, new):
     bank = Bank()

@@ -94,6 +94,7 @@ async def test_a_cells_fallback_is_refused_after_the_halt_of_an_event(book):
     assert bank.charged == ["card"]
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_cells_start_other_runs_beside_their_steps_and_after_the_run_has_completed(book):
     bank = Bank()
 
@@ -124,6 +125,7 @@ async def test_a_cells_saga_lists_another_run_as_uncompensated(book):
     assert [subject.rpartition("@")[2] for subject in aborted.value.uncompensated] == ["start of another run"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("host", ["cell", "workflow"])
 @pytest.mark.parametrize("is_answered", [False, True])
 async def test_a_wait_in_a_thread_pool_counts_for_the_code_that_started_the_run(book, host, is_answered):
@@ -147,6 +149,7 @@ async def test_a_wait_in_a_thread_pool_counts_for_the_code_that_started_the_run(
     assert bank.charged == ["card", "parcel"][: 1 + is_answered]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("way", ["once", "block"])
 @pytest.mark.parametrize("falls_back", [True, False])
 async def test_a_failed_run_is_not_entered_again_after_a_fallback_in_another_block(book, way, falls_back):
@@ -190,5 +193,5 @@ def test_a_failed_run_is_not_entered_again_after_a_fallback_in_another_task(book
     run = book.start(checkout)
     halted(run, "mail is declined")
     run.resume()
-    run.wait(20)
+    run.wait()
     assert bank.charged == ["wallet", "mail"]

@@ -5,6 +5,7 @@ import random
 
 import pytest
 from compose_runs import Dies, Runs, dies_at, outcome, same, until
+from deadlines import DEADLINE
 
 from agentbook.durable.parallel import Completed
 from agentbook.durable.step_functions import Task
@@ -61,6 +62,7 @@ class Gates:
         await until(lambda: name in steps and (steps[name].value or steps[name].error))
 
 
+@pytest.mark.rule("parallel-steps-keep-their-results")
 async def test_results_come_in_task_order_whatever_the_order_of_completion(runs):
     run = await runs.holder()
     gates = Gates(runs, "a", "b", "c")
@@ -76,6 +78,7 @@ async def test_results_come_in_task_order_whatever_the_order_of_completion(runs)
     assert len(runs.starts) == 3
 
 
+@pytest.mark.rule("parallel-steps-keep-their-results")
 async def test_all_run_even_if_some_fail_and_every_failure_is_raised_at_once(runs):
     run = await runs.holder()
     errors = [ValueError("a"), KeyError("c")]
@@ -110,7 +113,7 @@ async def test_the_limit_bounds_how_many_run_at_once(runs, limit):
         now -= 1
 
     tasks = (Task(f"t{number}", count, replay="safe") for number in range(5))
-    await asyncio.wait_for(run.parallel(*tasks, limit=limit), 30)
+    await asyncio.wait_for(run.parallel(*tasks, limit=limit), DEADLINE)
     assert most == expected
 
 
@@ -266,6 +269,7 @@ async def test_unsafe_losers_run_to_their_end_are_recorded_and_waited_for(runs):
     assert [await runs.told(name) for name in "abc"] == [["start", "value"], ["value"], ["start", "failed"]]
 
 
+@pytest.mark.rule("races-keep-their-winner")
 @pytest.mark.parametrize("failpoint", [("after_step_value", "race"), ("after_step_value", "b")])
 async def test_the_recorded_winner_wins_again_after_a_crash(runs, failpoint):
     run = await runs.holder()

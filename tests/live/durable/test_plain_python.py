@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 from typing import ClassVar
 
 import pytest
+from deadlines import DEADLINE
 from processes import environment, python, wait_until
 
 from agentbook import Agent, RetryPolicy, RunWaiting, ScriptedModel, ToolCall, handler, tool, workflow
@@ -60,7 +61,7 @@ class Replayed:
         self.start(twice)
         for each in (*answers, True):
             self.answer(each)
-        return self.run.wait(20)
+        return self.run.wait(DEADLINE)
 
     def start(self, program):
         self._program, self.book = program, self._new_book()
@@ -102,14 +103,14 @@ def asked(run, count=1):
         with suppress(TimeoutError, RunWaiting):
             pytest.fail(f"it asked nothing, and ended with {run.wait(0.2, until='pause')}")
 
-    wait_until(waits, 15)
+    wait_until(waits)
     return of(run, Question)[-1].id
 
 
 def halted(run, *words):
     """Wait until a run is halted with a cause that contains all the given fragments."""
     with pytest.raises((RunHalted, TimeoutError)) as caught:
-        run.wait(20)
+        run.wait(DEADLINE)
     assert isinstance(caught.value, RunHalted)
     assert [word for word in words if word not in str(caught.value)] == []
     return caught.value
@@ -117,7 +118,7 @@ def halted(run, *words):
 
 def result_or_halt(run):
     try:
-        return run.wait(20)
+        return run.wait(DEADLINE)
     except RunHalted as halt:
         return halt
 
@@ -157,6 +158,7 @@ async def by_callback(tasks):
     return await first
 
 
+@pytest.mark.rule("races-keep-their-winner")
 @pytest.mark.parametrize("first_of", [by_wait, by_as_completed, by_callback])
 def test_a_replay_has_the_same_race_winner_and_pays_only_once(replayed, first_of):
     bank = Bank()
@@ -206,6 +208,7 @@ def fails_once(error):
     return function
 
 
+@pytest.mark.rule("errors-are-replayed")
 @pytest.mark.parametrize("replay", ["safe", "unsafe"])
 @pytest.mark.parametrize("error", ERRORS, ids=lambda error: type(error).__name__)
 def test_a_replayed_error_has_its_class_message_and_attributes(replayed, monkeypatch, error, replay):
@@ -235,10 +238,11 @@ def test_a_new_try_executes_a_failed_step_again(book, retry):
     if retry is None:
         halted(run, "ben is declined")
         run.resume()
-    assert run.wait(20) == RECEIPTS
+    assert run.wait() == RECEIPTS
     assert (bank.charged, bank.asked.count("ben")) == (CUSTOMERS, 2)
 
 
+@pytest.mark.rule("a-fallback-pins-the-error")
 @pytest.mark.parametrize("follows", ["an unsafe step", "a question"])
 def test_a_new_try_does_not_repeat_a_step_whose_error_is_pinned(book, follows):
     bank, mended = Bank("first"), []
@@ -285,7 +289,7 @@ def test_safe_steps_sleeps_and_other_tasks_do_not_pin_an_error(book):
     run = book.start(bill)
     halted(run, "ada is declined")
     run.resume()
-    assert run.wait(20) == RECEIPTS[:2]
+    assert run.wait() == RECEIPTS[:2]
     assert sorted(bank.charged) == ["ada", "ben"]
 
 
@@ -307,7 +311,7 @@ def test_retry_executes_a_step_again_despite_a_pinned_error(book):
         run.resume()
     halted(run)
     run.retry("charge")
-    assert (run.wait(20), bank.charged, released) == (RECEIPTS[0], ["ada"], ["12a"])
+    assert (run.wait(), bank.charged, released) == (RECEIPTS[0], ["ada"], ["12a"])
 
 
 def bills(bank, *steps):
@@ -321,6 +325,7 @@ def bills(bank, *steps):
     return bill
 
 
+@pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize(
     ("now", "say", "paid"),
     [
@@ -342,7 +347,7 @@ def test_an_override_applies_to_all_later_replays(replayed, now, say, paid):
     halted(replayed.run, "pay ada", now[0])
     say(replayed.run)
     replayed.answer(True)
-    assert (replayed.run.wait(20), bank.charged) == ([f"receipt for {each.split()[1]}" for each in now], paid)
+    assert (replayed.run.wait(), bank.charged) == ([f"receipt for {each.split()[1]}" for each in now], paid)
 
 
 # Step identity.
@@ -442,12 +447,12 @@ def test_only_a_handle_that_showed_a_repeated_question_answers_it_by_its_plain_n
     run = book.start(sizes)
     for number in range(20):
         with pytest.raises(RunWaiting):
-            run.wait(20, until="pause")
+            run.wait(until="pause")
         if number == 1:
             with pytest.raises(AgentbookError, match="size·2"):
                 book.get(run.id).answer("size", 0)
         run.answer("size", number)
-    assert (run.wait(20), len(passes)) == (list(range(20)), 1)
+    assert (run.wait(), len(passes)) == (list(range(20)), 1)
 
 
 def test_a_redelivered_event_is_handled_once_with_a_warning(replayed):
@@ -476,6 +481,7 @@ def test_another_function_under_the_name_of_a_completed_step_is_rejected(book):
 # Waiting suspends the code.
 
 
+@pytest.mark.rule("cleanup-runs-once")
 @pytest.mark.parametrize("wait", ["ask", "sleep"])
 @pytest.mark.parametrize("where", ["workflow", "tool"])
 def test_a_finally_block_around_a_wait_runs_once_after_the_wait(new_book, clock, where, wait):
@@ -505,7 +511,7 @@ def test_a_finally_block_around_a_wait_runs_once_after_the_wait(new_book, clock,
         run.answer(asked(run), True)
     else:
         clock.advance(timedelta(seconds=60))
-    run.wait(20)
+    run.wait()
     assert told == [told[0]] * 2
     shown = {chip.state for block in run.timeline.blocks for row in block.rows for chip in row.chips}
     assert not shown & {"replayed", "reran"}
@@ -537,6 +543,7 @@ def test_a_process_that_exits_during_a_wait_runs_no_finally_block(settings, end)
         assert child.stdout.read().split() == ["asked"]
 
 
+@pytest.mark.rule("waiting-code-stays-suspended")
 def test_a_run_continues_in_place_in_its_host_although_another_worker_is_available(new_book):
     passes = []
 
@@ -552,7 +559,7 @@ def test_a_run_continues_in_place_in_its_host_although_another_worker_is_availab
         book.register(naps)
     # The host must be gone: a live one would keep its run anyway.
     books[0].service.call(books[0]._start, first_snapshot(naps, "r", None, book="gone"))
-    assert books[0].get("r").wait(20) == "awake"
+    assert books[0].get("r").wait() == "awake"
     assert len(passes) == 1
 
 
@@ -570,7 +577,7 @@ def test_replay_waits_replays_the_code_after_every_wait(new_book, clock):
     for pauses in (1, 2):
         wait_until(lambda pauses=pauses: len(of(run, Pause)) == pauses)
         clock.advance(timedelta(seconds=60))
-    run.wait(20)
+    run.wait()
     assert len(passes) == 3
 
 
@@ -595,7 +602,7 @@ def test_fixed_code_continues_and_the_old_coroutine_never_wakes(new_book):
     there.register(program("new"))
     run.resume()
     run.answer("ok", True)
-    assert run.wait(20) == "new"
+    assert run.wait() == "new"
     time.sleep(2)  # the old coroutine's timeout expires now, and must have no effect
     assert woke == ["new"]
 
@@ -634,6 +641,7 @@ async def as_it_is(run, wait):
     await wait()
 
 
+@pytest.mark.rule("races-keep-their-winner")
 @pytest.mark.parametrize(
     ("gives_up", "wait"),
     [
@@ -663,7 +671,7 @@ def test_a_wait_times_out_and_times_out_again_in_each_replay(replayed, gives_up,
         with pytest.raises(AgentbookError, match=r"(?i)time|late"):
             run.answer("gift", True)
     replayed.answer(True)
-    assert replayed.run.wait(20) == "gave up"
+    assert replayed.run.wait() == "gave up"
     assert took[0] >= 0.4
     assert took[-1] < 0.4, "a replay waits no second time"
 
@@ -681,7 +689,7 @@ def test_a_timeout_keeps_its_deadline_after_its_process_has_died(replayed):
     (pause,) = of(run, Pause)
     assert pause.wait.until is not None, "the pause names the earliest of the code's own timers"
     replayed.elsewhere()
-    assert replayed.run.wait(20) == "gave up"
+    assert replayed.run.wait() == "gave up"
     assert len(of(replayed.run, Claim)) == 2, "it began to wait once more"
 
 
@@ -706,13 +714,14 @@ def test_exactly_one_of_a_simultaneous_answer_and_timeout_wins(book):
             accepted.append(True)
         except AgentbookError:
             accepted.append(False)
-        assert run.wait(20) is accepted[-1]
+        assert run.wait() is accepted[-1]
     assert not accepted[-1], "the last one came too late"
 
 
 # Decided.
 
 
+@pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
 def test_an_unknown_outcome_halts_before_the_code_can_pay_elsewhere(book):
     bank = Bank()
 
@@ -730,9 +739,10 @@ def test_an_unknown_outcome_halts_before_the_code_can_pay_elsewhere(book):
     run = book.start(order)
     subject = halted(run, "no answer").halt.subject
     run.resolve(subject, value="receipt 7")
-    assert (run.wait(20), bank.charged) == ("receipt 7", [])
+    assert (run.wait(), bank.charged) == ("receipt 7", [])
 
 
+@pytest.mark.rule("late-results-are-kept")
 @pytest.mark.parametrize("gives_up", [by_timeout, by_wait_for])
 def test_a_timeout_does_not_interrupt_an_unsafe_step_and_its_value_is_returned(book, gives_up):
     """The block exits without an error once the step is recorded: a fallback would pay twice."""
@@ -762,7 +772,7 @@ def test_a_timeout_during_a_payment_cancels_the_next_call(new_book, replays):
         except TimeoutError:
             return "late"
 
-    assert new_book(replay_waits=replays).start(bill).wait(20) == "late"
+    assert new_book(replay_waits=replays).start(bill).wait() == "late"
     assert bank.charged == ["ada"]
 
 
@@ -797,9 +807,9 @@ def test_sleeps_and_questions_complete_while_another_task_is_still_running(book)
         )
 
     run = book.start(busy)
-    wait_until(lambda: order, 5)
+    wait_until(lambda: order)
     run.answer("ok", "yes")
-    run.wait(20)
+    run.wait()
     assert order == [None, "yes", "done"]
 
 
@@ -821,7 +831,7 @@ def test_a_failing_sibling_does_not_interrupt_an_unsafe_step(book):
     halted(run)
     assert bank.charged == ["ada"]
     run.resume()
-    assert (run.wait(20), bank.charged) == (RECEIPTS[:2], ["ada", "ben"])
+    assert (run.wait(), bank.charged) == (RECEIPTS[:2], ["ada", "ben"])
 
 
 def test_an_error_that_the_retry_policy_retries_interrupts_no_unsafe_step(book):
@@ -837,6 +847,7 @@ def test_an_error_that_the_retry_policy_retries_interrupts_no_unsafe_step(book):
     assert (run.status, sorted(bank.charged)) == ("completed", ["ada", "ben"])
 
 
+@pytest.mark.rule("cleanup-runs-once")
 def test_a_run_cancelled_while_waiting_cleans_up_and_starts_nothing(book):
     bank, released = Bank(), []
 
@@ -853,8 +864,8 @@ def test_a_run_cancelled_while_waiting_cleans_up_and_starts_nothing(book):
     assert released == []
     run.cancel()
     with pytest.raises(RunCancelledError):
-        run.wait(20)
-    wait_until(lambda: released == ["12a"], 5)
+        run.wait()
+    wait_until(lambda: released == ["12a"])
     assert bank.asked == []
 
 
@@ -877,9 +888,9 @@ def test_a_cancelled_run_cleans_up_although_heartbeats_repeat_the_cancellation(n
             released.set()
 
     run = new_book(heartbeat=0.01).start(sale)
-    assert started.wait(20)
+    assert started.wait(DEADLINE)
     run.cancel()
-    assert released.wait(20)
+    assert released.wait(DEADLINE)
 
 
 def test_each_repetition_of_a_step_has_its_own_compensation(book):
@@ -893,7 +904,7 @@ def test_each_repetition_of_a_step_has_its_own_compensation(book):
             raise ValueError("no money")
 
     with pytest.raises(SagaAborted):
-        book.start(trip).wait(20)
+        book.start(trip).wait()
     assert undone == ["BERN", "OSLO", "ROME"]
 
 
@@ -946,12 +957,12 @@ def test_steps_of_earlier_turns_and_finished_calls_do_not_count_as_unmatched(rep
         await (ctx.complete("done") if ctx.iteration else ctx.continue_())
 
     book = new_book()
-    assert book.start(turns).wait(20) == "done"
+    assert book.start(turns).wait() == "done"
     calls = [ToolCall("pay", {"card": each}) for each in CUSTOMERS[:2]]
     run = book.start(Agent("payer", model=ScriptedModel([*calls, "paid"]), tools=[pay]), "go")
     for count in (1, 2):
         run.answer(asked(run, count), True)
-    assert run.wait(20) == "paid"
+    assert run.wait() == "paid"
     assert bank.charged == ["turn 0", "turn 1", "ada", "ben"]
 
 
@@ -977,10 +988,11 @@ def test_a_model_that_failed_is_asked_again_unless_another_call_took_its_place(b
         passes.append(said)
         await (ctx.pause(0.05) if ctx.woken is None else ctx.complete(said))
 
-    assert book.start(asks).wait(20) == "looked"
+    assert book.start(asks).wait() == "looked"
     assert (passes, answers) == (["looked", "looked"], ["hello"])
 
 
+@pytest.mark.rule("the-servers-clock-decides")
 def test_a_loop_that_ends_by_run_now_replays_the_same_iterations(new_book, clock):
     """`run.now` returns a timezone-aware datetime, which `sleep_until` accepts."""
     passes = []
@@ -1024,6 +1036,7 @@ async def test_a_loop_in_a_cell_charges_each_customer_once_and_a_rerun_charges_t
     assert (others, bank.charged) == ([RECEIPTS] * 2, CUSTOMERS)
 
 
+@pytest.mark.rule("races-keep-their-winner")
 @pytest.mark.parametrize("first_of", [by_wait, by_as_completed, by_callback])
 async def test_a_race_in_a_cell_has_the_same_winner_in_every_rerun(book, first_of):
     """A cell's tasks run on another loop than its steps, so their calls arrive one at a time."""
@@ -1079,6 +1092,7 @@ async def test_in_a_cell_a_new_step_may_come_first_and_other_cells_may_follow(ne
     assert (ends, bank.charged) == ([RECEIPTS[:1], [RECEIPTS[1], RECEIPTS[0]], RECEIPTS[2:]], ["ada", "ben", "cleo"])
 
 
+@pytest.mark.rule("a-cell-notices-a-renamed-step")
 async def test_a_step_that_is_renamed_in_a_cell_is_refused_and_shows_both(new_book):
     bank = Bank()
 
@@ -1117,7 +1131,7 @@ def test_a_tool_can_loop_ask_again_and_time_out_like_a_workflow(new_book):
     run = book.start(Agent("clerk", model=ScriptedModel([ToolCall("bill"), "done"]), tools=[bill]), "go")
     run.answer(asked(run, 1), 100)
     run.answer(asked(run, 2), 40)
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     (result,) = [record for record in run.journal() if record.kind == "tool.result"]
     assert result.output == ["receipt for ada", "ben is declined", "receipt for ben", 100, 40, "no gift"]
     assert (bank.charged, len(of(run, StepValue))) == (["ada", "ben"], 2)

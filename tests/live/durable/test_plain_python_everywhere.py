@@ -168,6 +168,7 @@ async def a_time_out_during_a_payment_of_a_saga(run, pay):
         return await or_late(run, pay, 0.3, saga.do("pay", pay, "ada", 0.6))
 
 
+@pytest.mark.rule("steps-are-identified-by-name-and-arguments", "timeouts-are-replayed")
 @pytest.mark.filterwarnings("ignore:step 'pay' is recorded with equal arguments")
 @pytest.mark.parametrize(("program", "whom", "places", "replayed_after"), PROGRAMS)
 async def test_every_host_pays_the_same_people_once_and_replays_the_same_results(
@@ -210,6 +211,7 @@ def agent_of(place, code):
     return agent if place == "tool" else Agent("above", model=asks, tools=[sub_agent("below", "Works.", agent)])
 
 
+@pytest.mark.rule("waiting-code-stays-suspended")
 @pytest.mark.parametrize("end", ["answered", "cancelled"])
 def test_a_sub_agents_tool_is_suspended_while_it_waits_and_cleans_up_once(book, end):
     seat = []
@@ -227,13 +229,14 @@ def test_a_sub_agents_tool_is_suspended_while_it_waits_and_cleans_up_once(book, 
     assert seat == ["held"]
     if end == "answered":
         run.answer(run.pending()[0].subject, True)
-        assert run.wait(20) == "done"
+        assert run.wait() == "done"
     else:
         run.cancel()
     wait_until(lambda: "released" in seat)
     assert seat == ["held", "released"]
 
 
+@pytest.mark.rule("timeouts-are-replayed")
 def test_a_tools_timers_count_from_when_it_sets_them(book):
     async def model(request):
         await asyncio.sleep(0 if request.replies else 0.3)
@@ -246,9 +249,10 @@ def test_a_tools_timers_count_from_when_it_sets_them(book):
         await asyncio.sleep(0.15)
         return time.monotonic() - began
 
-    assert float(book.start(Agent("slow", model=model, tools=[naps]), "go").wait(20)) > 0.29
+    assert float(book.start(Agent("slow", model=model, tools=[naps]), "go").wait()) > 0.29
 
 
+@pytest.mark.rule("timeouts-are-replayed")
 def test_a_timeout_of_one_handler_turn_does_not_fire_in_the_next(book):
     @handler("twice")
     async def twice(ctx):
@@ -262,7 +266,7 @@ def test_a_timeout_of_one_handler_turn_does_not_fire_in_the_next(book):
             said = "late"
         await (ctx.complete(said) if ctx.iteration else ctx.continue_())
 
-    assert book.start(twice).wait(20) == "seen"
+    assert book.start(twice).wait() == "seen"
 
 
 @pytest.mark.parametrize("replay_waits", [False, True])
@@ -279,5 +283,5 @@ def test_the_earlier_of_a_timeout_and_its_sleep_wins_if_both_are_overdue(
     run = book.start(workflow(place)(code) if place == "workflow" else agent_of(place, code), "go")
     wait_until(lambda: run.status == "waiting")
     clock.advance(timedelta(hours=2))
-    run.wait(20)
+    run.wait()
     assert bank.paid == paid

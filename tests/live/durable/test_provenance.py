@@ -6,6 +6,7 @@ import warnings
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 from pydantic_ai.models.test import TestModel
 
@@ -87,6 +88,7 @@ def test_each_part_of_an_agent_is_named():
     )
 
 
+@pytest.mark.rule("stale-results-are-flagged")
 @pytest.mark.parametrize("replay", ["safe", "unsafe"])
 @pytest.mark.parametrize("together", [False, True])
 async def test_a_cell_returns_old_results_and_warns_once_each_time_it_runs(book, replay, together):
@@ -107,6 +109,7 @@ async def test_a_cell_returns_old_results_and_warns_once_each_time_it_runs(book,
         assert len(warned) == 1
 
 
+@pytest.mark.rule("stale-results-are-flagged")
 async def test_the_answer_of_a_changed_agent_within_a_run_is_labelled(book):
     async def cell(instructions):
         async with book.run("r") as run:
@@ -133,6 +136,7 @@ async def test_the_answer_of_a_changed_agent_of_pydantic_ai_is_labelled(book):
     assert "final/result" not in str(caught[0].message), "the user cannot rename an adapter's step"
 
 
+@pytest.mark.rule("stale-results-are-flagged")
 async def test_an_event_that_other_code_has_handled_is_labelled(book):
     code = defined()
     await book.once("e", code["ask"], "a")
@@ -142,9 +146,13 @@ async def test_an_event_that_other_code_has_handled_is_labelled(book):
     assert len(warned) == 1
 
 
+@pytest.mark.rule("stale-results-are-flagged")
 def test_finished_runs_that_are_started_with_a_changed_agent_give_one_warning(book):
     def answers(instructions):
-        return [book.start(Agent("a", model=echo, instructions=instructions), "?", run_id=id_).wait(20) for id_ in "xy"]
+        return [
+            book.start(Agent("a", model=echo, instructions=instructions), "?", run_id=id_).wait(DEADLINE)
+            for id_ in "xy"
+        ]
 
     assert answers("old") == answers("old") == ["old", "old"]
     with pytest.warns(AgentbookWarning, match=r"Run x of `a` .*changed: instructions.*new run id") as warned:
@@ -162,6 +170,7 @@ def asking(source=ASK):
     return flow
 
 
+@pytest.mark.rule("stale-results-are-flagged")
 def test_a_workflow_warns_of_its_old_steps_and_then_counts_as_the_work_of_the_new_code(new_book):
     with new_book() as first:
         run = first.start(asking(), run_id="r")
@@ -170,7 +179,7 @@ def test_a_workflow_warns_of_its_old_steps_and_then_counts_as_the_work_of_the_ne
     run = book.get("r")
     run.answer("ok", "yes")
     with pytest.warns(AgentbookWarning, match="Step 'ask' .*changed: variable PROMPT"):
-        assert book.start(asking(german), run_id="r").wait(20) == ["French: a", "yes"]
+        assert book.start(asking(german), run_id="r").wait() == ["French: a", "yes"]
     with warnings.catch_warnings(record=True, action="always") as warned:
         book.start(asking(german), run_id="r")
     assert not [each for each in warned if each.category is AgentbookWarning]

@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from deadlines import DEADLINE
 from live.journal_steps import Step, outcome
 from processes import wait_until
 
@@ -66,6 +67,7 @@ async def resolutions(step):
     return [(each.outcome, each.by, each.value) for each in await step.records() if isinstance(each, Resolution)]
 
 
+@pytest.mark.rule("resolutions-are-recorded")
 @pytest.mark.anyio
 @pytest.mark.parametrize("attempt", [1, 2])
 async def test_a_happened_verdict_becomes_the_result_without_an_operator(step, asks, attempt):
@@ -197,7 +199,7 @@ async def test_a_plain_reconciler_runs_in_a_thread_and_has_the_tools_timeout():
     go = threading.Event()
 
     def slow(value, key):
-        go.wait(20)
+        go.wait(DEADLINE)
         return unknown
 
     try:
@@ -222,7 +224,7 @@ def test_an_agents_tool_with_an_unknown_outcome_is_reconciled(book):
     bank = tool(replay="unsafe", reconcile=find, on_unknown="halt")(charge)
     model = ScriptedModel([ToolCall("charge", INPUT), "done"])
     run = book.start(Agent("payer", model=model, tools=[bank]), run_id="r")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert (starts, asked) == ([5], [(INPUT, f"{run.journal()[0].book}.r.agent.0.1")])
     assert [record.output for record in run.journal() if isinstance(record, ToolResult)] == ["receipt 7"]
     assert run.check()
@@ -251,7 +253,7 @@ def test_an_unknown_outcome_is_not_reported_to_the_model_as_a_failure(book, end)
 
     model = ScriptedModel([ToolCall("charge"), "done"])
     run = book.start(Agent("payer", model=model, tools=[tool(replay="unsafe")(charge)]))
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     (result,) = [record for record in run.journal() if isinstance(record, ToolResult)]
     if cause is None:
         assert (result.error.type, result.interrupted) == (type(error).__name__, None)
@@ -268,7 +270,7 @@ def test_an_unknown_outcome_halts_the_run_if_the_tool_is_configured_to_halt(book
     model = ScriptedModel([ToolCall("charge"), "done"])
     run = book.start(Agent("payer", model=model, tools=[tool(replay="unsafe", on_unknown="halt")(charge)]))
     with pytest.raises(RunHalted, match="no answer"):
-        run.wait(20)
+        run.wait()
 
 
 def test_an_idempotency_key_is_stable_within_a_book_and_differs_between_books(new_book):
@@ -287,15 +289,16 @@ def test_an_idempotency_key_is_stable_within_a_book_and_differs_between_books(ne
         book = new_book(namespace=f"{shop}{id(keys)}")
         run = book.start(Agent("till", model=ScriptedModel([ToolCall("pay"), "paid"]), tools=[pay]), run_id="r")
         with pytest.raises(RunHalted) as caught:
-            run.wait(20)
+            run.wait()
         assert caught.value.halt.subject == "r.agent.0.1"
         keys += [caught.value.halt.key, book.pending()[0].key]
         assert keys[-4:] == [f"{run.journal()[0].book}.r.agent.0.1"] * 4
         run.resolve(keys[-1], value="receipt")
-        assert run.wait(20) == "paid"
+        assert run.wait() == "paid"
     assert len(set(keys)) == 2
 
 
+@pytest.mark.rule("fencing-tokens-increase")
 def test_the_fencing_token_of_a_call_is_the_sequence_of_its_claim(book):
     seen = []
 
@@ -309,10 +312,11 @@ def test_the_fencing_token_of_a_call_is_the_sequence_of_its_claim(book):
     wait_until(lambda: run.status == "waiting")
     key = seen[0][0]
     run.answer(f"{key}/question", True)
-    run.wait(20)
+    run.wait()
     assert [seen[0], seen[-1]] == [(key, record.seq) for record in run.journal() if record.kind == "claim"][:2]
 
 
+@pytest.mark.rule("keys-are-stable-and-unique")
 def test_steps_of_one_name_never_share_a_key(book):
     keys = []
 
@@ -324,5 +328,5 @@ def test_steps_of_one_name_never_share_a_key(book):
             await run.step("given", lambda _, key: keys.append(key), customer, run.key("given"))
 
     with pytest.raises(RunHalted, match="a service would drop the second"):
-        book.start(charges).wait(20)
+        book.start(charges).wait()
     assert [key.partition("@")[2] for key in keys] == ["inside", "inside·2", "given"]

@@ -5,6 +5,7 @@ from contextlib import suppress
 from datetime import timedelta
 
 import pytest
+from deadlines import DEADLINE
 from live.durable.test_plain_python import asked
 from processes import wait_until
 from reasons import raises_reason
@@ -57,7 +58,7 @@ def approval_of(run):
 
 
 def finish(run):
-    answer = run.wait(20, until="pause")
+    answer = run.wait(DEADLINE, until="pause")
     assert run.check(), run.check()
     return answer
 
@@ -76,6 +77,7 @@ def fails_once(first, then):
     return retried
 
 
+@pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
 def test_a_later_reply_needs_an_approval_that_shows_the_unknown_call(book):
     bank = Bank()
     run = book.start(clerk([bank.tool()], refund(1), refund(2)), "Go.", run_id="r")
@@ -96,6 +98,7 @@ def test_a_later_reply_needs_an_approval_that_shows_the_unknown_call(book):
     assert [violation.rule for violation in repetitions(unapproved)] == ["no repetition without an approval"]
 
 
+@pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
 def test_neither_an_approval_nor_a_denial_allows_the_next_repetition(book):
     bank = Bank(lost=2)
     run = book.start(clerk([bank.tool()], *map(refund, [1, 2, 3, 4])), "Go.")
@@ -130,6 +133,7 @@ def test_tell_model_lets_other_tools_and_steps_run(book):
     assert (finish(book.start(goes_on)), bank.refunds) == ("refunded", [1, 2, 3])
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("skipped", [False, True])
 def test_a_step_with_another_name_halts_until_the_user_executes_one(book, skipped):
     bank = Bank()
@@ -153,7 +157,7 @@ def test_a_step_with_another_name_halts_until_the_user_executes_one(book, skippe
     if skipped:
         resolve(value="refunded")
     resolve(did_not_happen=True)
-    assert (run.wait(20), bank.refunds) == ("refunded", [1, 3] if skipped else [1, 2, 3])
+    assert (run.wait(), bank.refunds) == ("refunded", [1, 3] if skipped else [1, 2, 3])
     assert run.check(), run.check()
 
 
@@ -176,18 +180,19 @@ def test_resolving_the_unknown_call_does_not_answer_the_approval(book):
 def test_a_follow_up_is_blocked_until_the_call_is_resolved(book, resolution, order, asks):
     bank = Bank()
     run = book.start(clerk([bank.tool()], refund(1), "check it", refund(order)), "Go.", run_id="r", conversation=True)
-    assert run.wait(20) == "check it"
+    assert run.wait() == "check it"
     if resolution is not None:
         run.resolve("r.agent.0.1", **resolution)
-        assert run.wait(20) == "check it"
+        assert run.wait() == "check it"
         assert "about to continue" not in str(run.timeline)
     run.follow_up("Again.")
     if asks:
         run.deny(approval_of(run).subject)
-    assert (run.wait(20), bank.refunds) == ("done", [1] if asks else [1, order])
+    assert (run.wait(), bank.refunds) == ("done", [1] if asks else [1, order])
     assert run.check(), run.check()
 
 
+@pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
 @pytest.mark.parametrize("first", ["parent", "child"])
 @pytest.mark.parametrize("second", ["parent", "child"])
 def test_the_scope_is_the_whole_tree_of_runs(book, first, second):
@@ -221,6 +226,7 @@ def test_agents_of_a_workflow_share_their_unknown_calls_and_the_audit_sees_the_t
     assert rules.count("no repetition without an approval") == 1
 
 
+@pytest.mark.rule("no-second-payment")
 def test_an_agent_that_failed_after_paying_needs_an_approval_if_it_is_called_again(book):
     bank = Bank(lost=0)
 
@@ -271,6 +277,7 @@ def test_agents_that_start_while_a_sibling_passes_the_gate_need_no_approval(book
     assert finish(book.start(many)) == ["done"] * 20
 
 
+@pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
 def test_a_sub_agent_is_checked_again_after_it_has_continued(book):
     bank = Bank()
 
@@ -291,6 +298,7 @@ def test_a_sub_agent_is_checked_again_after_it_has_continued(book):
     assert bank.refunds == [1]
 
 
+@pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
 @pytest.mark.parametrize("how", ["interrupted", "own timeout"])
 def test_a_handler_cannot_retry_an_unknown_call_by_itself(book, how):
     bank = Bank()
@@ -329,6 +337,7 @@ def test_a_handler_may_make_the_calls_of_one_reply_one_after_the_other(book):
     assert (finish(book.start(loop)), bank.refunds) == ("done", [1, 2])
 
 
+@pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
 @pytest.mark.parametrize("turn", [0, 1])
 def test_a_completed_call_that_a_new_attempt_does_not_match_needs_approvals_until_the_answer(book, turn):
     bank = Bank(lost=0)
@@ -363,6 +372,7 @@ def test_a_completed_call_that_a_new_attempt_does_not_match_needs_approvals_unti
     assert (finish(run), bank.refunds) == ("done", [1, 2, 3])
 
 
+@pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
 def test_a_new_attempt_of_a_handler_cannot_repeat_a_call_under_another_name(book):
     bank = Bank(lost=0)
 
@@ -398,7 +408,7 @@ def test_a_new_attempt_cannot_reword_a_call_that_had_an_effect_further_down(new_
     tools = [junior if through == "sub-agent" else with_step, wait]
     run = book.start(Agent("boss", model=model, tools=tools, timeout=60, max_concurrency=1), "Go.")
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     book.user.loop.call_soon_threadsafe(hang.set)
     run.retry()
     assert "which took effect" in approval_of(run).prompt
@@ -436,6 +446,7 @@ def test_a_result_that_could_not_be_stored_blocks_a_repetition(book):
     assert approval_of(book.start(clerk([unstorable], refund(1), refund(1)), "Go.")).unknown
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_call_in_flight_is_not_resumed_as_a_sub_agent(new_book):
     paid = []
 
@@ -459,20 +470,22 @@ def test_a_call_in_flight_is_not_resumed_as_a_sub_agent(new_book):
     run = start(new_book(), sub_agent("clerk", "Refunds.", clerk))
     run.answer(question, "Yes.")
     with suppress(RunHalted):
-        run.wait(20)
+        run.wait()
     assert (paid, run.status) == ([42], "halted")
 
 
+@pytest.mark.rule("no-retry-over-an-unknown-outcome")
 def test_a_renamed_tool_does_not_escape_the_approval(book):
     bank = Bank()
     replies = refund(1), "check it", ToolCall("pay_back", {"order": 1})
-    assert book.start(clerk([bank.tool()], *replies), "Go.", run_id="r", conversation=True).wait(20) == "check it"
+    assert book.start(clerk([bank.tool()], *replies), "Go.", run_id="r", conversation=True).wait() == "check it"
     run = book.start(clerk([bank.tool("pay_back")], *replies), "Go.", run_id="r", conversation=True)
     run.follow_up("Again.")
     wait_until(lambda: run.pending() or len(bank.refunds) > 1)
     assert [call.name for each in run.pending() for call in each.unknown] == ["refund"]
 
 
+@pytest.mark.rule("no-retry-over-an-unknown-outcome")
 def test_retry_is_refused_until_the_unknown_call_of_the_turn_is_resolved(book):
     bank = Bank()
 
@@ -485,7 +498,7 @@ def test_retry_is_refused_until_the_unknown_call_of_the_turn_is_resolved(book):
 
     run = book.start(buggy, run_id="r")
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     with pytest.raises(RunHalted, match="cannot retry") as refused:
         run.retry()
     assert [call.subject for call in run.pending()[0].unknown] == [refused.value.halt.subject]
@@ -495,6 +508,7 @@ def test_retry_is_refused_until_the_unknown_call_of_the_turn_is_resolved(book):
     assert (finish(run), bank.refunds) == ("refunded", [1, 1])
 
 
+@pytest.mark.rule("fencing-tokens-increase")
 @pytest.mark.parametrize("host", ["tool", "step"])
 def test_a_reconciler_can_ask_for_the_fencing_token(book, host):
     fences = []
@@ -510,10 +524,11 @@ def test_a_reconciler_can_ask_for_the_fencing_token(book, host):
     agent = clerk([Bank().tool(reconcile=look_up, on_unknown="halt")], refund(1))
     run = book.start(agent, "Go.") if host == "tool" else book.start(pay)
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     assert fences == [run.journal()[0].seq]
 
 
+@pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
 @pytest.mark.parametrize("through", ["step", "sub-agent"])
 def test_a_tool_that_failed_after_an_effect_inside_it_needs_an_approval(book, through):
     bank = Bank(lost=0)
@@ -537,6 +552,7 @@ def test_a_tool_that_failed_after_an_effect_inside_it_needs_an_approval(book, th
     assert bank.refunds == [1]
 
 
+@pytest.mark.rule("an-unknown-outcome-is-not-repeated-silently")
 @pytest.mark.parametrize(("same", "happened"), [("name", False), ("function", True), ("handler", False)])
 def test_a_step_halts_until_the_tool_call_that_it_might_repeat_is_resolved(book, same, happened):
     bank = Bank()
@@ -564,5 +580,5 @@ def test_a_step_halts_until_the_tool_call_that_it_might_repeat_is_resolved(book,
     if happened:
         wait_until(lambda: run.info.ended or [each for each in run.pending() if each.subject != call])
         run.resolve(halt(), value="refunded")
-    assert (run.wait(20), bank.refunds) == ("refunded", [1] if happened else [1, 1])
+    assert (run.wait(), bank.refunds) == ("refunded", [1] if happened else [1, 1])
     assert run.check(), run.check()

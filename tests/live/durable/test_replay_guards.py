@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 import pytest
+from deadlines import DEADLINE
 from live.durable.test_plain_python import Bank, asked, halted, of
 from processes import wait_until
 
@@ -42,7 +43,7 @@ def run_twice(book, first, second):
 
     run = book.start(program)
     with pytest.raises(RunWaiting):
-        run.wait(20, until="pause")
+        run.wait(DEADLINE, until="pause")
     programs.append(second)
     run.answer("replay", True)
     return run
@@ -60,6 +61,7 @@ async def in_cell(book, program):
         return await program(run)
 
 
+@pytest.mark.rule("changed-code-halts")
 def test_a_new_call_in_another_task_waits_for_the_recorded_one_and_halts_if_that_never_comes(book):
     bank = Bank()
 
@@ -84,15 +86,16 @@ def test_a_new_call_starts_once_a_slower_task_has_matched_the_recorded_one(book)
         return await run.step("old", bank.charge, "ada")
 
     run = run_twice(book, slow, lambda run: asyncio.gather(run.step("new", bank.charge, "ben"), slow(run)))
-    assert (run.wait(20), bank.charged) == (["receipt for ben", "receipt for ada"], ["ada", "ben"])
+    assert (run.wait(), bank.charged) == (["receipt for ben", "receipt for ada"], ["ada", "ben"])
 
 
+@pytest.mark.rule("changed-code-halts")
 def test_a_workflow_does_not_complete_with_an_unmatched_call_until_it_is_declared_removed(book):
     bank = Bank()
     run = run_twice(book, charges(bank, "ada", "ben", "cleo"), charges(bank, "ada"))
     halted(run, "'charge·2' is recorded, and this code ends without", "run.removed('charge·2')")
     run.removed("charge")
-    assert (run.wait(20), bank.charged) == (["receipt for ada"], ["ada", "ben", "cleo"])
+    assert (run.wait(), bank.charged) == (["receipt for ada"], ["ada", "ben", "cleo"])
 
 
 def test_a_failed_call_is_not_waited_for(book):
@@ -102,9 +105,10 @@ def test_a_failed_call_is_not_waited_for(book):
         with pytest.raises(ValueError, match="declined"):
             await run.step("first card", bank.charge, "ada")
 
-    assert run_twice(book, declined, charges(bank, "ben")).wait(20) == ["receipt for ben"]
+    assert run_twice(book, declined, charges(bank, "ben")).wait() == ["receipt for ben"]
 
 
+@pytest.mark.rule("changed-code-halts")
 async def test_one_added_override_releases_all_calls_of_a_name_but_only_against_earlier_records(book):
     bank = Bank()
     await in_cell(book, charges(bank, "ada"))
@@ -119,6 +123,7 @@ async def test_one_added_override_releases_all_calls_of_a_name_but_only_against_
     assert [marker.unmatched for marker in markers] == [None, markers[0].seq, markers[0].seq]
 
 
+@pytest.mark.rule("changed-code-halts")
 async def test_a_cell_that_catches_the_refusal_cannot_start_a_fallback(book):
     bank = Bank()
     await in_cell(book, charges(bank, "ada"))
@@ -130,6 +135,7 @@ async def test_a_cell_that_catches_the_refusal_cannot_start_a_fallback(book):
     assert bank.charged == ["ada"]
 
 
+@pytest.mark.rule("changed-code-halts")
 async def test_a_name_is_not_reused_after_the_block_has_ended(book):
     bank, go = Bank(), asyncio.Event()
 
@@ -154,6 +160,7 @@ async def test_an_agent_in_a_cell_takes_a_changed_input_unless_it_has_unsafe_too
     assert isinstance(second, StepMismatch) == is_refused
 
 
+@pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize("ways", [("tool", "step"), ("step", "tool")])
 def test_a_handler_cannot_repeat_a_tool_call_as_a_step_nor_the_reverse(book, ways):
     bank, ways = Bank(), list(ways)
@@ -179,6 +186,7 @@ async def ticks(count):
         await asyncio.sleep(0)
 
 
+@pytest.mark.rule("races-keep-their-winner")
 @pytest.mark.parametrize(
     ("detour", "replay"),
     [
@@ -228,7 +236,7 @@ def test_a_task_that_spins_does_not_block_the_others(book, spin):
             await spin()
         return step.result()
 
-    assert book.start(spins).wait(20) == 0
+    assert book.start(spins).wait() == 0
 
 
 async def gathered(card):
@@ -341,6 +349,7 @@ DROPS += [as_completed, around_as_completed, queued_when_done]
 DELIVERS = [directly, single_task, waited_for, each_with_its_own, polled, polled_with_progress]
 
 
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 async def test_a_workflow_halts_before_a_fallback_exactly_if_a_timeout_dropped_the_result(book):
     banks = {form: Bank() for form in (*DROPS, *DELIVERS)}
     runs = [book.start(workflow(form.__name__)(checkout(bank, form))) for form, bank in banks.items()]
@@ -353,6 +362,7 @@ async def test_a_workflow_halts_before_a_fallback_exactly_if_a_timeout_dropped_t
     }
 
 
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 async def test_a_cell_halts_before_a_fallback_exactly_if_a_timeout_dropped_the_result(book):
     async def outcome(form):
         bank = Bank()
@@ -385,6 +395,7 @@ async def test_after_a_timeout_the_user_chooses_between_the_result_and_the_fallb
     assert in_workflow.charged == in_block.charged == ["card", *["invoice"] * is_added, "receipt"]
 
 
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 async def test_a_fallback_in_the_next_block_turn_or_reply_is_refused_too(book):
     banks = in_block, in_turn, in_tool = Bank(), Bank(), Bank()
 
@@ -414,6 +425,7 @@ async def test_a_fallback_in_the_next_block_turn_or_reply_is_refused_too(book):
     assert ["abandoned it" in str(end) for end in ends] == [True] * 3
 
 
+@pytest.mark.rule("changed-code-halts")
 async def test_a_cell_does_not_retry_a_failed_step_past_a_later_call_of_another_cell(book):
     bank = Bank("card")
     await asyncio.gather(in_cell(book, charges(bank, "card")), return_exceptions=True)
@@ -434,15 +446,16 @@ def test_a_loop_that_polls_its_payments_may_mail_each_receipt(book):
             for receipt in sorted(task.result() for task in done):
                 await run.step("mail", len, receipt)
 
-    book.start(pipeline).wait(20)
+    book.start(pipeline).wait()
     assert bank.charged == ["1", "2"]
 
 
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 def test_a_resume_does_not_start_a_refused_fallback_if_the_sibling_fails_again(book):
     bank = Bank()
 
     def look_up():
-        wait_until(lambda: bank.asked, 20)
+        wait_until(lambda: bank.asked)
         raise LookupError
 
     @workflow()
@@ -460,10 +473,11 @@ def test_a_resume_does_not_start_a_refused_fallback_if_the_sibling_fails_again(b
     halted(run, "abandoned it")
     assert bank.charged == ["card"]
     run.added("invoice")
-    run.wait(20)
+    run.wait()
     assert bank.charged == ["card", "invoice"]
 
 
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 async def test_a_timeout_around_parallel_steps_or_an_agent_halts_before_the_fallback(book):
     bank = Bank()
 
@@ -496,13 +510,14 @@ async def test_a_timeout_around_parallel_steps_or_an_agent_halts_before_the_fall
     assert "its agent stopped" in str(ends[1])
 
 
+@pytest.mark.rule("steps-are-identified-by-name-and-arguments")
 def test_equal_safe_steps_of_different_tasks_are_different_steps_and_each_task_gets_its_own_again(book):
     opinions, seen = iter(range(100)), []
 
     async def vote(run):
         seen.append(await asyncio.gather(*(run.step("ask", opinions.__next__, replay="safe") for _ in range(5))))
 
-    run_twice(book, vote, vote).wait(20)
+    run_twice(book, vote, vote).wait()
     assert (sorted(seen[0]), seen[1]) == ([0, 1, 2, 3, 4], seen[0])
 
 
@@ -580,10 +595,11 @@ def test_a_client_whose_attributes_differ_in_the_replay_changes_nothing(book):
         photos = Photo("ada"), Photo("ben")
         return [await run.step("pay", lambda _, photo: bank.charge(photo.shows), client, photo) for photo in photos]
 
-    assert run_twice(book, program, program).wait(20) == ["receipt for ada", "receipt for ben"]
+    assert run_twice(book, program, program).wait() == ["receipt for ada", "receipt for ben"]
     assert bank.charged == ["ada", "ben"]
 
 
+@pytest.mark.rule("steps-are-identified-by-name-and-arguments")
 async def test_indistinguishable_calls_are_rejected(book):
     async with book.run("cell") as run:
         await run.step("look", id, threading.Lock(), replay="safe")
@@ -603,6 +619,7 @@ async def test_a_cell_is_warned_if_it_may_have_received_the_result_of_another_ob
             await caption(Photo("dog"))(run)
 
 
+@pytest.mark.rule("steps-are-identified-by-name-and-arguments")
 async def test_a_key_read_outside_a_step_serves_only_one_call(book):
     keys = []
     async with book.run("cell") as run:
@@ -631,9 +648,10 @@ def test_a_task_does_not_copy_what_earlier_calls_have_counted(book):
         finally:
             tracemalloc.stop()
 
-    assert book.start(many).wait(40) < 3_000_000
+    assert book.start(many).wait() < 3_000_000
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_a_cell_does_not_take_another_path_because_a_late_result_is_now_recorded(book):
     bank, quoted = Bank(), asyncio.Event()
 
@@ -671,6 +689,7 @@ def bills(bank, *cards):
     return program
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("host", ["cell", "workflow"])
 @pytest.mark.parametrize(("before", "after"), [("b", "ab"), ("bcd", "bacd"), ("bc", "xybc")])
 @pytest.mark.filterwarnings("ignore:.*although bill differs now")
@@ -707,6 +726,7 @@ async def test_steps_that_are_added_at_the_end_run(book):
     assert bank.charged == [*"abc"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("is_answered", [True, False])
 async def test_a_cell_does_not_leave_its_fallback_because_a_question_is_reworded(book, is_answered):
     bank = Bank()

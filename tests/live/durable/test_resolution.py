@@ -51,6 +51,7 @@ def say(runs, answer, name="charge", **more):
     )  # fmt: skip
 
 
+@pytest.mark.rule("only-a-known-failure-starts-again")
 @pytest.mark.parametrize("answer", [HAPPENED, FAILED, NOT], ids=lambda answer: answer.outcome)
 async def test_a_resolution_is_the_steps_outcome_and_only_did_not_happen_reruns_it(runs, answer):
     await halted(runs, "charge")
@@ -196,6 +197,7 @@ async def test_the_cell_that_holds_a_run_rejects_impossible_resolutions(runs):
         await WorkflowControl(run).resolve("mail", NOT)
 
 
+@pytest.mark.rule("a-memo-equals-its-journal")
 async def test_a_step_in_flight_during_a_memo_is_unknown_after_a_crash(runs):
     run = await runs.holder("in_place")
     entered, go = asyncio.Event(), asyncio.Event()

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 from compose_runs import Dies, Runs, dies_at, outcome
+from deadlines import DEADLINE
 from engine_runs import AT, a_run
 
 from agentbook.durable.reconcilers import did_not_happen, happened, unknown
@@ -85,6 +86,7 @@ async def kinds(runs, *wanted):
     return [record for record in await runs.step.records() if isinstance(record, wanted)]
 
 
+@pytest.mark.rule("sagas-survive-crashes")
 async def test_a_failure_compensates_all_steps_in_reverse_order(runs, trip):
     run = await runs.holder()
     with pytest.raises(SagaAborted) as aborted:
@@ -124,6 +126,7 @@ async def test_a_failed_saga_is_neither_executed_nor_compensated_twice(runs, tri
     assert trip.undone_names == ["hotel", "flight"]
 
 
+@pytest.mark.rule("sagas-survive-crashes")
 async def test_a_failed_step_is_not_retried_after_a_crash_before_the_saga_failed(runs, trip):
     with dies_at("after_append", "step.error"):
         assert isinstance(await outcome(trip.book(await runs.holder(), car=NoRoom("full"))), Dies)
@@ -216,6 +219,7 @@ async def test_an_error_between_two_steps_starts_the_rollback(runs, trip):
     assert runs.starts == ["flight"]
 
 
+@pytest.mark.rule("sagas-account-for-every-call")
 async def test_an_unsafe_step_without_compensation_is_listed_and_a_safe_one_is_skipped(runs, trip):
     run = await runs.holder()
     with pytest.raises(SagaAborted) as aborted:
@@ -336,6 +340,7 @@ async def test_no_step_of_a_saga_starts_after_its_rollback(runs, trip):
     assert "late" not in runs.starts
 
 
+@pytest.mark.rule("sagas-survive-crashes")
 async def test_recorded_compensations_are_not_repeated_after_a_crash(runs, trip):
     for failpoint, subject in (("after_saga_failed", "trip"), ("inside_undo", "hotel"), ("after_compensated", "hotel")):
         with dies_at(failpoint, subject):
@@ -372,6 +377,7 @@ async def test_a_failing_compensation_halts_a_run_outside_a_cell(runs, trip):
     assert aborted.compensated == ("hotel", "flight")
 
 
+@pytest.mark.rule("sagas-survive-crashes")
 async def test_an_unknown_step_stops_the_rollback_and_is_not_compensated_blindly(runs, trip):
     with dies_at("after_step_attempt", "car"):
         await outcome(trip.book(await runs.holder()))
@@ -425,6 +431,7 @@ async def test_a_reconciler_is_asked_before_an_operator(runs, trip, verdict, und
     assert trip.undone_names == undone
 
 
+@pytest.mark.rule("sagas-survive-crashes")
 async def test_a_rollback_is_shielded_from_cancellation(runs, trip):
     run, entered, go = await runs.holder(), asyncio.Event(), asyncio.Event()
 
@@ -449,6 +456,7 @@ async def test_a_rollback_is_shielded_from_cancellation(runs, trip):
     assert trip.undone_names == ["car", "flight"]
 
 
+@pytest.mark.rule("sagas-survive-crashes")
 async def test_a_fenced_holder_compensates_nothing(runs, trip):
     """No record precedes the compensation, so only a read of the tail reveals the fence."""
     with dies_at("inside_undo", "hotel"):
@@ -476,12 +484,13 @@ async def test_a_holder_abandons_a_rollback_that_another_has_taken_over(runs, tr
     await entered.wait()
     runs.journal.stop(Stale("the run is cancelled"))
     task.cancel()
-    assert isinstance(await outcome(asyncio.wait_for(task, 5)), Stale)
+    assert isinstance(await outcome(asyncio.wait_for(task, DEADLINE)), Stale)
     never.set()
     await WorkflowControl(run).idle()
     assert trip.undone == []
 
 
+@pytest.mark.rule("sagas-survive-crashes")
 async def test_a_rollback_compensates_recorded_steps_and_starts_no_new_ones(runs, trip):
     run, entered, go = await runs.holder(), asyncio.Event(), asyncio.Event()
 

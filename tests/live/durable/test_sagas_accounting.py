@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import Agent, AgentbookWarning, ScriptedModel, Task, ToolCall, sub_agent, tool, workflow
@@ -64,7 +65,7 @@ def declined():
 
 def aborted(run):
     with pytest.raises(SagaAborted) as raised:
-        run.wait(20)
+        run.wait(DEADLINE)
     return raised.value
 
 
@@ -88,6 +89,7 @@ def assert_accounted(error, world):
     assert list(error.uncompensated) == ["nested", "task", "parallel", "step", "r~main~agent~clerk.agent.1.1"]
 
 
+@pytest.mark.rule("sagas-account-for-every-call")
 def test_a_workflows_saga_accounts_for_every_unsafe_call_inside_it(book, world):
     @workflow()
     async def trip(run, _):
@@ -96,6 +98,7 @@ def test_a_workflows_saga_accounts_for_every_unsafe_call_inside_it(book, world):
     assert_accounted(aborted(book.start(trip, None, run_id="r")), world)
 
 
+@pytest.mark.rule("sagas-account-for-every-call")
 @pytest.mark.anyio
 async def test_a_cells_saga_accounts_for_every_unsafe_call_inside_it_and_repeats_none(book, world):
     for _ in range(2):
@@ -106,6 +109,7 @@ async def test_a_cells_saga_accounts_for_every_unsafe_call_inside_it_and_repeats
     assert len(world.held) == len(set(world.held))
 
 
+@pytest.mark.rule("sagas-account-for-every-call")
 @pytest.mark.parametrize("names", [("clerk", "clerk"), ("try 1", "try 2")])
 def test_an_agent_that_is_called_again_after_a_rollback_repeats_only_what_was_compensated(book, world, names):
     @workflow()
@@ -117,10 +121,11 @@ def test_an_agent_that_is_called_again_after_a_rollback_repeats_only_what_was_co
                     declined()
 
     with suppress(RunWaiting):
-        book.start(trip, None).wait(20, until="pause")
+        book.start(trip, None).wait(until="pause")
     assert (world.held, [each.kind for each in book.pending()]) == (["flight", "mail", "flight"], ["approval"])
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.anyio
 @pytest.mark.parametrize(("call", "held"), [(FLIGHT, ["flight", "flight"]), (MAIL, ["mail"])])
 async def test_changed_code_halts_for_a_rolled_back_agent_only_if_a_call_is_uncompensated(book, world, call, held):
@@ -144,7 +149,7 @@ def test_cancelling_a_saga_compensates_an_agent_that_waits_for_an_answer(book, w
     wait_until(lambda: run.status == "waiting")
     run.cancel()
     with pytest.raises(RunCancelledError, match=r"not compensated: r~main~agent~clerk\.agent\.1\.1$"):
-        run.wait(20)
+        run.wait()
     assert world.undone == ["flight"]
 
 
@@ -158,7 +163,7 @@ def test_a_timeout_around_a_saga_warns_about_uncompensated_steps(book, world):
                 await asyncio.Event().wait()
 
     with pytest.warns(AgentbookWarning, match="not compensated: mail"):
-        book.start(trip, None).wait(20)
+        book.start(trip, None).wait()
 
 
 def test_a_rollback_does_not_wait_for_an_agents_question_in_another_task(book, world):
@@ -175,7 +180,7 @@ def test_a_rollback_does_not_wait_for_an_agents_question_in_another_task(book, w
         except SagaAborted:
             return "stayed at home"
 
-    assert (book.start(trip, None).wait(20), world.undone) == ("stayed at home", ["flight"])
+    assert (book.start(trip, None).wait(), world.undone) == ("stayed at home", ["flight"])
 
 
 def test_a_rollback_cancels_an_agent_that_is_storing_its_pause(book, world, monkeypatch):
@@ -223,7 +228,7 @@ def test_an_agents_unknown_call_halts_the_rollback_until_it_is_resolved(book, wo
 
     run = book.start(trip, None)
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait()
     assert isinstance(halted.value.halt, ResumeHalt)
     assert world.undone == []
     run.resolve(halted.value.halt.subject, value="car")
@@ -231,6 +236,7 @@ def test_an_agents_unknown_call_halts_the_rollback_until_it_is_resolved(book, wo
     assert world.undone == ["car", "hotel"]
 
 
+@pytest.mark.rule("sagas-account-for-every-call")
 @pytest.mark.anyio
 async def test_a_run_with_an_open_saga_does_not_complete(book, world):
     async def trip(run, limit):
@@ -252,6 +258,7 @@ async def test_a_run_with_an_open_saga_does_not_complete(book, world):
     assert (world.held, world.undone) == (["hotel"], [])
 
 
+@pytest.mark.rule("sagas-account-for-every-call")
 @pytest.mark.parametrize("sibling", ["seat", "slow", "clerk"])
 def test_an_agents_rollback_waits_for_unsafe_siblings_only(book, world, sibling):
     @tool(replay="unsafe")

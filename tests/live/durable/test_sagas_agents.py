@@ -3,6 +3,7 @@
 import threading
 
 import pytest
+from deadlines import DEADLINE
 from handler_runs import snapshot
 from processes import wait_until
 from reasons import raises_reason
@@ -45,7 +46,7 @@ class World:
             """Book it."""
             self.done.append(name)
             if name in self.gates:
-                self.gates[name].wait(20)
+                self.gates[name].wait(DEADLINE)
             if name in self.raises:
                 raise self.raises[name]
             return f"{name} {place}"
@@ -81,19 +82,19 @@ def start(book, agent, **more):
 
 def aborted(run):
     with pytest.raises(SagaAborted) as told:
-        run.wait(20)
+        run.wait(DEADLINE)
     assert run.check()
     return told.value
 
 
 def halt(run):
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait(DEADLINE)
     return halted.value.halt
 
 
 def test_a_saga_that_completes_is_an_ordinary_run(book, world):
-    assert start(book, trip(world, FLIGHT, HOTEL, "booked")).wait(20) == "booked"
+    assert start(book, trip(world, FLIGHT, HOTEL, "booked")).wait() == "booked"
     assert (world.done, world.undone) == (["flight", "hotel"], [])
 
 
@@ -133,7 +134,7 @@ def test_the_model_sees_errors_that_do_not_fail_the_run(book, world):
     def answer(request):
         return ", ".join(message.error.type for message in request.messages[-3:])
 
-    assert start(book, trip(world, FLIGHT, wrong, answer)).wait(20) == "NoRoom, InvalidInput, LookupError"
+    assert start(book, trip(world, FLIGHT, wrong, answer)).wait() == "NoRoom, InvalidInput, LookupError"
     assert world.undone == []
 
 
@@ -155,7 +156,7 @@ def test_an_unknown_outcome_halts_a_saga_and_compensates_nothing(book, world, er
     stopped = halt(run)
     assert (stopped.name, stopped.subject, world.undone) == ("hotel", key(1, turn=1), [])
     run.resolve(stopped.subject, value="room 7")
-    assert run.wait(20) == "booked"
+    assert run.wait() == "booked"
     assert world.done == ["flight", "hotel"]
 
 
@@ -178,7 +179,7 @@ def test_a_value_that_cannot_be_stored_halts_because_the_call_happened(book, wor
     run.resolve(stopped.subject, value="room 7")
     run.cancel()
     with pytest.raises(RunCancelledError):
-        run.wait(20)
+        run.wait()
     assert world.undone[0] == "room 7"
 
 
@@ -189,7 +190,7 @@ def test_a_cancelled_run_is_compensated_in_reverse_order_before_it_ends(book, wo
     run.cancel("changed my mind")
     world.gates["look"].set()
     with pytest.raises(RunCancelledError, match="changed my mind"):
-        run.wait(20)
+        run.wait()
     assert world.undone_names == ["hotel", "flight"]
     assert [record.action for record in run.journal() if isinstance(record, Commit)][-1] == "abort"
     assert run.status == "cancelled"
@@ -208,7 +209,7 @@ def test_a_call_in_flight_at_cancellation_is_resolved_before_any_compensation(bo
     run.resolve(stopped.subject, value="room 7")
     world.gates["hotel"].set()
     with pytest.raises(RunCancelledError):
-        run.wait(20)
+        run.wait()
     assert [(entry[0], entry[3]) for entry in world.undone] == [("hotel", "room 7"), ("flight", "flight Oslo")]
     assert run.check()
 
@@ -224,7 +225,7 @@ def test_a_call_in_flight_is_reconciled_before_an_operator_is_asked(book, world,
     run.cancel()
     if undone:
         with pytest.raises(RunCancelledError):
-            run.wait(20)
+            run.wait()
     else:
         assert halt(run).name == "hotel"
     world.gates["hotel"].set()
@@ -236,7 +237,7 @@ def test_a_denied_call_fails_nothing(book, world):
     run = start(book, trip(world, FLIGHT, HOTEL, lambda request: request.messages[-1].error.type, tools=tools))
     wait_until(lambda: run.status == "waiting")
     run.deny(key(1, turn=1))
-    assert run.wait(20) == "Denied"
+    assert run.wait() == "Denied"
     assert world.undone == []
 
 
@@ -256,7 +257,7 @@ def test_a_call_that_did_not_happen_is_skipped(book, world):
     run.resolve(halt(run).subject, did_not_happen=True)
     world.gates["hotel"].set()
     with pytest.raises(RunCancelledError):
-        run.wait(20)
+        run.wait()
     assert world.undone_names == ["flight"]
 
 
@@ -269,7 +270,7 @@ def test_a_timeout_or_a_model_failure_rolls_the_run_back(book, world):
 def test_a_run_at_its_limit_is_rolled_back_once_an_operator_fails_it(book, world):
     run = start(book, trip(world, FLIGHT, FLIGHT, FLIGHT, "x", max_iterations=2))
     with pytest.raises(LimitReached):
-        run.wait(20)
+        run.wait()
     assert world.undone == []
     run.fail()
     assert aborted(run).__cause__.type == "LimitReached"
@@ -280,7 +281,7 @@ def test_a_failing_compensation_halts_the_run_and_resume_retries_it(book, world)
     world.raises = {"hotel": NoRoom(), "undo flight": NoRoom("no answer")}
     run = start(book, trip(world, FLIGHT, FLIGHT, HOTEL))
     with pytest.raises(RunHalted, match=r"flight \(r\.agent\.1\.1\) raised NoRoom: no answer"):
-        run.wait(20)
+        run.wait()
     assert snapshot(run).rolling_back
     run.resume()
     assert aborted(run).compensated == (key(1, turn=1), key(1))
@@ -324,10 +325,10 @@ def test_only_an_agent_can_be_a_saga(book, world):
 
 def test_the_same_id_without_saga_is_another_run(book, world):
     agent = trip(world, "booked")
-    start(book, agent).wait(20)
+    start(book, agent).wait()
     with raises_reason(OperationRejected, "run_conflict", match="saga setting"):
         book.start(agent, "go", run_id="r")
-    assert start(book, agent).wait(20) == "booked"
+    assert start(book, agent).wait() == "booked"
 
 
 def test_a_saga_fails_once_and_its_calls_were_started_once(book, world):

@@ -27,6 +27,7 @@ async def pay_each(book, bank, cards, *, fall_back_on=()):
     return aborted
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_a_paid_item_in_the_place_of_a_failed_saga_is_not_reported_as_rolled_back(book):
     bank = Bank("expired")
     assert await pay_each(book, bank, ["expired", "visa"]) == ["expired"]
@@ -34,6 +35,7 @@ async def test_a_paid_item_in_the_place_of_a_failed_saga_is_not_reported_as_roll
         await pay_each(book, bank, ["visa"])
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_no_fallback_follows_a_step_that_is_recorded_in_another_saga(book):
     bank = Bank("expired")
     await pay_each(book, bank, ["expired", "visa"])
@@ -72,11 +74,11 @@ def test_a_step_that_has_moved_into_a_saga_halts_the_run_without_a_rollback(book
     halted(run := deploy(is_moved=True), "already recorded outside of a saga")
     assert undone == []
     if is_restored:
-        deploy(is_moved=False).wait(20)
+        deploy(is_moved=False).wait()
     else:
         run.cancel()
         with pytest.raises(RunCancelledError):
-            run.wait(20)
+            run.wait()
     assert (bank.charged, undone) == (["visa"], [] if is_restored else ["reserve"])
 
 
@@ -117,5 +119,5 @@ def test_a_cancellation_rolls_back_the_saga_that_follows_a_failed_one(book):
     asked(run := book.start(checkout))
     run.cancel()
     with pytest.raises((RunCancelledError, RunHalted)) as end:
-        run.wait(20)
+        run.wait()
     assert (end.type, released) == (RunCancelledError, ["expired", "visa"])

@@ -5,6 +5,7 @@ import threading
 from datetime import timedelta
 
 import pytest
+from deadlines import DEADLINE
 
 from agentbook import Agent, ModelReply, RetryPolicy, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.errors import OutcomeUnknown, RunCancelledError, RunHalted, SagaAborted
@@ -65,7 +66,7 @@ def test_a_failure_at_the_root_compensates_completed_sub_agents_in_reverse_order
     trip.broken = {"dinner"}
     run = book.start(tree(trip), "go", run_id="r", saga=True)
     with pytest.raises(SagaAborted) as aborted:
-        run.wait(30)
+        run.wait()
     assert undone(trip) == ORDER
     assert len(trip.did) == 6
     keys = [f"{call.removesuffix('.undo')}" for _, _, call in trip.undid]
@@ -81,14 +82,14 @@ def test_a_failure_deep_in_the_tree_rolls_back_its_own_run_before_its_ancestors(
     trip.broken = {"seat"}
     run = book.start(tree(trip), "go", run_id="r", saga=True)
     with pytest.raises(SagaAborted, match="no seat"):
-        run.wait(30)
+        run.wait()
     assert undone(trip) == ["flight", "hotel", "car"]
     assert run.check()
 
 
 def test_a_tree_that_completes_compensates_nothing(book, trip):
     run = book.start(tree(trip), "go", run_id="r", saga=True)
-    assert run.wait(30) == "boss done"
+    assert run.wait() == "boss done"
     assert trip.undid == []
 
 
@@ -104,10 +105,10 @@ def test_cancelling_the_root_rolls_back_the_whole_tree(book, trip):
     clerk = trip.agent("clerk", wants("flight"), [ToolCall("linger")], tools=[linger])
     boss = trip.agent("boss", wants("car"), [hand("clerk")], tools=[sub_agent("clerk", "-", clerk)])
     run = book.start(boss, "go", run_id="r", saga=True)
-    assert inside.wait(20)
+    assert inside.wait(DEADLINE)
     run.cancel("enough")
     with pytest.raises(RunCancelledError):
-        run.wait(30)
+        run.wait()
     assert undone(trip) == ["flight", "car"]
     assert run.check()
 
@@ -116,18 +117,18 @@ def test_an_unknown_outcome_in_a_child_blocks_the_rollback_until_it_is_resolved(
     trip.lost = {"seat"}
     run = book.start(tree(trip), "go", run_id="r", saga=True)
     with pytest.raises(RunHalted) as halted:
-        run.wait(30)
+        run.wait()
     deep = "r~agent~1~1~agent~1~1"
     assert halted.value.halt.subject == f"{deep}.agent.1.1"
     assert trip.undid == []
     run.cancel()
     with pytest.raises(RunHalted) as again:
-        run.wait(30)
+        run.wait()
     assert again.value.halt.subject == f"{deep}.agent.1.1"
     assert trip.undid == []
     run.resolve(f"{deep}.agent.1.1", value="seat booked, says the airline")
     with pytest.raises(RunCancelledError):
-        run.wait(30)
+        run.wait()
     assert undone(trip) == ["seat", "flight", "hotel", "car"]
     assert trip.undid[0][1] == "seat booked, says the airline"
     assert trip.did == ["car", "hotel", "flight", "seat"]
@@ -138,12 +139,12 @@ def test_a_failing_compensation_in_a_child_halts_the_root_and_resumes_there(book
     trip.broken, trip.unwilling = {"dinner"}, {"flight"}
     run = book.start(tree(trip), "go", run_id="r", saga=True)
     with pytest.raises(RunHalted, match="cannot cancel flight now"):
-        run.wait(30)
+        run.wait()
     assert undone(trip) == ["bike", "seat"]
     trip.unwilling = set()
     run.resume()
     with pytest.raises(SagaAborted):
-        run.wait(30)
+        run.wait()
     assert undone(trip) == ORDER
     assert run.check()
 
@@ -173,16 +174,16 @@ def test_a_sub_agent_that_a_later_attempt_does_not_call_again_is_rolled_back_bef
         retry=RetryPolicy(max_attempts=2, delay=0), timeout=60,
     )  # fmt: skip
     run = book.start(boss, "go", run_id="r", saga=True)
-    assert inside.wait(20)
+    assert inside.wait(DEADLINE)
     clock.advance(timedelta(seconds=70))
     (asked,) = run.pending(30)  # the train may be the sub-agent's booking in other words
     run.approve(asked.subject)
     if unwilling:
         with pytest.raises(RunHalted, match="cannot cancel flight now"):
-            run.wait(30)
+            run.wait()
         trip.unwilling = set()
         run.resume()
-    assert run.wait(30) == "done"
+    assert run.wait() == "done"
     assert undone(trip) == ["flight"]
     assert book.get("r~agent~0~1").status == "aborted"
     assert run.check()

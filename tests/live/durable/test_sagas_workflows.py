@@ -5,6 +5,7 @@ import threading
 from datetime import timedelta
 
 import pytest
+from deadlines import DEADLINE
 from handler_runs import snapshot
 from processes import wait_until
 
@@ -83,7 +84,7 @@ def test_a_completed_saga_is_not_compensated_by_a_later_failure(book, world):
     runs.append(book.start(trip(world, last, after=after), run_id="r"))
     started.set()
     with pytest.raises(RunFailed, match="Failure: no room"):
-        runs[0].wait(20)
+        runs[0].wait()
     assert world.undone == []
     assert runs[0].status == "failed"
 
@@ -95,7 +96,7 @@ def test_a_failure_in_a_saga_aborts_the_run_after_the_rollback(book, world):
 
     run = book.start(trip(world, last, retry=RetryPolicy(max_attempts=3, delay=0)), run_id="r")
     with pytest.raises(SagaAborted) as aborted:
-        run.wait(20)
+        run.wait()
     assert world.undone == ["hotel", "flight"]
     told = aborted.value
     assert (told.compensated, told.uncompensated, told.unknown) == (("hotel", "flight"), ("mail",), ())
@@ -118,11 +119,11 @@ def test_a_run_cancelled_between_two_steps_compensates_both_in_reverse_order(boo
         await saga.do("car", world.does("car"), undo=world.undo)
 
     run = book.start(trip(world, last), run_id="r")
-    assert inside.wait(20)
+    assert inside.wait(DEADLINE)
     run.cancel("changed my mind")
     go.set()
     with pytest.raises(RunCancelledError, match="changed my mind"):
-        run.wait(20)
+        run.wait()
     assert world.undone == ["hotel", "flight"]
     assert world.done == ["flight", "hotel"]
     assert (run.status, actions(run)) == ("cancelled", ["abort"])
@@ -139,14 +140,14 @@ def test_a_waiting_run_that_is_cancelled_is_rolled_back_at_once(book, world):
     wait_until(lambda: run.status == "waiting")
     run.cancel()
     with pytest.raises(RunCancelledError):
-        run.wait(20)
+        run.wait()
     assert world.undone == ["hotel", "flight"]
 
 
 def test_a_run_that_fails_outside_an_open_saga_rolls_it_back(new_book, clock, turn_closing, world):
     def slow():
         clock.advance(timedelta(seconds=70))
-        assert turn_closing.wait(20)
+        assert turn_closing.wait(DEADLINE)
 
     @workflow("late", timeout=60)
     async def late(run: WorkflowContext, given):
@@ -159,7 +160,7 @@ def test_a_run_that_fails_outside_an_open_saga_rolls_it_back(new_book, clock, tu
     assert world.undone == []
     run.fail()
     with pytest.raises(SagaAborted) as aborted:
-        run.wait(20)
+        run.wait()
     assert (aborted.value.compensated, world.undone) == (("flight",), ["flight"])
     assert aborted.value.__cause__.type == "LimitReached"
 
@@ -173,7 +174,7 @@ def test_a_saga_continues_in_the_attempt_after_a_failed_one(book, world):
                 raise asyncio.CancelledError  # a failure of the holder, which is not recorded
             return await saga.do("hotel", world.does("hotel"), undo=world.undo)
 
-    assert book.start(flaky, run_id="r").wait(20) == "hotel"
+    assert book.start(flaky, run_id="r").wait() == "hotel"
     assert (world.done, world.undone) == (["flight", "hotel"], [])
 
 
@@ -198,7 +199,7 @@ def test_the_sagas_of_two_tasks_are_both_rolled_back_when_one_fails(book, world)
 
     run = book.start(two, run_id="r")
     with pytest.raises(SagaAborted) as aborted:
-        run.wait(20)
+        run.wait()
     assert sorted(aborted.value.compensated) == ["flight", "mail"]
     assert sorted(world.undone) == ["flight", "mail"]
     assert run.check()
@@ -212,11 +213,11 @@ def test_a_failing_compensation_halts_the_run_with_its_cause_and_resume_retries_
 
     run = book.start(trip(world, last), run_id="r")
     with pytest.raises(RunHalted, match="hotel raised NoRoom: the hotel does not answer"):
-        run.wait(20)
+        run.wait()
     assert (run.status, world.undone) == ("halted", ["hotel"])
     run.resume()
     with pytest.raises(SagaAborted):
-        run.wait(20)
+        run.wait()
     assert world.undone == ["hotel", "hotel", "flight"]
     assert run.check()
 
@@ -233,7 +234,7 @@ def test_a_failing_compensation_halts_a_cancelled_run_and_resume_retries_it(book
     wait_until(lambda: run.status == "halted")
     run.resume()
     with pytest.raises(RunCancelledError):
-        run.wait(20)
+        run.wait()
     assert world.undone == ["hotel", "hotel", "flight"]
 
 
@@ -250,16 +251,16 @@ def test_an_unknown_step_halts_a_cancelled_run_until_it_is_resolved(book, world,
 
     run = book.start(trip(world, last), run_id="r")
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     assert world.undone == []
     run.cancel()
     wait_until(lambda: run.status == "halted" and snapshot(run).rolling_back)
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait()
     assert halted.value.halt.name == "car"
     run.resolve(halted.value.halt.subject, **said)
     with pytest.raises(RunCancelledError):
-        run.wait(20)
+        run.wait()
     assert world.undone == undone
     assert run.check()
 
@@ -282,7 +283,7 @@ def test_code_that_swallows_every_exception_cannot_prevent_a_rollback(book, worl
     wait_until(lambda: run.status == "waiting")
     run.cancel()
     with pytest.raises(RunCancelledError):
-        run.wait(20)
+        run.wait()
     assert world.undone == ["flight"]
 
 
@@ -298,7 +299,7 @@ def test_a_saga_whose_error_the_workflow_handles_does_not_end_the_run(book, worl
                 return [*aborted.compensated, await saga.do("rail", world.does("rail"), undo=world.undo)]
 
     run = book.start(handles, run_id="r")
-    assert run.wait(20) == ["flight", "rail"]
+    assert run.wait() == ["flight", "rail"]
     assert not snapshot(run).undoes
 
 
@@ -310,7 +311,7 @@ def test_a_rollback_is_a_new_attempt_under_a_claim_of_its_own(book, world):
     wait_until(lambda: run.status == "waiting")
     run.cancel()
     with pytest.raises(RunCancelledError):
-        run.wait(20)
+        run.wait()
     assert [record.attempt for record in run.journal() if isinstance(record, Claim)] == [1, 2]
 
 
@@ -331,12 +332,12 @@ def test_an_interrupted_attempt_leaves_compensation_to_the_rollback(book, world)
             raise NoRoom
 
     run = book.start(slow_one, run_id="r")
-    assert undoing.wait(20)
+    assert undoing.wait(DEADLINE)
     run.cancel()
     wait_until(lambda: world.undone.count("hotel") == 2 or run.status == "cancelled")
     go.set()
     with pytest.raises(RunCancelledError):
-        run.wait(20)
+        run.wait()
     assert world.undone[-1] == "flight"
     assert world.undone.count("flight") == 1
     assert run.check()

@@ -12,6 +12,7 @@ import pydantic
 import pytest
 import zmq
 from aiohttp import WSMessageTypeError
+from deadlines import DEADLINE
 from live.durable.test_plain_python import Bank
 from live.durable.test_replay_guards import LIMIT, Photo, charges, gathered, in_cell, left_running, single_task
 from processes import wait_until
@@ -69,6 +70,7 @@ def times_out(bank, under_timeout):
     return program
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("under_timeout", [gathered, left_running])
 async def test_a_new_book_refuses_the_fallback_until_the_cell_has_received_the_result(book, new_book, under_timeout):
     bank = Bank()
@@ -81,6 +83,7 @@ async def test_a_new_book_refuses_the_fallback_until_the_cell_has_received_the_r
     assert bank.charged == ["card", "receipt"]
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_an_abandoned_step_is_recorded_before_the_cell_sees_the_timeout(book, new_book):
     bank = Bank()
     await in_cell(book, times_out(bank, gathered))
@@ -102,17 +105,19 @@ async def test_a_result_that_a_timeout_only_delayed_blocks_nothing_in_a_new_book
     assert await outcome(await reopened(book, new_book), invoice(bank)) == ["receipt for invoice"]
 
 
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 async def test_the_next_block_does_not_start_a_fallback_while_the_payment_is_in_flight(book):
     bank = Bank()
     await in_cell(book, times_out(bank, left_running))
     assert (type(await outcome(book, invoice(bank))), bank.charged) == (StepMismatch, ["card"])
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_a_new_book_refuses_a_fallback_again_if_the_sibling_fails_again(book, new_book):
     bank = Bank()
 
     def look_up():
-        wait_until(lambda: bank.asked, 20)
+        wait_until(lambda: bank.asked)
         raise LookupError
 
     async def sells(run):
@@ -138,6 +143,7 @@ def loses_response(bank):
     return lambda run: run.step("card", charge)
 
 
+@pytest.mark.rule("no-fallback-after-an-abandoned-call")
 @pytest.mark.parametrize("happened", [False, True])
 async def test_a_cell_that_catches_a_halt_cannot_pay_another_way(book, happened):
     bank = Bank()
@@ -158,6 +164,7 @@ async def test_a_cell_that_catches_a_halt_cannot_pay_another_way(book, happened)
     assert await outcome(book, invoice(bank)) == ["receipt for invoice"]
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_a_step_that_was_in_flight_in_a_lost_book_blocks_other_steps(book, new_book):
     bank = Bank()
     async with book.run("cell") as run:
@@ -176,6 +183,7 @@ def clerk(name, bank, replay="unsafe"):
     return Agent(name, model=ScriptedModel([ToolCall("pay", {}), "Paid."]), tools=[pay])
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("edit", ["function", "partial", "agent"])
 async def test_a_cell_recognizes_a_renamed_step_by_its_code_and_arguments(book, edit):
     bank = Bank()
@@ -207,6 +215,7 @@ async def test_a_cell_recognizes_a_renamed_step_by_its_code_and_arguments(book, 
     assert (await in_cell(book, after), bank.charged) == (first, ["order"])
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("second", ["afterwards", "in flight"])
 async def test_an_event_that_its_step_has_changed_is_not_handled_again(book, second):
     bank, event = Bank(), {"card": "ada"}
@@ -233,6 +242,7 @@ async def test_the_code_may_change_an_argument_between_two_steps(book):
     assert bank.charged == ["ada", "ben"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("at_once", [False, True])
 async def test_equal_calls_of_an_agent_with_unsafe_tools_are_one_run(book, at_once, recwarn):
     bank = Bank()
@@ -247,6 +257,7 @@ async def test_equal_calls_of_an_agent_with_unsafe_tools_are_one_run(book, at_on
     assert recwarn.pop(AgentbookWarning)
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
 async def test_another_object_does_not_get_the_result_of_an_unsafe_step(book):
     def pay(order):
@@ -261,6 +272,7 @@ async def test_another_object_does_not_get_the_result_of_an_unsafe_step(book):
     assert await outcome(book, pay(Photo("ben"))) == "paid ada"
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_handler_cannot_call_an_unsafe_tool_inside_a_saga(book):
     bank = Bank()
 
@@ -275,7 +287,7 @@ def test_a_handler_cannot_call_an_unsafe_tool_inside_a_saga(book):
                 await journal.tool(ToolCall("pay", {}), "unsafe", lambda _: bank.charge("inside"))
         await ctx.complete(None)
 
-    book.start(books).wait(20)
+    book.start(books).wait()
     assert bank.charged == ["outside"]
 
 
@@ -286,6 +298,7 @@ async def test_a_run_can_be_purged_as_soon_as_its_event_is_handled(book):
         assert book.get(f"once-event-{number}").status == "purged"
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_a_paid_step_is_not_repeated_by_declaring_it_safe_with_other_arguments(book, new_book):
     bank = Bank()
 
@@ -306,6 +319,7 @@ async def test_a_paid_step_is_not_repeated_by_declaring_it_safe_with_other_argum
     assert bank.charged == ["card"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("error", [JournalError, ConfigError])
 async def test_a_cell_does_not_fall_back_if_a_recorded_payment_cannot_be_returned(book, error):
     bank = Bank()
@@ -353,7 +367,7 @@ def test_a_timeout_reaches_the_workflow_while_the_sub_agent_of_its_agent_pays(bo
 
     run = book.start(sells)
     with suppress(RunHalted, TimeoutError):
-        run.wait(20)
+        run.wait()
     assert (bank.charged, run.status) == (["card"], "halted")
 
 
@@ -366,9 +380,9 @@ def test_a_halted_step_of_a_workflow_is_resolved_by_its_name(book):
         return await run.step("card", charge)
 
     with pytest.raises(RunHalted):
-        (run := book.start(sells)).wait(20)
+        (run := book.start(sells)).wait()
     run.resolve("card", value="receipt")
-    assert run.wait(20) == "receipt"
+    assert run.wait() == "receipt"
 
 
 async def test_a_result_of_the_wrong_type_names_its_step(book):
@@ -379,6 +393,7 @@ async def test_a_result_of_the_wrong_type_names_its_step(book):
         await in_cell(book, lambda run: run.step("card", charge))
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("name", ["card", "invoice"])
 def test_a_retry_does_not_let_a_handler_repeat_its_step_as_a_tool(new_book, name):
     bank, book = Bank(), new_book(catch_up_timeout=0.3)
@@ -395,13 +410,14 @@ def test_a_retry_does_not_let_a_handler_repeat_its_step_as_a_tool(new_book, name
 
     for code in (before, after):
         with pytest.raises(RunHalted):
-            (run := book.start(code, run_id="order")).wait(20)
+            (run := book.start(code, run_id="order")).wait()
     run.retry()
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     assert bank.charged == ["card"]
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_handler_does_not_fall_back_to_a_tool_if_a_payment_cannot_be_matched(book):
     bank = Bank()
 
@@ -416,10 +432,11 @@ def test_a_handler_does_not_fall_back_to_a_tool_if_a_payment_cannot_be_matched(b
         await ctx.complete(None)
 
     with suppress(RunHalted):
-        book.start(clerk).wait(20)
+        book.start(clerk).wait()
     assert bank.charged == ["card"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("host", ["workflow", "cell"])
 @pytest.mark.parametrize("timer_fires", ["between items", "in the loop's body"])
 async def test_a_timeout_around_as_completed_does_not_start_a_fallback(book, host, timer_fires):
@@ -450,10 +467,11 @@ def test_a_cancel_scope_of_anyio_halts_the_run_before_a_fallback(book):
         await invoice(bank)(run)
 
     with pytest.raises(RunHalted, match="abandon"):
-        book.start(sells).wait(20)
+        book.start(sells).wait()
     assert bank.charged == ["card"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(("old", "new"), [("step", "tool"), ("tool", "step")])
 async def test_a_handler_does_not_pay_again_after_its_payment_has_changed_its_kind(book, new_book, old, new):
     bank = Bank()
@@ -502,6 +520,7 @@ async def test_a_timeout_with_an_unusual_name_leaves_the_outcome_unknown(book, k
     assert raised.type is ResumeHalt
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_handler_needs_an_approval_to_fall_back_after_it_has_cancelled_a_payment(book):
     bank = Bank()
 
@@ -518,10 +537,11 @@ def test_a_handler_needs_an_approval_to_fall_back_after_it_has_cancelled_a_payme
         await ctx.complete(None)
 
     with suppress(RunWaiting):
-        book.start(clerk).wait(20, until="pause")
+        book.start(clerk).wait(until="pause")
     assert (bank.asked, "approval" in [each.kind for each in book.pending()]) == (["card"], True)
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_a_cell_does_not_pay_again_while_its_rollback_is_unfinished(book):
     bank = Bank("hotel", "refund")
 
@@ -536,6 +556,7 @@ async def test_a_cell_does_not_pay_again_while_its_rollback_is_unfinished(book):
     assert bank.charged == ["card"]
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_timeout_that_fires_again_in_a_new_attempt_still_abandons_its_payment(book):
     bank = Bank("log")
 
@@ -551,10 +572,11 @@ def test_a_timeout_that_fires_again_in_a_new_attempt_still_abandons_its_payment(
             await invoice(bank)(run)
 
     with suppress(RunHalted):
-        book.start(sells).wait(20)
+        book.start(sells).wait()
     assert bank.charged == ["card", "log"]
 
 
+@pytest.mark.rule("no-second-payment")
 def test_no_fallback_starts_while_a_task_group_passes_on_a_cancellation(book):
     bank = Bank()
 
@@ -569,10 +591,11 @@ def test_no_fallback_starts_while_a_task_group_passes_on_a_cancellation(book):
         await invoice(bank)(run)
 
     with suppress(RunHalted):
-        book.start(sells).wait(20)
+        book.start(sells).wait()
     assert bank.asked == ["card"]
 
 
+@pytest.mark.rule("an-answer-reaches-its-question")
 def test_one_yes_does_not_release_the_payments_of_two_tasks(new_book):
     bank = Bank()
 
@@ -588,10 +611,11 @@ def test_one_yes_does_not_release_the_payments_of_two_tasks(new_book):
     wait_until(run.pending)
     for question, answer in zip(sorted(each.subject for each in run.pending()), (True, False), strict=False):
         run.answer(question, answer)
-    run.wait(20)
+    run.wait()
     assert bank.charged == ["first"]
 
 
+@pytest.mark.rule("an-answer-reaches-its-question")
 def test_an_answer_reaches_the_question_with_its_id_and_not_a_namesake(book):
     @workflow()
     async def refunds(run, _):
@@ -602,7 +626,7 @@ def test_an_answer_reaches_the_question_with_its_id_and_not_a_namesake(book):
     run = book.start(refunds)
     wait_until(run.pending)
     run.answer(next(each.subject for each in run.pending() if each.prompt == "Refund 5?"), True)
-    assert run.wait(20) == [True, False]
+    assert run.wait() == [True, False]
 
 
 def test_a_late_answer_does_not_reach_the_next_question_of_its_name(book):
@@ -618,6 +642,7 @@ def test_a_late_answer_does_not_reach_the_next_question_of_its_name(book):
         run.answer("agreed", True)
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("host", ["workflow", "cell"])
 async def test_replayed_code_calls_an_unsafe_tool_only_in_a_step_or_a_compensation(book, host):
     paid = []
@@ -640,6 +665,7 @@ async def test_replayed_code_calls_an_unsafe_tool_only_in_a_step_or_a_compensati
     assert paid == ["step", "compensation", "outside of runs"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("host", ["workflow", "cell"])
 @pytest.mark.filterwarnings("ignore:Step .card. is recorded with equal arguments")
 @pytest.mark.parametrize("then", ["falls back", "falls back later", "awaits the payment", "tries again"])
@@ -647,7 +673,7 @@ async def test_a_gather_that_raises_abandons_the_payment_in_flight(book, host, t
     bank, failed = Bank("voucher"), threading.Event()
 
     def card():
-        failed.wait(20)
+        failed.wait(DEADLINE)
         return bank.charge("card", 0.3)
 
     async def program(run, _=None):
@@ -672,6 +698,7 @@ async def test_a_gather_that_raises_abandons_the_payment_in_flight(book, host, t
     assert ("invoice" in bank.charged, bank.charged.count("card")) == (not then.startswith("falls back"), 1)
 
 
+@pytest.mark.rule("no-second-payment")
 async def test_a_cell_recognizes_a_renamed_step_whose_argument_is_now_passed_by_keyword(book):
     bank = Bank()
     await outcome(book, lambda run: run.step("pay", bank.charge, "visa"))
@@ -699,7 +726,7 @@ def test_a_task_that_a_gather_has_left_continues_unless_it_abandons_a_payment_it
         await ended.wait()
 
     with suppress(RunHalted):
-        book.start(program).wait(20)
+        book.start(program).wait()
     assert bank.charged == (["card"] if times_out_too else ["card", "invoice"])
 
 
@@ -723,6 +750,7 @@ async def test_a_result_for_other_captured_data_comes_with_a_warning(book, recwa
     assert (paid, sum("differs now" in str(each.message) for each in recwarn)) == ([42], warnings)
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.filterwarnings("error")
 async def test_no_fallback_follows_a_warning_that_a_filter_raises_in_place_of_a_result(book):
     bank = Bank()
@@ -736,6 +764,7 @@ async def test_no_fallback_follows_a_warning_that_a_filter_raises_in_place_of_a_
     assert bank.charged == ["card"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(
     ("fails", "outages", "falls_back"), [("check", 1, True), ("check", 2, True), ("card", 1, True), ("check", 1, False)]
 )

@@ -37,16 +37,18 @@ async def decline() -> None:
     raise RuntimeError("declined")
 
 
+@pytest.mark.rule("timeouts-count-as-unknown")
 async def test_a_step_that_wraps_a_timeout_halts(runs):
     run = await runs.holder("pauses")
     assert isinstance(await outcome(run.step("pay", pay_and_wrap)), ResumeHalt)
 
 
+@pytest.mark.rule("timeouts-count-as-unknown")
 def test_a_tool_that_wraps_a_timeout_halts(book):
     pay = tool(replay="unsafe", on_unknown="halt", name="pay")(pay_and_wrap)
     run = book.start(Agent("shop", model=ScriptedModel([ToolCall("pay", {}), "done"]), tools=[pay]), "pay")
     with pytest.raises(RunHalted, match="pay may or may not have happened"):
-        run.wait(20)
+        run.wait()
 
 
 @pytest.mark.parametrize(("function", "expected"), [(decline, "failed"), (pay_and_wrap, "unknown")])
@@ -72,6 +74,7 @@ def rate_limited_in_requests(body):
     return requests.HTTPError("slow down", response=response, request=requests.Request())
 
 
+@pytest.mark.rule("errors-are-replayed")
 @pytest.mark.parametrize("make", [rate_limited, rate_limited_in_requests])
 async def test_an_error_keeps_its_response_and_explains_a_dropped_attribute_live_and_in_a_replay(runs, make):
     for _ in ("live", "replay"):
@@ -102,7 +105,7 @@ def test_a_response_body_is_redacted_before_it_is_truncated(book):
         except openai.RateLimitError as error:
             return error.response.text
 
-    assert book.start(flow).wait(20) == "x" * 15_988 + "«redacted: s… (truncated)"
+    assert book.start(flow).wait() == "x" * 15_988 + "«redacted: s… (truncated)"
 
 
 async def test_a_local_exception_class_is_reported_when_recorded_and_found_once_it_is_moved(runs, monkeypatch):
@@ -134,11 +137,11 @@ def test_a_repeated_resolution_with_a_revision_does_not_apply_to_the_next_attemp
         await run.step("pay", pay)
 
     with pytest.raises(RunHalted) as halted:
-        (run := book.start(checkout)).wait(20)
+        (run := book.start(checkout)).wait()
     resolve = partial(run.resolve, halted.value.halt.subject, did_not_happen=True, revision=run.revision)
     resolve()
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     with raises_reason(OperationRejected, "moved_on"):
         resolve()
     assert len(attempts) == 2

@@ -4,6 +4,7 @@ import threading
 from types import SimpleNamespace
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 
 import agentbook
@@ -26,14 +27,14 @@ def test_every_view_and_an_export_show_such_steps_as_calls(book, tmp_path):
     @workflow()
     async def own(run, _):
         await run.parallel(Task("a", model_step(ask, "small"), "tea", replay="safe"))
-        await run.step("b", tool_step(lambda: go.wait(20), "look", {"at": 1}), replay="safe")
+        await run.step("b", tool_step(lambda: go.wait(DEADLINE), "look", {"at": 1}), replay="safe")
         await run.step("c", tool_step(lambda: "x" * 300_000, "pay", {"order": 42}))
         await run.step("d", model_step(ask, "large"), "milk", replay="safe")
 
     run = book.start(own, None)
     wait_until(lambda: run.timeline.head.headline == "running look")
     go.set()
-    run.wait(20)
+    run.wait()
     assert run.result().usage == {"prompt_tokens": 180, "completion_tokens": 20, "cost": 0.5}
     for each in (run, agentbook.load(run.export(tmp_path / "run.jsonl"))):
         assert chips(each) == [

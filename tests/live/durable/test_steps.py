@@ -12,6 +12,7 @@ from decimal import Decimal
 import pydantic
 import pytest
 from compose_runs import Dies, Runs, cancelled, dies_at, outcome, same
+from deadlines import DEADLINE
 
 from agentbook.durable.code_tasks import code_of
 from agentbook.durable.reconcilers import did_not_happen, happened, unknown
@@ -59,6 +60,7 @@ async def runs(connection):
     await runs.step.audit()
 
 
+@pytest.mark.rule("recorded-work-is-not-repeated")
 async def test_a_recorded_step_is_returned_and_its_function_is_not_called(runs):
     run = await runs.holder()
     assert await run.step("charge", runs.does("charge", "receipt 1")) == "receipt 1"
@@ -74,6 +76,7 @@ async def test_a_method_of_a_built_in_type_is_a_function_too(runs):
     assert await run.step("shout", str.upper, "ada") == "ADA"
 
 
+@pytest.mark.rule("redelivery-and-retry")
 async def test_a_step_is_recorded_once_across_turns_and_attempts(runs):
     run = await runs.holder(attempt=1)
     await run.step("charge", runs.does("charge"))
@@ -86,6 +89,7 @@ async def test_a_step_is_recorded_once_across_turns_and_attempts(runs):
     assert runs.starts == ["charge"]
 
 
+@pytest.mark.rule("the-intent-comes-first")
 async def test_an_unsafe_step_records_its_intent_first_and_a_safe_step_records_none(runs):
     run = await runs.holder()
     seen = {}
@@ -100,6 +104,7 @@ async def test_an_unsafe_step_records_its_intent_first_and_a_safe_step_records_n
     assert await runs.told("read") == ["value"]
 
 
+@pytest.mark.rule("only-a-known-failure-starts-again")
 async def test_a_definite_failure_reaches_the_caller_and_the_step_runs_again(runs):
     run = await runs.holder()
     error = Declined(code=51, bank="acme")
@@ -120,6 +125,7 @@ async def test_a_step_that_provably_did_not_start_runs_again(runs, error):
     assert await run.step("charge", runs.does("charge")) == "charge"
 
 
+@pytest.mark.rule("only-a-known-failure-starts-again")
 @pytest.mark.parametrize(
     "error",
     [TimeoutError("late"), ConnectionResetError(), EOFError(), OutcomeUnknown("?"), KeyboardInterrupt()],
@@ -153,6 +159,7 @@ async def test_settings_and_step_options_define_which_errors_are_unknown(runs):
     assert [(await runs.told(name))[-1] for name in "abc"] == ["unknown", "failed", "unknown"]
 
 
+@pytest.mark.rule("at-most-once")
 @pytest.mark.parametrize("failpoint", ["after_step_attempt", "inside_step"])
 async def test_a_process_that_dies_leaves_the_step_unknown(runs, failpoint):
     run = await runs.holder()
@@ -168,6 +175,7 @@ async def test_a_process_that_dies_leaves_the_step_unknown(runs, failpoint):
     assert runs.starts == before
 
 
+@pytest.mark.rule("a-returned-step-is-stored")
 async def test_a_process_that_dies_after_the_value_is_stored_loses_nothing(runs):
     run = await runs.holder()
     with dies_at("after_step_value"):
@@ -177,6 +185,7 @@ async def test_a_process_that_dies_after_the_value_is_stored_loses_nothing(runs)
     assert runs.starts == ["charge"]
 
 
+@pytest.mark.rule("at-least-once")
 @pytest.mark.parametrize("error", [TimeoutError(), ValueError(), KeyboardInterrupt(), NotStarted()], ids=repr)
 async def test_a_safe_step_runs_again_in_every_case(runs, error):
     run = await runs.holder()
@@ -189,6 +198,7 @@ async def test_a_safe_step_runs_again_in_every_case(runs, error):
     assert runs.starts == ["read"] * 3
 
 
+@pytest.mark.rule("at-most-once")
 async def test_an_open_intent_halts_a_step_that_is_now_declared_safe(runs):
     run = await runs.holder()
     with dies_at("inside_step"):
@@ -198,6 +208,7 @@ async def test_an_open_intent_halts_a_step_that_is_now_declared_safe(runs):
     assert runs.starts == ["charge"]
 
 
+@pytest.mark.rule("a-fenced-worker-starts-nothing")
 async def test_a_fenced_holder_starts_no_step(runs):
     old = await runs.holder()
     await runs.holder()
@@ -347,7 +358,7 @@ async def test_a_plain_function_past_its_timeout_is_unknown_and_its_late_value_i
     go, ended = threading.Event(), threading.Event()
 
     def late():
-        go.wait(10)
+        go.wait(DEADLINE)
         ended.set()
         return "late"
 
@@ -379,6 +390,7 @@ VALUES = [
 ]  # fmt: skip
 
 
+@pytest.mark.rule("values-survive-unchanged")
 @pytest.mark.parametrize("value", VALUES, ids=repr)
 async def test_a_value_is_the_same_and_of_the_same_type_live_and_replayed(runs, value):
     async def fetch():
@@ -458,6 +470,7 @@ async def test_a_plain_function_runs_in_a_thread(runs):
     assert await run.step("where", lambda: threading.current_thread() is threading.main_thread()) is False
 
 
+@pytest.mark.rule("steps-are-identified-by-name-and-arguments")
 async def test_with_other_arguments_a_name_is_another_step(runs):
     run = await runs.holder()
     assert await run.step("charge", runs.does("charge", 1), 100, card="a") == 1
@@ -485,6 +498,7 @@ async def test_two_functions_under_one_name_in_one_execution_are_rejected_and_na
         await run.step("fetch", fetch_invoice)
 
 
+@pytest.mark.rule("steps-are-identified-by-name-and-arguments")
 async def test_a_repeated_event_is_handled_once_with_a_warning(runs):
     run = await runs.holder("pauses")
     assert await run.step("one", functools.partial(lambda: 1)) == 1
@@ -493,6 +507,7 @@ async def test_a_repeated_event_is_handled_once_with_a_warning(runs):
     assert await runs.told("one") == ["start", "value"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(("first", "second"), [(Decimal("9.9"), Decimal("9.90")), (10, Decimal("10.0"))])
 async def test_a_payment_is_not_repeated_for_an_amount_that_is_written_differently(runs, first, second):
     run, paid = await runs.holder("pauses"), []
@@ -729,6 +744,7 @@ async def test_tool_calls_with_different_keys_never_share_a_step(runs):
     assert await other.step("x", runs.does("x", 2)) == 2
 
 
+@pytest.mark.rule("an-ended-run-starts-nothing")
 async def test_an_ended_run_returns_recorded_steps_and_refuses_new_ones(runs):
     run = await runs.holder()
     await run.step("charge", runs.does("charge"))

@@ -49,7 +49,7 @@ def test_three_parallel_tools_receive_their_own_answers_in_any_order(book):
     assert ids == ["r.agent.0.1/question", "r.agent.0.2/question", "r.agent.0.3/question"]
     for id_, answer in reversed(list(zip(ids, ["Roma", "Bristol", "Bellevue"], strict=True))):
         run.answer(id_, answer, by="ada")
-    run.wait(20)
+    run.wait()
     assert sorted(outputs(run)) == ["Bern: Bellevue", "Oslo: Bristol", "Rome: Roma"]
     assert [record.by for record in of(run, Answer)] == ["ada"] * 3
     assert set(started[:3]) == set(cities)
@@ -67,7 +67,7 @@ def test_an_answer_is_kept_while_the_others_are_awaited(book):
     run.answer("r.agent.0.1/one", "1")
     assert waiting(run, 2)[1] == "r.agent.0.1/two"
     run.answer("r.agent.0.1/two", "2")
-    run.wait(20)
+    run.wait()
     assert outputs(run) == [["1", "2"]]
     assert [record.id for record in of(run, Answer)] == ["r.agent.0.1/one", "r.agent.0.1/two"]
     assert run.check()
@@ -81,7 +81,7 @@ def test_two_questions_of_one_call_may_share_a_name(book):
     run = book.start(agent(ask), run_id="r")
     for count, answer in enumerate(("1", "2"), 1):
         run.answer(waiting(run, count)[-1], answer)
-    run.wait(20)
+    run.wait()
     (result,) = of(run, ToolResult)
     assert result.output == ["1", "2"]
     assert [question.id for question in of(run, Question)] == ["r.agent.0.1/question", "r.agent.0.1/question·2"]
@@ -99,7 +99,7 @@ def test_questions_asked_at_once_by_one_tool_are_awaited_together(book):
     assert of(run, Pause)[-1].wait.questions == ["r.agent.0.1/a", "r.agent.0.1/b"]
     run.answer("r.agent.0.1/b", "2")
     run.answer("r.agent.0.1/a", "1")
-    run.wait(20)
+    run.wait()
     assert outputs(run) == [["1", "2"]]
 
 
@@ -130,7 +130,7 @@ def test_a_tool_that_catches_every_exception_still_waits(book, swallowed):
 
     run = book.start(agent(ask), run_id="r")
     run.answer(*waiting(run), "yes")
-    run.wait(20)
+    run.wait()
     assert outputs(run) == ["yes"]
 
 
@@ -150,7 +150,7 @@ def test_an_unsafe_tool_cannot_wait_and_writes_nothing(book, does):
         return "charged"
 
     run = book.start(agent(charge), run_id="r")
-    run.wait(20)
+    run.wait()
     (result,) = of(run, ToolResult)
     assert (result.error.type, effects) == ("ConfigError", [])
     assert "'charge'" in result.error.message
@@ -163,7 +163,7 @@ def test_a_safe_step_is_allowed_in_an_unsafe_tool(book):
         return await call.step("look", lambda: "seen", replay="safe")
 
     run = book.start(agent(charge), run_id="r")
-    run.wait(20)
+    run.wait()
     assert outputs(run) == ["seen"]
 
 
@@ -181,7 +181,7 @@ def test_a_sleep_in_a_tool_keeps_no_worker_and_its_instant_is_journaled_once(new
     wait_until(lambda: run.status == "waiting" and book.status()["holding"] == [])
     run.resume()
     clock.advance(timedelta(minutes=1))
-    run.wait(20)
+    run.wait()
     assert len(starts) == 1
     assert not of(run, ToolResult)[0].error
     (timer,) = of(run, Timer)
@@ -206,7 +206,7 @@ def test_a_tools_steps_belong_to_its_call_and_are_not_repeated_when_it_restarts(
     run = book.start(agent(order, calls=[ToolCall("order", {"n": 1}), ToolCall("order", {"n": 2})]), run_id="r")
     for id_ in waiting(run, 2):
         run.answer(id_, True)
-    run.wait(20)
+    run.wait()
     assert sorted(outputs(run)) == [10, 20]
     assert sorted(effects) == [1, 2]
     assert sorted(each.name for each in of(run, StepValue)) == ["r.agent.0.1/pay", "r.agent.0.2/pay"]
@@ -223,10 +223,10 @@ def test_an_unknown_step_in_a_tool_halts_the_run_and_the_tool_continues_with_its
 
     run = book.start(agent(order), run_id="r")
     with pytest.raises(RunHalted) as caught:
-        run.wait(20)
+        run.wait()
     assert caught.value.halt.subject == "r.agent.@r.agent.0.1/pay"
     run.resolve(caught.value.halt.subject, value="receipt 7")
-    run.wait(20)
+    run.wait()
     assert outputs(run) == ["receipt 7"]
     assert run.check()
 
@@ -250,7 +250,7 @@ def test_siblings_of_a_tool_that_asks_are_kept_and_not_run_again(book):
 
     run = book.start(agent(ask, charge, fails), run_id="r")
     run.answer(*waiting(run), "yes")
-    run.wait(20)
+    run.wait()
     assert sorted(starts) == ["charge", "fails"]
     assert run.check()
 
@@ -266,7 +266,7 @@ def test_a_step_that_a_tool_did_not_await_is_still_part_of_its_call(book):
         return "done"
 
     run = book.start(agent(order), run_id="r")
-    run.wait(20)
+    run.wait()
     kinds = [record.kind for record in run.journal()]
     assert kinds.index("step.value") < kinds.index("tool.result")
 
@@ -297,7 +297,7 @@ def test_a_sub_agents_question_is_answered_at_its_root_by_its_own_id(book):
     (id_,) = of(run, Pause)[-1].wait.questions
     assert id_ == "r~agent~0~1.agent.0.1/question"
     run.answer(id_, "that one")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert run.check()
 
 
@@ -324,7 +324,7 @@ def test_a_handler_uses_named_and_positional_calls_side_by_side(book):
     run = book.start(mixed, run_id="r")
     assert waiting(run) == ["ok"]
     run.answer("ok", True)
-    assert run.wait(20) == ["receipt", "noted", True]
+    assert run.wait() == ["receipt", "noted", True]
     assert sorted(effects) == ["note", "pay"]
     assert run.check()
 
@@ -363,7 +363,7 @@ def test_a_pause_of_one_kind_of_call_waits_for_the_other(book):
         assert not of(run, Pause)
         asked.set()
         run.answer(*waiting(run), True)
-        assert run.wait(20) == "done"
+        assert run.wait() == "done"
         assert effects == ["slow"]
         assert run.check()
 
@@ -378,7 +378,7 @@ def test_a_turn_ends_only_after_its_steps_have_finished(book):
         await task
 
     run = book.start(hasty, run_id="r")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert [record.kind for record in run.journal()] == ["claim", "step.attempt", "step.value", "commit"]
 
 
@@ -401,7 +401,7 @@ def test_a_turn_does_not_end_while_one_of_its_calls_waits(book, kind):
     run = book.start({"handler": h, "workflow": w}[kind], run_id="r")
     assert waiting(run) == ["ok"]
     run.answer("ok", True)
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
 
 
 def test_a_step_in_flight_is_recorded_before_its_handlers_failure(book):
@@ -417,7 +417,7 @@ def test_a_step_in_flight_is_recorded_before_its_handlers_failure(book):
 
     run = book.start(fails, run_id="r")
     with pytest.raises(Exception, match="Failure: no"):
-        run.wait(20)
+        run.wait()
     kinds = [record.kind for record in run.journal() if record.kind != "timer.fired"]  # of the sleeps above
     assert kinds[1:] == ["step.attempt", "step.error", "commit"]
 
@@ -450,4 +450,4 @@ def test_a_handlers_own_run_used_within_one_of_its_tools_pauses_the_turn_and_doe
 
     run = book.start(inner, run_id="r")
     run.answer(*waiting(run), True)
-    assert run.wait(20) == [True, "ConfigError"]
+    assert run.wait() == [True, "ConfigError"]

@@ -8,6 +8,7 @@ from typing import Literal
 
 import pytest
 from compose_runs import Dies, Runs, cancelled, dies_at, outcome, until
+from deadlines import DEADLINE
 
 from agentbook.clock import SettableClock
 from agentbook.durable.step_functions import Task
@@ -50,6 +51,7 @@ async def test_a_sleep_pauses_the_run_until_its_wake_up_time(runs, clock):
     assert await outcome(run.step("x", runs.does("x"))) is signal
 
 
+@pytest.mark.rule("waits-are-deadlines")
 async def test_a_resumed_sleep_keeps_its_wake_up_time(runs, clock):
     run = await runs.holder("pauses", clock=clock)
     await outcome(run.sleep("cool-off", 60))
@@ -88,10 +90,10 @@ async def test_an_hours_wait_in_a_cell_is_interrupted_at_once_and_survives(runs,
     run = await runs.holder("in_place", clock=clock)
     sleeping = asyncio.create_task(run.sleep("cool-off", 3600))
     await until(lambda: runs.journal.writer.fold.facts.timers)
-    await asyncio.wait_for(WorkflowControl(run).cancel(), 20)
+    await asyncio.wait_for(WorkflowControl(run).cancel(), DEADLINE)
     assert isinstance(await cancelled(sleeping), asyncio.CancelledError)
     clock.advance(timedelta(seconds=3600))
-    await asyncio.wait_for((await runs.holder("in_place", clock=clock)).sleep("cool-off", 3600), 20)
+    await asyncio.wait_for((await runs.holder("in_place", clock=clock)).sleep("cool-off", 3600), DEADLINE)
 
 
 async def test_the_machines_clock_is_the_default(runs):

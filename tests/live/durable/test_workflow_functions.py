@@ -5,6 +5,7 @@ import threading
 from datetime import timedelta
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 from reasons import raises_reason
 
@@ -33,7 +34,7 @@ def test_a_workflow_runs_its_steps_and_returns_its_result(book):
         return [doubled, checks]
 
     run = book.start(order, 21, run_id="r")
-    assert run.wait(20) == [42, ["credit ok", "fraud ok"]]
+    assert run.wait() == [42, ["credit ok", "fraud ok"]]
     assert sorted(started) == ["credit", "fetch", "fraud"]
     assert run.check()
     assert "fetch" in str(run.timeline)
@@ -56,7 +57,7 @@ def test_a_sleep_occupies_no_worker_and_earlier_steps_are_not_repeated(new_book,
     run = book.start(pays, run_id="r")
     wait_until(lambda: run.status == "waiting" and book.status()["holding"] == [])
     clock.advance(timedelta(minutes=1))
-    assert run.wait(20) == ["receipt", "thanks"]
+    assert run.wait() == ["receipt", "thanks"]
     assert len(started) == 1
     assert sum(isinstance(record, Claim) for record in run.journal()) == 2
 
@@ -72,7 +73,7 @@ def test_a_question_waits_for_its_first_answer(book):
     run.answer(question.id, True, by="ada")
     with raises_reason(OperationRejected, "already_answered", match="ada.*'True'"):
         run.answer(question.id, False)
-    assert run.wait(20) is True
+    assert run.wait() is True
     wait_until(lambda: [each.state for each in run.inputs()] == ["done"])
     assert [record.by for record in run.journal() if record.kind == "answer"] == ["ada"]
 
@@ -87,9 +88,9 @@ def test_an_unknown_step_halts_the_run_until_it_is_resolved(book):
 
     run = book.start(pays, run_id="r")
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait()
     run.resolve(halted.value.halt.subject, value="receipt 7")
-    assert run.wait(20) == "receipt 7"
+    assert run.wait() == "receipt 7"
 
 
 def test_a_failed_attempt_is_tried_again_and_its_finished_steps_are_kept(book):
@@ -106,7 +107,7 @@ def test_a_failed_attempt_is_tried_again_and_its_finished_steps_are_kept(book):
             raise RuntimeError("no")
         return await run.step("two", note, "two")
 
-    assert book.start(flaky).wait(20) == "two"
+    assert book.start(flaky).wait() == "two"
     assert started == ["one", "two"]
 
 
@@ -126,11 +127,11 @@ def test_a_cancelled_workflow_is_interrupted(book):
         await run.step("long", long)
 
     run = book.start(waits)
-    assert started.wait(10)
+    assert started.wait(DEADLINE)
     run.cancel()
     with pytest.raises(RunCancelledError):
-        run.wait(10)
-    assert cut.wait(10)
+        run.wait()
+    assert cut.wait(DEADLINE)
 
 
 def test_a_workflows_exception_can_fail_the_run(book):
@@ -139,7 +140,7 @@ def test_a_workflows_exception_can_fail_the_run(book):
         raise Failure("not today")
 
     with pytest.raises(RunFailed, match="Failure: not today"):
-        book.start(fails).wait(20)
+        book.start(fails).wait()
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import sys
 
 import pandas as pd
 import pytest
+from deadlines import DEADLINE
 from processes import environment
 
 import agentbook
@@ -21,7 +22,7 @@ def look(order: int) -> str:
 
 def ended(book, code, text="hi"):
     run = book.start(code, text)
-    run.wait(20)
+    run.wait(DEADLINE)
     return run
 
 
@@ -104,7 +105,7 @@ def test_concurrent_steps_that_finish_in_another_order_do_not_diverge(book):
 
 def test_the_result_of_a_conversation_is_its_latest_answer(book):
     runs = [book.start(clerk(answer), "hi", conversation=True) for answer in ("Yes.", "No.")]
-    assert [run.wait(20) for run in runs] == ["Yes.", "No."]
+    assert [run.wait() for run in runs] == ["Yes.", "No."]
     assert "+ result: {+No+}." in str(agentbook.compare(*runs))
 
 
@@ -186,10 +187,10 @@ def test_plain_steps_differ_in_their_arguments_but_not_in_their_order_or_a_forks
     assert [agentbook.compare(first, other).diverges_at for other in others] == [0, 1, None, None]
     assert agentbook.compare(ended(book, mail, "a a b"), ended(book, mail, "a b b")).diverges_at is not None
     assert "different order" in agentbook.compare(first, others[-1]).summary
-    (copy := first.fork(at=1, pretend={"send": "sent"})).wait(20)
+    (copy := first.fork(at=1, pretend={"send": "sent"})).wait()
     assert agentbook.compare(copy, others[0]).diverges_at == 0, "it is not a fork of that run"
     original = ended(book, keyed)
-    (fork := original.fork(at="read")).wait(20)
-    (sibling := original.fork(at="read")).wait(20)
+    (fork := original.fork(at="read")).wait()
+    (sibling := original.fork(at="read")).wait()
     for pair in ((original, fork), (fork, original), (fork, sibling)):
         assert agentbook.compare(*pair).diverges_at is None

@@ -8,6 +8,7 @@ import threading
 from contextlib import contextmanager, suppress
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import Agent, ToolCall, crashlab, failpoints, tool
@@ -37,7 +38,7 @@ looker = Agent("looker", model=model, tools=[look])
 
 def finished(book, **options):
     run = book.start(looker, "Go.", run_id="original", **options)
-    assert run.wait(30) == "Done."
+    assert run.wait(DEADLINE) == "Done."
     return run
 
 
@@ -63,7 +64,7 @@ def held_after_commit(iteration):
     def hook(point):
         if (point.name, point.iteration) == ("after_commit", iteration):
             reached.set()
-            assert released.wait(30)
+            assert released.wait(DEADLINE)
 
     failpoints.set_hook(hook)
     try:
@@ -79,7 +80,7 @@ def test_only_a_turn_with_a_new_call_needs_an_event_and_a_dispatch(at, announced
     book = new_book(ack_wait=30)
     run = finished(book)
     fork = run.fork(at=at, code=looker)
-    assert fork.wait(30) == "Done."
+    assert fork.wait() == "Done."
 
     assert announced_turns(book, fork) == announced
     assert claims(fork)[-1].dispatch == len(announced)
@@ -95,20 +96,20 @@ def test_a_copied_turn_sends_only_its_records_and_a_snapshot(new_book):
 
     book, subjects = new_book(ack_wait=600), []
     agent = Agent("looker", model=model, tools=[look_closely])
-    (run := book.start(agent, "Go.")).wait(30)
+    (run := book.start(agent, "Go.")).wait()
 
     async def note(message):
         subjects.append(message.subject)
 
     with held_after_commit(0) as reached:
         fork = run.fork(at=-1, code=agent)
-        assert reached.wait(30)
+        assert reached.wait(DEADLINE)
         book.service.call(book.connection.subscribe, ">", note)
-    fork.wait(30)
+    fork.wait()
 
     names = book.connection.names
     journal, snapshot = names.journal(fork.id, "agent"), names.run(fork.id)
-    wait_until(lambda: subjects.count(snapshot) >= TURNS, 30)
+    wait_until(lambda: subjects.count(snapshot) >= TURNS)
     written = journal, snapshot, names.memo(fork.id, "agent"), names.history(fork.id)
     sent = [subject for subject in subjects if subject in written or re.match(r"\$JS\.ACK\..*w-looker", subject)]
     copied_turn = [snapshot, *[journal] * 5]  # the claim, the reply, the intent, the result and the commit
@@ -135,7 +136,7 @@ def test_a_waiter_decodes_no_snapshot_between_copied_turns(new_book):
 def test_a_heartbeat_does_not_mistake_the_next_copied_turn_for_a_takeover(new_book):
     book = new_book(ack_wait=600, heartbeat=0.0001)
     fork = finished(book).fork(at=-1, code=looker)
-    assert fork.wait(30) == "Done."
+    assert fork.wait() == "Done."
     assert {(claim.dispatch, claim.delivery) for claim in claims(fork)} == {(1, 1)}
 
 
@@ -143,10 +144,10 @@ def test_a_limit_that_is_set_between_copied_turns_halts_the_fork(book):
     run = finished(book)
     with held_after_commit(1) as reached:
         fork = run.fork(at=-1, code=looker)
-        assert reached.wait(30)
+        assert reached.wait(DEADLINE)
         book.service.call(control.allow, book.connection, fork.id, {"max_iterations": 4})
     with pytest.raises(LimitReached):
-        fork.wait(30)
+        fork.wait()
     assert claims(fork)[-1].iteration == 3
 
 
@@ -154,10 +155,10 @@ def test_a_cancellation_between_copied_turns_starts_no_further_turn(book):
     run = finished(book)
     with held_after_commit(1) as reached:
         fork = run.fork(at=-1, code=looker)
-        assert reached.wait(30)
+        assert reached.wait(DEADLINE)
         fork.cancel()
     with pytest.raises(RunCancelledError):
-        fork.wait(30)
+        fork.wait()
     assert book.service.call(book.worker.drain, 30)
     assert claims(fork)[-1].iteration == 1
 
@@ -167,12 +168,13 @@ def test_a_stop_between_copied_turns_ends_the_answer_in_the_next_turn(book):
     run = finished(book, conversation=True)
     with held_after_commit(1) as reached:
         fork = run.fork(at=-1, code=looker)
-        assert reached.wait(30)
+        assert reached.wait(DEADLINE)
         assert fork.stop()
-    fork.wait(30)
+    fork.wait()
     assert [record.iteration for record in fork.journal() if record.kind == "stopped"] == [2]
 
 
+@pytest.mark.rule("a-fork-survives-crashes")
 def test_a_holder_that_was_overtaken_leaves_the_task_for_the_later_turns(book):
     async def overtake():
         current = await storage.require(book.connection, "fork")
@@ -183,11 +185,11 @@ def test_a_holder_that_was_overtaken_leaves_the_task_for_the_later_turns(book):
     run = finished(book)
     with held_after_commit(1) as reached:
         fork = run.fork("fork", at=-1, code=looker)
-        assert reached.wait(30)
+        assert reached.wait(DEADLINE)
         book.service.call(overtake)
     answer = None
     with suppress(TimeoutError):
-        answer = fork.wait(30)
+        answer = fork.wait()
     assert answer == "Done."
     assert next(claim for claim in claims(fork) if claim.iteration == 2).delivery > 1
 
@@ -202,10 +204,11 @@ def test_a_redelivery_resumes_a_killed_fork_in_a_later_turn_of_its_dispatch(fail
     with crashlab.holder(looker, settings=book.settings, fault=f"{failpoint}@2") as child:
         child.wait()
     with crashlab.holder(looker, settings=book.settings):
-        assert book.get("fork").wait(30) == "Done."
+        assert book.get("fork").wait() == "Done."
     assert [claim.iteration for claim in claims(book.get("fork"))] == list(range(TURNS))
 
 
+@pytest.mark.rule("a-fork-survives-crashes")
 @pytest.mark.crash
 def test_publishing_the_event_of_another_holder_leaves_the_task(new_book):
     """That holder may be alive, and about to save the next turn under the same dispatch."""
@@ -217,6 +220,6 @@ def test_publishing_the_event_of_another_holder_leaves_the_task(new_book):
     with crashlab.holder(looker, settings=book.settings, engine=False, fault="after_commit@0") as child:
         child.wait()
     book.register(looker)
-    wait_until(lambda: announced_turns(book, book.get("fork")) == [0], 30)
+    wait_until(lambda: announced_turns(book, book.get("fork")) == [0])
     assert book.service.call(book.worker.drain, 30)
     assert book.service.call(book.connection.last, TASKS, book.connection.names.task("looker", "fork", "agent", 1))

@@ -124,7 +124,6 @@ LIMIT = 8 if EXHAUSTIVE else 2
 
 
 @pytest.mark.crash
-@pytest.mark.timeout(900)
 def test_a_killed_evaluation_reports_each_case_once_and_repeats_only_the_requests_in_flight(settings, tmp_path):
     log = tmp_path / "requests"
     log.touch()

@@ -11,6 +11,7 @@ import contextlib
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from forked_shop import note
 from pydantic_ai import RunContext, Tool, capabilities
 from pydantic_ai.models.test import TestModel
@@ -294,7 +295,7 @@ def _settle(book, run):
     stops = []
     while True:
         try:
-            run.wait(30, until="pause")
+            run.wait(DEADLINE, until="pause")
         except RunWaiting:
             for item in run.pending(0):
                 stops += [item.prompt] * (item.kind == "approval")
@@ -306,6 +307,7 @@ def _settle(book, run):
             return stops
 
 
+@pytest.mark.rule("a-fork-has-no-unapproved-effect")
 @pytest.mark.parametrize("of_nothing", [False, True] if EXHAUSTIVE else [False])
 @pytest.mark.parametrize("name", PROGRAMS)
 def test_no_program_causes_a_real_effect(name, of_nothing, book, ledger):
@@ -369,4 +371,4 @@ def test_a_denied_step_has_failed_whatever_its_unknown_on(book, ledger):
     with pytest.raises(agentbook.ConfigError):
         fork.deny(held)
     fork.deny(held.subject)
-    assert fork.wait(30) == "denied"
+    assert fork.wait() == "denied"

@@ -105,7 +105,6 @@ def _changes(calls):
 
 
 @pytest.mark.filterwarnings("ignore:Fork .* (at its point|ended without|made no new)")
-@pytest.mark.timeout(600 if EXHAUSTIVE else 60)
 @pytest.mark.parametrize("name", [*STARTED, *BLOCKS])
 async def test_a_fork_has_only_the_effects_that_the_user_allows(name, book, ledger, tmp_path):
     host = Host(name, book, tmp_path)

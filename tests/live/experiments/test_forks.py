@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import forked_shop as shop
 import pytest
+from deadlines import DEADLINE
 from forked_shop import note
 from processes import wait_until
 from repetitions import EXHAUSTIVE
@@ -28,7 +29,7 @@ PRETEND = {"refund": "refunded 5", "mail": "sent"}
 
 def finished(book, ledger, code=shop.billing, **options):
     run = book.start(code, "order 42", run_id="original", **options)
-    run.wait(30)
+    run.wait(DEADLINE)
     ledger()
     return run
 
@@ -45,7 +46,7 @@ def test_a_fork_survives_another_fork_an_export_and_the_purge_of_its_original(bo
     assert fork.chat.asks[0].choices == (("Run it for real", "true"),)
     book.purge("original")
     fork.approve(held.subject)
-    assert (fork.wait(30), ledger()["refund"]) == ("refunded 5, mailed", 1)
+    assert (fork.wait(), ledger()["refund"]) == ("refunded 5, mailed", 1)
 
     again = book.fork(fork.export(tmp_path / "fork.jsonl"), at="refund")
     assert again.pending(30)[0].kind == "approval", "the approval of its original does not count"
@@ -120,7 +121,7 @@ def test_a_killed_fork_resumes_without_an_effect_or_an_unknown_outcome(host, fai
         assert EXHAUSTIVE or child.state == "killed"
     book.register(code)
     book.get("fork").resume()
-    assert book.get("fork").wait(30) == "refunded 5, mailed"
+    assert book.get("fork").wait() == "refunded 5, mailed"
     calls, happened = book.get("fork").calls(), ledger()
     assert {call.status for call in calls} == {"completed"}
     assert happened.keys() <= {"model", "clerk-model"}
@@ -136,7 +137,7 @@ def test_a_fork_does_not_resume_with_its_originals_agent(new_book, ledger):
     book.get("half").deny(held.subject)
     book.get("half").resume()
     with pytest.raises(RunHalted):
-        book.get("half").wait(30)
+        book.get("half").wait()
     book.get("half").resume()
     assert ledger() == {"model": 1}
 
@@ -146,17 +147,17 @@ def test_cancelling_the_fork_of_a_saga_compensates_only_what_the_fork_executed(b
     assert fork.pending(30)
     fork.cancel()
     with pytest.raises((RunCancelledError, SagaAborted)):
-        fork.wait(30)
+        fork.wait()
     assert ledger() == {}
 
     answer_all(trip := book.start(shop.trip), True, True)
-    assert trip.wait(30) == "quick"
+    assert trip.wait() == "quick"
     ledger()
     with pytest.raises(SagaAborted):
-        trip.fork(at="go", value=False).wait(30)
+        trip.fork(at="go", value=False).wait()
     assert ledger() == {}, "the race keeps its winner, and the flight is not compensated"
     fork = trip.fork(at="hotel", live=["hotel"])
-    assert (fork.wait(30), ledger()) == ("quick", {"hotel": 1})
+    assert (fork.wait(), ledger()) == ("quick", {"hotel": 1})
     assert [call.source is not None for call in fork.calls() if call.kind in ("sleep", "question")] == [True] * 3
 
 
@@ -181,9 +182,10 @@ def test_a_race_of_plain_tasks_keeps_its_winner(book, ledger):
         return await run.step("order", str, winner.result())
 
     fork = finished(book, ledger, racing).fork(at="order", live=["order"])
-    assert (fork.wait(30), ledger()) == ("quick", {})
+    assert (fork.wait(), ledger()) == ("quick", {})
 
 
+@pytest.mark.rule("a-fork-has-no-unapproved-effect")
 def test_a_fork_that_leaves_its_original_before_its_point_halts(book, ledger):
     names = iter("ab")
 
@@ -194,7 +196,7 @@ def test_a_fork_that_leaves_its_original_before_its_point_halts(book, ledger):
 
     fork = finished(book, ledger, drifting).fork(at="last", live=["last"])
     with pytest.raises(RunHalted, match="before its point"):
-        fork.wait(30)
+        fork.wait()
     assert ledger() == {}
 
 
@@ -211,7 +213,7 @@ def test_a_fork_warns_if_it_has_tried_nothing(book, ledger):
         ({"at": "refund", "value": "refunded 900", "code": shop.settling(2)}, "other arguments"),
     ]:
         with pytest.warns(AgentbookWarning, match=warning):
-            run.fork(**change).wait(30)
+            run.fork(**change).wait()
     assert ledger() == {}
 
 
@@ -226,8 +228,8 @@ def test_what_cannot_be_forked_is_refused(book, ledger):
 
     run = book.start(Agent("nested", model=ScriptedModel([ToolCall("outer"), "Done."]), tools=[outer]))
     run.approve(run.pending(30)[0].subject)
-    run.wait(30)
-    (unjournaled := book.start(bare)).wait(30)
+    run.wait()
+    (unjournaled := book.start(bare)).wait()
     refused = [
         *(lambda call=call: run.fork(at=call) for call in run.calls() if call.kind in ("step", "question")),
         lambda: run.fork(value=1),
@@ -258,8 +260,8 @@ def test_a_read_does_not_show_an_effect_that_the_fork_has_not_had(book, ledger):
 
     run = finished(book, ledger, checking)
     with pytest.warns(AgentbookWarning, match="no new call"):
-        assert run.fork(input=False).wait(30) == ["open", "open"]
-    assert run.fork(at=0, value="lost").wait(30) == ["lost", "lost"]
+        assert run.fork(input=False).wait() == ["open", "open"]
+    assert run.fork(at=0, value="lost").wait() == ["lost", "lost"]
 
 
 def test_a_timed_out_question_times_out_at_once_and_an_error_is_raised_again(book, ledger):
@@ -276,10 +278,11 @@ def test_a_timed_out_question_times_out_at_once_and_an_error_is_raised_again(boo
                 seen.append(type(error).__name__)
         return await run.step("report", list, seen, read_only=True)
 
-    (run := book.start(impatient, 0.05)).wait(30)
-    assert run.fork(at="report", input=3600).wait(30) == ["TimeoutError", "KeyError"]
+    (run := book.start(impatient, 0.05)).wait()
+    assert run.fork(at="report", input=3600).wait() == ["TimeoutError", "KeyError"]
 
 
+@pytest.mark.rule("a-fork-has-no-unapproved-effect")
 def test_an_approval_does_not_cover_a_step_that_has_captured_another_value(new_book, ledger):
     amounts = itertools.count()
 
@@ -302,11 +305,11 @@ def test_a_conversation_is_repeated_up_to_an_edited_message_at_no_cost(book):
 
     run = book.start(agent := Agent("echo", model=echo), "a", conversation=True)
     for text in "bc":
-        run.wait(30)
+        run.wait()
         run.follow_up(text)
-    assert run.wait(30) == "a b c"
+    assert run.wait() == "a b c"
     fork = run.fork(at=-2, value="edited", code=agent, budget=Budget(max_model_calls=1))
-    assert fork.wait(30) == "a b edited"
+    assert fork.wait() == "a b edited"
     assert (fork.costs().total.requests, fork.costs().total.replayed, fork.costs().total.input) == (1, 2, 10)
 
 
@@ -314,18 +317,19 @@ def test_a_tool_of_pydantic_ai_that_needs_an_approval_is_asked_about_once_and_on
     pytest.importorskip("pydantic_ai")
     run = book.start(agent := shop.pydantic_billing("Refund.", requires_approval=True), "order 42")
     run.approve(run.pending(30)[0].subject)
-    assert run.wait(30) == ANSWER
+    assert run.wait() == ANSWER
     ledger()
-    assert run.fork(at=-1, code=agent).wait(30) == ANSWER
+    assert run.fork(at=-1, code=agent).wait() == ANSWER
     fork = run.fork(at="refund", code=agent)
     fork.approve(fork.pending(30)[0].subject)
-    assert (fork.wait(30), ledger()["refund"]) == (ANSWER, 1)
+    assert (fork.wait(), ledger()["refund"]) == (ANSWER, 1)
     assert sum(call.kind == "question" for call in fork.calls()) == 1
 
 
+@pytest.mark.rule("proofs-cannot-be-forged")
 def test_views_and_proofs_say_what_was_not_executed(book, ledger):
     run = finished(book, ledger)
-    (fork := run.fork(**CHEAPER, pretend=PRETEND)).wait(30)
+    (fork := run.fork(**CHEAPER, pretend=PRETEND)).wait()
     chips = {chip.name: chip for block in fork.timeline.blocks for row in block.rows for chip in row.chips}
     notes = [chips[name].note.partition(" · ")[0] for name in ("find_order", "reserve", "refund")]
     assert notes == ["edited", "from original#3", "pretended"]
@@ -350,15 +354,15 @@ def test_a_steer_waits_for_the_point_of_a_fork_because_earlier_replies_cannot_re
         return ToolCall("look", {"number": request.replies}) if request.replies < 3 else request.messages[-1].role
 
     def held(messages):
-        assert may_continue.wait(30)
+        assert may_continue.wait(DEADLINE)
         return messages
 
     run = book.start(Agent("looker", model=model, tools=[look]), "Go.")
-    assert run.wait(30) == "tool"
+    assert run.wait() == "tool"
     fork = run.fork(at=-1, code=Agent("looker", model=model, tools=[look], history=held))
     fork.steer("Be brief.")
     may_continue.set()
-    assert fork.wait(30) == "user"
+    assert fork.wait() == "user"
     assert fork.check()
 
 
@@ -373,9 +377,9 @@ def test_a_fork_reports_only_the_compensations_that_ran(book):
             raise ValueError("no visa")
 
     with pytest.raises(SagaAborted):
-        (original := book.start(trip)).wait(30)
+        (original := book.start(trip)).wait()
     undone.clear()
     with pytest.raises(SagaAborted) as aborted:
-        (fork := original.fork(at="hotel", live=["hotel"])).wait(30)
+        (fork := original.fork(at="hotel", live=["hotel"])).wait()
     assert list(aborted.value.compensated) == undone == ["hotel"]
     assert "skipped: the call was not executed" in str(fork.timeline.to_json())

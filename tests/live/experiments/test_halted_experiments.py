@@ -1,6 +1,7 @@
 """`book.start` refuses the id of a fork, so a halted fork or row names its own way to resume. Each way is followed."""
 
 import pytest
+from deadlines import DEADLINE
 from pydantic_evals import Case, Dataset
 
 from agentbook import Agent, ScriptedModel, ToolCall, sub_agent, tool
@@ -30,7 +31,7 @@ def manager(model):
 
 def cause_of(run):
     with pytest.raises(RunHalted) as halted:
-        run.wait(30)
+        run.wait(DEADLINE)
     return str(halted.value)
 
 
@@ -38,20 +39,20 @@ def cause_of(run):
 def test_a_halted_fork_resumes_if_it_is_forked_again(make, new_book):
     with new_book() as book:
         original = book.start(make(ScriptedModel(["old"])), "Go.", run_id="r")
-        original.wait(30)
+        original.wait()
         at = original.calls().find("clerk").number + 1 if make is manager else 0
         assert "fork run r again with the id f" in cause_of(original.fork("f", at=at, code=make(broken)))
-    assert new_book().fork("r", "f", at=at, code=make(fixed)).wait(30) == "fixed"
+    assert new_book().fork("r", "f", at=at, code=make(fixed)).wait() == "fixed"
 
 
 def test_a_fork_whose_code_is_gone_resumes_if_it_is_forked_again(new_book):
     with new_book() as first:
-        first.start(clerk(ScriptedModel(["old"])), "Go.", run_id="r").wait(30)
+        first.start(clerk(ScriptedModel(["old"])), "Go.", run_id="r").wait()
     book = new_book()
     book.service.call(operations.fork, book, "r", ForkChange("f", at=0), elsewhere=True)
     book.register(clerk(broken))
     assert "fork run r again with the id f" in cause_of(book.get("f"))
-    assert book.fork("r", "f", at=0, code=clerk(fixed)).wait(30) == "fixed"
+    assert book.fork("r", "f", at=0, code=clerk(fixed)).wait() == "fixed"
 
 
 def test_a_run_that_a_fork_started_resumes_with_registered_code(book):
@@ -62,12 +63,12 @@ def test_a_run_that_a_fork_started_resumes_with_registered_code(book):
 
     replies = [ToolCall("delegate", {}), lambda request: request.messages[-1].output]
     original = book.start(Agent("starter", model=ScriptedModel(replies), tools=[delegate]), "Go.")
-    original.wait(30)
-    inner = original.fork(at="delegate").wait(30)
+    original.wait()
+    inner = original.fork(at="delegate").wait()
     assert f"book.register() and call book.get({inner!r}).resume()" in cause_of(book.get(inner))
     book.register(clerk(fixed))
     book.get(inner).resume()
-    assert book.get(inner).wait(30) == "fixed"
+    assert book.get(inner).wait() == "fixed"
 
 
 def test_a_halted_row_resumes_with_keep_old(book):

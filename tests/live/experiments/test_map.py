@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import pandas as pd
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from processes import environment, wait_until
 from pydantic_ai.models.test import TestModel
 
@@ -129,6 +130,7 @@ def _bill(number, **defaults):
     return cls(number)
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("change", ["a key of one row", "a field of the class"])
 def test_inputs_of_another_structure_do_not_repeat_their_rows(book, change):
     is_dict = change == "a key of one row"
@@ -148,6 +150,7 @@ def test_a_batch_takes_its_rows_in_portions_and_added_rows_of_any_structure(book
     assert [row["order"] for row in executed] == [1, 2, 3]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("edited", [{"to": "Ada"}, {"to": "ada", "note": None}], ids=["spelling", "nested key"])
 def test_an_edited_row_that_made_an_unsafe_call_is_not_repeated(book, edited):
     book.map(echo, [{"bill": {"to": "ada"}}, {"bill": 2}], name="orders")
@@ -284,7 +287,7 @@ async def test_cancelling_amap_starts_no_further_row_and_lets_the_one_in_flight_
     def work(number):
         executed.append(number)
         entered.set()
-        proceed.wait(30)
+        proceed.wait(DEADLINE)
 
     @workflow()
     async def slow(run, number):

@@ -5,6 +5,7 @@ from collections import Counter
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
@@ -70,7 +71,7 @@ def billing(chance):
 
 def ended(book, agent):
     run = book.start(agent, "Order 42 is late.")
-    run.wait(30)
+    run.wait(DEADLINE)
     asked.clear()
     effects.clear()
     return run

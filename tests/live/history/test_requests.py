@@ -117,13 +117,12 @@ def stored(run):
 
 
 @pytest.mark.parametrize("make", [ours, theirs])
-@pytest.mark.timeout(600)
 def test_requests_equal_what_the_server_received(book, provider, tmp_path, make):
     for seed in range(times(50)):
         instructions, settings, prompt, answers = conversation(seed)
         provider.say(*answers)
         run = book.start(make(instructions, {**settings, "extra_headers": {"Authorization": HEADER}}), prompt)
-        assert run.wait(60) == "Done."
+        assert run.wait() == "Done."
         assert provider.asked[0].key == HEADER.removeprefix("Bearer ")
         assert list(map(in_wire_format, requests_of(run))) == [received(each.body) for each in provider.asked], seed
         run.export(file := tmp_path / f"{seed}.jsonl")
@@ -136,7 +135,7 @@ def test_requests_equal_what_the_server_received(book, provider, tmp_path, make)
 def test_the_output_mode_of_pydantic_ai_is_part_of_the_request(book, provider, mode):
     provider.say(Answer('{"least": 1}'), Answer(calls=(Call("final_result", {"least": 1}),)))
     run = book.start(theirs("Be brief.", {}, output_type=mode(Filter)), "Count.")
-    run.wait(60)
+    run.wait()
     recorded, sent = in_wire_format(requests_of(run)[-1]), received(provider.asked[-1].body)
     assert recorded["tools"] == sent["tools"]
     texts = ["\n\n".join(message["content"] for message in each["messages"]) for each in (recorded, sent)]
@@ -166,7 +165,7 @@ def test_a_trimmed_history_is_recorded_as_sent(book, provider, make, options):
 
     provider.say(Answer(calls=(Call("count", {"items": ["a"]}),)), answer)
     run = book.start(make("Be brief.", {}, **options), "Count.")
-    run.wait(60)
+    run.wait()
     assert [len(request.messages) for request in requests_of(run)] == [1, 3, 3, 3]
     assert requests_of(run)[-1].messages[1].tool_calls[0].input == {"items": ["a"] * 3}
     assert list(map(in_wire_format, requests_of(run))) == [received(each.body) for each in provider.asked]
@@ -176,16 +175,16 @@ def test_a_rejected_request_is_recorded_and_other_settings_do_not_halt_the_resum
     provider.say(Answer(calls=(Call("count", {"items": []}),)), Refusal(400, "too hot"), Answer("Done."))
     run = book.start(ours("", {"temperature": 2}), "Count.", run_id="r")
     with pytest.raises(agentbook.RunHalted):
-        run.wait(60)
+        run.wait()
     assert in_wire_format(requests_of(run)[1]) == received(provider.asked[1].body)
-    assert book.start(ours("", {"temperature": 0}), "Count.", run_id="r").wait(60) == "Done."
+    assert book.start(ours("", {"temperature": 0}), "Count.", run_id="r").wait() == "Done."
     assert [request.settings for request in requests_of(run)] == [{"temperature": 2}, {"temperature": 0}]
 
 
 def test_a_request_can_be_sent_again(book, provider):
     provider.say(Answer(calls=(Call("look_up", {"seed": 1, "note": ""}),)), Answer("Done."))
     run = book.start(ours("Be brief.", {"seed": 3}), ["What is this?", Image(url="https://example.com/a.png")])
-    run.wait(60)
+    run.wait()
     request = requests_of(run)[1]
     reply = book.service.call(ProviderModel(request.model, settings=request.settings, stream=False).respond, request)
     assert reply.text == "Done."
@@ -205,7 +204,7 @@ def test_each_text_is_stored_once_even_if_it_is_large_and_secrets_are_redacted(b
     instructions = "Use sk-0123456789. " + "Be brief. " * 20
     agent = Agent("a", model=model, instructions=instructions, tools=[read], max_result_characters=None)
     run = book.start(agent, "Go.")
-    run.wait(60)
+    run.wait()
     last = requests_of(run)[-1]
     assert [message.output for message in last.messages if isinstance(message, ToolMessage)] == results
     assert last.system.startswith("Use «redacted: KEY».")
@@ -228,7 +227,7 @@ def test_sub_agents_and_agents_of_workflows_have_requests(book):
         return await run.agent("work", boss, "Go.")
 
     run = book.start(delegates)
-    run.wait(60)
+    run.wait()
     assert [(each.system, len(each.messages)) for each in requests_of(run)] == [("", 1), ("Help.", 1), ("", 3)]
 
 
@@ -258,7 +257,7 @@ def test_a_step_records_a_clients_arguments_without_credentials(book):
         await run.step("unknown", model_step(create, "gpt"), customer="hidden-3", replay="safe")
 
     run = book.start(asks)
-    run.wait(60)
+    run.wait()
     chat, prompt, unknown = requests_of(run)
     assert chat.body == {**CHAT, "extra_query": {}}
     assert (chat.model, chat.system, chat.settings["temperature"]) == ("gpt", "Be brief.", 0)
@@ -282,7 +281,7 @@ def test_a_handler_reports_its_request_and_hostile_text_stays_inert(book):
         await ctx.complete()
 
     run = book.start(asks)
-    run.wait(60)
+    run.wait()
     (request,) = requests_of(run)
     assert (request.system, request.messages, request.settings) == (hostile, [UserMessage(content=hostile)], {})
     html = request._repr_html_()

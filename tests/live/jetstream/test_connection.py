@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from compose_runs import until
+from deadlines import DEADLINE
 from nats_servers import NatsServer
 
 from agentbook.errors import JournalUnavailable, ServerError
@@ -212,9 +213,9 @@ async def test_in_flight_publish_is_undecided_when_the_server_dies_and_succeeds_
     await asyncio.sleep(0)
     own_server.kill()
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(5):
+        async with asyncio.timeout(DEADLINE):
             await waiting
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(DEADLINE):
         await gone.wait()
     with pytest.raises(NotConnected):
         await connection.publish(subject, b"2", expect=first.seq)
@@ -226,7 +227,7 @@ async def test_in_flight_publish_is_undecided_when_the_server_dies_and_succeeds_
     own_server.start()
     assert (await decided).seq == first.seq + 1
     assert (await tail).seq >= first.seq
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(DEADLINE):
         await back.wait()
     # The unsent message was not buffered and sent later.
     assert await connection.count(JOURNAL, subject) == 2
@@ -273,7 +274,7 @@ async def test_close_fails_in_flight_requests_and_leaves_no_task(own_server):
     await connection.request("nobody.listens", b"", 1)
     began = time.monotonic()
     await connection.close()
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(DEADLINE):
         outcomes = await asyncio.gather(*work, return_exceptions=True)
     assert time.monotonic() - began < 3
     assert all(isinstance(outcome, Undecided) for outcome in outcomes), outcomes
@@ -292,7 +293,7 @@ async def test_publish_is_retried_immediately_after_a_long_outage(own_server, mo
         publishing = asyncio.create_task(connection.publish_decided(connection.names.journal("r", "s"), b"x"))
         await asyncio.sleep(0)
     own_server.start()
-    async with asyncio.timeout(15):
+    async with asyncio.timeout(DEADLINE):
         await publishing
     await connection.close()
 

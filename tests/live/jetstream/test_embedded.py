@@ -139,6 +139,7 @@ def test_killed_clients_lose_their_leases_and_the_server_stops_after_the_grace(s
         assert not alive(server)
 
 
+@pytest.mark.rule("a-killed-server-loses-nothing")
 @pytest.mark.crash
 def test_killed_server_restarts_on_its_port_and_a_publish_succeeds(settings, acquire):
     lease = acquire()
@@ -287,6 +288,7 @@ def test_another_durability_is_refused_while_the_server_runs(settings, acquire):
     assert embedded.status(settings).leases == [os.getpid()]
 
 
+@pytest.mark.rule("a-power-cut-loses-nothing")
 @pytest.mark.parametrize(("durability", "flushes"), [("disk", True), ("process", False)])
 def test_durability_disk_flushes_before_each_ack(settings, acquire, durability, flushes):
     acquire(durability=durability)

@@ -5,6 +5,7 @@ import threading
 import time
 
 import pytest
+from deadlines import DEADLINE
 
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import ConsumerGone
@@ -158,7 +159,7 @@ async def test_fetch_that_waits_survives_a_restart_of_the_server(own_server):
     own_server.kill()
     own_server.start()
     await connection.publish_decided(connection.names.task("k", "r", "s", 1), b"1", msg_id="1")
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(DEADLINE):
         (delivery,) = await fetching
     assert delivery.data == b"1"
     await delivery.ack()
@@ -173,7 +174,7 @@ async def test_deleted_consumer_raises_consumer_gone(connection):
     await reaches(connection, "num_waiting", 1)
     stream, name = connection.names.stream(TASKS), connection.names.stream("w-k")
     await connection.api.call(f"CONSUMER.DELETE.{stream}.{name}")
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(DEADLINE):
         with pytest.raises(ConsumerGone):
             await fetching
     with pytest.raises(ConsumerGone):

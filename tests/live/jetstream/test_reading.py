@@ -5,6 +5,7 @@ from contextlib import aclosing
 from dataclasses import replace
 
 import pytest
+from deadlines import DEADLINE
 from engine_driver import eventually
 
 from agentbook.errors import JournalUnavailable
@@ -219,7 +220,7 @@ async def test_follow_misses_and_repeats_nothing_over_a_restart_of_the_server(ow
     subject = connection.names.journal("r", "s")
     written = await fill(connection, subject, 3)
     seen = []
-    async with asyncio.timeout(20), aclosing(connection.follow(JOURNAL, subject)) as following:
+    async with asyncio.timeout(DEADLINE), aclosing(connection.follow(JOURNAL, subject)) as following:
         async for stored in following:
             seen.append(stored.seq)
             if len(seen) in (3, 5):
@@ -241,7 +242,7 @@ async def test_follow_continues_after_its_consumer_is_deleted(connection, monkey
     await fill(connection, subject, 1)
     stream = connection.names.stream(JOURNAL)
     seen = []
-    async with asyncio.timeout(10), aclosing(connection.follow(JOURNAL, subject)) as following:
+    async with asyncio.timeout(DEADLINE), aclosing(connection.follow(JOURNAL, subject)) as following:
         async for stored in following:
             seen.append(stored.seq)
             if len(seen) == 1:
@@ -258,7 +259,7 @@ async def test_follow_does_not_trust_a_consumer_whose_numbers_have_a_gap(connect
     written = await fill(connection, subject, 2)
     stream = connection.names.stream(JOURNAL)
     seen = []
-    async with asyncio.timeout(10), aclosing(connection.follow(JOURNAL, subject)) as following:
+    async with asyncio.timeout(DEADLINE), aclosing(connection.follow(JOURNAL, subject)) as following:
         async for stored in following:
             seen.append(stored.seq)
             if len(seen) == 2:

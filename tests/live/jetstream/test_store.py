@@ -13,6 +13,7 @@ import sys
 from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
+from deadlines import DEADLINE
 from nats_servers import NatsServer
 from processes import python, suspend, wait_until
 from reasons import raises_reason
@@ -124,7 +125,7 @@ async def test_server_that_hangs_after_a_partial_purge_is_restarted(tmp_path):
         assert ctypes.CDLL(None).prlimit(hung, resource.RLIMIT_FSIZE, (ctypes.c_uint64 * 2)(room, room), None) == 0
         with pytest.raises(Undecided):
             await connection.api.once(f"STREAM.PURGE.{stream}", {"filter": old}, 1)
-        wait_until(lambda: embedded.status(settings).server_pid not in (hung, None), 60)
+        wait_until(lambda: embedded.status(settings).server_pid not in (hung, None))
         second = await connection.publish_decided(kept, b"2", expect=first.seq, msg_id="c.1")
         assert second.seq == first.seq + 1
         said = Folder(tmp_path).log.read_text()
@@ -255,7 +256,7 @@ async def order(run, _):
 def asking(book):
     run = book.start(order, None, run_id="order")
     with pytest.raises(RunWaiting):
-        run.wait(30, until="pause")
+        run.wait(DEADLINE, until="pause")
     return run
 
 
@@ -313,7 +314,7 @@ def test_open_book_reports_a_server_failure_and_recovers(tmp_path, bad_day, part
                 system.kill(lease.supervisor_pid)
                 wait_until(lambda: said in lease.trouble)
         run.answer("pay", True)
-        assert run.wait(30) is True
+        assert run.wait() is True
 
 
 def test_open_book_rejects_a_replaced_folder_and_follows_a_port_change(tmp_path):
@@ -330,7 +331,7 @@ def test_open_book_rejects_a_replaced_folder_and_follows_a_port_change(tmp_path)
             stranger.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 0)
         with stranger:
             run.answer("pay", True)
-            assert run.wait(30) is True
+            assert run.wait() is True
             assert lease.target.url != book.target.url
 
 
@@ -345,4 +346,4 @@ def test_corrupt_consumers_are_recreated(tmp_path):
     with opened(tmp_path) as book:
         run = asking(book)
         run.answer("pay", True)
-        assert run.wait(20) is True
+        assert run.wait() is True

@@ -5,6 +5,7 @@ import os
 from dataclasses import replace
 
 import pytest
+from deadlines import DEADLINE
 from live.journal_steps import Step, outcome, through_proxy
 from nats_servers import NatsServer
 from pydantic import ValidationError
@@ -62,6 +63,7 @@ async def test_draft_is_stored_like_the_equivalent_record(step, more):
     assert drafted == built
 
 
+@pytest.mark.rule("one-writer")
 @pytest.mark.parametrize("connections", [1, 4])
 async def test_one_of_many_racing_writers_wins(step, server, settings, connections):
     others = [await connect(server.target, settings) for _ in range(connections - 1)]
@@ -75,6 +77,7 @@ async def test_one_of_many_racing_writers_wins(step, server, settings, connectio
         await other.close()
 
 
+@pytest.mark.rule("one-writer")
 async def test_only_the_newest_holder_can_write(step):
     journals = await asyncio.gather(*(step.open(worker=f"kernel {n}") for n in range(4)))
     newest = (await step.records())[-1]
@@ -88,6 +91,7 @@ async def test_only_the_newest_holder_can_write(step):
     await step.audit()
 
 
+@pytest.mark.rule("one-writer")
 async def test_fenced_error_names_the_new_holder_time_and_record(step):
     old = await step.open(worker="kernel 1")
     first = await step.open(worker="kernel 2")
@@ -132,6 +136,7 @@ async def a_turn(journal):
 TURN = ["claim", "model", "tool.intent", "tool.partial", "tool.result", "commit"]
 
 
+@pytest.mark.rule("outages-are-waited-out")
 @pytest.mark.parametrize("nth", range(1, 7), ids=TURN)
 async def test_lost_ack_of_any_append_is_recovered_without_duplicates(step, server, settings, nth):
     async with through_proxy(server, settings) as (proxy, lossy):
@@ -172,6 +177,7 @@ async def test_takeover_after_a_lost_ack_fences_the_writer(step, server, setting
     await step.audit()
 
 
+@pytest.mark.rule("an-append-is-stored-once")
 @pytest.mark.parametrize("reached", [True, False], ids=["stored", "not sent"])
 async def test_cancelled_append_is_settled_before_the_next_append(step, server, settings, reached):
     async with through_proxy(server, settings) as (proxy, lossy):
@@ -224,6 +230,7 @@ async def confirmed(journal):
     await journal.writer.confirm_tail()
 
 
+@pytest.mark.rule("a-lost-journal-is-no-fresh-start")
 async def test_empty_journal_under_a_holder_raises_truncated(step):
     journal = await step.open()
     await step.connection.purge("AGENT_JOURNAL", step.subject)
@@ -243,13 +250,14 @@ async def test_unconfirmed_append_raises_unavailable_and_is_settled_later(own_se
     with pytest.raises(JournalUnavailable, match=r"0\.5 s"):
         await writer.append(value(1))
     own_server.start()
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(DEADLINE):
         while isinstance(await outcome(writer.append(value(2))), JournalUnavailable):
             pass
     assert [getattr(record, "value", None) for record in await step.audit()] == [None, 1, 2]
     await connection.close()
 
 
+@pytest.mark.rule("a-killed-server-loses-nothing")
 async def test_server_crash_during_appends_loses_and_duplicates_nothing(own_server):
     connection = await connect(own_server.target, own_server.settings, provision=True)
     step = Step(connection)
@@ -267,7 +275,7 @@ async def test_server_crash_during_appends_loses_and_duplicates_nothing(own_serv
     own_server.kill()
     assert not appending.done()
     own_server.start()
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(DEADLINE):
         await appending
     records = await step.audit()
     assert [record.value for record in records[1:]] == list(range(300))
@@ -344,6 +352,7 @@ async def test_fenced_writer_stays_fenced(step):
     assert isinstance(raised[0], Fenced)
 
 
+@pytest.mark.rule("one-writer")
 async def test_externally_ended_writer_cannot_append_under_the_newest_claim(step):
     writer = (await step.open()).writer
     cancelled = writer.end(CancelSignal("cancelled"))

@@ -7,6 +7,7 @@ import time
 from contextlib import aclosing
 
 import pytest
+from deadlines import DEADLINE
 from live.journal_steps import Step, outcome
 
 from agentbook import Agent, ScriptedModel, ToolCall, load, tool
@@ -62,7 +63,7 @@ def test_secret_is_never_stored_regardless_of_its_source(book):
     )
     agent = Agent("clerk", model=model, tools=[echo, fails, large])
     run = book.start(agent, f"use {SECRET}", run_id="r", title=SECRET, labels={"key": SECRET})
-    answer = run.wait(30)
+    answer = run.wait()
     assert answer == "the key is «redacted: KEY»"
     asked = str(model.received()[-1].messages)
     assert SECRET not in asked
@@ -73,10 +74,10 @@ def test_secret_is_never_stored_regardless_of_its_source(book):
 
     halted = book.start(Agent("broken", model=ScriptedModel([broken])), SECRET, run_id="r2")
     with pytest.raises(RunHalted, match="«redacted: KEY»"):
-        halted.wait(20)
+        halted.wait()
     failing = Agent("failing", model=ScriptedModel([lambda request: broken(request, Failure)]))
     with pytest.raises(RunFailed, match="«redacted: KEY»"):
-        book.start(failing, SECRET, run_id="r4").wait(20)
+        book.start(failing, SECRET, run_id="r4").wait()
     cancelled = book.start(agent, "x", run_id="r3")
     cancelled.cancel(f"because of {SECRET}")
 
@@ -108,7 +109,6 @@ async def test_one_of_200_concurrent_writers_wins(connection, server, settings):
 
 
 @pytest.mark.anyio
-@pytest.mark.timeout(120)
 async def test_large_journal_is_fully_read_before_the_first_live_call(connection, capsys):
     step = Step(connection)
     journal = await step.open()
@@ -140,16 +140,15 @@ def consumers(book):
     return book.service.call(count)
 
 
-@pytest.mark.timeout(180)
 @pytest.mark.exhaustive
 def test_runs_leave_no_consumers(book, capsys):
     agent = Agent("clerk", model=ScriptedModel(["done"]))
-    book.start(agent, "go").wait(20)
+    book.start(agent, "go").wait()
     before = consumers(book)
     begun = time.perf_counter()
     for _ in range(4):
         runs = [book.start(agent, "go") for _ in range(250)]
-        assert [run.wait(60) for run in runs] == ["done"] * 250
+        assert [run.wait() for run in runs] == ["done"] * 250
         assert consumers(book) == before
     with capsys.disabled():
         print(f"\n1,000 runs in {time.perf_counter() - begun:.1f} s, consumers {before} before and after")
@@ -185,7 +184,7 @@ def exported(book, tmp_path):
 
     agent = Agent("clerk", model=ScriptedModel([ToolCall("fetch"), "done"]), tools=[fetch])
     run = book.start(agent, "go", run_id="r", title="the title", labels={"team": "a"})
-    assert run.wait(20) == "done"
+    assert run.wait(DEADLINE) == "done"
     return run, run.export(tmp_path / "run.jsonl")
 
 
@@ -241,6 +240,7 @@ def test_damaged_export_is_rejected_with_its_name(exported, damage):
         load(path)
 
 
+@pytest.mark.rule("the-audit-finds-broken-histories")
 def test_check_finds_a_record_missing_from_an_export(exported):
     _, path = exported
     lines = lines_of(path)
@@ -249,6 +249,7 @@ def test_check_finds_a_record_missing_from_an_export(exported):
     assert not load(path).check()
 
 
+@pytest.mark.rule("the-audit-is-not-a-signature")
 def test_check_does_not_notice_an_edited_value(book, tmp_path):
     """The audit checks consistency. Only a seal detects a forgery."""
 
@@ -257,7 +258,7 @@ def test_check_does_not_notice_an_edited_value(book, tmp_path):
         return "twelve"
 
     run = book.start(Agent("buyer", model=ScriptedModel([ToolCall("price"), "done"]), tools=[price]))
-    run.wait(20)
+    run.wait()
     path = run.export(tmp_path / "run.jsonl")
     path.write_bytes(path.read_bytes().replace(b"twelve", b"eight", 1))
     forged = load(path)
@@ -273,7 +274,7 @@ def test_follower_survives_a_server_restart_without_gaps_or_duplicates(own_serve
     def wait(number: int) -> int:
         if number == 5:
             began.set()
-            assert proceed.wait(40)
+            assert proceed.wait(DEADLINE)
         return number
 
     replies = [ToolCall("wait", {"number": number}) for number in range(10)]
@@ -290,13 +291,13 @@ def test_follower_survives_a_server_restart_without_gaps_or_duplicates(own_serve
 
         follower = threading.Thread(target=lambda: asyncio.run(follow()))
         follower.start()
-        assert began.wait(30)
+        assert began.wait(DEADLINE)
         for _ in range(2):
             own_server.kill()
             own_server.start()
         proceed.set()
-        assert run.wait(50) == "done"
-        follower.join(30)
+        assert run.wait() == "done"
+        follower.join(DEADLINE)
         assert followed.is_set()
         assert seen == [record.seq for record in run.journal()]
         assert run.check()

@@ -51,7 +51,7 @@ async def test_empty_streams_that_an_operator_created_get_the_current_format(ser
 
 
 def test_open_and_doctor_name_an_earlier_format(book):
-    book.start(count).wait(20)
+    book.start(count).wait()
     book.service.call(set_metadata, book.connection, {})
     with pytest.raises(FormatVersion, match="format version 2 or earlier"):
         agentbook.open(settings=book.settings)

@@ -48,6 +48,7 @@ async def stuck(runs, server, settings):
         yield proxy
 
 
+@pytest.mark.rule("write-behind-loses-a-bounded-number-of-steps")
 async def test_group_with_a_lost_ack_is_stored_once(runs, stuck):
     stuck.disconnect()
     stuck.lose_next_ack(2, cut=True)
@@ -57,6 +58,7 @@ async def test_group_with_a_lost_ack_is_stored_once(runs, stuck):
     assert (await runs.step.kinds())[-2:] == ["step.value", "step.values"]
 
 
+@pytest.mark.rule("write-behind-loses-a-bounded-number-of-steps")
 @pytest.mark.parametrize("replay", ["safe", "unsafe"])
 async def test_holder_fenced_during_a_group_makes_no_calls_beyond_it(runs, stuck, replay):
     await runs.step.open(dispatch=2, worker="kernel 2")
@@ -67,6 +69,7 @@ async def test_holder_fenced_during_a_group_makes_no_calls_beyond_it(runs, stuck
     assert await stored(runs) == NAMES[: GROUP + 1]
 
 
+@pytest.mark.rule("write-behind-loses-a-bounded-number-of-steps")
 async def test_unsafe_step_waits_for_earlier_values_to_be_stored(runs, stuck):
     async def pay():
         return await stored(runs)
@@ -83,6 +86,7 @@ async def test_holder_flushes_its_values_before_releasing_the_run(runs, stuck):
     assert await stored(runs) == runs.starts
 
 
+@pytest.mark.rule("write-behind-loses-a-bounded-number-of-steps")
 async def test_replay_sees_the_same_values_and_times_without_secrets(runs):
     await runs.holder("pauses", write_behind=True)
     runs.journal.writer.redactor.add("sk-12345678", "KEY")
@@ -97,6 +101,7 @@ async def test_replay_sees_the_same_values_and_times_without_secrets(runs):
     assert runs.starts == NAMES
 
 
+@pytest.mark.rule("write-behind-loses-a-bounded-number-of-steps")
 @pytest.mark.parametrize("why", ["default", "task", "large"])
 async def test_ineligible_safe_step_waits_for_its_record(runs, why):
     run = await runs.holder("pauses", write_behind=why != "default")
@@ -110,6 +115,7 @@ async def test_ineligible_safe_step_waits_for_its_record(runs, why):
     await asyncio.gather(*beside)
 
 
+@pytest.mark.rule("a-returned-step-is-stored")
 @pytest.mark.parametrize("seconds", [0, 0.02])
 @pytest.mark.parametrize("options", [{}, {"write_behind": True}])
 def test_write_behind_requires_the_option(book, options, seconds):
@@ -122,7 +128,7 @@ def test_write_behind_requires_the_option(book, options, seconds):
             await run.sleep(name, 0.01)
         return behind
 
-    assert book.start(flow).wait(20) == [bool(options)] * 2
+    assert book.start(flow).wait() == [bool(options)] * 2
 
 
 async def echo(value):
@@ -139,6 +145,7 @@ def slow_groups(monkeypatch, seconds):
     monkeypatch.setattr(Writer, "_publish", slowly)
 
 
+@pytest.mark.rule("write-behind-loses-a-bounded-number-of-steps")
 @pytest.mark.parametrize("how", ["once", "astart", "start in a safe step"])
 async def test_book_call_waits_for_earlier_values_to_be_stored(book, monkeypatch, how):
     @agentbook.workflow()
@@ -179,7 +186,7 @@ def test_child_run_does_not_count_as_a_task_of_the_workflow(book, registered):
 
     if registered:
         book.register(child)
-    (run := book.start(parent)).wait(20)
+    (run := book.start(parent)).wait()
     # As in a replay, in which the child does not run again.
     assert [record.branch for record in run.journal() if getattr(record, "name", "") == "first task"] == [[1]]
 
@@ -216,5 +223,5 @@ def test_time_limit_ends_an_endless_series_of_steps(book):
 
     run = book.start(endless, None)
     with pytest.raises(RunHalted, match="timeout"):
-        run.wait(20)
+        run.wait()
     assert run.check()

@@ -57,6 +57,7 @@ async def test_sync_function_can_be_a_tool(step):
     assert (done.output, done.error) == ("3 orders", None)
 
 
+@pytest.mark.rule("a-fenced-worker-starts-nothing")
 async def test_a_fenced_holder_does_not_spend_a_model_call(step, effects):
     old = await step.open()
     await step.open(worker="kernel 2")
@@ -65,6 +66,7 @@ async def test_a_fenced_holder_does_not_spend_a_model_call(step, effects):
     assert effects.requests == 0
 
 
+@pytest.mark.rule("the-intent-comes-first", "a-fenced-worker-starts-nothing")
 @pytest.mark.parametrize("replay", ["safe", "unsafe"])
 async def test_a_fenced_holder_starts_no_tool(step, effects, replay):
     old = await step.open()
@@ -76,6 +78,7 @@ async def test_a_fenced_holder_starts_no_tool(step, effects, replay):
     assert effects.starts == []
 
 
+@pytest.mark.rule("a-fenced-worker-starts-nothing")
 async def test_fenced_holder_does_not_rerun_a_safe_call(step, effects):
     """The intent exists, so nothing is appended first. Only reading the tail can detect the fence."""
     await outcome((await step.open()).tool(ToolCall("search"), "safe", effects.die))
@@ -171,6 +174,7 @@ async def test_a_fence_swallowed_in_a_tool_still_ends_the_turn(step, effects):
     assert effects.requests == 0
 
 
+@pytest.mark.rule("recorded-work-is-not-repeated", "redelivery-and-retry")
 async def test_redelivery_replays_records_and_repeats_no_call(step, effects):
     async def turn(journal):
         first = await journal.model(effects.answer)
@@ -257,6 +261,7 @@ async def test_a_model_request_that_raises_records_nothing(step, effects):
     assert await (await step.open(delivery=2)).model(effects.answer) == {"text": "answer", "n": 1}
 
 
+@pytest.mark.rule("at-most-once")
 @pytest.mark.parametrize("emitted", [[], ["one", {"two": 2}, None]])
 async def test_started_unsafe_call_is_never_started_again(step, effects, emitted):
     async def dies(call):
@@ -273,6 +278,7 @@ async def test_started_unsafe_call_is_never_started_again(step, effects, emitted
     assert [kind for kind in await step.kinds() if kind == "tool.result"] == ["tool.result"]
 
 
+@pytest.mark.rule("at-least-once")
 async def test_started_safe_call_reruns_with_the_same_intent_and_key(step, effects):
     await outcome((await step.open()).tool(ToolCall("search"), "safe", effects.die))
     result = await (await step.open(delivery=2)).tool(ToolCall("search"), "safe", effects.run)
@@ -281,6 +287,7 @@ async def test_started_safe_call_reruns_with_the_same_intent_and_key(step, effec
     assert (result.source, result.value()["key"]) == ("re-ran", intent.key)
 
 
+@pytest.mark.rule("recorded-work-is-not-repeated")
 async def test_interrupted_batch_reruns_the_safe_call_and_leaves_the_unsafe_one_unknown(step, effects):
     finished = asyncio.Event()
 
@@ -444,6 +451,7 @@ async def test_mismatch_in_a_batch_starts_no_tool(step, effects):
     assert effects.starts == before
 
 
+@pytest.mark.rule("keys-are-stable-and-unique")
 async def test_the_key_is_the_same_on_every_delivery_and_attempt(step, effects):
     async def key_of(journal, call, run=effects.run):
         seen = []

@@ -5,6 +5,7 @@ import dataclasses
 import secrets
 
 import pytest
+from deadlines import DEADLINE
 from live.journal_steps import Step
 from pydantic_core import to_json
 
@@ -69,7 +70,7 @@ def figures(book):
 
     replies = [ToolCall("look_up", {"number": number}) for number in range(TURNS - 1)]
     agent = Agent("clerk", model=ScriptedModel([*replies, "done"]), tools=[look_up], max_iterations=TURNS)
-    assert book.start(agent, "go", run_id="r").wait(50) == "done"
+    assert book.start(agent, "go", run_id="r").wait(DEADLINE) == "done"
 
     async def measure():
         turns, full = [0] * TURNS, 0
@@ -138,6 +139,7 @@ async def test_memo_avoids_reading_from_the_head(step, server, settings):
     assert short < long / 2
 
 
+@pytest.mark.rule("a-memo-equals-its-journal")
 @pytest.mark.anyio
 @pytest.mark.parametrize(
     "change",
@@ -197,7 +199,7 @@ async def test_oversized_memo_is_stored_in_the_object_store(connection):
 
 def test_check_finds_an_incorrect_memo(book):
     run = book.start(Agent("clerk", model=ScriptedModel(["done"])), "go", run_id="r")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
 
     async def remembered():
         fold = await read_fold(book.connection, "r", "agent", None, FoldCache())

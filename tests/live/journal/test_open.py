@@ -82,6 +82,7 @@ async def test_a_later_claim_names_the_head_and_the_last_advancing_commit(step):
     assert retried.state == [1]
 
 
+@pytest.mark.rule("stale-deliveries-claim-nothing")
 @pytest.mark.parametrize(
     ("late", "newest"),
     [
@@ -101,6 +102,7 @@ async def test_a_late_delivery_is_stale_and_writes_nothing(step, late, newest):
     assert await step.records() == before
 
 
+@pytest.mark.rule("stale-deliveries-claim-nothing")
 async def test_expired_delivery_does_not_fence_a_later_delivery(step):
     """The delivery belonged to a process that stalled past its ack wait."""
     successor = await step.open(delivery=2)
@@ -110,6 +112,7 @@ async def test_expired_delivery_does_not_fence_a_later_delivery(step):
     await successor.model(answer)
 
 
+@pytest.mark.rule("claims-are-unique")
 async def test_same_delivery_can_claim_again(step):
     first = await step.open(delivery=1)
     second = await step.open(delivery=2)
@@ -117,6 +120,7 @@ async def test_same_delivery_can_claim_again(step):
     assert isinstance(await outcome(first.model(answer)), Fenced)
 
 
+@pytest.mark.rule("stale-deliveries-claim-nothing")
 @pytest.mark.parametrize("action", ["continue", "complete"])
 @pytest.mark.parametrize("attempt", [1, 2])
 async def test_advancing_commit_of_any_attempt_ends_the_turn(step, action, attempt):
@@ -137,6 +141,7 @@ async def test_failed_attempt_is_committed_and_the_next_attempt_can_claim(step):
     assert await step.kinds() == ["claim", "commit", "claim"]
 
 
+@pytest.mark.rule("stale-deliveries-claim-nothing")
 async def test_pause_ends_its_dispatch_and_the_next_dispatch_can_claim(step):
     paused = await (await step.open()).pause("requested")
     with pytest.raises(Committed) as settled:
@@ -168,6 +173,7 @@ async def claims(step, number, limits=LIMITS, **more):
     return result
 
 
+@pytest.mark.rule("the-restart-limit-halts")
 async def test_five_consecutive_claims_fail_the_attempt_by_default(step):
     assert not isinstance(await claims(step, 4), RestartLimit)
     limit = await claims(step, 1)
@@ -221,6 +227,7 @@ async def test_empty_journal_with_a_known_head_raises_truncated(step, limits):
     assert await step.records() == []
 
 
+@pytest.mark.rule("a-lost-journal-is-no-fresh-start")
 @pytest.mark.parametrize("known", [True, False], ids=["head in the dispatch", "head in the claims"])
 @pytest.mark.parametrize("lost", [1, 2, 4])
 async def test_journal_without_its_first_records_raises_truncated(connection, known, lost):
@@ -239,6 +246,7 @@ async def test_journal_without_its_first_records_raises_truncated(connection, kn
     assert await step.records() == left
 
 
+@pytest.mark.rule("one-of-two-claims-wins")
 async def test_claim_that_loses_the_race_rereads_and_decides_again(step, server, settings):
     """Another holder commits between the read and the claim. The commit wins, and nothing follows it."""
     tail = await (await step.open()).model(answer) and await step.tail()
@@ -272,6 +280,7 @@ async def test_claim_that_loses_the_race_rereads_and_decides_again(step, server,
     assert await step.kinds() == ["claim", "model", "commit"]
 
 
+@pytest.mark.rule("one-of-two-claims-wins")
 async def test_sixty_concurrent_claims_leave_one_holder(step):
     limits = replace(LIMITS, restart_limit=1000)
     journals = await asyncio.gather(*(step.open(limits=limits, worker=f"w{n}") for n in range(60)))
@@ -317,6 +326,7 @@ async def interrupted_attempt(step, *names):
     return starts
 
 
+@pytest.mark.rule("redelivery-and-retry")
 @pytest.mark.parametrize(("name", "cause"), [("charge", None), ("search", "attempt ended")])
 async def test_new_attempt_closes_the_open_calls_of_earlier_attempts(step, name, cause):
     await interrupted_attempt(step, "notify", name)
@@ -340,6 +350,7 @@ async def test_redelivery_of_the_same_attempt_closes_no_calls(step):
     assert await step.kinds() == ["claim", "tool.intent", "tool.partial", "claim"]
 
 
+@pytest.mark.rule("redelivery-and-retry")
 async def test_new_attempt_reuses_each_unsafe_result_once(step):
     starts = await interrupted_attempt(step, "refund", "charge")
     journal = await step.open(attempt=2, dispatch=2)

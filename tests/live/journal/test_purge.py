@@ -5,6 +5,7 @@ import itertools
 import threading
 
 import pytest
+from deadlines import DEADLINE
 from engine_driver import ends, eventually
 from live.journal_steps import LIMITS, Step, outcome, through_proxy
 from processes import wait_until
@@ -65,7 +66,7 @@ def end_published(book):
 
 def test_purge_leaves_only_two_tombstones_without_content(book, large):
     run = book.start(large, "secret question", run_id="r", title="secret title", labels={"secret": "yes"})
-    assert run.wait(20) == "secret answer"
+    assert run.wait() == "secret answer"
     assert left(book)[PAYLOADS] > 0
     end_published(book)
     assert left(book)[HISTORY] > 0
@@ -87,10 +88,10 @@ def test_purge_leaves_only_two_tombstones_without_content(book, large):
 
 def test_purged_run_can_be_inspected_and_reports_its_status(book, large):
     run = book.start(large, "q", run_id="r")
-    run.wait(20)
+    run.wait()
     book.purge("r")
     with pytest.raises(RunEnded, match="purged"):
-        run.wait(20)
+        run.wait()
     assert run.check()
     assert "purged" in str(run.timeline.to_json())
     assert [info.status for info in book.runs(status="purged")] == ["purged"]
@@ -105,13 +106,14 @@ def test_purged_run_can_be_inspected_and_reports_its_status(book, large):
 
 
 def test_the_id_of_a_purged_run_is_refused(book, large):
-    book.start(large, "q", run_id="r").wait(20)
+    book.start(large, "q", run_id="r").wait()
     book.purge("r")
     for _ in range(2):
         with pytest.raises(RunEnded, match=r"reserved until"):
             book.start(large, "q", run_id="r")
 
 
+@pytest.mark.rule("ids-are-not-reused")
 @pytest.mark.parametrize("caller", ["agent", "sub-agent", "step"])
 def test_the_id_of_a_purged_run_that_made_an_unsafe_call_is_refused_permanently(book, caller):
     @tool(replay="unsafe")
@@ -126,25 +128,26 @@ def test_the_id_of_a_purged_run_that_made_an_unsafe_call_is_refused_permanently(
     delegates = ScriptedModel([ToolCall("payer", {"input": "q"}), "Done."])
     desk = Agent("desk", model=delegates, tools=[sub_agent("payer", "Pays.", payer)])
     what = {"agent": payer, "sub-agent": desk, "step": order}[caller]
-    book.start(what, "q", run_id="r").wait(20)
+    book.start(what, "q", run_id="r").wait()
     book.purge("r")
     assert "Nats-TTL" not in book.service.call(book.connection.last, RUNS, book.connection.names.run("r")).headers
     with pytest.raises(RunEnded, match="made unsafe calls, so its id cannot be used again"):
         book.start(what, "q", run_id="r")
 
 
+@pytest.mark.rule("ids-are-not-reused")
 def test_cell_does_not_restart_its_purged_run(book, large, tmp_path):
     cell = TurnCell(book, large, "q", Origin(notebook=str(tmp_path), cell="a", turn="unnamed", finishes=True))
     first, _ = cell.own_run()
-    first.wait(20)
+    first.wait()
     book.purge(first.id)
     run, found = cell.own_run()
     assert (run.id, found) == (first.id, "purged")
-    assert cell.new_run().wait(20) == "secret answer"
+    assert cell.new_run().wait() == "secret answer"
 
 
 def test_journal_tombstone_alone_reserves_the_id(book, large):
-    book.start(large, "q", run_id="r").wait(20)
+    book.start(large, "q", run_id="r").wait()
     book.purge("r")
     book.service.call(book.connection.purge, RUNS, book.connection.names.run("r"))
     with raises_reason(OperationRejected, "run_conflict", match="purge"):
@@ -152,7 +155,7 @@ def test_journal_tombstone_alone_reserves_the_id(book, large):
 
 
 def test_remains_of_a_run_without_a_snapshot_can_be_purged(book, large):
-    book.start(large, "q", run_id="r").wait(20)
+    book.start(large, "q", run_id="r").wait()
     end_published(book)
     book.service.call(book.connection.purge, RUNS, book.connection.names.run("r"))
     with raises_reason(OperationRejected, "run_conflict", match="but no run"):
@@ -161,19 +164,20 @@ def test_remains_of_a_run_without_a_snapshot_can_be_purged(book, large):
     assert left(book) == {JOURNAL: 1, RUNS: 0, MEMO: 0, HISTORY: 0, TASKS: 0, INPUTS: 0, PAYLOADS: 0}
 
 
+@pytest.mark.rule("only-ended-runs-are-purged")
 def test_only_an_ended_run_is_purged(book):
     proceed = threading.Event()
 
     @tool(replay="safe")
     def wait() -> str:
-        proceed.wait(20)
+        proceed.wait(DEADLINE)
         return "waited"
 
     run = book.start(Agent("clerk", model=ScriptedModel([ToolCall("wait"), "done"]), tools=[wait]), "q", run_id="r")
     with pytest.raises(UsageError, match="Cancel it first"):
         book.purge("r")
     proceed.set()
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     book.purge("r")
     with pytest.raises(RunNotFound):
         book.purge("nobody")
@@ -181,8 +185,8 @@ def test_only_an_ended_run_is_purged(book):
 
 def test_purge_is_idempotent_and_spares_other_runs(book, large):
     kept = book.start(large, "q", run_id="r2")
-    kept.wait(20)
-    book.start(large, "q", run_id="r").wait(20)
+    kept.wait()
+    book.start(large, "q", run_id="r").wait()
     before = left(book, "r2")
     book.purge("r")
     book.purge("r")
@@ -191,7 +195,7 @@ def test_purge_is_idempotent_and_spares_other_runs(book, large):
     assert {**after, PAYLOADS: 0} == {**before, PAYLOADS: 0}
     assert 0 < after[PAYLOADS] < before[PAYLOADS]
     assert kept.check()
-    assert kept.wait(20) == "secret answer"
+    assert kept.wait() == "secret answer"
 
 
 def test_stalled_holder_cannot_resurrect_a_purged_run(book):
@@ -200,11 +204,11 @@ def test_stalled_holder_cannot_resurrect_a_purged_run(book):
     @tool(replay="unsafe")
     def charge() -> str:
         started.set()
-        proceed.wait(20)
+        proceed.wait(DEADLINE)
         return "charged"
 
     run = book.start(Agent("clerk", model=ScriptedModel([ToolCall("charge"), "x"]), tools=[charge]), "q", run_id="r")
-    assert started.wait(20)
+    assert started.wait(DEADLINE)
     run.cancel()
     book.purge("r")
     proceed.set()
@@ -294,7 +298,7 @@ async def test_purging_makes_room_on_a_full_stream(own_server):
 
 def test_interrupted_purge_is_finished_by_the_next_purge(book, large):
     run = book.start(large, "q", run_id="r")
-    run.wait(20)
+    run.wait()
 
     class Died(Exception):
         pass
@@ -315,7 +319,7 @@ def test_interrupted_purge_is_finished_by_the_next_purge(book, large):
 
 
 def test_purge_command_asks_for_confirmation(book, large, monkeypatch):
-    book.start(large, "q", run_id="r").wait(20)
+    book.start(large, "q", run_id="r").wait()
     monkeypatch.setenv("AGENTBOOK_NAMESPACE", book.settings.namespace)
     monkeypatch.setenv("AGENTBOOK_DURABILITY", "process")
     command = ["purge", "r", "--dir", str(book.settings.dir)]

@@ -30,6 +30,7 @@ async def answer():
     return "r"
 
 
+@pytest.mark.rule("keys-are-stable-and-unique")
 async def test_a_batch_of_a_new_attempt_gives_different_calls_different_keys(step):
     await (await step.open()).commit("fail", retriable=True)
     journal = await step.open(attempt=2, dispatch=2)

@@ -192,7 +192,7 @@ def test_halted_run_tells_the_user_how_to_resolve_it(book):
     charges = Charges(OutcomeUnknown("the bank did not answer"))
     run = book.start(Agent("clerk", model=scripted("done"), tools=[charges.as_tool()]), "go", run_id="r")
     with pytest.raises(RunHalted) as caught:
-        run.wait(20)
+        run.wait()
     assert run.status == "halted"
     assert run.info.cause == "charge may or may not have happened (r.agent.0.1): the bank did not answer"
     assert caught.value.cause == run.info.cause
@@ -217,7 +217,7 @@ def test_halted_run_has_no_task_and_halts_again_on_resume(book):
     run = book.start(Agent("clerk", model=scripted("done"), tools=[charges.as_tool()]), "go", run_id="r")
     for pauses in (1, 2):
         with pytest.raises(RunHalted):
-            run.wait(20)
+            run.wait()
         while sum(record.kind == "pause" for record in run.journal()) < pauses:
             threading.Event().wait(0.01)
         run.resume()
@@ -263,6 +263,7 @@ async def test_resolution_has_its_own_claim_and_the_turn_and_attempt_of_the_paus
     assert record.claim not in {earlier.claim for earlier in records[:-1]}
 
 
+@pytest.mark.rule("resolutions-are-recorded")
 @pytest.mark.anyio
 @pytest.mark.parametrize("answer", [HAPPENED, FAILED])
 async def test_resolution_becomes_the_result_without_running_the_call(step, answer):
@@ -351,6 +352,7 @@ async def test_a_call_of_a_parked_run_is_resolved_without_resuming_the_run(step)
     assert (await step.kinds())[-1] == "resolution"
 
 
+@pytest.mark.rule("resolutions-are-recorded")
 @pytest.mark.anyio
 async def test_first_resolution_wins_and_repeating_it_is_allowed(step):
     charges = await halted(step)
@@ -420,6 +422,7 @@ async def test_resolution_with_a_lost_ack_is_recognized(step, server, settings, 
     assert (await step.kinds()).count("resolution") == 1
 
 
+@pytest.mark.rule("resolutions-are-recorded")
 @pytest.mark.anyio
 @pytest.mark.parametrize("stamped", [0, -5, 3600, "soon", ""])
 async def test_min_age_rejects_a_recent_call_or_one_of_unknown_age(step, stamped, monkeypatch):
@@ -473,9 +476,9 @@ def test_run_resumes_with_the_resolved_outcome(book, said, told, starts):
     charges = Charges(OutcomeUnknown("?"))
     run = charging_run(book, charges)
     with pytest.raises(RunHalted) as caught:
-        run.wait(20)
+        run.wait()
     run.resolve(caught.value.halt.subject, **said, evidence="asked", by="ann")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert charges.started == ["r.agent.0.1"] * starts
     reply = reply_of(run)
     assert {name: reply[name] for name in told} == told
@@ -487,7 +490,7 @@ def test_run_resumes_with_the_resolved_outcome(book, said, told, starts):
 def test_resolve_requires_exactly_one_outcome(book):
     run = charging_run(book, Charges(OutcomeUnknown("?")))
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     for said in ({}, {"value": 1, "error": "x"}, {"value": None, "did_not_happen": True}):
         with pytest.raises(UsageError, match="exactly one"):
             run.resolve("r.agent.0.1", **said)
@@ -502,7 +505,7 @@ def test_resolve_requires_exactly_one_outcome(book):
 def test_cancelled_or_missing_run_rejects_a_resolution(book):
     run = charging_run(book, Charges(OutcomeUnknown("?")))
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     run.cancel()
     with pytest.raises(RunEnded):
         run.resolve("r.agent.0.1", value=1)
@@ -515,9 +518,9 @@ def test_two_halts_of_one_attempt_within_seconds_are_both_processed(book):
     run = charging_run(book, charges)
     for words in ("one", "two", "three"):
         with pytest.raises(RunHalted, match=words) as caught:
-            run.wait(20)
+            run.wait()
         run.resolve(caught.value.halt.subject, did_not_happen=True)
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert charges.started == ["r.agent.0.1"] * 4
     records = run.journal()
     assert [record.kind for record in records].count("pause") == 3
@@ -527,13 +530,13 @@ def test_two_halts_of_one_attempt_within_seconds_are_both_processed(book):
 def test_repeating_a_resolution_republishes_its_lost_event(book):
     run = charging_run(book, Charges(OutcomeUnknown("?")))
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     answer = StatedOutcome("happened", "ann", value="receipt 7")
     place, redactor = ("r", "agent"), Redactor()
     book.service.call(resolve, book.connection, place, "r.agent.0.1", answer, deadline=5, redactor=redactor)
     assert run.status == "halted"
     run.resolve("r.agent.0.1", value="receipt 7")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert reply_of(run)["output"] == "receipt 7"
 
 
@@ -541,12 +544,12 @@ def test_retrying_a_halted_run_is_refused_until_the_call_is_resolved(book):
     charges = Charges(OutcomeUnknown("?"))
     run = charging_run(book, charges)
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     with pytest.raises(RunHalted, match="cannot retry") as caught:
         run.retry()
     assert caught.value.halt.subject == "r.agent.0.1"
     run.resolve("r.agent.0.1", value="receipt 7")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert len(charges.started) == 1
     assert reply_of(run)["output"] == "receipt 7"
 
@@ -554,9 +557,9 @@ def test_retrying_a_halted_run_is_refused_until_the_call_is_resolved(book):
 def test_large_resolved_value_reaches_the_model(book):
     run = charging_run(book, Charges(OutcomeUnknown("?")))
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     run.resolve("r.agent.0.1", value="x" * 600_000)
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     run.resolve("r.agent.0.1", value="x" * 600_000)
     with raises_reason(OperationRejected, "already_resolved"):
         run.resolve("r.agent.0.1", value="y" * 600_000)
@@ -565,25 +568,25 @@ def test_large_resolved_value_reaches_the_model(book):
 def test_resolve_command_accepts_plain_text_as_a_value(book, monkeypatch):
     run = charging_run(book, Charges(OutcomeUnknown("?")))
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     monkeypatch.setenv("AGENTBOOK_NAMESPACE", book.settings.namespace)
     monkeypatch.setenv("AGENTBOOK_DURABILITY", "process")
     command = ["resolve", "r", "r.agent.0.1", "--dir", str(book.settings.dir), "--value", "receipt 7"]
     assert CliRunner().invoke(app, command).stdout == "run r: r.agent.0.1 is resolved: it returned 'receipt 7'\n"
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert reply_of(run)["output"] == "receipt 7"
 
 
 def test_resolve_command_records_the_outcome(book, monkeypatch):
     run = charging_run(book, Charges(OutcomeUnknown("?")))
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     monkeypatch.setenv("AGENTBOOK_NAMESPACE", book.settings.namespace)
     monkeypatch.setenv("AGENTBOOK_DURABILITY", "process")
     command = ["resolve", "r", "r.agent.0.1", "--dir", str(book.settings.dir)]
     said = CliRunner().invoke(app, [*command, "--value", '{"receipt": 7}', "--by", "ann", "--evidence", "asked"])
     assert (said.exit_code, said.stdout) == (0, "run r: r.agent.0.1 is resolved: it returned {'receipt': 7}\n")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert reply_of(run)["output"] == {"receipt": 7}
 
 
@@ -607,6 +610,6 @@ def test_unknown_call_of_a_handler_also_halts_a_new_attempt(book):
 
     run = book.start(till, None)
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait()
     assert (halted.value.halt.name, run.journal()[-1].attempt) == ("charge", 2)
     assert len(charges.started) == 1

@@ -67,11 +67,11 @@ def test_value_of_3_mb_works_with_a_1_mb_message_limit(book, new_book):
     model = ScriptedModel([ToolCall("fetch"), lambda request: str(len(request.messages[-1].output))])
     agent = fetches.agent(model=model, max_result_characters=None)
     run = book.start(agent, "go", run_id="r")
-    assert run.wait(30) == str(len(LARGE))
+    assert run.wait() == str(len(LARGE))
     assert fetches.starts == 1
     assert max(book.service.call(sizes(book.connection, "r"))) < 256 * 1024
     again = new_book()
-    assert again.start(agent, "go", run_id="r").wait(20) == str(len(LARGE))
+    assert again.start(agent, "go", run_id="r").wait() == str(len(LARGE))
     assert fetches.starts == 1
     assert run.check()
 
@@ -125,9 +125,9 @@ def test_results_and_responses_wait_while_the_object_store_is_full(book, caplog)
     fetches, model = Fetches(), ScriptedModel([LARGE])
     book.service.call(limit_store, book.connection, 1_000_000)
     runs = [book.start(fetches.agent("done"), "go"), book.start(Agent("writer", model=model), "go")]
-    wait_until(lambda: "agent-payloads" in caplog.text, 30)
+    wait_until(lambda: "agent-payloads" in caplog.text)
     book.service.call(limit_store, book.connection, -1)
-    assert [run.wait(30) for run in runs] == ["done", LARGE]
+    assert [run.wait() for run in runs] == ["done", LARGE]
     assert (fetches.starts, model.requests) == (1, 1)
     assert [record.error for record in runs[0].journal() if record.kind == "tool.result"] == [None]
 
@@ -190,6 +190,7 @@ async def damage(step, how):
     return digest
 
 
+@pytest.mark.rule("values-survive-unchanged")
 @pytest.mark.anyio
 @pytest.mark.parametrize("how", ["missing", "another", "cut"])
 async def test_a_damaged_value_is_found_by_check_and_refused_on_resume(step, how):
@@ -227,4 +228,4 @@ def test_large_value_in_two_fields_is_restored_in_both(book):
         ctx.checkpoint(value)
         await ctx.complete(value)
 
-    assert len(book.start(twice).wait(20)) == len(value)
+    assert len(book.start(twice).wait()) == len(value)

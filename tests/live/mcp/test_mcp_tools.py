@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
+from deadlines import DEADLINE
 from mcp_types import CallToolResult, TextContent
 from processes import alive
 
@@ -81,10 +82,11 @@ def called(book, run_id, tools, *calls):
     """Make one call per turn, and return the tool messages that the model receives."""
     model = ScriptedModel([*calls, "done"])
     run = book.start(Agent("shop", model=model, tools=list(tools)), "go", run_id=run_id)
-    assert run.wait(50) == "done"
+    assert run.wait(DEADLINE) == "done"
     return [message for message in model.received()[-1].messages if message.role == "tool"]
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("card", ["slow", "crash", "none"])
 def test_an_error_that_names_a_timeout_or_masks_its_cause_leaves_the_outcome_unknown(shop, tools, card):
     [told] = called(shop, f"unknown-{card}", [tools["charge"]], ToolCall("charge", {"card": card}))

@@ -144,7 +144,7 @@ def test_the_documented_agent_loop_resumes_after_a_kill_and_reads_a_follow_up(bo
         assert process.wait() == -9
     book.get("r").follow_up("Thanks.")
     book.register(assistant)
-    assert book.attach("r").wait(20) == "It may or may not have happened. Thanks."
+    assert book.attach("r").wait() == "It may or may not have happened. Thanks."
     assert (tmp_path / "done").read_text().split() == ["model", "search", "model", "refund", "model", "model"]
 
 

@@ -9,6 +9,6 @@ pytestmark = pytest.mark.live
 
 
 def test_book_is_open_on_the_sessions_server(book, request):
-    assert book.start(Agent("greeter", model=ScriptedModel(["hello"])), "hi").wait(20) == "hello"
+    assert book.start(Agent("greeter", model=ScriptedModel(["hello"])), "hi").wait() == "hello"
     assert book.settings.dir == request.getfixturevalue("agentbook_server").dir
     assert "_shared_server" not in request.fixturenames

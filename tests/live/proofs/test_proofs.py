@@ -10,6 +10,7 @@ from itertools import product
 
 import pytest
 from commands import run_agentbook
+from deadlines import DEADLINE
 from processes import environment, wait_until
 
 import agentbook
@@ -73,13 +74,13 @@ def onboarded(book):
     run.pending(20)
     run.answer("accept", "gladly", by="grace", reason="known to us")
     run.approve(run.pending(20)[0].subject, by="linus")
-    run.wait(20)
+    run.wait(DEADLINE)
     return run
 
 
 def finished(book, count=3, run_id="short"):
     run = book.start(short, count, run_id=run_id)
-    run.wait(20)
+    run.wait(DEADLINE)
     return run
 
 
@@ -90,6 +91,7 @@ def tampered(settings):
         yield book
 
 
+@pytest.mark.rule("proofs-cannot-be-forged")
 def test_each_kind_of_call_is_proved_and_stays_verifiable_after_a_purge(book):
     run = onboarded(book)
     proofs = [*map(run.prove, run.calls()), run.prove()]
@@ -125,6 +127,7 @@ def test_each_kind_of_call_is_proved_and_stays_verifiable_after_a_purge(book):
         run.prove()
 
 
+@pytest.mark.rule("proofs-disclose-one-call")
 def test_a_proof_discloses_no_other_call_and_each_leaf_has_its_own_salt(book):
     run = onboarded(book)
     values = {"check-ada": "clear-ada", "check-bob": "clear-bob", "register": "clear-zoe", "accept": "gladly"}
@@ -136,6 +139,7 @@ def test_a_proof_discloses_no_other_call_and_each_leaf_has_its_own_salt(book):
     assert len({proof.statement.salt for proof in proofs.values()}) == len(values)
 
 
+@pytest.mark.rule("proofs-cannot-be-forged")
 def test_the_arguments_of_a_step_are_verified_against_its_digest(book):
     run = onboarded(book)
     check, register = (
@@ -149,6 +153,7 @@ def test_the_arguments_of_a_step_are_verified_against_its_digest(book):
         assert raised.value.reason == "wrong_arguments"
 
 
+@pytest.mark.rule("proofs-disclose-one-call")
 def test_an_approval_does_not_quote_the_call_that_it_may_repeat(book):
     @tool(replay="unsafe")
     def wire(to: str) -> str:
@@ -160,7 +165,7 @@ def test_an_approval_does_not_quote_the_call_that_it_may_repeat(book):
     (approval,) = run.pending(20)
     assert "first-payee" in approval.prompt
     run.deny(approval.subject)
-    run.wait(20)
+    run.wait()
     proof = run.prove(next(call for call in run.calls() if call.kind == "question"))
     assert proof.statement.status == "denied"
     assert b"first-payee" not in InclusionProof.decode(proof.data).leaf
@@ -180,10 +185,10 @@ def test_a_proof_says_that_an_outcome_was_resolved_or_compensated(book):
 
     run = book.start(trip)
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait()
     run.resolve(halted.value.halt.subject, value="paid", by="grace")
     with pytest.raises(SagaAborted):
-        run.wait(20)
+        run.wait()
     paid, hotel, end = (run.prove(call).statement for call in ("pay", "hotel", None))
     assert (paid.output, paid.resolved_by, paid.compensated, hotel.compensated) == ("paid", "grace", False, True)
     assert (end.status, "no flight" in end.error) == (run.status, True)
@@ -197,7 +202,7 @@ def test_a_large_value_is_in_its_proof_and_a_huge_one_is_a_digest(book, monkeypa
 
     monkeypatch.setattr(statements, "MAX_BYTES", 1_000_000)
     run = book.start(scan)
-    run.wait(20)
+    run.wait()
     assert run.prove("large").statement.output == "x" * 300_000
     for huge in (run.prove("huge").statement, run.prove().statement):
         assert (huge.output, huge.output_sha256) == (None, agentbook.codec.digest("y" * 600_000))
@@ -282,6 +287,7 @@ def edit(records):
     records[4] = records[4].replace(b"clear-1", b"match-1")
 
 
+@pytest.mark.rule("a-seal-reveals-changes")
 @pytest.mark.parametrize(
     ("change", "word", "index"),
     [

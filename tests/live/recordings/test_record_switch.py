@@ -9,6 +9,7 @@ from datetime import date
 import nbformat
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from providers.script import Answer, Call
 from providers.server import ModelServer
 from pydantic_ai import PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
@@ -38,7 +39,7 @@ def _live_again(monkeypatch):
 
 def asked(book, run_id):
     agent = Agent("clerk", model="openai:gpt-6.1-terra", tools=[search])
-    return book.start(agent, "who ordered?", run_id=run_id).wait(40)
+    return book.start(agent, "who ordered?", run_id=run_id).wait(DEADLINE)
 
 
 def test_live_replies_are_replayed_without_a_key_or_network(book, tmp_path, monkeypatch):
@@ -60,7 +61,7 @@ def test_live_replies_are_replayed_without_a_key_or_network(book, tmp_path, monk
     assert "model (recorded)" in str(book.get("again").timeline)
     assert book.status()["models"] == said.description
     scripted = Agent("other", model=ScriptedModel(["as written"]))
-    assert book.start(scripted, "hi").wait(20) == "as written"
+    assert book.start(scripted, "hi").wait() == "as written"
 
 
 class Echo:
@@ -78,7 +79,7 @@ def told(book, monkeypatch, secret, run_id, model):
     with agentbook.open(settings=replace(book.settings, secrets=("TOKEN",))) as own:
         clerk = Agent("clerk", model=model, instructions=f"The token is {secret}.")
         run = own.start(clerk, f"say {secret}", run_id=run_id)
-        return run.wait(20), run.export(book.settings.dir / f"{run_id}.jsonl")
+        return run.wait(DEADLINE), run.export(book.settings.dir / f"{run_id}.jsonl")
 
 
 def test_secrets_are_redacted_in_a_recording_and_match_any_value(book, tmp_path, monkeypatch):
@@ -107,6 +108,7 @@ def test_a_missing_or_corrupt_recording_raises_with_advice(tmp_path, monkeypatch
         agentbook.record(damaged)
 
 
+@pytest.mark.rule("a-recording-answers-only-its-request")
 def test_forced_recorded_mode_calls_no_provider_without_a_recording(book, provider, monkeypatch):
     monkeypatch.setenv("AGENTBOOK_MODELS", "recorded")
     with pytest.raises(ConfigError, match="no recording is selected"):
@@ -143,7 +145,7 @@ def ledger(book, tmp_path):
     """The calls made since a run of `shop` was recorded. The recording now supplies the results of `pay`."""
     ledger = tmp_path / "ledger"
     agentbook.record(tmp_path / "shop.jsonl", tools=["pay"])
-    assert book.start(shop(ledger), "buy").wait(20) == "2030-01-01, then declined"
+    assert book.start(shop(ledger), "buy").wait(DEADLINE) == "2030-01-01, then declined"
     ledger.write_text("")
     said = agentbook.record(tmp_path / "shop.jsonl", recorded=True, tools=["pay"]).description
     assert said.endswith("tools from the recording: pay · tools that run: look")
@@ -154,13 +156,14 @@ def test_the_recording_answers_for_the_named_tools_only_in_a_child_process_too(b
     book.unregister(agent := shop(ledger))
     with crashlab.holder(agent, start="again", input="buy", fault="after_model@1") as child:
         assert child.wait() == -9
-    assert book.start(agent, "buy", run_id="again").wait(20) == "2030-01-01, then declined"
+    assert book.start(agent, "buy", run_id="again").wait() == "2030-01-01, then declined"
     assert ledger.read_text() == "look "
 
 
+@pytest.mark.rule("every-call-passes-the-gate")
 def test_replayed_tool_results_are_not_compensated(book, ledger):
     with pytest.raises(SagaAborted, match="declined"):
-        book.start(shop(ledger), "buy", saga=True).wait(20)
+        book.start(shop(ledger), "buy", saga=True).wait()
     assert ledger.read_text() == "look "
 
 
@@ -178,13 +181,13 @@ def test_a_tool_that_the_recording_answers_for_still_needs_its_approval(book, tm
         run = book.start(agent, "pay")
         assert len(run.pending(20)) == 1
         run.approve(f"{run.id}.agent.0.1")
-        assert run.wait(20) == "paid"
+        assert run.wait() == "paid"
     assert ran == ["pay"]
 
 
 def test_a_tool_does_not_run_because_its_call_is_not_recorded_or_its_name_misspelt(book, ledger, tmp_path):
     with pytest.raises(RunHalted, match="NotRecorded"):
-        book.start(shop(ledger), "sell").wait(20)
+        book.start(shop(ledger), "sell").wait()
     assert ledger.read_text() == ""
     with pytest.raises(ConfigError, match=r"no tool pya.*look, pay"):
         agentbook.record(tmp_path / "shop.jsonl", recorded=True, tools=["pya"])
@@ -205,7 +208,6 @@ clerk = Agent("clerk", model="openai:gpt-6.1-terra", tools=[search])
 '''
 
 
-@pytest.mark.timeout(180)
 def test_a_folder_of_notebooks_runs_without_keys_and_one_whose_prompt_has_changed_fails(book, provider, tmp_path):
     provider.say(Answer("", (Call("search", {"query": "ada"}),)), Answer("Ada did."))
     agentbook.record(tmp_path / "answers.jsonl")

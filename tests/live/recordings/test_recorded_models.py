@@ -4,6 +4,7 @@ from contextlib import suppress
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from pydantic_ai.models.test import TestModel
 
 import agentbook
@@ -54,7 +55,7 @@ def recording(agentbook_server, tmp_path_factory):
     )
     with agentbook.open(dir=agentbook_server.dir, durability="process", namespace="recording") as book:
         run = book.start(desk(model, clerk), "refund ada", run_id="first")
-        assert run.wait(20) == f"Refunded: {run.journal()[0].book}.first.agent.2.1"
+        assert run.wait(DEADLINE) == f"Refunded: {run.journal()[0].book}.first.agent.2.1"
         return run.export(tmp_path_factory.mktemp("recording") / "first.jsonl")
 
 
@@ -75,7 +76,7 @@ def key_in(recording):
 
 def test_a_recorded_run_replays_under_another_id(book, recording):
     run = replayed(book, recording)
-    assert run.wait(20) == f"Refunded: {run.journal()[0].book}.second.agent.2.1", "the keys it names are this run's"
+    assert run.wait() == f"Refunded: {run.journal()[0].book}.second.agent.2.1", "the keys it names are this run's"
     of_root = [record for record in run.journal() if record.kind in ("model", "tool.result")]
     filed = [record.output for record in of_root if record.kind == "tool.result" and record.position in (1, 2)]
     assert {"Filed as 1.", "Filed as 2."} <= {each for each in filed if isinstance(each, str)}
@@ -89,6 +90,7 @@ def test_an_exported_run_holds_its_sub_agents(recording):
     assert {child.output() for child in run.below.values()} == {"Filed as 1.", "Filed as 2."}
 
 
+@pytest.mark.rule("a-recording-answers-only-its-request")
 def test_a_changed_request_is_rejected_with_a_diff(book, recording):
     @tool(replay="safe", name="search")
     async def renamed(query: str) -> list[str]:
@@ -96,7 +98,7 @@ def test_a_changed_request_is_rejected_with_a_diff(book, recording):
         return []
 
     with pytest.raises(RunHalted) as halted:
-        replayed(book, recording, instructions="Be brief.\nBe kind.", tools=(renamed, refund)).wait(20)
+        replayed(book, recording, instructions="Be brief.\nBe kind.", tools=(renamed, refund)).wait()
     told = str(halted.value)
     assert "the instructions:\n    + Be kind." in told
     assert "tool search:" in told
@@ -106,6 +108,7 @@ def test_a_changed_request_is_rejected_with_a_diff(book, recording):
     assert "To record again" in told
 
 
+@pytest.mark.rule("a-recording-answers-only-its-request")
 def test_a_changed_tool_result_is_shown_in_the_diff(book, recording):
     @tool(replay="safe", name="search")
     async def other(query: str) -> list[str]:
@@ -113,7 +116,7 @@ def test_a_changed_tool_result_is_shown_in_the_diff(book, recording):
         return [f"{query}-1", "another"]
 
     with pytest.raises(RunHalted) as halted:
-        replayed(book, recording, tools=(other, refund)).wait(20)
+        replayed(book, recording, tools=(other, refund)).wait()
     told = str(halted.value)
     assert "(the result of search):" in told
     assert '-   "ada-2"' in told
@@ -153,7 +156,7 @@ def test_a_run_without_a_model_is_no_recording(book):
         return given
 
     run = book.start(nothing, 1, run_id="plain")
-    run.wait(20)
+    run.wait()
     with pytest.raises(ConfigError, match="run plain contains no model reply"):
         RecordedModel(run)
 
@@ -164,7 +167,7 @@ def test_instructions_are_recorded_once_and_again_where_they_change(book):
 
     agent = Agent("long", model=model(), instructions="Be brief." * 100, tools=[search])
     run = book.start(agent, "go", run_id="once")
-    run.wait(20)
+    run.wait()
     told = ["Be brief." in str(record.sent) for record in run.journal() if record.kind == "model"]
     assert told == [True, False, False]
 
@@ -176,7 +179,7 @@ def test_a_result_that_names_a_key_of_the_run_is_no_change(book, recording):
         return {"refunded": "nothing", "key": call.key}
 
     with pytest.raises(RunHalted) as halted:
-        replayed(book, recording, tools=(search, other)).wait(20)
+        replayed(book, recording, tools=(search, other)).wait()
     told = str(halted.value)
     assert '"refunded": "nothing"' in told
     assert "key" not in told
@@ -238,7 +241,7 @@ def charged(first, second, replay="safe"):
 
 def test_a_golden_run_of_a_workflow_says_which_step_is_new(book, tmp_path):
     run = book.start(charged("invoice", "charge"), "Ada", run_id="order")
-    assert run.wait(20) == "ada"
+    assert run.wait() == "ada"
     golden = run.export(tmp_path / "order.jsonl")
     assert_replays(golden, charged("invoice", "charge"))
     with pytest.raises(AssertionError, match=r"recorded:  nothing more before the end.*\n  attempted: a call"):
@@ -267,7 +270,7 @@ def publishing(instructions, ending):
 def test_the_agents_below_a_workflow_are_compared_however_it_ended(book, ending):
     run = book.start(publishing("Be strict.", ending), "A draft.")
     with suppress(AgentbookError):
-        run.wait(20, until="pause")
+        run.wait(until="pause")
     assert_replays(run, publishing("Be strict.", ending))
     assert_replays(run, publishing("Be kind.", ending), strict=False)
     with pytest.raises(AssertionError, match="Be kind"):
@@ -305,10 +308,10 @@ def test_the_run_of_a_pydantic_ai_agent_is_a_recording_too(book):
     theirs = pydantic_ai.Agent(TestModel(custom_output_text="Two orders."), name="theirs")
     theirs.tool_plain(name="search")(search_plainly)
     first = book.start(theirs, "Find them.")
-    first.wait(20)
+    first.wait()
     assert [[message.role for message in each.request.messages] for each in recorded_in(first)] == [
         ["user"], ["user", "assistant", "tool"],
     ]  # fmt: skip
     again = book.start(Agent("ours", model=RecordedModel(first, strict=False), tools=[search]), "Find them.")
-    assert again.wait(20) == "Two orders."
+    assert again.wait() == "Two orders."
     assert [(call.kind, call.input) for call in again.calls()] == [(call.kind, call.input) for call in first.calls()]

@@ -60,7 +60,7 @@ def test_invalid_answer_is_rejected_and_the_run_keeps_waiting(book, name, wrong,
         run.answer(name, wrong)
     assert run.inputs() == []
     run.answer(name, right)
-    assert run.wait(20) == comes
+    assert run.wait() == comes
 
 
 def test_unknown_question_is_rejected_with_the_open_questions(book):
@@ -68,7 +68,7 @@ def test_unknown_question_is_rejected_with_the_open_questions(book):
     with pytest.raises(UsageError, match=r"'color'.*colour"):
         run.answer("color", "blue")
     run.answer("colour", "blue")
-    assert run.wait(20) == "blue"
+    assert run.wait() == "blue"
 
 
 @pytest.mark.parametrize("read", [False, True], ids=["before it is read", "after the run has ended"])
@@ -79,7 +79,7 @@ def test_first_answer_wins_and_repeating_it_is_allowed(new_book, read):
         book.service.call(book.engine.stop)
     first = run.answer("pay", True, by="ada")
     if read:
-        assert run.wait(20) is True
+        assert run.wait() is True
     assert run.answer("pay", True).request_id == first.request_id
     for other in (False, 1):
         with raises_reason(
@@ -103,7 +103,7 @@ def test_show_prints_a_working_answer_command(book):
     command = shlex.split(shown.partition("To answer: agentbook ")[2])[:4]
     assert command == ["answer", "r", "colour", "VALUE"]
     assert "is answered: 'light blue'" in cli(book, *command[:-1], "light blue")
-    assert run.wait(20) == "light blue"
+    assert run.wait() == "light blue"
 
 
 def test_cli_parses_an_answer_as_json_unless_a_string_is_expected(book):
@@ -111,7 +111,7 @@ def test_cli_parses_an_answer_as_json_unless_a_string_is_expected(book):
     for name, value, comes in said:
         run = asking(book, name, name)
         cli(book, "answer", name, name, value)
-        assert run.wait(20) == comes
+        assert run.wait() == comes
     asking(book, "pay", "wrong")
     refused = cli(book, "answer", "wrong", "pay", "maybe", code=1)
     assert '"maybe" is not of type "boolean". Expected: boolean' in refused
@@ -125,7 +125,7 @@ def test_answering_shows_the_next_question(book):
 
     run = book.start(form, run_id="r")
     with pytest.raises(RunWaiting, match="Which colour"):
-        run.wait(20, until="pause")
+        run.wait(until="pause")
     assert "asks next: Which size?\n    agentbook answer r size VALUE" in cli(book, "answer", "r", "colour", "red")
     run.answer("size", 9)
     assert [each.prompt for each in run.pending(20)] == ["Which day?"]

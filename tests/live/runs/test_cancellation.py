@@ -4,6 +4,7 @@ import asyncio
 import threading
 
 import pytest
+from deadlines import DEADLINE
 from handler_runs import snapshot, timers
 from processes import wait_until
 
@@ -24,6 +25,7 @@ async def never(ctx):
     await ctx.complete("begun")
 
 
+@pytest.mark.rule("late-results-are-kept")
 def test_cancellation_interrupts_the_holder_and_records_its_calls(book):
     started = threading.Event()
 
@@ -38,10 +40,10 @@ def test_cancellation_interrupts_the_holder_and_records_its_calls(book):
 
     calls = [ToolCall("pay"), ToolCall("look")]
     run = book.start(Agent("payer", model=ScriptedModel([calls]), tools=[pay, look]), run_id="r")
-    assert started.wait(10)
+    assert started.wait(DEADLINE)
     run.cancel("enough")
     with pytest.raises(RunCancelledError, match="enough"):
-        run.wait(20)
+        run.wait()
     wait_until(lambda: sum(record.kind == "tool.result" for record in run.journal()) == 2)
     results = {record.position: record for record in run.journal() if record.kind == "tool.result"}
     assert results[1].interrupted.cause == "cancelled"
@@ -66,10 +68,10 @@ def test_a_handler_that_ignores_cancellation_runs_to_its_end_and_its_events_are_
             ended.set()
 
     run = book.start(deaf)
-    assert started.wait(10)
+    assert started.wait(DEADLINE)
     run.cancel()
     gate.set()
-    assert ended.wait(20)
+    assert ended.wait(DEADLINE)
     assert run.status == "cancelled"
 
 
@@ -88,7 +90,7 @@ def test_heartbeat_detects_a_missed_cancellation_notice(new_book):
             raise
 
     run = book.start(beats, run_id="r")
-    assert started.wait(10)
+    assert started.wait(DEADLINE)
     for holder in list(book.worker._executions):
         holder.cancel = lambda: None  # the announcement is lost
     run.cancel()
@@ -99,7 +101,7 @@ def test_heartbeat_detects_a_missed_cancellation_notice(new_book):
 
 def test_cancelling_a_run_that_has_ended_changes_nothing(book):
     run = book.start(never)
-    run.wait(20)
+    run.wait()
     run.cancel()
     assert run.status == "completed"
 
@@ -130,15 +132,15 @@ def starting(book):
         await ctx.complete()
 
     other = book.start(fills)
-    assert begun.wait(10)
-    return book.start(never, run_id="r"), lambda: (gate.set(), other.wait(20))
+    assert begun.wait(DEADLINE)
+    return book.start(never, run_id="r"), lambda: (gate.set(), other.wait(DEADLINE))
 
 
 def running(book):
     started, cut = threading.Event(), threading.Event()
     run = book.start(cut_off("works", started, cut), run_id="r")
-    assert started.wait(10)
-    return run, lambda: cut.wait(10)
+    assert started.wait(DEADLINE)
+    return run, lambda: cut.wait(DEADLINE)
 
 
 def waiting(book):
@@ -173,13 +175,13 @@ def test_cancellation_is_immediate_in_every_state(new_book, state):
     assert run.status == "cancelled"
     ended()
     with pytest.raises(RunCancelledError, match="enough"):
-        run.wait(20)
+        run.wait()
     wait_until(lambda: book.status()["holding"] == [])
     assert called == []
     assert run.status == "cancelled"
     assert snapshot(run).step.status == "cancelled"
     # Another run finds the slot free.
-    assert book.start(never, run_id="next").wait(20) == "begun"
+    assert book.start(never, run_id="next").wait() == "begun"
 
 
 def test_first_end_and_its_reason_are_kept(book):
@@ -187,7 +189,7 @@ def test_first_end_and_its_reason_are_kept(book):
     run.cancel("first")
     run.cancel("second")
     with pytest.raises(RunCancelledError, match="first"):
-        run.wait(20)
+        run.wait()
 
 
 def test_cancelled_run_cannot_be_resumed_or_retried(book):
@@ -215,11 +217,11 @@ def test_holder_stops_at_its_heartbeat_if_the_notice_is_lost(book, journaled):
             raise
 
     run = book.start(works, run_id="r")
-    assert started.wait(10)
+    assert started.wait(DEADLINE)
     for holder in list(book.worker._executions):
         holder.cancel = lambda: None  # the announcement is lost
     run.cancel()
-    assert cut.wait(5), "the ack wait is one second: its heartbeats come faster"
+    assert cut.wait(DEADLINE), "the ack wait is one second: its heartbeats come faster"
 
 
 def test_sync_tool_finishes_after_cancellation_and_its_result_is_not_recorded(book):
@@ -228,16 +230,16 @@ def test_sync_tool_finishes_after_cancellation_and_its_result_is_not_recorded(bo
     @tool(replay="unsafe")
     def pay():
         started.set()
-        gate.wait(20)
+        gate.wait(DEADLINE)
         ended.set()
         return "paid"
 
     run = book.start(Agent("payer", model=ScriptedModel([[ToolCall("pay")]]), tools=[pay]), run_id="r")
-    assert started.wait(10)
+    assert started.wait(DEADLINE)
     run.cancel()
     wait_until(lambda: any(record.kind == "tool.result" for record in run.journal()))
     gate.set()
-    assert ended.wait(10)
+    assert ended.wait(DEADLINE)
     wait_until(lambda: book.status()["holding"] == [])
     results = [record for record in run.journal() if record.kind == "tool.result"]
     assert [result.interrupted.cause for result in results] == ["cancelled"]
@@ -251,7 +253,7 @@ def test_a_cancellation_before_the_first_call_leaves_nothing_open(book):
         await asyncio.sleep(60)
 
     run = book.start(Agent("thinks", model=model), run_id="r")
-    assert started.wait(10)
+    assert started.wait(DEADLINE)
     run.cancel()
     wait_until(lambda: book.status()["holding"] == [])
     assert [record.kind for record in run.journal()] == ["claim"]
@@ -274,7 +276,7 @@ def test_a_handler_that_catches_its_cancellation_can_store_nothing_more(book):
                     refused.append(ctx.cancelled)
 
     run = book.start(tidies, run_id="r")
-    assert started.wait(10)
+    assert started.wait(DEADLINE)
     run.cancel()
     wait_until(lambda: len(refused) == 4)
     assert refused == [True] * 4
@@ -292,5 +294,5 @@ def test_late_task_of_a_cancelled_run_is_not_executed(new_book):
     assert book.service.call(book.connection.count, TASKS, tasks) == 1
     ended()
     wait_until(lambda: book.service.call(book.connection.count, TASKS, tasks) == 0)
-    assert book.start(never, run_id="next").wait(20) == "begun"
+    assert book.start(never, run_id="next").wait() == "begun"
     assert called == ["next"]

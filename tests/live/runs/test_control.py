@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from deadlines import DEADLINE
 from engine_driver import Holder, a_run, ends, eventually, newest_task, reached, serving, tasks_of
 from reasons import raises_reason
 
@@ -53,7 +54,7 @@ async def test_cancel_is_terminal_at_once_announced_and_published(connection):
     cancelled = await cancel(connection, "r", "changed my mind")
     assert (cancelled.snapshot.status, cancelled.snapshot.final.reason) == ("cancelled", "changed my mind")
     assert cancelled.snapshot.final.at is not None
-    assert b"changed my mind" in await asyncio.wait_for(heard, 5)
+    assert b"changed my mind" in await asyncio.wait_for(heard, DEADLINE)
     assert await ends(connection, "r") == ["run.cancelled"]
     await listening.close()
 
@@ -80,6 +81,7 @@ async def test_cancelling_twice_or_after_the_end_keeps_the_first_end(connection)
     assert await ends(connection, "r") == ["run.cancelled"]
 
 
+@pytest.mark.rule("an-event-is-accepted-once")
 async def test_one_of_five_concurrent_cancels_wins(connection):
     await start(connection, a_run())
     outcomes = await asyncio.gather(*(cancel(connection, "r", str(number)) for number in range(5)))

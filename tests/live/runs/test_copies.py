@@ -10,6 +10,7 @@ from contextlib import ExitStack, suppress
 from zipfile import ZipFile
 
 import pytest
+from deadlines import DEADLINE
 from nats_servers import Cluster, NatsServer
 from processes import wait_until
 from typer.testing import CliRunner
@@ -72,7 +73,7 @@ def command(*words):
 
 def waiting(book, run_id, seconds=0, what=order):
     with pytest.raises(RunWaiting):
-        book.start(what, seconds, run_id=run_id).wait(30, until="pause")
+        book.start(what, seconds, run_id=run_id).wait(DEADLINE, until="pause")
 
 
 def queued(book, run_id):
@@ -167,18 +168,18 @@ def test_unfinished_runs_of_a_copy_are_suspended_until_resumed(opened, caplog):
     copy.get("asks").answer("ok", True)
     for run in (copy.start(order, 0, run_id="asks"), copy.attach("sleeps"), copy.attach("queued", force=True)):
         with pytest.raises(RunHalted, match="may repeat work"):
-            run.wait(30)
+            run.wait()
         assert run.status == "halted"
         assert "a copy made on" in run.timeline.head.headline
     with pytest.raises(RunHalted, match="%resume cell"):
         asyncio.run(enter(copy))
-    assert copy.start(order, 2, run_id="new").wait(30)  # by then the older sleep is over too
+    assert copy.start(order, 2, run_id="new").wait(DEADLINE)  # by then the older sleep is over too
     assert keys() == {"new": id_of(other)} != {"new": old}
     assert [each.kind for each in copy.pending()] == ["suspended"] * 4
 
     assert {copy.get(each.run).resume() for each in copy.pending()} == {"released"}
     asyncio.run(enter(opened("two")))  # it is not suspended a second time
-    assert all(copy.get(run).wait(30) and copy.get(run).check() for run in ("asks", "sleeps", "queued"))
+    assert all(copy.get(run).wait(DEADLINE) and copy.get(run).check() for run in ("asks", "sleeps", "queued"))
     assert keys() == {"new": id_of(copy), "asks": old, "sleeps": old, "queued": old}
 
 
@@ -228,7 +229,7 @@ def test_folder_moved_while_its_server_runs_keeps_its_id(opened, tmp_path):
     moved = opened("two")
     run = moved.start(order, 0, run_id="asks")
     run.answer("ok", True)
-    assert run.wait(30)
+    assert run.wait(DEADLINE)
     assert keys() == {"asks": old} == {"asks": id_of(moved)}
     assert not (tmp_path / "one").exists()
 
@@ -289,7 +290,7 @@ def test_backup_of_active_runs_is_crash_consistent(opened, tmp_path, monkeypatch
     command("resume", "--all", "--reason", "suspended", "--dir", "one")
     book = opened("one")
     book.register(busy, helper)
-    assert [book.get(run.id).wait(30) for run in runs] == ["over"] * 6
+    assert [book.get(run.id).wait() for run in runs] == ["over"] * 6
     assert all(book.get(run.id).check() for run in runs)
     assert id_of(book) != old
 
@@ -395,7 +396,7 @@ def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatc
             assert len(moved.service.call(moved.connection.info, base)["cluster"]["replicas"]) == 2
         moved.register(order, payer)
         moved.get("asks").answer("ok", True)
-        assert all(moved.get(run).wait(40) and moved.get(run).check() for run in ("asks", "sleeps", "queued"))
+        assert all(moved.get(run).wait(DEADLINE) and moved.get(run).check() for run in ("asks", "sleeps", "queued"))
         assert [each.content for each in moved.get("queued").inputs()] == ["one", "two"]
     assert keys() == {"asks": old, "sleeps": old, "queued": old}
     assert ["was moved to" in each.cause for each in left.pending()] == [True] * 3

@@ -45,7 +45,7 @@ def test_each_question_takes_the_oldest_valid_answer_once(new_book, replay_waits
     assert vote(run, 1, "a").state == "placed"
     assert [item.state for item in run.chat.queue if item.unread] == ["refused"]
     run.answer("vote·3", 3)
-    assert run.wait(20) == [1, 2, 3]
+    assert run.wait() == [1, 2, 3]
 
 
 def test_an_open_question_refuses_an_invalid_answer_at_once_and_stays_open(book):
@@ -56,7 +56,7 @@ def test_an_open_question_refuses_an_invalid_answer_at_once_and_stays_open(book)
         vote(run, "one", "a")
     assert (refused.value.reason, states(run)["a"]) == ("wrong_answer", "refused")
     assert vote(run, 1, "b").state in ("placed", "done")
-    assert run.wait(20) == [1]
+    assert run.wait() == [1]
 
 
 def test_what_cannot_be_kept_is_rejected_and_what_is_never_asked_is_unanswered(book):
@@ -73,7 +73,7 @@ def test_what_cannot_be_kept_is_rejected_and_what_is_never_asked_is_unanswered(b
     with pytest.raises(ConfigError):
         run.steer("forged", request_id="early:b")
     run.answer("go", None)
-    assert kept.wait(20).state == vote(run, 1, "a").state == "unanswered"
+    assert kept.wait().state == vote(run, 1, "a").state == "unanswered"
     with pytest.raises(RunEnded):
         vote(run, 1, "b")
 
@@ -97,7 +97,7 @@ def test_an_answer_after_a_timeout_is_kept_and_beats_the_next_timeout(book):
         pass
     run.answer("paid", payment, early=True)
     run.answer("go", None)
-    assert run.wait(20) == payment
+    assert run.wait() == payment
 
 
 def test_senders_that_race_the_questions_and_each_other_lose_and_repeat_nothing(book):
@@ -106,7 +106,7 @@ def test_senders_that_race_the_questions_and_each_other_lose_and_repeat_nothing(
         for run in runs:
             run.answer("go", None)
             list(pool.map(lambda n, run=run: vote(run, n // 2, f"e{n // 2}"), range(12)))
-    assert [sorted(run.wait(20)) for run in runs] == [list(range(6))] * 3
+    assert [sorted(run.wait()) for run in runs] == [list(range(6))] * 3
 
 
 @pytest.mark.parametrize(("state", "link"), [("queued", None), ("claimed", "answer:go")])
@@ -116,7 +116,7 @@ def test_the_engine_delivers_for_a_sender_that_crashed(book, state, link):
         run=run.id, step="main", request_id="early:a", mode="early", question="go", state=state, link=link, at="2026"
     )
     book.service.call(inputs.create, book.connection, left)
-    assert run.wait(20) == []
+    assert run.wait() == []
 
 
 @pytest.mark.anyio

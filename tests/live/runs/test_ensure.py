@@ -60,6 +60,7 @@ async def halted(connection, engine):
     return holder
 
 
+@pytest.mark.rule("a-task-is-dispatched-once")
 async def test_ensure_is_idempotent(connection):
     run, _ = await start(connection, a_run())
     sent = await stored(connection, TASKS)
@@ -117,6 +118,7 @@ async def test_interrupted_resume_or_retry_is_finished_by_the_next_caller(connec
     assert await stored(connection, TASKS) == sent + 1
 
 
+@pytest.mark.rule("an-event-is-accepted-once")
 @pytest.mark.parametrize(
     ("action", "tasks", "end"),
     [("continue", [1, 2], []), ("complete", [1], ["run.completed"]), ("fail", [1], ["run.failed"]),

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from compose_runs import Dies, dies_at
+from deadlines import DEADLINE
 from live.journal_steps import Step, outcome
 
 from agentbook import failpoints
@@ -92,6 +93,7 @@ async def test_each_mode_is_placed_where_it_is_requested(talk):
     assert (await talk.recorded(), journal.position) == (["s", "f"], 0)
 
 
+@pytest.mark.rule("messages-are-read-once")
 async def test_replay_receives_only_the_inputs_recorded_at_its_position(talk):
     await talk.says("first")
     journal, placement = await talk.holder()
@@ -141,6 +143,7 @@ async def test_input_of_an_earlier_turn_is_not_placed_again(talk):
     assert await talk.recorded() == ["first", "second"]
 
 
+@pytest.mark.rule("messages-are-read-once")
 @pytest.mark.parametrize("attempt", [1, 2])
 @pytest.mark.parametrize(
     ("failpoint", "nth", "left"),
@@ -217,6 +220,7 @@ async def test_input_claimed_by_a_fenced_holder_counts_as_unread(talk):
     assert await queued(talk.connection, talk.run, "agent", ["steer"]) == [("steer", "a")]
 
 
+@pytest.mark.rule("messages-are-read-once")
 async def test_input_withdrawn_between_read_and_claim_is_not_placed(talk, monkeypatch):
     await talk.says("a", "b")
     journal, placement = await talk.holder()
@@ -232,6 +236,7 @@ async def test_input_withdrawn_between_read_and_claim_is_not_placed(talk, monkey
     assert await talk.states() == {"a": "withdrawn", "b": "placed"}
 
 
+@pytest.mark.rule("messages-are-read-once")
 async def test_input_claimed_by_a_fenced_holder_between_read_and_claim_is_placed(talk, monkeypatch):
     """The fenced holder claims the next input and cannot record it, so the successor must place it."""
     await talk.says("a", "b")
@@ -292,7 +297,7 @@ async def test_cancelled_placement_happens_once(talk, monkeypatch, nth):
         for name in ("publish", "publish_decided"):
             patched.setattr(kind, name, slow(getattr(kind, name)))
         placing = asyncio.create_task(placement.place("steer", journal.position))
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE):
             await cut.wait()
         placing.cancel()
         await asyncio.gather(placing, return_exceptions=True)

@@ -10,6 +10,7 @@ import threading
 import time
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 from reasons import raises_reason
 
@@ -60,14 +61,15 @@ def states(run):
     return {each.request_id: each.state for each in run.inputs()}
 
 
+@pytest.mark.rule("messages-have-an-order")
 def test_steer_joins_after_the_tool_calls_and_follow_up_after_the_final_answer(book):
     listener = Listener()
     run = book.start(listener.agent, "hi", run_id="r")
-    assert listener.began.wait(10)
+    assert listener.began.wait(DEADLINE)
     run.follow_up({"and": "then"}, request_id="f")
     run.steer("use staging", request_id="s")
     listener.gate.set()
-    assert run.wait(20) == "answer 2"
+    assert run.wait() == "answer 2"
     assert listener.told == [
         ["hi"],
         ["hi", "assistant", "tool", "use staging"],
@@ -81,14 +83,15 @@ def test_steer_joins_after_the_tool_calls_and_follow_up_after_the_final_answer(b
 def test_a_steer_during_three_tools_joins_after_all_their_results_and_in_order(book):
     listener = Listener(tools=3)
     run = book.start(listener.agent, "hi", run_id="r")
-    assert listener.began.wait(10)
+    assert listener.began.wait(DEADLINE)
     for number in range(5):
         run.steer(f"note {number}", request_id=f"z{9 - number}")
     listener.gate.set()
-    run.wait(20)
+    run.wait()
     assert listener.told[1] == ["hi", "assistant", "tool", "tool", "tool", *(f"note {number}" for number in range(5))]
 
 
+@pytest.mark.rule("messages-are-read-once")
 def test_repeated_request_id_returns_the_original_input(book):
     listener = Listener()
     run = book.start(listener.agent, "hi", run_id="r")
@@ -99,7 +102,7 @@ def test_repeated_request_id_returns_the_original_input(book):
     assert told[0].filename == __file__
     assert (again.content, again.mode) == (first.content, first.mode) == ("one", "steer")
     listener.gate.set()
-    run.wait(20)
+    run.wait()
     assert sum("one" in told for told in listener.told[-1:]) == 1
 
 
@@ -117,12 +120,12 @@ def test_input_has_a_defined_outcome_in_every_run_state(book):
     waiting = book.start(waits, run_id="waiting")
     wait_until(lambda: waiting.status == "waiting")
     waiting.steer("wake up")
-    assert waiting.wait(20) == ["wake up"]
-    assert listener.began.wait(10)
+    assert waiting.wait() == ["wake up"]
+    assert listener.began.wait(DEADLINE)
     running.steer("too late", request_id="b")
     running.cancel()
     with pytest.raises(RunCancelledError):
-        running.wait(20)
+        running.wait()
     wait_until(lambda: states(running)["b"] == "unanswered")
     for ended in (waiting, running):
         with pytest.raises(RunEnded, match="no more inputs"):
@@ -142,7 +145,7 @@ def test_input_is_read_after_a_halt_but_never_during_a_rollback(book):
 
     def undo():
         undoing.set()
-        assert go.wait(20)
+        assert go.wait(DEADLINE)
 
     @tool(replay="unsafe", compensate=undo)
     async def reserve() -> str:
@@ -156,27 +159,27 @@ def test_input_is_read_after_a_halt_but_never_during_a_rollback(book):
     wait_until(lambda: halted.status == "halted")
     assert halted.steer("a", request_id="a").state == "queued"
     halted.resolve("h.agent.0.1", value="yes")
-    assert halted.wait(20) == "done"
+    assert halted.wait() == "done"
     wait_until(lambda: states(halted) == {"a": "done"})
 
     model = ScriptedModel([ToolCall("reserve"), ToolCall("fail"), "never"])
     back = book.start(Agent("b", model=model, tools=[reserve, fail]), run_id="b", saga=True)
-    assert undoing.wait(20)
+    assert undoing.wait(DEADLINE)
     assert back.status == "rolling_back"
     assert back.steer("a", request_id="a").state == "queued"
     go.set()
     with pytest.raises(SagaAborted):
-        back.wait(20)
+        back.wait()
     wait_until(lambda: states(back) == {"a": "unanswered"})
 
 
 def test_queued_inputs_become_unanswered_when_the_run_ends(book):
     listener = Listener()
     run = book.start(listener.agent, "hi", run_id="r")
-    assert listener.began.wait(10)
+    assert listener.began.wait(DEADLINE)
     inputs = [run.steer(number) for number in range(3)]
     run.cancel()
-    assert [each.wait(10).state for each in inputs] == ["unanswered"] * 3
+    assert [each.wait().state for each in inputs] == ["unanswered"] * 3
     listener.gate.set()
 
 
@@ -199,14 +202,14 @@ def test_invalid_input_is_rejected_before_any_write(book, given, error, said):
         book.service.call(inputs.submit, book.connection, "r", step, redactor=book.redactor, **arguments)
     assert run.inputs() == []
     listener.gate.set()
-    run.wait(20)
+    run.wait()
 
 
 def test_queued_inputs_are_limited_and_the_error_gives_the_numbers(new_book):
     book = new_book(max_queued_inputs=3)
     listener = Listener()
     run = book.start(listener.agent, "hi", run_id="r")
-    assert listener.began.wait(10)
+    assert listener.began.wait(DEADLINE)
     for number in range(3):
         run.steer(number, request_id=f"m{number}")
     with raises_reason(OperationRejected, "inputs_full"):
@@ -214,7 +217,7 @@ def test_queued_inputs_are_limited_and_the_error_gives_the_numbers(new_book):
     assert run.withdraw("m0")
     run.steer("one more", request_id="m3")
     listener.gate.set()
-    run.wait(20)
+    run.wait()
     assert listener.told[-1][-3:] == [1, 2, "one more"]
 
 
@@ -222,11 +225,11 @@ def test_large_input_is_read_in_full_and_redacted(book):
     book.redact("hunter2-hunter2", "PASSWORD")
     listener = Listener()
     run = book.start(listener.agent, "hi", run_id="r")
-    assert listener.began.wait(10)
+    assert listener.began.wait(DEADLINE)
     run.steer("x" * 600_000, request_id="large")
     run.steer("the password is hunter2-hunter2", request_id="secret")
     listener.gate.set()
-    run.wait(30)
+    run.wait()
     assert listener.told[-1][-2:] == ["x" * 600_000, "the password is «redacted: PASSWORD»"]
     assert run.inputs()[0].content == "x" * 600_000
 
@@ -234,17 +237,17 @@ def test_large_input_is_read_in_full_and_redacted(book):
 def test_sender_is_recorded(book):
     listener = Listener()
     run = book.start(listener.agent, "hi", run_id="r")
-    assert listener.began.wait(10)
+    assert listener.began.wait(DEADLINE)
     run.steer("trust me", by="a stranger", request_id="m")
     listener.gate.set()
-    run.wait(20)
+    run.wait()
     assert [record.by for record in run.journal() if record.kind == "input.placed"] == ["a stranger"]
 
 
 def test_settled_input_expires_after_seven_days_and_a_queued_one_never(book):
     listener = Listener()
     run = book.start(listener.agent, "hi", run_id="r")
-    assert listener.began.wait(10)
+    assert listener.began.wait(DEADLINE)
     run.steer("a", request_id="a")
 
     def ttl():
@@ -253,11 +256,12 @@ def test_settled_input_expires_after_seven_days_and_a_queued_one_never(book):
 
     assert ttl() is None
     listener.gate.set()
-    run.wait(20)
+    run.wait()
     wait_until(lambda: states(run)["a"] == "done")
     assert ttl() == "168h"
 
 
+@pytest.mark.rule("messages-are-read-once")
 def test_withdrawal_racing_a_placement_has_one_winner(new_book):
     """Never withdrawn and placed, never lost: 500 races on a fixed seed."""
     book, rng = new_book(), random.Random(8)
@@ -288,7 +292,7 @@ def test_withdrawal_racing_a_placement_has_one_winner(new_book):
 
     book.service.call(races)
     run.steer("end", request_id="end")
-    placed = [name for name in run.wait(50) if name != "end"]
+    placed = [name for name in run.wait() if name != "end"]
     assert len(placed) == len(set(placed))
     assert set(placed) == {name for name, taken in withdrawn.items() if not taken}
     assert 0 < len(placed) < 500, "the race was decided before it began"
@@ -296,6 +300,7 @@ def test_withdrawal_racing_a_placement_has_one_winner(new_book):
     wait_until(lambda: set(states(run).values()) == {"done", "withdrawn"})
 
 
+@pytest.mark.rule("messages-are-read-once")
 def test_input_arriving_as_the_turn_starts_to_wait_wakes_the_run(book):
     """The input arrives after the turn's last read and before the engine enters the wait."""
     committed, go = threading.Event(), threading.Event()
@@ -317,11 +322,11 @@ def test_input_arriving_as_the_turn_starts_to_wait_wakes_the_run(book):
         await ctx.continue_(until_input=True)
 
     run = book.start(waits, run_id="r")
-    assert committed.wait(10)
+    assert committed.wait(DEADLINE)
     run.follow_up("between")
     go.set()
     wait_until(lambda: run.status == "completed")
-    assert run.wait(20) == ["between"]
+    assert run.wait() == ["between"]
 
 
 def test_queued_input_prevents_the_wait_that_it_would_end(book):
@@ -345,7 +350,7 @@ def test_queued_input_prevents_the_wait_that_it_would_end(book):
     run = book.start(waits, run_id="r")
     run.follow_up("here")
     states_seen.set()
-    assert run.wait(20) == ["here"]
+    assert run.wait() == ["here"]
     assert refused == ["InputsQueued"]
 
 
@@ -370,7 +375,7 @@ def test_input_and_timer_wake_the_run_once(book):
             run.steer(number)
         except RunEnded:
             break
-    run.wait(30)
+    run.wait()
     assert len(woken) == 20
     assert {"input"} <= set(woken) <= {"input", "timer", None}
     assert run.check()
@@ -379,16 +384,16 @@ def test_input_and_timer_wake_the_run_once(book):
 def test_conversation_waits_after_each_answer_and_keeps_its_history(book):
     listener = Listener(rounds=0)
     run = book.start(listener.agent, "hi", run_id="r", conversation=True)
-    assert (run.wait(20), run.status) == ("answer 0", "waiting")
+    assert (run.wait(), run.status) == ("answer 0", "waiting")
     run.follow_up("and?")
-    assert run.wait(20) == "answer 1"
+    assert run.wait() == "answer 1"
     run.steer("one more")
-    assert run.wait(20) == "answer 2"
+    assert run.wait() == "answer 2"
     assert listener.told[-1] == ["hi", "assistant", "and?", "assistant", "one more"]
     wait_until(lambda: book.status()["holding"] == [])
     run.cancel("enough")
     with pytest.raises(RunCancelledError):
-        run.wait(5)
+        run.wait()
 
 
 @pytest.mark.anyio
@@ -408,7 +413,7 @@ def test_settling_an_ended_run_is_idempotent(book):
     run = book.start(listener.agent, "hi", run_id="r")
     run.steer("a", request_id="a")
     listener.gate.set()
-    run.wait(20)
+    run.wait()
     wait_until(lambda: states(run)["a"] == "done")
 
     async def twice():
@@ -440,7 +445,7 @@ CLIENT = textwrap.dedent("""
 def test_another_process_with_plain_nats_steers_a_running_agent(book):
     listener = Listener()
     run = book.start(listener.agent, "hi", run_id="r")
-    assert listener.began.wait(10)
+    assert listener.began.wait(DEADLINE)
     target = book.target
     command = [sys.executable, "-c", CLIENT, target.url, target.user, target.password, book.settings.namespace]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
@@ -462,7 +467,7 @@ def test_another_process_with_plain_nats_steers_a_running_agent(book):
         assert (told["state"], told["iteration"], code) == ("done", 1, None)
         told, code = ask("withdraw", run="r", request_id="n")
         assert (told["state"], told["position"], code) == ("done", 0, "409")
-        run.wait(20)
+        run.wait()
         assert ask("submit", run="r", request_id="p", mode="steer", content=1)[1] == "409"
         client.stdin.close()
     assert listener.told[-1][-1] == {"use": "staging"}
@@ -487,7 +492,7 @@ def test_waiting_get_does_not_block_other_requests(book):
 
     book.service.call(both)
     listener.gate.set()
-    run.wait(20)
+    run.wait()
 
 
 def test_an_input_that_is_stored_as_its_run_ends_does_not_stay_queued(book, monkeypatch):

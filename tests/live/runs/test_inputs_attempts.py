@@ -4,6 +4,7 @@ import asyncio
 import threading
 
 import pytest
+from deadlines import DEADLINE
 
 from agentbook import Agent, RetryPolicy, ToolCall, failpoints, tool
 from agentbook.journal.records import InputPlaced
@@ -37,12 +38,12 @@ def test_follow_up_placed_by_a_failed_attempt_is_read_when_the_next_attempt_dive
     failpoints.set_hook(fail_once)
     try:
         run = book.start(agent, "hi", run_id="r")
-        assert began.wait(10)
+        assert began.wait(DEADLINE)
         given = run.follow_up("and then?")
         go.set()
-        run.wait(20)
+        run.wait()
     finally:
         failpoints.set_hook(None)
-    assert (len(failed), given.wait(10).state) == (1, "done")
+    assert (len(failed), given.wait().state) == (1, "done")
     assert told[2] == ["hi", "assistant", "tool", "and then?"], told
     assert sum(isinstance(record, InputPlaced) for record in run.journal()) == 1

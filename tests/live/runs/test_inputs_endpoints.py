@@ -131,7 +131,7 @@ def test_get_waits_for_the_outcome_and_withdraw_reports_the_position(client, run
     assert (told["state"], told["iteration"], told["position"], code) == ("done", 1, 0, None)
     told, code = client.ask("withdraw")
     assert (told["state"], told["position"], code) == ("done", 0, "409")
-    assert run.wait(10) == ["wake up"]
+    assert run.wait() == ["wake up"]
     assert client.ask("submit", mode="follow_up", content="again")[0]["created"] is False, "a repeat, of an ended run"
     assert client.ask("submit", request_id="new", mode="follow_up", content="late") == (None, "409")
 
@@ -264,4 +264,4 @@ def test_resume_all_takes_filters_and_refuses_an_unknown_one(book):
 
         assert [resume_all(agents="other"), resume_all(reason="bug"), resume_all(agent="other")] == ["400", "422", []]
         assert resume_all(agent="buggy", status="halted", reason="error") == ["buggy"]
-    assert run.wait(10) == "done"
+    assert run.wait() == "done"

@@ -5,6 +5,7 @@ import random
 import threading
 
 import pytest
+from deadlines import DEADLINE
 from engine_driver import AT, a_run, eventually, serving, tasks_of
 from processes import wait_until
 
@@ -63,12 +64,12 @@ def test_views_and_inputs_agree_on_an_input_that_a_failed_turn_read(book):
         raise Failure("away")
 
     run = book.start(reads, run_id="r")
-    assert began.wait(10)
+    assert began.wait(DEADLINE)
     read, unread = run.steer("use staging"), run.follow_up("and then?")
     gate.set()
-    assert read.wait(10).status_text == "unanswered: read in turn 1, position 0, which failed or was interrupted"
-    assert unread.wait(10).status_text == "unanswered: the run ended before it was read"
-    assert repr(unread.wait(10)).startswith(f"<Input {unread.request_id}: follow_up 'and then?', unanswered: ")
+    assert read.wait().status_text == "unanswered: read in turn 1, position 0, which failed or was interrupted"
+    assert unread.wait().status_text == "unanswered: the run ended before it was read"
+    assert repr(unread.wait()).startswith(f"<Input {unread.request_id}: follow_up 'and then?', unanswered: ")
     assert "✓ read" in str(run.timeline)
 
 
@@ -86,9 +87,10 @@ def test_withdrawing_an_unknown_id_lists_the_existing_inputs(book):
     run.cancel()
 
 
+@pytest.mark.rule("messages-are-read-once")
 def test_an_input_for_an_ended_run_is_refused_and_not_stored(book):
     run = book.start(quick, run_id="r")
-    run.wait(20)
+    run.wait()
     with pytest.raises(RunEnded):
         run.steer("late")
     assert run.inputs() == []
@@ -198,7 +200,7 @@ def test_input_claimed_by_a_fenced_holder_wakes_a_run_that_starts_to_wait(book):
         await book.connection.publish(book.connection.names.input("r", "main", "a"), given.encode())
 
     book.service.call(claimed_by_a_fenced_holder)
-    assert run.wait(10) == ["a"]
+    assert run.wait() == ["a"]
 
 
 def test_wake_for_an_input_that_was_already_read_is_stale(book):
@@ -314,7 +316,7 @@ def test_other_inputs_cannot_pose_as_an_answer(book):
         with pytest.raises(ConfigError, match="'answer:' is reserved"):
             way("no", request_id="answer:q")
     run.answer("q", "yes")
-    assert run.wait(20) == "yes"
+    assert run.wait() == "yes"
 
 
 def test_unread_answer_cannot_be_withdrawn(new_book):
@@ -325,7 +327,7 @@ def test_unread_answer_cannot_be_withdrawn(new_book):
     given = run.answer("q", "yes")
     with pytest.raises(ConfigError, match="Cannot withdraw 'answer:"):
         run.withdraw(given.request_id)
-    assert new_book().get(run_id).wait(20) == "yes"
+    assert new_book().get(run_id).wait() == "yes"
 
 
 @pytest.mark.anyio

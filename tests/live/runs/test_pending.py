@@ -63,7 +63,7 @@ def test_pending_items_are_listed_oldest_first_until_handled(book):
     wait_until(lambda: len(book.pending()) == 1)
     halted = book.start(agent(charge, "payer", cents=5), run_id="h")
     with pytest.raises(RunHalted):
-        halted.wait(20)
+        halted.wait()
     approval = book.start(agent(send, "sender", to="ada"), run_id="a")
     wait_until(lambda: len(book.pending()) == 3)
     found = book.pending()
@@ -80,7 +80,7 @@ def test_pending_items_are_listed_oldest_first_until_handled(book):
     halted.resolve(found[1].subject, value="receipt 7")
     approval.deny(found[2].subject)
     for run in (question, halted, approval):
-        run.wait(20)
+        run.wait()
     assert book.pending() == []
 
 
@@ -108,7 +108,7 @@ def test_sub_agent_items_are_listed_and_handled_under_the_root(book):
         assert (found.kind, found.run) == (kind, run.id)
         assert found.subject == f"{run.id}~agent~0~1.agent.0.1"
         run.approve(found.subject) if kind == "approval" else run.resolve(found.subject, value="receipt")
-        assert run.wait(20) == "done"
+        assert run.wait() == "done"
         wait_until(lambda: not book.pending())
 
 
@@ -175,11 +175,11 @@ def test_cli_lists_working_approve_and_deny_commands(book):
     assert cli(book, *shlex.split(command)[1:], "--by", "ada") == "run a: approved\n"
     with raises_reason(OperationRejected, "already_answered", match="already approved by ada"):
         cli(book, "deny", "a", "a.agent.0.1")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     other = book.start(agent(send, "sender", to="bob"), run_id="b")
     wait_until(book.pending)
     assert cli(book, "deny", "b", "b.agent.0.1", "--reason", "not him") == "run b: denied\n"
-    other.wait(20)
+    other.wait()
     assert "not him" in str(other.journal())
 
 
@@ -189,19 +189,19 @@ def test_cli_lists_a_working_answer_command(book):
     command = shlex.split(book.pending()[0].command)[1:-1]
     assert command == ["answer", "q", "colour"]
     assert cli(book, *command, '"blue"') == "run q: colour is answered: 'blue'\n"
-    assert run.wait(20) == "blue"
+    assert run.wait() == "blue"
 
 
 def test_waiting_until_a_pause_reports_the_question_and_how_to_answer(book):
     run = book.start(asks, run_id="q")
     with pytest.raises(RunWaiting) as caught:
-        run.wait(20, until="pause")
+        run.wait(until="pause")
     assert caught.value.questions == ("colour",)
     assert "run.answer('colour', …)" in str(caught.value)
     assert "agentbook answer q colour" in str(caught.value)
     run.answer("colour", "blue")
-    assert run.wait(20) == "blue"
-    assert run.wait(20, until="pause") == "blue"
+    assert run.wait() == "blue"
+    assert run.wait(until="pause") == "blue"
 
 
 def test_waiting_until_a_pause_also_ends_at_a_sleep(book):
@@ -211,17 +211,17 @@ def test_waiting_until_a_pause_also_ends_at_a_sleep(book):
 
     run = book.start(sleeps, run_id="s")
     with pytest.raises(RunWaiting, match=r"waiting until .*UTC") as caught:
-        run.wait(20, until="pause")
+        run.wait(until="pause")
     assert caught.value.questions == ()
 
 
 def test_halt_and_question_show_the_next_step(book):
     run = book.start(agent(charge, "payer", cents=5), run_id="h")
     with pytest.raises(RunHalted, match=r"run.resolve\('h.agent.0.1', …\).*agentbook resolve h h.agent.0.1"):
-        run.wait(20)
+        run.wait()
     asked = book.start(agent(send, "sender", to="ada"), run_id="a")
     with pytest.raises(RunWaiting, match=r"run.approve\('a.agent.0.1'\).*agentbook approve a a.agent.0.1"):
-        asked.wait(20, until="pause")
+        asked.wait(until="pause")
     assert [record.id for record in asked.journal() if isinstance(record, Question)] == ["approve:a.agent.0.1"]
 
 
@@ -247,7 +247,7 @@ def test_unreadable_runs_are_listed_and_hide_no_others(settings):
         listed = {each.run: each.kind for each in book.pending()}
         assert listed == {**dict.fromkeys(damaged, "unreadable"), "whole": "question"}
         with pytest.raises(JournalTruncated, match="tail missing"):
-            runs["tail"].wait(20)
+            runs["tail"].wait()
         with pytest.raises(JournalTruncated):
             runs["tail"].answer("colour", "red")
         book.costs()

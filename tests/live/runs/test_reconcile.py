@@ -296,7 +296,7 @@ def test_resolution_with_a_lost_event_resumes_its_run(book, monkeypatch):
 
     run = book.start(Agent("payer", model=ScriptedModel([ToolCall("charge"), "done"]), tools=[charge]), run_id="r")
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait()
 
     async def dies(*_, **__):
         raise RuntimeError("the process died here")
@@ -309,7 +309,7 @@ def test_resolution_with_a_lost_event_resumes_its_run(book, monkeypatch):
     book.service.call(look.look, soon(30))
     assert run.status == "halted", "whoever resolved it may be at it"
     book.service.call(look.look, soon(100))
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert look.counts == Counter(resolved=1)
 
 
@@ -322,7 +322,7 @@ def test_unresolved_halted_run_is_skipped(book):
 
     run = book.start(Agent("payer", model=ScriptedModel([ToolCall("charge"), "done"]), tools=[charge]), run_id="r")
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     book.service.call(book.engine.reconciler.look, soon(1000))
     assert (run.status, book.engine.reconciler.counts) == ("halted", Counter())
 
@@ -345,11 +345,11 @@ def test_run_sleeping_past_the_retention_keeps_its_journal_and_input(new_book):
     run.steer("before the sleep")
     wait_until(lambda: run.status == "waiting")
     ended = book.start(Agent("done", model=ScriptedModel(["done"])), 1, run_id="ended")
-    ended.wait(20)
+    ended.wait()
     book.service.call(book.engine.reconciler.look, soon(5))
     assert ended.status == "purged", "nothing was past its retention"
     run.follow_up("wake up")
-    assert run.wait(20) == [1, ["before the sleep"]]
+    assert run.wait() == [1, ["before the sleep"]]
     # The engine publishes this after the end.
     wait_until(lambda: [each.state for each in run.inputs()] == ["done"] * 2)
 

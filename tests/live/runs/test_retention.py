@@ -5,6 +5,7 @@ import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from deadlines import DEADLINE
 from handler_runs import counting, timers
 from processes import wait_until
 
@@ -78,7 +79,7 @@ def test_purged_run_leaves_no_timer_and_ignores_a_late_wake(book, kind):
         book.service.call(book.connection.publish, names.wake("r", "main"), wake.encode())
     event = StepEvent(type="step.completed", run="r", step="main", iteration=0, attempt=1, dispatch=dispatch)
     book.service.call(book.connection.publish, names.history("r"), event.encode())
-    assert book.start(counting(True)).wait(20) == 3  # the engine has seen what came before
+    assert book.start(counting(True)).wait() == 3  # the engine has seen what came before
     wait_until(lambda: book.service.call(book.connection.count, TIMERS, names.subject("wake", "r", ">")) == 0)
     assert run.status == "purged"
     assert book.service.call(book.connection.count, TASKS, names.task("*", "r", "*", "*")) == 0
@@ -115,12 +116,12 @@ def test_stalled_handler_without_a_journal_cannot_resurrect_a_purged_run(book, m
             ended.set()
 
     run = book.start(stalls, run_id="r")
-    assert started.wait(10)
+    assert started.wait(DEADLINE)
     run.cancel()
     book.purge("r")
     gate.set()
-    assert ended.wait(10)
-    assert book.start(counting(True)).wait(20) == 3
+    assert ended.wait(DEADLINE)
+    assert book.start(counting(True)).wait() == 3
     assert run.status == "purged"
     assert timers(book) == 0
     assert TASKS not in left(book)
@@ -131,7 +132,7 @@ def test_run_age_uses_the_server_clock(book, days):
     clock = SettableClock(datetime.now(UTC) + timedelta(days=days))
     use(book.connection, MemoryWaker(clock))
     run = book.start(counting(True), run_id="r")
-    run.wait(20)
+    run.wait()
     clock.advance(timedelta(days=90))
     assert book.prune(timedelta(days=30)) == []
     book.service.call(book.engine.reconciler.look, book.connection.server_clock.now())
@@ -142,8 +143,8 @@ def test_run_age_uses_the_server_clock(book, days):
 def test_prune_spares_waiting_and_recently_ended_runs(book):
     old, young = book.start(counting(True), run_id="old"), book.start(counting(True), 1, run_id="young")
     waiting = book.start(waits, run_id="w")
-    old.wait(20)
-    young.wait(20)
+    old.wait()
+    young.wait()
     wait_until(lambda: waiting.status == "waiting")
     assert book.prune(timedelta(days=1)) == []
     assert set(book.prune(0, dry_run=True)) == {"old", "young"}

@@ -7,6 +7,7 @@ import threading
 import time
 
 import pytest
+from deadlines import DEADLINE
 from handler_runs import counting, timers
 from processes import wait_until
 from reasons import raises_reason
@@ -17,6 +18,7 @@ from agentbook.errors import ConfigError, LimitReached, OperationRejected, RunCa
 pytestmark = pytest.mark.live
 
 
+@pytest.mark.rule("redelivery-and-retry")
 def test_new_attempt_reruns_safe_calls_but_no_unsafe_call(book):
     started = {"look": 0, "pay": 0}
 
@@ -37,7 +39,7 @@ def test_new_attempt_reruns_safe_calls_but_no_unsafe_call(book):
             raise RuntimeError("no")
         await ctx.complete(paid.output)
 
-    assert book.start(pays).wait(20) == "receipt"
+    assert book.start(pays).wait() == "receipt"
     assert started == {"look": 3, "pay": 1}
 
 
@@ -54,7 +56,7 @@ def test_permanent_failure_ends_the_run_and_retry_after_sets_the_delay(book):
             await ctx.fail("never", retriable=False)
 
     with pytest.raises(RunFailed, match="never"):
-        book.start(asks).wait(20)
+        book.start(asks).wait()
     assert 0.39 < begun[1] - begun[0] < 5
 
 
@@ -73,8 +75,8 @@ def test_attempt_that_times_out_is_interrupted_and_retried(new_book):
             raise
         await ctx.complete("in time")
 
-    assert book.start(slow).wait(20) == "in time"
-    wait_until(lambda: cut == [1], 5)
+    assert book.start(slow).wait() == "in time"
+    wait_until(lambda: cut == [1])
     assert attempts == [1, 2]
 
 
@@ -85,7 +87,7 @@ def test_timeout_without_a_retry_halts_the_run_and_reports_the_duration(book):
         await asyncio.sleep(60)
 
     with pytest.raises(LimitReached, match=r"timeout of run .* is 0\.4 s") as caught:
-        book.start(slow).wait(20)
+        book.start(slow).wait()
     assert caught.value.reason == "timeout"
 
 
@@ -93,7 +95,7 @@ def test_max_iterations_and_max_duration_halt_a_loop_and_are_named(book):
     endless = counting(True, until=1000, loop=LoopBounds(max_iterations=10))
     run = book.start(endless, run_id="ten")
     with pytest.raises(LimitReached, match=r"max_iterations of run .* is 10, and it has taken 10 turns"):
-        run.wait(30)
+        run.wait()
     assert sum(record.kind == "commit" for record in run.journal()) == 10
 
     @handler("waits", loop=LoopBounds(max_duration=0.6))
@@ -102,7 +104,7 @@ def test_max_iterations_and_max_duration_halt_a_loop_and_are_named(book):
         await ctx.continue_(delay=3600)
 
     with pytest.raises(LimitReached, match=r"max_duration of run .* is 0\.6 s") as caught:
-        book.start(waits).wait(20)
+        book.start(waits).wait()
     assert caught.value.reason == "max_duration"
     book.get(caught.value.run).fail()
     wait_until(lambda: timers(book) == 0)
@@ -110,7 +112,7 @@ def test_max_iterations_and_max_duration_halt_a_loop_and_are_named(book):
 
 def test_loop_delay_separates_turns(book):
     begun = time.monotonic()
-    assert book.start(counting(True, loop=LoopBounds(loop_delay=0.3))).wait(20) == 3
+    assert book.start(counting(True, loop=LoopBounds(loop_delay=0.3))).wait() == 3
     assert time.monotonic() - begun > 0.6
 
 
@@ -126,7 +128,7 @@ def test_attempts_follow_the_backoff_of_the_policy(book, backoff):
 
     run = book.start(fails)
     with pytest.raises(RunFailed, match="RuntimeError: attempt 4"):
-        run.wait(20)
+        run.wait()
     assert [attempt for attempt, _ in begun] == [1, 2, 3, 4]
     for (attempt, earlier), (_, later) in itertools.pairwise(begun):
         assert 0 <= later - earlier - policy.pause(attempt, "") + 0.01 < 5
@@ -146,7 +148,7 @@ def test_each_turn_has_all_the_attempts_of_the_policy(book, journaled):
             raise RuntimeError("no")
         await (ctx.continue_() if ctx.iteration < 2 else ctx.complete())
 
-    book.start(flaky).wait(20)
+    book.start(flaky).wait()
     assert begun == [(0, 1), (0, 2), (1, 1), (1, 2), (2, 1), (2, 2)]
 
 
@@ -160,7 +162,7 @@ def test_error_that_needs_a_fix_is_not_retried(book):
         await ctx.continue_(until_input="shout")
 
     with pytest.raises(RunHalted, match="ConfigError"):
-        book.start(wrong).wait(20)
+        book.start(wrong).wait()
     assert begun == [1]
 
 
@@ -172,7 +174,7 @@ def test_invalid_retry_after_is_rejected(book, wrong):
         await ctx.fail("no", **wrong)
 
     with pytest.raises(RunHalted, match="Invalid retry_after"):
-        book.start(fails).wait(20)
+        book.start(fails).wait()
 
 
 def test_retry_after_is_capped_by_max_delay(book):
@@ -181,7 +183,7 @@ def test_retry_after_is_capped_by_max_delay(book):
         await ctx.journal()
         await (ctx.fail("busy", retry_after=3600) if ctx.attempt == 1 else ctx.complete("done"))
 
-    assert book.start(asks).wait(20) == "done"
+    assert book.start(asks).wait() == "done"
 
 
 def test_run_can_be_cancelled_during_backoff(book):
@@ -194,7 +196,7 @@ def test_run_can_be_cancelled_during_backoff(book):
     wait_until(lambda: timers(book) == 1)
     run.cancel("enough")
     with pytest.raises(RunCancelledError, match="enough"):
-        run.wait(20)
+        run.wait()
     wait_until(lambda: timers(book) == 0)
 
 
@@ -204,7 +206,7 @@ def test_tool_that_ignores_the_timeout_is_not_restarted_and_its_result_is_droppe
 
     def pay_plain():
         started.append("pay")
-        gate.wait(20)
+        gate.wait(DEADLINE)
         ended.set()
         return "late"
 
@@ -230,9 +232,9 @@ def test_tool_that_ignores_the_timeout_is_not_restarted_and_its_result_is_droppe
 
     agent = Agent("payer", model=model, tools=[pay], timeout=1.5, retry=RetryPolicy(max_attempts=2, delay=0))
     run = book.start(agent, "pay", run_id="r")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     gate.set()
-    assert ended.wait(20)
+    assert ended.wait(DEADLINE)
     wait_until(lambda: book.status()["holding"] == [])
     assert started == ["pay"]
     assert len(told) == 1
@@ -252,7 +254,7 @@ def test_blocking_handler_does_not_stop_the_next_attempt_after_a_timeout(book):
             await asyncio.to_thread(gate.wait, 20)
         await ctx.complete(ctx.attempt)
 
-    assert book.start(blocks).wait(15) == 2
+    assert book.start(blocks).wait() == 2
     gate.set()
 
 
@@ -269,7 +271,7 @@ def test_max_iterations_allows_exactly_ten_turns(book, journaled):
 
     run = book.start(endless)
     with pytest.raises(LimitReached, match=r"max_iterations of run .* is 10, and it has taken 10 turns") as caught:
-        run.wait(30)
+        run.wait()
     assert caught.value.reason == "max_iterations"
     assert begun == list(range(10))
     assert run.info.turns == 10
@@ -283,12 +285,12 @@ def test_an_agent_asks_its_model_exactly_max_iterations_times(book):
     model = ScriptedModel([lambda request: [ToolCall("look")]] * 20)
     run = book.start(Agent("looper", model=model, tools=[look], max_iterations=10))
     with pytest.raises(LimitReached, match=r"max_iterations of run .* is 10, and it has taken 10 turns"):
-        run.wait(30)
+        run.wait()
     assert model.requests == 10
 
 
 def test_run_can_complete_in_its_last_turn(book):
-    assert book.start(counting(True, until=3, loop=LoopBounds(max_iterations=3, max_duration=60))).wait(20) == 3
+    assert book.start(counting(True, until=3, loop=LoopBounds(max_iterations=3, max_duration=60))).wait() == 3
     wait_until(lambda: timers(book) == 0)
 
 
@@ -301,7 +303,7 @@ def test_max_duration_halts_an_active_run_and_reports_the_duration(book):
 
     run = book.start(busy)
     with pytest.raises(LimitReached, match=r"max_duration of run .* is 0\.5 s, and \d") as caught:
-        run.wait(20)
+        run.wait()
     assert caught.value.reached >= 0.5
 
 
@@ -325,7 +327,7 @@ def chief(below, times=1, **bounds):
 
 def reached(run):
     with pytest.raises(LimitReached) as caught:
-        run.wait(20)
+        run.wait(DEADLINE)
     return caught.value
 
 
@@ -345,7 +347,7 @@ def test_run_at_its_limit_shows_the_command_and_resumes_only_with_a_higher_limit
     with pytest.raises(LimitReached):
         run.retry()
     run.resume(max_iterations=math.inf)
-    assert (run.wait(20), paid) == ("paid", [0, 1, 2])
+    assert (run.wait(), paid) == ("paid", [0, 1, 2])
     assert run.check()
 
 
@@ -353,7 +355,7 @@ def test_run_at_its_limit_shows_the_command_and_resumes_only_with_a_higher_limit
 def test_restarted_run_takes_the_higher_limits_of_its_new_agent(book, top):
     paid = []
     reached(book.start(top(clerk(paid, max_iterations=2)), run_id="r"))
-    assert book.start(top(clerk(paid, max_iterations=4)), run_id="r").wait(20) == "paid"
+    assert book.start(top(clerk(paid, max_iterations=4)), run_id="r").wait() == "paid"
     assert paid == [0, 1, 2]
 
 
@@ -362,7 +364,7 @@ def test_sub_agent_limit_halts_the_root_and_is_raised_there(book):
     run = book.start(chief(clerk(paid, max_iterations=2), times=2), run_id="r")
     assert reached(run).owner.startswith("r~")
     run.resume(max_iterations=4)
-    assert (run.wait(20), sorted(paid)) == ("paid", [0, 0, 1, 1, 2, 2])
+    assert (run.wait(), sorted(paid)) == ("paid", [0, 0, 1, 1, 2, 2])
     assert run.check()
 
 
@@ -373,9 +375,9 @@ def test_turn_count_resets_after_each_answer_even_with_a_queued_message(book):
         return f"answer {request.replies}"
 
     run = book.start(Agent("talker", model=model, max_iterations=1), "hi", run_id="r", conversation=True)
-    assert run.wait(20) == "answer 3"
+    assert run.wait() == "answer 3"
     run.follow_up("and?")
-    assert run.wait(20) == "answer 4"
+    assert run.wait() == "answer 4"
 
 
 @pytest.mark.parametrize(
@@ -393,7 +395,7 @@ def test_payment_finishes_before_a_timeout_halt_and_no_other_starts(new_book, tu
     assert reached(run).reason == bound
     assert 1 not in paid
     run.resume(**{bound: 60})
-    assert (run.wait(20), paid) == ("paid", [0, 1])
+    assert (run.wait(), paid) == ("paid", [0, 1])
     records = run.journal()
     for child in [record.child for record in records if getattr(record, "child", None)]:
         records += run.book.get(child).journal()
@@ -418,10 +420,11 @@ def test_timed_out_workflow_resumes_after_its_last_step(new_book, turn_closing):
     assert reached(run).reason == "timeout"
     assert 1 not in paid
     run.resume(timeout=60)
-    run.wait(20)
+    run.wait()
     assert paid == [0, 1, 2]
 
 
+@pytest.mark.rule("timeouts-exclude-waits-and-outages")
 def test_waits_and_queueing_do_not_count_towards_a_timeout(new_book):
     @handler("busy")
     async def busy(ctx):
@@ -436,7 +439,7 @@ def test_waits_and_queueing_do_not_count_towards_a_timeout(new_book):
     book = new_book(concurrency=1)
     book.start(busy)
     wait_until(lambda: book.status()["holding"])
-    assert book.start(naps).wait(20) == "rested"
+    assert book.start(naps).wait() == "rested"
 
 
 def test_timeouts_are_recorded_and_do_not_count_as_restarts(new_book):
@@ -449,7 +452,7 @@ def test_timeouts_are_recorded_and_do_not_count_as_restarts(new_book):
     assert [record.kind for record in run.journal()] == ["claim", "commit", "claim", "commit", "claim", "pause"]
     run.fail("too slow")
     with pytest.raises(RunFailed, match=r"timeout of run .* \(too slow\)") as caught:
-        run.wait(20)
+        run.wait()
     assert caught.value.reason == "timeout"
 
 
@@ -458,25 +461,25 @@ def test_code_that_blocks_its_loop_times_out_too(book):
 
     @workflow(timeout=0.3)
     async def blocks(run, _):
-        return gate.wait(20)
+        return gate.wait(DEADLINE)
 
     run = book.start(blocks)
     assert reached(run).reason == "timeout"
     gate.set()
     run.resume(timeout=60)
-    assert run.wait(20) is True
+    assert run.wait() is True
 
 
 def test_wait_halted_by_max_duration_resumes_and_sees_new_inputs(book):
     model = ScriptedModel(["one", "two"])
     run = book.start(Agent("talker", model=model), "hi", conversation=True)
-    assert run.wait(20) == "one"
+    assert run.wait() == "one"
     for said, answer in ((None, "one"), ("and?", "two")):
         run.resume(max_duration=0.001)
         wait_until(lambda: run.status == "halted")
         if said:
             run.follow_up(said)
         run.resume(max_duration=60)
-        assert run.wait(20) == answer
+        assert run.wait() == answer
     with raises_reason(OperationRejected, "not_halted", match=r"use run\.cancel"):
         run.fail()

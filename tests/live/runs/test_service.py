@@ -11,6 +11,7 @@ import textwrap
 from contextlib import aclosing
 
 import pytest
+from deadlines import DEADLINE
 from engine_driver import Holder, a_run, ends, eventually, newest_task, reached, serving, tasks_of
 from processes import suspend
 
@@ -212,6 +213,7 @@ async def test_crashed_resume_is_finished_by_the_next_resume(server, connection)
     assert (await newest_task(connection, "r")).dispatch == 2
 
 
+@pytest.mark.rule("an-event-is-accepted-once")
 async def test_the_end_is_published_once_even_when_the_server_has_forgotten_its_id(connection):
     await start(connection, a_run())
     holder = Holder(connection, "r")
@@ -403,7 +405,7 @@ async def test_an_engine_stops_promptly_while_the_server_does_not_answer(own_ser
     try:
         async with serving(connection):
             await Holder(connection, "r").turn("continue")
-            await asyncio.wait_for(stalled.wait(), 10)
+            await asyncio.wait_for(stalled.wait(), DEADLINE)
     finally:
         failpoints.set_hook(None)
         os.kill(pid, signal.SIGCONT)
@@ -419,7 +421,7 @@ async def test_many_runs_advance_concurrently(connection):
     async with serving(connection) as engine:
         await asyncio.gather(*(Holder(connection, name).turn("complete") for name in names))
         async with (
-            asyncio.timeout(30),
+            asyncio.timeout(DEADLINE),
             aclosing(connection.follow(RUNS, connection.names.run("*"))) as stored,
         ):
             done = set()

@@ -34,6 +34,7 @@ def crash_after_save():
     failpoints.set_hook(None)
 
 
+@pytest.mark.rule("starting-is-idempotent")
 async def test_five_concurrent_starts_create_one_run_and_one_task(connection):
     outcomes = await asyncio.gather(*(start(connection, a_run()) for _ in range(5)))
     assert sorted(created for _, created in outcomes) == [False] * 4 + [True]
@@ -57,6 +58,7 @@ async def test_interrupted_start_is_finished_by_the_next_start(connection, crash
     assert await tasks_of(connection, "r") == [1]
 
 
+@pytest.mark.rule("starting-is-idempotent")
 @pytest.mark.parametrize(
     "other",
     [a_run(given="another"), a_run(driver="cell"), a_run().model_copy(update={"type": "refunds"}), a_run(parent="p")],
@@ -75,6 +77,7 @@ async def test_the_same_input_in_another_key_order_attaches(connection):
     assert not created
 
 
+@pytest.mark.rule("starting-is-idempotent")
 async def test_starting_a_finished_run_returns_that_run(connection):
     await start(connection, a_run())
     async with serving(connection):
@@ -92,6 +95,7 @@ async def test_a_purged_id_is_refused(connection):
         await start(connection, a_run())
 
 
+@pytest.mark.rule("starting-is-idempotent")
 async def test_a_journal_without_its_run_is_refused(connection):
     await start(connection, a_run())
     await Holder(connection, "r").claim()

@@ -23,7 +23,7 @@ def test_ten_short_waits_fire_separately_and_report_the_timer(book):
         woken.append((ctx.woken, time.monotonic()))
         await (ctx.complete() if ctx.iteration == 10 else ctx.continue_(delay=0.5))
 
-    book.start(naps).wait(60)
+    book.start(naps).wait()
     assert [why for why, _ in woken] == [None, *["timer"] * 10]
     gaps = [later - earlier for (_, earlier), (_, later) in itertools.pairwise(woken)]
     assert all(0.49 < gap < 1.5 for gap in gaps), gaps
@@ -46,10 +46,11 @@ def test_pause_resumes_the_same_attempt_and_replays_its_records(book):
         else:
             await ctx.complete([outcome.output, outcome.source, ctx.attempt, ctx.iteration, ctx.woken])
 
-    assert book.start(pausing, run_id="r").wait(20) == ["seen", "replayed", 1, 0, "timer"]
+    assert book.start(pausing, run_id="r").wait() == ["seen", "replayed", 1, 0, "timer"]
     assert calls == [None]
 
 
+@pytest.mark.rule("waits-need-no-process")
 def test_a_waiting_run_keeps_no_holder_and_no_slot(new_book):
     book = new_book(concurrency=1)
 
@@ -61,7 +62,7 @@ def test_a_waiting_run_keeps_no_holder_and_no_slot(new_book):
     waiting = [book.start(waits, number) for number in range(20)]
     wait_until(lambda: all(run.status == "waiting" for run in waiting))
     wait_until(lambda: book.status()["holding"] == [])
-    assert book.start(counting(True)).wait(20) == 3
+    assert book.start(counting(True)).wait() == 3
     wait_until(lambda: timers(book) == 20)
     for run in waiting:
         run.cancel()
@@ -85,7 +86,7 @@ def test_invalid_wait_is_rejected_before_any_write(book, wait, said):
 
     run = book.start(wrong)
     with pytest.raises(RunHalted, match=said):
-        run.wait(20)
+        run.wait()
     assert snapshot(run).step.turns == 0
 
 
@@ -96,7 +97,7 @@ def test_past_deadline_is_not_a_wait(book, wait):
         await ctx.journal()
         await (ctx.continue_(**wait) if ctx.iteration == 0 else ctx.complete(ctx.woken))
 
-    assert book.start(past).wait(20) is None
+    assert book.start(past).wait() is None
 
 
 def waiting_for(given):
@@ -122,7 +123,7 @@ def soon():
 @pytest.mark.parametrize("given", [{"delay": 0.4, "until_input": True}, {"until": soon}, {"delay": 60, "until": soon}])
 def test_earliest_deadline_ends_a_wait(book, given):
     begun = time.monotonic()
-    woken, at = book.start(waiting_for(given), run_id="r").wait(20)
+    woken, at = book.start(waiting_for(given), run_id="r").wait()
     assert woken == "timer"
     assert 0.35 < at - begun < 10
     wait_until(lambda: timers(book) == 0)
@@ -146,7 +147,7 @@ def test_input_of_a_listed_mode_ends_the_wait_and_cancels_its_timer(book, given,
             run.wait(0.5)
         assert run.status == "waiting"
     say[mode]("go on")
-    assert run.wait(20)[0] == "input"
+    assert run.wait()[0] == "input"
     wait_until(lambda: timers(book) == 0)
     wait_until(lambda: {each.state for each in run.inputs()} == {"done"})
 
@@ -160,7 +161,7 @@ def test_turn_resumes_after_each_of_several_pauses(book):
         woken.append((ctx.iteration, ctx.attempt, ctx.woken))
         await (ctx.pause(0.05) if len(woken) < 12 else ctx.complete())
 
-    book.start(pausing).wait(30)
+    book.start(pausing).wait()
     assert woken == [(0, 1, None), *[(0, 1, "timer")] * 11]
 
 
@@ -171,7 +172,7 @@ def test_a_pause_with_nothing_to_wait_for_is_refused(book):
         await ctx.pause(-1)
 
     with pytest.raises(RunHalted, match=r"ctx\.pause\(\) needs something to wait for"):
-        book.start(pausing).wait(20)
+        book.start(pausing).wait()
 
 
 @pytest.mark.parametrize("journaled", [True, False])
@@ -185,7 +186,7 @@ def test_pause_until_a_past_deadline_ends_immediately(book, journaled):
         else:
             await ctx.complete(ctx.woken)
 
-    assert book.start(pausing).wait(20) == "timer"
+    assert book.start(pausing).wait() == "timer"
 
 
 def test_resume_does_not_end_a_wait(book):
@@ -196,6 +197,7 @@ def test_resume_does_not_end_a_wait(book):
     assert timers(book) == 1
 
 
+@pytest.mark.rule("waiting-code-stays-suspended")
 def test_code_changed_during_a_wait_is_replayed_from_the_start(book):
     def program(version):
         @workflow("asks")
@@ -211,7 +213,7 @@ def test_code_changed_during_a_wait_is_replayed_from_the_start(book):
         book.register(program("new"))
     run.resume()
     run.answer("ok", True)
-    assert run.wait(20) == "new"
+    assert run.wait() == "new"
 
 
 def test_closing_the_book_during_a_long_wait_is_quick_and_keeps_the_wait(new_book):
@@ -223,7 +225,7 @@ def test_closing_the_book_during_a_long_wait_is_quick_and_keeps_the_wait(new_boo
     first.close()
     assert time.monotonic() - begun < 4
     second.register(flow)
-    assert second.get("r").wait(20)[0] == "timer"
+    assert second.get("r").wait()[0] == "timer"
 
 
 def test_a_wait_that_outlasts_the_ack_wait_is_one_wait(new_book):
@@ -236,7 +238,7 @@ def test_a_wait_that_outlasts_the_ack_wait_is_one_wait(new_book):
         begun.append(ctx.iteration)
         await (ctx.continue_(delay=2) if ctx.iteration == 0 else ctx.complete())
 
-    book.start(waits).wait(20)
+    book.start(waits).wait()
     assert begun == [0, 1]
 
 
@@ -247,7 +249,7 @@ def test_loop_delay_is_not_added_to_a_requested_wait(book):
         await (ctx.continue_(delay=0.2) if ctx.iteration == 0 else ctx.complete())
 
     begun = time.monotonic()
-    book.start(waits).wait(20)
+    book.start(waits).wait()
     assert time.monotonic() - begun < 15
 
 
@@ -260,6 +262,6 @@ def test_timeout_keeps_running_during_a_wait(book, way):
 
     run = book.start(waits)
     with pytest.raises(LimitReached, match=r"timeout of run .* is 0\.6 s"):
-        run.wait(20)
+        run.wait()
     run.fail()
     wait_until(lambda: timers(book) == 0)

@@ -4,6 +4,7 @@ import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import LoopBounds, MemoryWaker, RetryPolicy, SettableClock, handler, workflow
@@ -42,14 +43,14 @@ def test_a_week_passes_when_the_clock_is_set_and_not_before(timed, clock):
         run.wait(0.5)
     assert run.status == "waiting"
     clock.advance(timedelta(seconds=1))
-    assert run.wait(20) == "slept"
+    assert run.wait() == "slept"
 
 
 def test_every_view_uses_the_custom_clock(timed, clock):
     run = timed.start(sleeper, run_id="r")
     wait_until(lambda: run.status == "waiting")
     clock.advance(WEEK)
-    assert run.wait(20) == "slept"
+    assert run.wait() == "slept"
     assert {record.at[:10] for record in run.journal()} == {"2026-01-01", "2026-01-08"}
     assert "waited 168 h 0 min · woken by the timer" in str(run.timeline)
 
@@ -67,7 +68,7 @@ def test_wait_continues_in_the_next_book_with_its_own_waker(agentbook_settings, 
         with pytest.raises(TimeoutError):
             run.wait(0.5)
         later.advance(timedelta(seconds=1))
-        assert run.wait(20) == "slept"
+        assert run.wait() == "slept"
         assert run.check()
 
 
@@ -77,7 +78,7 @@ def test_expired_wait_ends_when_the_next_book_opens(agentbook_settings, clock):
         wait_until(lambda: run.status == "waiting")
     with open_book(settings=agentbook_settings, clock=SettableClock(START + 2 * WEEK)) as book:
         book.register(sleeper)
-        assert book.get("r").wait(20) == "slept"
+        assert book.get("r").wait() == "slept"
 
 
 def test_earlier_input_ends_the_wait_and_its_timer_is_ignored(timed, clock):
@@ -101,7 +102,7 @@ def test_earlier_input_ends_the_wait_and_its_timer_is_ignored(timed, clock):
     with pytest.raises(TimeoutError):
         run.wait(0.5)
     clock.advance(WEEK)
-    assert run.wait(20) == [None, "input", "timer"]
+    assert run.wait() == [None, "input", "timer"]
 
 
 def test_retries_timeouts_and_limits_use_the_same_clock(timed, clock):
@@ -118,7 +119,7 @@ def test_retries_timeouts_and_limits_use_the_same_clock(timed, clock):
             await ctx.pause(timedelta(days=2))
 
     run = timed.start(slow, run_id="r")
-    assert inside.wait(20)
+    assert inside.wait(DEADLINE)
     wait_until(lambda: run.status == "waiting")
     clock.advance(timedelta(hours=1))
     wait_until(lambda: "retry" in str(run._snapshot().step.waits_for))
@@ -128,7 +129,7 @@ def test_retries_timeouts_and_limits_use_the_same_clock(timed, clock):
     wait_until(lambda: run.status == "waiting")
     clock.advance(timedelta(hours=9))
     with pytest.raises(LimitReached) as halted:
-        run.wait(20)
+        run.wait()
     assert halted.value.reason in ("max_duration", "timeout")
 
 

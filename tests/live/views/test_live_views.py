@@ -6,6 +6,7 @@ import asyncio
 import threading
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import Agent, Image, ScriptedModel, ToolCall, handler
@@ -48,9 +49,9 @@ def test_every_chat_shows_the_content_of_large_messages(book):
     photo = Image(url="data:image/png;base64,iVBORw0KGgoA" + "A" * 400_000)
     model = ScriptedModel(["A cat. " * 50_000, "Three."])
     run = book.start(Agent("vet", model=model), ["What is it?", photo], conversation=True)
-    run.wait(20)
+    run.wait()
     run.follow_up({"photo": photo, "question": "How old?"})
-    run.wait(20)
+    run.wait()
     live = LiveChat(LiveRun(book, run.id))
     book.service.call(live.ready)
     for chat in (run.chat, run._loaded().chat, live.chat):
@@ -65,7 +66,7 @@ def test_every_chat_shows_the_content_of_large_messages(book):
 
 def test_call_to_an_unknown_tool_is_shown_as_neither_safe_nor_unsafe(book):
     run = book.start(Agent("typist", model=ScriptedModel([ToolCall("serach"), "Sorry."])), "Search.")
-    run.wait(20)
+    run.wait()
     chip = run.timeline.blocks[0].rows[0].chips[-1]
     assert (chip.name, chip.state, chip.declared) == ("serach", "error", None)
 
@@ -81,7 +82,7 @@ def test_a_failed_liveness_probe_does_not_apply_once_the_journal_has_grown(book,
 
     def take_over():
         (worker := new_book()).start(holds, run_id="r")
-        assert claimed.acquire(timeout=30)
+        assert claimed.acquire(timeout=DEADLINE)
         return worker
 
     class Overtaken(LiveTimeline):

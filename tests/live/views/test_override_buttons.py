@@ -5,6 +5,7 @@ import json
 import threading
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 from reasons import raises_reason
 from typer.testing import CliRunner
@@ -33,7 +34,7 @@ def bank():
 
 def halted(run):
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait(DEADLINE)
     (ask,) = run.chat.asks
     return ask
 
@@ -88,7 +89,7 @@ def test_the_card_of_a_halted_workflow_shows_both_calls_and_settles_them(book, b
         with raises_reason(OperationRejected, "moved_on"):
             click(run, first, "removed")
         click(run, at_completion, "removed")
-    assert (run.wait(20), bank.paid) == ([output], paid)
+    assert (run.wait(), bank.paid) == ([output], paid)
     with raises_reason(OperationRejected, "moved_on"):
         click(run, first, "added")
     rows = [row for block in run.timeline.blocks for row in block.rows]
@@ -98,6 +99,7 @@ def test_the_card_of_a_halted_workflow_shows_both_calls_and_settles_them(book, b
     assert ("ada confirmed that the code no longer calls it" in str(run.timeline)) == ("removed" in rulings)
 
 
+@pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize("ruling", ["resume", "added"])
 def test_after_a_timeout_the_card_offers_the_result_or_the_fallback(book, bank, ruling):
     limits = []
@@ -121,7 +123,7 @@ def test_after_a_timeout_the_card_offers_the_result_or_the_fallback(book, bank, 
     with pytest.raises(UsageError, match="Invalid override 'removed'"):
         click(run, ask, "removed")
     click(run, ask, ruling)
-    run.wait(20)
+    run.wait()
     assert bank.paid == (["card"] if ruling == "resume" else ["card", "invoice"])
 
 
@@ -159,7 +161,7 @@ def test_the_command_line_lists_the_rulings_and_records_one(book, bank, monkeypa
     with pytest.raises(UsageError, match="renamed takes 2"):
         cli("override", "r", "renamed", "pay")
     cli("override", "r", "renamed", "pay", "charge")
-    assert (run.wait(20), bank.paid) == (["receipt 1"], ["ann"])
+    assert (run.wait(), bank.paid) == (["receipt 1"], ["ann"])
 
 
 @pytest.mark.anyio

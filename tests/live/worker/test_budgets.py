@@ -1,6 +1,7 @@
 """A run with an exhausted budget halts before its next request, and resumes the same turn once it is raised."""
 
 import pytest
+from deadlines import DEADLINE
 
 from agentbook import Agent, Budget, ModelReply, ScriptedModel, ToolCall, model_step, sub_agent, tool
 from agentbook.errors import LimitReached
@@ -31,7 +32,7 @@ def looker(*, budget=None):
 
 def halted(run):
     with pytest.raises(LimitReached) as caught:
-        run.wait(20)
+        run.wait(DEADLINE)
     return caught.value
 
 
@@ -51,7 +52,7 @@ def test_a_run_halts_before_exceeding_its_budget_and_resumes_once_it_is_raised(b
     halted(run)
     assert model.requests == 1
     run.resume(budget=Budget(max_model_calls=3))
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert (model.requests, run.info.turns) == (3, 3)
     assert {record.attempt for record in run.journal()} == {1}
 
@@ -61,7 +62,7 @@ def test_a_run_budget_overrides_the_agents_and_restarting_raises_it(book):
     start = lambda tokens: book.start(agent, "hi", run_id="r", budget=Budget(max_tokens=tokens))  # noqa: E731
     assert halted(start(150)).reached == 200
     assert halted(start(50)).limit == 150
-    assert start(1000).wait(20) == "done"
+    assert start(1000).wait() == "done"
     assert model.requests == 3
 
 
@@ -76,7 +77,7 @@ def test_sub_agents_count_against_the_parents_budget(book):
     assert (error.limit, error.reached, error.owner) == (600, 600, "r")
     assert (model.requests, asked.requests) == (2, 4)
     run.resume(budget=Budget(max_tokens=2000))
-    assert run.wait(20) == "all done"
+    assert run.wait() == "all done"
     assert (model.requests, asked.requests) == (3, 6)
     assert [record.below.tokens for record in run.journal() if record.kind == "commit" and record.below] == [300, 600]
 
@@ -88,7 +89,7 @@ def test_a_sub_agent_halts_the_tree_by_a_budget_of_its_own_which_is_raised_at_th
     error = halted(run)
     assert (error.reason, error.owner) == ("max_cost", "r~agent~0~1")
     run.resume(budget=Budget(max_cost=1))
-    assert run.wait(20) == "all done"
+    assert run.wait() == "all done"
     assert asked.requests == 3
 
 
@@ -113,7 +114,7 @@ def test_a_step_that_asks_a_model_spends_the_budget_of_the_runs_above_it(book):
     run.resume(max_tokens=500)
     assert (halted(run).reached, asked) == (500, [0, 1, 2])
     run.resume(max_tokens=1000)
-    assert run.wait(20) == "all done"
+    assert run.wait() == "all done"
     assert run.costs().total.requests == 7
 
 
@@ -131,5 +132,5 @@ def test_a_saga_that_exhausts_its_budget_halts_without_compensating(book):
     halted(run)
     assert (run.status, undone) == ("halted", [])
     run.resume(budget=Budget(max_model_calls=2))
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert undone == []

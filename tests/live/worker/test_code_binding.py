@@ -7,6 +7,7 @@ import weakref
 from functools import partial
 
 import pytest
+from deadlines import DEADLINE
 from handler_runs import snapshot
 from processes import wait_until
 
@@ -22,6 +23,7 @@ def saying(text):
     return Agent("greeter", model=ScriptedModel([text]))
 
 
+@pytest.mark.rule("a-run-keeps-its-code")
 def test_two_books_never_run_each_others_agent_of_one_name(new_book):
     one, two = new_book(), new_book()
 
@@ -40,7 +42,7 @@ def test_two_books_never_run_each_others_agent_of_one_name(new_book):
         for book, agent, said in ((one, mine, "one"), (two, theirs, "two"))
         for number in range(10)
     ]
-    assert [run.wait(30) for run, _ in runs] == [said for _, said in runs]
+    assert [run.wait() for run, _ in runs] == [said for _, said in runs]
 
 
 def counter(said, turns=2):
@@ -67,10 +69,10 @@ def test_changed_code_resumes_a_run_only_on_explicit_request(new_book):
     run = terminal.get("r")
     run.follow_up("go on")
     with pytest.raises(RunHalted, match=r"(?s)another definition of 'greeter'.*agentbook resume r"):
-        run.wait(20)
+        run.wait()
     assert [each.kind for each in terminal.pending()] == ["error"]
     run.resume()
-    assert run.wait(20) == ["one", "two"]
+    assert run.wait() == ["one", "two"]
     assert [record.code for record in run.journal() if record.kind == "claim"] == ["1", "2"]
     assert snapshot(run).digest == "2"
 
@@ -81,7 +83,7 @@ def test_among_old_and_new_workers_a_run_finds_one_with_its_code(new_book):
     new.register(counter("two", turns=1))
     for run in "abcd":
         starter.service.call(starter._start, first_snapshot(counter("one"), run, None, book=starter.id))
-    assert [starter.get(run).wait(20) for run in "abcd"] == [["one"]] * 4
+    assert [starter.get(run).wait() for run in "abcd"] == [["one"]] * 4
 
 
 async def looks_it_up(request):
@@ -108,22 +110,22 @@ def desk(customer):
 def test_each_run_keeps_the_object_that_was_started_in_every_turn_and_beside_other_books(new_book, make):
     books = [new_book(), new_book()]
     runs = {who: books[who > "c"].start(make(who), "?", conversation=True) for who in "abcdef"}
-    assert [run.wait(20) for run in runs.values()] == list(runs)
+    assert [run.wait() for run in runs.values()] == list(runs)
     for run in runs.values():
         run.follow_up("and now?")
-    assert [run.wait(20) for run in runs.values()] == list(runs)
+    assert [run.wait() for run in runs.values()] == list(runs)
 
 
 def test_another_customers_agent_never_inherits_a_run(new_book):
     one, two = new_book(), new_book()
-    one.start(clerk("Ada"), "?", run_id="ada", conversation=True).wait(20)
+    one.start(clerk("Ada"), "?", run_id="ada", conversation=True).wait()
     one.close()
-    two.start(clerk("Ben"), "?", conversation=True).wait(20)
+    two.start(clerk("Ben"), "?", conversation=True).wait()
     two.get("ada").resume()
     two.get("ada").follow_up("and now?")
     with pytest.raises(RunHalted, match="another definition"):
-        two.get("ada").wait(20)
-    assert two.start(clerk("Ada"), "?", run_id="ada", conversation=True).wait(20) == "Ada"
+        two.get("ada").wait()
+    assert two.start(clerk("Ada"), "?", run_id="ada", conversation=True).wait() == "Ada"
 
 
 def test_a_process_that_has_started_the_same_code_continues_a_run_that_it_answers(new_book):
@@ -133,7 +135,7 @@ def test_a_process_that_has_started_the_same_code_continues_a_run_that_it_answer
     one.close()
     two.start(counter("one"))
     two.get("r").follow_up("go on")
-    assert two.get("r").wait(20) == ["one", "one"]
+    assert two.get("r").wait() == ["one", "one"]
 
 
 def held_up(book, run):
@@ -144,10 +146,11 @@ def held_up(book, run):
         info = book.service.call(book.connection.api.call, "CONSUMER.INFO.{}.{}".format(*queue))
         return info["delivered"]["consumer_seq"] - info["delivered"]["stream_seq"]
 
-    wait_until(lambda: deliveries() >= 5 or book.get(run).status != "running", 20)
+    wait_until(lambda: deliveries() >= 5 or book.get(run).status != "running")
     return book.get(run).status == "running"
 
 
+@pytest.mark.rule("only-workers-take-over")
 def test_a_book_that_is_no_worker_neither_takes_nor_halts_a_run_that_it_has_not_named(new_book):
     one, rehearsal, terminal = new_book(), new_book(ack_wait=1), new_book()
     rehearsal.start(counter("one"), run_id="rehearsal")
@@ -157,7 +160,7 @@ def test_a_book_that_is_no_worker_neither_takes_nor_halts_a_run_that_it_has_not_
     terminal.get("r").follow_up("go on")
     wait_until(lambda: terminal.get("r").status != "waiting")
     assert held_up(terminal, "r")
-    assert rehearsal.attach("r").wait(20) == ["one", "one"]
+    assert rehearsal.attach("r").wait() == ["one", "one"]
 
 
 @pytest.mark.parametrize("host", ["workflow", "cell"])
@@ -176,7 +179,7 @@ def test_restarting_a_run_also_resumes_its_children(new_book, monkeypatch, host)
             await parent(run, None)
 
     def start(book):
-        return asyncio.run(cell()) if host == "cell" else book.start(parent, run_id="parent").wait(20)
+        return asyncio.run(cell()) if host == "cell" else book.start(parent, run_id="parent").wait(DEADLINE)
 
     terminal = new_book()
     start(one := new_book())
@@ -184,7 +187,7 @@ def test_restarting_a_run_also_resumes_its_children(new_book, monkeypatch, host)
     one.close()
     terminal.get("child").follow_up("go on")
     start(two := new_book())
-    wait_until(lambda: two.get("child").status == "completed", 20)
+    wait_until(lambda: two.get("child").status == "completed")
 
 
 def test_the_next_customers_agent_is_not_treated_as_a_fix(new_book, monkeypatch):
@@ -196,7 +199,7 @@ def test_the_next_customers_agent_is_not_treated_as_a_fix(new_book, monkeypatch)
     for each in book.pending():
         book.get(each.run).resume()
         book.get(each.run).approve(each.subject)
-    assert [run.wait(20) for run in runs.values()] == list(runs)
+    assert [run.wait() for run in runs.values()] == list(runs)
 
 
 def test_agents_of_ended_runs_are_released(book):
@@ -204,7 +207,7 @@ def test_agents_of_ended_runs_are_released(book):
     for number in range(10):
         made.add(agent := clerk(str(number)))
         run = book.start(agent, "?", conversation=bool(number % 2))
-        run.wait(20)
+        run.wait()
         run.cancel()
     wait_until(lambda: gc.collect() >= 0 and len(made) == 1)
 
@@ -216,7 +219,7 @@ def test_agents_of_runs_that_ended_unnoticed_are_released(book, monkeypatch):
     waits = book.start(counter("one"), run_id="waits")
     for number in range(30):
         run = book.start(saying("hello"), number)
-        run.wait(20)
+        run.wait()
         wait_until(lambda run=run: run.id not in known.runs)
         known.runs[run.id] = known.runs[waits.id]  # as if another process had ended it
     assert waits.id in known.runs
@@ -248,9 +251,9 @@ def test_a_tool_that_was_offered_and_is_gone_halts_the_run(book):
     run = book.start(clerk("Ada", approve=True), "?", run_id="r")
     wait_until(lambda: run.status == "waiting")
     with pytest.raises(RunHalted, match="called the tool 'whose'"):
-        book.start(Agent("clerk", model=looks_it_up), "?", run_id="r").wait(20)
+        book.start(Agent("clerk", model=looks_it_up), "?", run_id="r").wait()
     book.start(clerk("Ada", approve=True), "?", run_id="r").approve("r.agent.0.1")
-    assert run.wait(20) == "Ada"
+    assert run.wait() == "Ada"
 
 
 def test_a_book_that_knows_the_same_code_takes_the_run_of_another(new_book):
@@ -258,9 +261,9 @@ def test_a_book_that_knows_the_same_code_takes_the_run_of_another(new_book):
     two.register(counter("one", turns=1))
     # Started but not claimed: this book pulls no tasks of that name.
     one.service.call(one._start, first_snapshot(counter("one", turns=1), "r", None, book=one.id))
-    assert two.get("r").wait(20) == ["one"]
+    assert two.get("r").wait() == ["one"]
 
 
 def test_a_cell_that_defines_its_agent_again_starts_with_the_newer_code(book):
-    assert book.start(counter("one", turns=1), run_id="first").wait(20) == ["one"]
-    assert book.start(counter("two", turns=1), run_id="second").wait(20) == ["two"]
+    assert book.start(counter("one", turns=1), run_id="first").wait() == ["one"]
+    assert book.start(counter("two", turns=1), run_id="second").wait() == ["two"]

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from handler_runs import snapshot
 from library_loops import openai_loop
 from library_shop import FINAL, Shop
@@ -85,7 +86,7 @@ def desk(release, version=None):
 
 def say(run):
     run.follow_up("And now?")
-    return run.wait(20)
+    return run.wait(DEADLINE)
 
 
 def test_a_run_stays_with_its_code_while_a_worker_has_it_and_follows_a_deploy_and_a_rollback(new_book):
@@ -119,7 +120,7 @@ def test_a_pinned_run_waits_for_its_version_and_says_so(new_book):
     wait_until(lambda: "version 1" in (run.book.runs()[0].waiting_for or ""))
     assert any("version 1" in check.found for check in new.service.call(examine_runs, new.connection))
     new_book().register(desk("fixed", "1"))
-    assert run.wait(20) == "fixed"
+    assert run.wait() == "fixed"
 
 
 def test_objects_made_for_a_request_forks_and_rows_stay_bound_to_their_code(new_book):
@@ -229,7 +230,7 @@ def test_an_approval_never_passes_to_another_tool(new_book, nested):
         wait_until(lambda: run.status == "halted")
     new_book().register(fixed)
     run.resume()
-    assert (run.wait(20), effects.count("refund"), "wire" in effects) == ("new", 1, False)
+    assert (run.wait(), effects.count("refund"), "wire" in effects) == ("new", 1, False)
 
 
 def test_a_sub_agent_of_a_workflow_is_checked_in_its_current_turn(new_book):
@@ -286,12 +287,12 @@ def test_an_adapters_approval_never_passes_to_other_arguments(new_book):
     new_book().register(dear)
     approve(run)
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     run.retry()
     wait_until(lambda: [item.input for item in run.book.pending()] == [{"cents": 500}])
     assert effects == ["model", "model"]
     approve(run)
-    assert (run.wait(20), effects[2:]) == ("Done.", [500, "model"])
+    assert (run.wait(), effects[2:]) == ("Done.", [500, "model"])
 
 
 @pytest.mark.filterwarnings("ignore:A request has other instructions")
@@ -309,7 +310,7 @@ def test_a_function_agent_continues_with_new_instructions(new_book, provider):
     assert (shop.effects, provider.replies()) == (["lookup", "mail"], [0, 1])
     new_book().register(support("Be kind."))
     approve(run)
-    assert (run.wait(20), shop.effects, provider.replies()) == (FINAL, ["lookup", "mail", "refund"], [0, 1, 2])
+    assert (run.wait(), shop.effects, provider.replies()) == (FINAL, ["lookup", "mail", "refund"], [0, 1, 2])
 
 
 def test_a_dry_run_calls_no_compensation_and_no_handler_between_turns(new_book):
@@ -374,7 +375,6 @@ with agentbook.open() as book:
 """
 
 
-@pytest.mark.timeout(240)
 def test_two_deploys_with_real_processes(new_book, settings, tmp_path):
     approvals, chats = times(50), times(20)
     options = {"cwd": tmp_path, "env": environment(settings), "text": True, "stdout": subprocess.PIPE}
@@ -406,7 +406,7 @@ def test_two_deploys_with_real_processes(new_book, settings, tmp_path):
     with worker():
         for item in (item for item in book.pending() if item.kind == "approval"):
             book.get(item.run).approve(item.subject)
-        assert {run.wait(30) for run in orders} == {"Refunded in full."}
+        assert {run.wait() for run in orders} == {"Refunded in full."}
         assert {say(run) for run in talks} == {"Be kind."}
     assert {item.run for item in book.pending()} == {run.id for run in checkouts}
 

@@ -41,20 +41,20 @@ def ask(book, *replies, output=Weather, run_id="r", **more):
 @pytest.mark.parametrize("answer", [GIVEN, '{"city": "Bonn", "celsius": 21}'], ids=["call", "text"])
 def test_the_answer_is_of_its_type_live_and_once_the_run_has_ended(book, answer):
     run, model = ask(book, ToolCall("look", {"city": "Bonn"}), answer)
-    assert run.wait(20) == BONN
+    assert run.wait() == BONN
     assert run.result().output == BONN
     first = model.received()[0]
     assert [spec.name for spec in first.tools] == ["look", "final_answer"]
     assert first.output == "final_answer"
     with pytest.warns(AgentbookWarning, match="recorded with other code"):
         again, model = ask(book, "never asked")
-    assert (again.wait(20), model.requests) == (BONN, 0)
+    assert (again.wait(), model.requests) == (BONN, 0)
 
 
 def test_the_model_gets_field_errors_for_an_invalid_answer_and_can_correct_it(book):
     wrong = ToolCall("final_answer", {"city": "Bonn", "celsius": "warm"})
     run, model = ask(book, wrong, "It is warm.", GIVEN)
-    assert run.wait(20) == BONN
+    assert run.wait() == BONN
     told = model.received()[1].messages[-1]
     assert isinstance(told, ToolMessage)
     assert 'celsius: Input should be a valid number, not "warm"' in told.error.message
@@ -68,15 +68,15 @@ def test_the_model_gets_field_errors_for_an_invalid_answer_and_can_correct_it(bo
 def test_exhausted_output_retries_halt_the_run_with_the_last_error(book):
     run, model = ask(book, *["warm"] * 5, output_retries=1)
     with pytest.raises(RunHalted, match=r"gave no valid final answer in 2 tries: .*an object"):
-        run.wait(20)
+        run.wait()
     assert model.requests == 2
     run, model = ask(book, "warm", "warm", GIVEN, output_retries=2)
-    assert (run.wait(20), model.requests) == (BONN, 1)
+    assert (run.wait(), model.requests) == (BONN, 1)
 
 
 def test_a_final_answer_together_with_other_calls_is_rejected(book):
     run, model = ask(book, [ToolCall("look", {"city": "Bonn"}), GIVEN], GIVEN, output_retries=0)
-    assert run.wait(20) == BONN
+    assert run.wait() == BONN
     looked, answered = model.received()[1].messages[-2:]
     assert looked.output == 21.0
     assert "together with other tools" in answered.error.message
@@ -85,9 +85,9 @@ def test_a_final_answer_together_with_other_calls_is_rejected(book):
 def test_a_conversation_gives_each_answer_as_its_type(book):
     model = ScriptedModel([ToolCall("final_answer", {"days": 3}), '{"days": 4}'])
     run = book.start(Agent("asked", model=model, output=Trip), "how long?", conversation=True)
-    assert run.wait(20) == Trip(3)
+    assert run.wait() == Trip(3)
     run.follow_up("a day more")
-    assert run.wait(20) == Trip(4)
+    assert run.wait() == Trip(4)
     assert model.requests == 2
 
 
@@ -95,7 +95,7 @@ def test_a_sub_agents_answer_reaches_its_parent_typed(book):
     forecaster = Agent("forecaster", model=ScriptedModel([GIVEN]), output=Weather)
     model = ScriptedModel([ToolCall("forecast", {"input": "Bonn"}), "warm"])
     asked = Agent("asked", model=model, tools=[sub_agent("forecast", "Knows the weather.", forecaster)])
-    assert book.start(asked, "hi").wait(20) == "warm"
+    assert book.start(asked, "hi").wait() == "warm"
     assert model.received()[1].messages[-1].output == {"city": "Bonn", "celsius": 21.0}
     results = [record for record in book.get(book.runs()[0].id).journal() if record.kind == "tool.result"]
     assert codec.decode(results[0].output) == BONN
@@ -104,4 +104,4 @@ def test_a_sub_agents_answer_reaches_its_parent_typed(book):
 def test_the_final_answer_call_wins_over_accompanying_text(book):
     call = ToolRequest(id="c1", name=GIVEN.name, input=GIVEN.input)
     run, _ = ask(book, ModelReply(text="Here it is.", tool_calls=[call]))
-    assert run.wait(20) == BONN
+    assert run.wait() == BONN

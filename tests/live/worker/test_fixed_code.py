@@ -75,7 +75,7 @@ def test_an_agent_resumes_after_its_model_is_fixed(new_book, world, restarted):
 
     book = new_book()
     with pytest.raises(RunHalted) as halted:
-        book.start(paying(convert), "pay", run_id="r").wait(20)
+        book.start(paying(convert), "pay", run_id="r").wait()
     place = f'test_fixed_code.py:{convert.__code__.co_firstlineno + 1}, in convert: return cents * rates["eur"]'
     first, advice = str(halted.value).splitlines()
     assert first == f"Run r is halted: KeyError: 'eur' · raised at {place}"
@@ -85,7 +85,7 @@ def test_an_agent_resumes_after_its_model_is_fixed(new_book, world, restarted):
         book.close()
         book = new_book()
     run = book.start(paying(lambda cents: cents), "pay", run_id="r")
-    assert run.wait(20) == "paid 5"
+    assert run.wait() == "paid 5"
     assert charged == [5]
     assert {record.attempt for record in run.journal()} == {1}
     assert run.check()
@@ -94,9 +94,9 @@ def test_an_agent_resumes_after_its_model_is_fixed(new_book, world, restarted):
 def test_resume_recovers_from_a_transient_model_error(book):
     run = book.start(Agent("asks", model=ScriptedModel([ConnectionError("down"), "up again"])), "hi", run_id="r")
     with pytest.raises(RunHalted, match="ConnectionError: down"):
-        run.wait(20)
+        run.wait()
     assert run.resume() == "dispatched"
-    assert run.wait(20) == "up again"
+    assert run.wait() == "up again"
 
 
 def order(world, after, **options):
@@ -115,8 +115,8 @@ def order(world, after, **options):
 def test_a_workflow_with_a_typo_between_its_steps_repeats_none_of_them(book, world):
     done, rates, _ = world
     with pytest.raises(RunHalted, match="KeyError: 'eur'"):
-        book.start(order(world, lambda _: rates["eur"]), run_id="r").wait(20)
-    assert book.start(order(world, str.upper), run_id="r").wait(20) == ["FIRST", "second"]
+        book.start(order(world, lambda _: rates["eur"]), run_id="r").wait()
+    assert book.start(order(world, str.upper), run_id="r").wait() == ["FIRST", "second"]
     assert done == ["first", "second"]
 
 
@@ -134,10 +134,10 @@ def test_a_step_with_a_typo_runs_again_and_those_before_it_do_not(book, world):
         return rates["eur"]
 
     with pytest.raises(RunHalted, match=r"KeyError: 'eur' · raised at test_fixed_code\.py:\d+, in convert"):
-        book.start(order, run_id="r").wait(20)
+        book.start(order, run_id="r").wait()
     rates["eur"] = 1.1
     run = book.start(order, run_id="r")
-    assert run.wait(20) == 1.1
+    assert run.wait() == 1.1
     assert (done, len(tried)) == (["first"], 2)
     assert run.check()
 
@@ -164,11 +164,11 @@ def test_steps_in_flight_finish_and_are_recorded_after_an_exception(book, world)
         await asyncio.gather(branch(), typo())
 
     with pytest.raises(RunHalted, match="KeyError: 'eur'"):
-        book.start(order, run_id="r").wait(20)
+        book.start(order, run_id="r").wait()
     assert done == ["paid"]
     rates["eur"] = 1.1
     run = book.start(order, run_id="r")
-    run.wait(20)
+    run.wait()
     assert done == ["paid", "shipped"]
     assert run.check()
 
@@ -194,9 +194,9 @@ def test_a_handler_resumes_in_the_turn_in_which_it_halted(book, journaled, way):
     run = book.start(counts, run_id="r")
     said = {"raises": "RuntimeError: typo", "returns": "returned without calling complete", "exits": "SystemExit"}
     with pytest.raises(RunHalted, match=said[way]):
-        run.wait(20)
+        run.wait()
     run.resume()
-    assert run.wait(20) == 3
+    assert run.wait() == 3
     assert begun == [(0, 1), (1, 1), (1, 1), (2, 1)]
 
 
@@ -212,7 +212,7 @@ def test_a_declared_failure_ends_the_run(book, together):
         await run.step("card", pay)
 
     with pytest.raises(RunFailed, match="CardDeclined: no funds"):
-        book.start(order, run_id="r").wait(20)
+        book.start(order, run_id="r").wait()
     assert book.get("r").status == "failed"
 
 
@@ -228,7 +228,7 @@ def test_one_undeclared_error_in_a_group_halts_the_run(book):
         await run.parallel(Task("account", typo), Task("card", pay))
 
     with pytest.raises(RunHalted, match=r"'account', 'card'.*KeyError: 'eur' · raised at .*, in typo: raise KeyError"):
-        book.start(order, run_id="r").wait(20)
+        book.start(order, run_id="r").wait()
 
 
 @pytest.mark.parametrize("in_step", [False, True])
@@ -245,7 +245,7 @@ def test_a_task_group_halt_shows_the_error_and_its_line(book, in_step):
         await (run.step("all", together) if in_step else together())
 
     with pytest.raises(RunHalted, match=r"KeyError: 'eur' · raised at .*, in typo: raise KeyError"):
-        book.start(order).wait(20)
+        book.start(order).wait()
 
 
 def test_a_retry_policy_comes_first_and_a_run_that_has_used_it_up_has_failed(book):
@@ -257,7 +257,7 @@ def test_a_retry_policy_comes_first_and_a_run_that_has_used_it_up_has_failed(boo
         raise RuntimeError("no")
 
     with pytest.raises(RunFailed, match="RuntimeError: no"):
-        book.start(tries).wait(20)
+        book.start(tries).wait()
     assert attempts == [1, 2]
 
 
@@ -277,7 +277,7 @@ def test_an_error_inside_a_saga_compensates_and_one_after_it_halts(book, world, 
         return rates["eur"]
 
     with pytest.raises(SagaAborted if inside else RunHalted, match="KeyError: 'eur'"):
-        book.start(trip, run_id="r").wait(20)
+        book.start(trip, run_id="r").wait()
     assert done == (["flight", "undone"] if inside else ["flight"])
 
 
@@ -291,7 +291,7 @@ def test_a_model_error_in_a_saga_compensates_the_agents_calls(book):
 
     model = ScriptedModel([ToolCall("pay"), KeyError("eur")])
     with pytest.raises(SagaAborted, match="KeyError: 'eur'"):
-        book.start(Agent("payer", model=model, tools=[pay]), "pay", run_id="r", saga=True).wait(20)
+        book.start(Agent("payer", model=model, tools=[pay]), "pay", run_id="r", saga=True).wait()
     assert refunded == ["receipt"]
 
 
@@ -303,13 +303,13 @@ def test_a_sub_agent_bug_halts_the_tree_and_resumes_after_the_fix(book):
         return Agent("desk", model=boss, tools=[sub_agent("file", "Files it.", paying(convert)), charge])
 
     with pytest.raises(RunHalted, match=r"TypeError: .* · raised at test_fixed_code.py") as halted:
-        book.start(desk(lambda cents: cents + "x"), "go", run_id="r").wait(20)
+        book.start(desk(lambda cents: cents + "x"), "go", run_id="r").wait()
     assert "restart run r" in str(halted.value)
     assert book.get("r~agent~0~1").status == "halted"
     run = book.start(desk(lambda cents: cents), "go", run_id="r")
-    assert run.wait(20) == "all done"
+    assert run.wait() == "all done"
     assert sorted(charged) == [5, 7]
-    assert book.get("r~agent~0~1").wait(5) == "paid 5"
+    assert book.get("r~agent~0~1").wait() == "paid 5"
     assert run.check()
 
 

@@ -5,6 +5,7 @@ import contextlib
 import threading
 
 import pytest
+from deadlines import DEADLINE
 from handler_runs import counting, snapshot
 from processes import wait_until
 
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.live
 @pytest.mark.parametrize("journaled", [True, False])
 def test_a_handler_goes_from_turn_to_turn_with_its_checkpoint(book, journaled):
     run = book.start(counting(journaled), run_id="r")
-    assert run.wait(20) == 3
+    assert run.wait() == 3
     assert snapshot(run).step.turns == 3
     assert bool(run.journal()) is journaled
 
@@ -35,7 +36,7 @@ def test_a_handler_without_a_journal_repeats_its_turn_and_nothing_else(book):
             raise RuntimeError("no")
         await (ctx.continue_() if ctx.iteration < 2 else ctx.complete(await ctx.load_checkpoint()))
 
-    assert book.start(flaky).wait(20) == 3
+    assert book.start(flaky).wait() == 3
     assert seen == [(0, 1), (1, 1), (1, 2), (2, 1)]
 
 
@@ -48,7 +49,7 @@ def test_the_state_of_a_handler_without_a_journal_is_capped_and_the_error_says_w
         await ctx.continue_()
 
     with pytest.raises(RunHalted, match=r"is 2,\d+ bytes, but loop_state_max_bytes accepts 1,000.*ctx\.journal\(\)"):
-        book.start(large).wait(20)
+        book.start(large).wait()
 
 
 def test_a_journal_cannot_be_opened_after_the_first_turn(book):
@@ -59,7 +60,7 @@ def test_a_journal_cannot_be_opened_after_the_first_turn(book):
         await ctx.continue_()
 
     with pytest.raises(RunHalted, match="turns without a journal"):
-        book.start(late).wait(20)
+        book.start(late).wait()
 
 
 def test_a_handler_that_does_not_end_its_turn_halts_with_an_explanation(book):
@@ -68,7 +69,7 @@ def test_a_handler_that_does_not_end_its_turn_halts_with_an_explanation(book):
         pass
 
     with pytest.raises(RunHalted, match="returned without calling complete"):
-        book.start(silent).wait(20)
+        book.start(silent).wait()
 
 
 def test_a_turn_without_a_journal_that_is_taken_over_is_repeated_and_its_first_end_is_dropped(book):
@@ -84,9 +85,9 @@ def test_a_turn_without_a_journal_that_is_taken_over_is_repeated_and_its_first_e
         await ctx.complete("first" if first else "second")
 
     run = book.start(held, run_id="r")
-    assert began.wait(10)
+    assert began.wait(DEADLINE)
     run.resume(force=True)
-    assert run.wait(20) == "second"
+    assert run.wait() == "second"
     gate.set()
     wait_until(lambda: book.status()["holding"] == [])
     assert (run.status, run.wait(1)) == ("completed", "second")
@@ -108,7 +109,7 @@ def test_the_state_is_kept_over_a_wait_and_over_a_pause(book, journaled):
         else:
             await ctx.complete([*seen, [ctx.iteration, ctx.woken]])
 
-    assert book.start(keeps).wait(20) == [[0, None], [1, "timer"], [2, None]]
+    assert book.start(keeps).wait() == [[0, None], [1, "timer"], [2, None]]
 
 
 @pytest.mark.parametrize("journaled", [True, False])
@@ -127,7 +128,7 @@ def test_a_turn_ends_once(book, journaled):
                 refused.append(type(error).__name__)
 
     run = book.start(twice)
-    assert run.wait(20) == "once"
+    assert run.wait() == "once"
     wait_until(lambda: len(refused) == 4)
     assert run.status == "completed"
     assert refused == ["UsageError"] * 4
@@ -144,7 +145,7 @@ def test_an_unserializable_state_halts_the_turn_and_names_the_field(book, journa
 
     run = book.start(unstorable)
     with pytest.raises(RunHalted, match=r"state\.history\[1\]\.call"):
-        run.wait(20)
+        run.wait()
     assert snapshot(run).step.turns == 0
 
 
@@ -156,7 +157,7 @@ def test_a_handler_receives_the_input_and_position_of_its_run(book):
         seen.append((ctx.input, ctx.run, ctx.step, ctx.iteration, ctx.attempt, ctx.cancelled))
         await ctx.complete()
 
-    book.start(looks, {"order": 42}, run_id="r").wait(20)
+    book.start(looks, {"order": 42}, run_id="r").wait()
     assert seen == [({"order": 42}, "r", "main", 0, 1, False)]
 
 
@@ -176,7 +177,7 @@ def test_a_turn_that_raises_after_its_end_is_not_called_again(book, journaled, w
         await getattr(ctx, way)(delay=2.5)  # longer than the ack wait
         raise RuntimeError("late")
 
-    assert book.start(raises).wait(20) == "done"
+    assert book.start(raises).wait() == "done"
     assert begun == [(0, None), (1 if way == "continue_" else 0, "timer")]
 
 
@@ -194,7 +195,7 @@ def test_fail_records_any_kind_of_error_argument(book, journaled, said):
 
     run = book.start(fails)
     with pytest.raises(RunFailed, match=r"failed: Error: (half of a pair: \\ud800|xxxx.*more characters)"):
-        run.wait(20)
+        run.wait()
     assert attempts == [1]
 
 
@@ -204,7 +205,7 @@ def test_an_infinite_retry_after_is_rejected(book):
         await ctx.fail("no", retry_after=float("inf"))
 
     with pytest.raises(RunHalted, match="Invalid retry_after=inf"):
-        book.start(fails).wait(20)
+        book.start(fails).wait()
 
 
 @pytest.mark.parametrize("seconds", [0, float("nan"), 1e12])
@@ -233,7 +234,7 @@ def test_a_turn_ends_once_if_a_user_timeout_interrupts_its_commit(book, journale
 
     run = book.start(limits, run_id="r")
     with contextlib.suppress(RunFailed):
-        assert run.wait(20) in ("first", "second", "woken")
+        assert run.wait() in ("first", "second", "woken")
     turns = [(record.iteration, record.attempt) for record in run.journal() if record.kind == "commit"]
     assert len(turns) == len(set(turns))  # the fixture's audit checks the rest
 
@@ -251,14 +252,14 @@ def test_a_handler_that_cancels_its_own_task_fails_its_attempt(book, journaled):
         await asyncio.sleep(20)
 
     with pytest.raises(RunFailed, match="CancelledError"):
-        book.start(cancels).wait(20)
+        book.start(cancels).wait()
     assert attempts == [1, 2]
 
 
 @pytest.mark.parametrize("journaled", [True, False])
 def test_the_end_of_another_run_does_not_end_this_one(book, journaled):
     other = book.start(counting(False), run_id="other")
-    other.wait(20)
+    other.wait()
 
     @handler("steers")
     async def steers(ctx):
@@ -267,7 +268,7 @@ def test_the_end_of_another_run_does_not_end_this_one(book, journaled):
         await asyncio.to_thread(other.steer, "are you there?")
 
     with pytest.raises(RunHalted, match="RunEnded: Run other is completed"):
-        book.start(steers).wait(20)
+        book.start(steers).wait()
 
 
 def test_a_call_that_a_handler_cancels_has_an_outcome_when_the_turn_ends(book):
@@ -286,7 +287,7 @@ def test_a_call_that_a_handler_cancels_has_an_outcome_when_the_turn_ends(book):
         await ctx.complete("went on")
 
     run = book.start(limits, run_id="r")
-    assert run.wait(20) == "went on"
+    assert run.wait() == "went on"
     safe, unsafe = [record for record in run.journal() if record.kind == "tool.result"]
     assert (safe.error.type, safe.error.message) == ("Cancelled", "its handler cancelled it")
     assert unsafe.interrupted.cause == "cancelled by its handler"
@@ -295,9 +296,9 @@ def test_a_call_that_a_handler_cancels_has_an_outcome_when_the_turn_ends(book):
 @pytest.mark.parametrize("journaled", [True, False])
 def test_an_exported_run_matches_the_run_without_a_server(book, tmp_path, journaled):
     run = book.start(counting(journaled), run_id="r")
-    run.wait(20)
+    run.wait()
     loaded = agentbook.load(run.export(tmp_path / "r.jsonl"))
-    assert loaded.output() == run.wait(20)
+    assert loaded.output() == run.wait()
     assert loaded.check(), loaded.check()
     assert loaded.check().records == run.check().records
     assert str(loaded.timeline) == str(run.timeline)
@@ -315,7 +316,7 @@ def test_a_live_view_shows_the_holder_of_a_handler_as_alive(book):
         await ctx.complete()
 
     run = book.start(holds, run_id="r")
-    assert held.wait(10)
+    assert held.wait(DEADLINE)
     view = LiveTimeline(LiveRun(book, "r"))
 
     async def look():
@@ -325,4 +326,4 @@ def test_a_live_view_shows_the_holder_of_a_handler_as_alive(book):
     row = book.service.call(look).blocks[-1].rows[0]
     assert (row.state, row.mark) == ("live", None)
     gate.set()
-    assert run.wait(20) is None
+    assert run.wait() is None

@@ -5,6 +5,7 @@ import threading
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from live.durable.test_plain_python import result_or_halt
 from pydantic_ai.models.function import FunctionModel
 
@@ -29,7 +30,7 @@ def test_empty_replies_are_asked_again_and_only_consecutive_ones_count(book):
     read = ToolCall("read", {})
     agent = Agent("a", model=ScriptedModel(["", " \n", read, "", "", read, "", "Oslo."]), tools=[returning(1)])
     run = book.start(agent, "The capital?")
-    assert run.wait(20) == "Oslo."
+    assert run.wait() == "Oslo."
     assert all(
         each.text or each.tool_calls for each in model_calls(run)[-1].request.messages if each.role == "assistant"
     )
@@ -40,10 +41,10 @@ def test_a_run_halts_after_too_many_empty_replies_and_each_resume_asks_once_more
     run = book.start(Agent("a", model=ScriptedModel(["", "", "", "Oslo."]), output_retries=1), "The capital?")
     for asked in (2, 3):
         with pytest.raises(RunHalted):
-            run.wait(20)
+            run.wait()
         assert len(model_calls(run)) == asked
         run.resume()
-    assert run.wait(20) == "Oslo."
+    assert run.wait() == "Oslo."
 
 
 @pytest.mark.parametrize("value", [LOG, {"lines": LOG.splitlines()}, LOG.encode(), [LOG, PICTURE]], ids=type)
@@ -51,7 +52,7 @@ def test_the_model_reads_part_of_an_oversized_result_and_the_journal_keeps_all(b
     model = ScriptedModel([ToolCall("read", {}), "Done."])
     agent = Agent("a", model=model, tools=[returning(value)], max_result_characters=1_000)
     run = book.start(agent, "Read.")
-    assert run.wait(20) == "Done."
+    assert run.wait() == "Done."
     read = model_calls(run)[-1].request.messages[-1].output
     text, *images = read if isinstance(read, list) else [read]
     assert (1_000 < len(text) < 1_300, "first line" in text, "last line" in text) == (True, True, True)
@@ -69,7 +70,7 @@ def test_a_started_pydantic_ai_agent_has_the_same_limit(book, value):
 
     agent = pydantic_ai.Agent(FunctionModel(model), name="a", tools=[pydantic_ai.Tool(lambda: value, name="read")])
     run = book.start(agent, "Read.")
-    assert 100_000 < int(run.wait(20)) < 100_300
+    assert 100_000 < int(run.wait()) < 100_300
     assert [len(str(call.output)) > len(LOG * 5) - 1 for call in run.calls() if call.kind == "tool"] == [True]
 
 
@@ -85,7 +86,7 @@ def test_each_request_is_recorded_as_the_hook_left_it_with_calls_and_results_pai
 
     agent = Agent("a", model=model, tools=[returning({"$odd": (1, 2)})], history=summarize)
     run = book.start(agent, "Read.")
-    assert run.wait(20) == "Done."
+    assert run.wait() == "Done."
     assert [each.role for each in received[-1]] == ["user", "assistant", "tool", "tool"]
     assert (received[-1][0].content, received[-1][-1].output) == ("Summary 4", {"$odd": [1, 2]})
     assert [call.request.messages for call in model_calls(run)] == received
@@ -118,9 +119,9 @@ def test_a_takeover_uses_the_recorded_result_of_the_hook(new_book, replied):
 
     agent, first = Agent("a", model=model, tools=[read], history=hook), new_book()
     first.start(agent, "Read.", run_id="r")
-    assert reached.wait(20)
+    assert reached.wait(DEADLINE)
     first.close()
-    assert (new_book().start(agent, "Read.", run_id="r").wait(20), hooked) == ("Summary 1", [1, 3])
+    assert (new_book().start(agent, "Read.", run_id="r").wait(), hooked) == ("Summary 1", [1, 3])
 
 
 @pytest.mark.parametrize("size", [300, 30_000], ids=["many results", "one result"])
@@ -138,18 +139,19 @@ def test_a_run_with_a_full_context_window_continues_with_a_tighter_policy(book, 
 
     for too_loose in (None, Agent.keep_recent(5_000)):
         with pytest.raises(RunHalted):
-            start(too_loose).wait(20)
-    assert start(Agent.keep_recent(400)).wait(20) == "Done."
+            start(too_loose).wait()
+    assert start(Agent.keep_recent(400)).wait() == "Done."
 
 
 @pytest.mark.parametrize("result", [None, [], [42], "a summary"])
 def test_an_invalid_result_of_the_hook_halts_the_run_before_the_request(book, result):
     run = book.start(Agent("a", model=ScriptedModel(["Done."]), history=lambda _: result), "Hello.")
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     assert model_calls(run) == []
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(("kept", "halts"), [(1, True), (2, True), (3, False)])
 def test_a_hook_cannot_drop_an_unsafe_result_that_the_model_has_not_read(book, kept, halts):
     tools = [tool(replay="unsafe", name="pay", description="Pay.")(lambda: "paid"), returning(1)]

@@ -8,6 +8,7 @@ from datetime import timedelta
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 from pydantic_ai.messages import ModelResponse, TextPart
 from pydantic_ai.models.function import FunctionModel
@@ -39,7 +40,7 @@ class Gauge:
 
 
 def queued(count):
-    wait_until(lambda: len(model_concurrency._queues["scripted"]) == count, 20)
+    wait_until(lambda: len(model_concurrency._queues["scripted"]) == count)
 
 
 @pytest.fixture
@@ -57,7 +58,7 @@ def slot_taken(book):
         yield
     finally:
         gauge.opened.set()
-    run.wait(20)
+    run.wait(DEADLINE)
 
 
 def test_books_share_the_limit_and_a_cancel_or_a_stop_frees_exactly_its_own_slot(new_book):
@@ -72,31 +73,31 @@ def test_books_share_the_limit_and_a_cancel_or_a_stop_frees_exactly_its_own_slot
     assert len(gauge.seen) == 2
     runs[0].cancel()
     runs[1].stop()
-    wait_until(lambda: len(gauge.seen) == 4, 20)
+    wait_until(lambda: len(gauge.seen) == 4)
     gauge.opened.set()
-    assert [run.wait(20) for run in runs[4:]] == ["Done."] * 4
+    assert [run.wait() for run in runs[4:]] == ["Done."] * 4
     runs[4].sample(0, 4)
     assert (max(gauge.seen), len(gauge.seen)) == (2, 10)
 
 
 def test_an_error_a_backoff_and_a_sub_agent_hold_no_slot(book):
     with pytest.raises(RunHalted):
-        book.start(Agent("broken", model=ScriptedModel([ValueError("down"), "Done."])), "hi").wait(20)
+        book.start(Agent("broken", model=ScriptedModel([ValueError("down"), "Done."])), "hi").wait()
     busy = ScriptedModel([ModelError("busy", retriable=True), "Done."])
     busy.retry = RetryPolicy(max_attempts=2, delay=600, max_delay=600)
     backing_off = book.start(Agent("busy", model=busy), "hi")
-    wait_until(lambda: busy.requests, 20)
+    wait_until(lambda: busy.requests)
     helper = sub_agent("help", "Helps.", Agent("helper", model=ScriptedModel(["Helped."])))
     boss = Agent("boss", model=ScriptedModel([[ToolCall("help", {"input": "hi"})] * 2, "Done."]), tools=[helper])
-    assert book.start(boss, "hi").wait(20) == "Done."
+    assert book.start(boss, "hi").wait() == "Done."
     backing_off.cancel()
 
 
 def test_a_fork_copies_its_replies_without_a_slot(book):
     run = book.start(Agent("clerk", model=ScriptedModel(["Done."])), "hi")
-    run.wait(20)
+    run.wait()
     with slot_taken(book), pytest.warns(match="no new call"):
-        assert run.fork().wait(20) == "Done."
+        assert run.fork().wait() == "Done."
 
 
 def test_the_wait_counts_toward_the_timeout_of_neither_an_agent_nor_its_caller(new_book, clock):
@@ -113,7 +114,7 @@ def test_the_wait_counts_toward_the_timeout_of_neither_an_agent_nor_its_caller(n
         clock.advance(timedelta(seconds=1.4))
         with pytest.raises(TimeoutError):
             run.wait(0.5)
-    assert run.wait(20) == "Done."
+    assert run.wait() == "Done."
 
 
 def test_a_request_that_hangs_times_out_although_its_sibling_waits(book):
@@ -122,7 +123,7 @@ def test_a_request_that_hangs_times_out_although_its_sibling_waits(book):
         await asyncio.gather(*(run.agent(name, Agent("clerk", model=Gauge()), "hi") for name in "ab"))
 
     with pytest.raises(RunHalted):
-        book.start(caller).wait(20)
+        book.start(caller).wait()
 
 
 def test_pydantic_ais_own_limiter_holds_across_runs(book):
@@ -134,9 +135,9 @@ def test_pydantic_ais_own_limiter_holds_across_runs(book):
     limiter = pydantic_ai.ConcurrencyLimiter(1)
     agent = pydantic_ai.Agent(pydantic_ai.ConcurrencyLimitedModel(FunctionModel(respond), limiter), name="theirs")
     runs = [book.start(agent, "hi") for _ in range(3)]
-    wait_until(lambda: limiter.waiting_count == 2, 20)
+    wait_until(lambda: limiter.waiting_count == 2)
     gauge.opened.set()
-    assert ([run.wait(20) for run in runs], gauge.seen) == (["Done."] * 3, [1, 1, 1])
+    assert ([run.wait() for run in runs], gauge.seen) == (["Done."] * 3, [1, 1, 1])
 
 
 def test_the_limits_are_read_from_the_environment():

@@ -8,6 +8,7 @@ import sys
 from datetime import date
 
 import pytest
+from deadlines import DEADLINE
 from providers.script import Answer, Call, Cut, Held, Refusal
 from providers.server import KEY
 from pydantic_ai import ModelResponse, TextPart, ThinkingPart
@@ -55,7 +56,7 @@ def test_a_request_that_fails_is_made_again_and_stays_visible(book, provider, tm
     )
     agent = Agent("clerk", model=ProviderModel(name, retry=SOON), tools=[search])
     run = book.start(agent, "who ordered?")
-    assert run.wait(30) == 'Found ["order of ada"] and ["order of bob"].'
+    assert run.wait() == 'Found ["order of ada"] and ["order of bob"].'
     assert provider.replies() == [0, 0, 0, 1]
     assert provider.asked[1].at - provider.asked[0].at >= 0.3
     in_vain = [record for record in run.journal() if record.kind == "model.failed"]
@@ -73,7 +74,7 @@ def test_another_model_answers_when_one_does_not(book, provider):
     provider.say(Refusal(401), Answer("At your service."))
     model = ProviderModel(ANTHROPIC, fallback=[CHAT], retry=SOON)
     run = book.start(Agent("clerk", model=model), "hello")
-    assert run.wait(30) == "At your service."
+    assert run.wait() == "At your service."
     assert [asked.path for asked in provider.asked] == ["/v1/messages", "/v1/chat/completions"]
     assert [record.model for record in run.journal() if record.kind == "model"] == [CHAT]
 
@@ -83,7 +84,7 @@ def test_a_late_subscriber_gets_the_whole_answer(book, provider):
     held = Held(Answer(text), after=5)
     provider.say(held)
     run = book.start(Agent("clerk", model=CHAT), "where is it?")
-    assert held.reached.wait(20)
+    assert held.reached.wait(DEADLINE)
 
     async def look():
         seen = []
@@ -106,7 +107,7 @@ def test_api_keys_are_never_written(book, provider):
     provider.say(Answer("Let me see.", (Call("environment", {}),)), Refusal(401, "Incorrect API key provided: {key}"))
     run = book.start(Agent("clerk", model=ANTHROPIC, tools=[environment]), f"my key is {KEY}")
     with pytest.raises(RunHalted) as halted:
-        run.wait(30)
+        run.wait()
     assert "API key was rejected" in str(halted.value)
     stored = b"".join(record.encode() for record in run.journal())
     assert b"redacted: ANTHROPIC_API_KEY" in stored or b"redacted: OPENAI_API_KEY" in stored
@@ -116,7 +117,7 @@ def test_api_keys_are_never_written(book, provider):
 
 def test_a_missing_key_is_reported_before_any_write_and_not_needed_for_a_stored_answer(book, provider, monkeypatch):
     provider.say(Answer("Hello."))
-    assert book.start(Agent("clerk", model=CHAT), "hi", run_id="old").wait(30) == "Hello."
+    assert book.start(Agent("clerk", model=CHAT), "hi", run_id="old").wait() == "Hello."
     monkeypatch.delenv("OPENAI_API_KEY")
     monkeypatch.delenv("OPENAI_BASE_URL")  # a self-hosted server may need no key
     clerk = Agent("clerk", model=CHAT)
@@ -126,7 +127,7 @@ def test_a_missing_key_is_reported_before_any_write_and_not_needed_for_a_stored_
             book.start(agent, "hi", run_id="new")
         assert "\n" not in str(told.value)
     assert [info.id for info in book.runs()] == ["old"]
-    assert book.start(clerk, "hi", run_id="old").wait(5) == "Hello."
+    assert book.start(clerk, "hi", run_id="old").wait() == "Hello."
 
 
 def test_a_missing_extra_is_reported_with_the_install_command(book, monkeypatch):
@@ -142,9 +143,9 @@ def test_structured_output_is_typed_and_errors_use_the_providers_format(book, pr
     run = book.start(Agent("clerk", model=model, output=int, budget=Budget(max_cost=1, max_tokens=1e6)), "how many?")
     if model == CHAT:  # a local model has no known price
         with pytest.raises(LimitReached, match="1 of 1 responses"):
-            run.wait(30)
+            run.wait()
         run.resume(budget=Budget(max_cost=math.inf))
-    assert run.wait(30) == 42
+    assert run.wait() == 42
     assert "final_answer" in json.dumps(provider.asked[0].body["tools"])
     assert "should be a valid integer" in json.dumps(provider.asked[1].body["messages"])
 
@@ -160,11 +161,11 @@ def test_a_truncated_reply_halts_the_run_and_is_shown_and_counted(book, tmp_path
     agent = Agent("clerk", model=wordy, output=output)
     run = book.start(agent, "how much?")
     with pytest.raises(RunHalted, match="token limit"):
-        run.wait(20)
+        run.wait()
     assert [entry.text for entry in run.chat.entries if "truncated" in entry.where] == ["12"]
     run.steer("be brief")
     run.resume()
-    assert run.wait(20) == output(1250)
+    assert run.wait() == output(1250)
     assert (run.costs().total.requests, run.costs().total.output) == (2, 7)
     assert run.check()
     assert_replays(run.export(tmp_path / "run.jsonl"), agent)
@@ -175,13 +176,13 @@ def test_a_truncated_sub_agent_reply_counts_against_the_budget_and_does_not_reac
     model = ScriptedModel([ToolCall("ask", {"input": "how much?"}), "12"])
     run = book.start(Agent("boss", model=model, tools=tools, budget=Budget(max_model_calls=2)), "go")
     with pytest.raises(RunHalted, match="cut off") as halted:
-        run.wait(20)
+        run.wait()
     book.get(str(halted.value).split("'")[1]).steer("be brief")
     run.resume()
     with pytest.raises(LimitReached):
-        run.wait(20)
+        run.wait()
     run.resume(budget=Budget(max_model_calls=4))
-    run.wait(20)
+    run.wait()
     assert model.received()[-1].messages[-1].output == "1250"
 
 
@@ -195,14 +196,14 @@ def test_a_truncated_run_resumes_with_a_higher_limit(book):
         return book.start(Agent("clerk", model=model), "hi", run_id="r")
 
     with pytest.raises(RunHalted, match="max_tokens"):
-        start(10).wait(20)
-    assert start(100).wait(20) == "stop"
+        start(10).wait()
+    assert start(100).wait() == "stop"
 
 
 def test_a_fallback_model_answers_after_a_content_filter(book, provider):
     provider.say(Answer("Yes, unless", finish="content_filter"))
     model = ProviderModel(CHAT, fallback=[TestModel(custom_output_text="Yes.")])
-    assert book.start(Agent("clerk", model=model), "may I?").wait(30) == "Yes."
+    assert book.start(Agent("clerk", model=model), "may I?").wait() == "Yes."
 
 
 def test_a_recording_preserves_dates_images_and_truncation(book, tmp_path):
@@ -211,7 +212,7 @@ def test_a_recording_preserves_dates_images_and_truncation(book, tmp_path):
         for recorded in (False, True):
             agentbook.record(tmp_path / "answers.jsonl", recorded=recorded)
             with pytest.raises(RunHalted, match="cut off"):
-                book.start(Agent("clerk", model=wordy), said).wait(20)
+                book.start(Agent("clerk", model=wordy), said).wait()
     finally:
         agentbook.record(None)
 
@@ -224,4 +225,4 @@ def test_halves_of_a_character_that_a_model_streams_are_joined(book):
             for half in "\ud83d\ude00\ud83d":
                 yield half
 
-    assert book.start(Agent("clerk", model=Smiles()), "hi").wait(20) == "😀\ufffd"
+    assert book.start(Agent("clerk", model=Smiles()), "hi").wait() == "😀\ufffd"

@@ -51,10 +51,10 @@ def clerk(name, **more):
 def test_a_run_resumes_with_the_fixed_definition_and_pays_once(book, provider, name, refusal, said):
     provider.say(PAYS, refusal, Answer("Paid."))
     with pytest.raises(RunHalted, match=re.escape(said)) as halted:
-        book.start(clerk(name), "pay", run_id="r").wait(30)
+        book.start(clerk(name), "pay", run_id="r").wait()
     assert "restart run r with the same id and input" in str(halted.value)
     run = book.start(clerk(ANTHROPIC if name == CHAT else CHAT), "pay", run_id="r")
-    assert run.wait(30) == "Paid."
+    assert run.wait() == "Paid."
     assert paid == [5]
     assert provider.replies() == [0, 1, 1]
     assert {record.attempt for record in run.journal()} == {1}
@@ -69,11 +69,11 @@ def test_a_new_api_key_is_used_on_resume_and_never_written(book, provider, monke
     provider.say(NO_KEY, Answer(calls=(Call("environment", {}),)), Answer("I see."))
     run = book.start(Agent("clerk", model=ANTHROPIC, tools=[environment]), "look")
     with pytest.raises(RunHalted, match="Set a valid key"):
-        run.wait(30)
+        run.wait()
     mended = "sk-test-which-is-accepted"
     monkeypatch.setenv("ANTHROPIC_API_KEY", mended)
     run.resume()
-    assert run.wait(30) == "I see."
+    assert run.wait() == "I see."
     assert [asked.key for asked in provider.asked] == [KEY, mended, mended]
     assert not any(mended in str(record) for record in run.journal())
 
@@ -89,17 +89,17 @@ def test_retries_come_first_and_a_run_fails_only_where_a_policy_is_used_up(
     retry = None if attempts is None else RetryPolicy(max_attempts=attempts, delay=0)
     run = book.start(clerk(CHAT, retry=retry), "hi")
     with pytest.raises(ends, match=r"Request to .* failed"):
-        run.wait(30)
+        run.wait()
     assert len(provider.asked) == asked
     if ends is RunHalted:
         run.resume()
-        assert run.wait(30) == "Hello."
+        assert run.wait() == "Hello."
 
 
 def test_a_saga_is_rolled_back(book, provider):
     provider.say(PAYS, NO_KEY)
     with pytest.raises(SagaAborted, match="API key was rejected"):
-        book.start(clerk(ANTHROPIC), "pay", saga=True).wait(30)
+        book.start(clerk(ANTHROPIC), "pay", saga=True).wait()
     assert paid == []
 
 
@@ -110,7 +110,7 @@ def test_a_rejected_sub_agent_request_halts_the_tree_and_can_be_resumed(book, pr
 
     provider.say(PAYS, NO_KEY, Answer("Paid."))
     with pytest.raises(RunHalted, match="API key was rejected"):
-        book.start(desk(ANTHROPIC), "go", run_id="r").wait(30)
-    assert book.start(desk(CHAT), "go", run_id="r").wait(30) == "All done."
+        book.start(desk(ANTHROPIC), "go", run_id="r").wait()
+    assert book.start(desk(CHAT), "go", run_id="r").wait() == "All done."
     assert paid == [5]
     assert provider.replies() == [0, 1, 1]

@@ -6,6 +6,7 @@ import threading
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from agentbook import Agent, OperationRejected, RunHalted, RunWaiting, ScriptedModel, ToolCall, sub_agent, tool
@@ -88,13 +89,13 @@ class Desk:
     def start(self, book, text, busy=1):
         run = book.start(self.agent, text, conversation=True)
         for _ in range(busy):
-            assert self.busy.acquire(timeout=20)
+            assert self.busy.acquire(timeout=DEADLINE)
         return run
 
     def results_read_after(self, run):
-        assert run.wait(20) is None
+        assert run.wait(DEADLINE) is None
         run.follow_up("next")
-        assert run.wait(20) == "OK"
+        assert run.wait(DEADLINE) == "OK"
         assert self.read[-2:] == [NOTE, ("user", "next")]
         assert_replays(run, self.agent)
         return [text for role, text in self.read if role == "tool"]
@@ -108,12 +109,12 @@ def kind(request):
 def test_a_stopped_reply_keeps_its_text_and_a_later_message_is_answered(book, kind):
     desk = Desk(kind)
     run = desk.start(book, "hello", busy=0)
-    assert (run.wait(20), run.stop()) == ("OK", False)
+    assert (run.wait(), run.stop()) == ("OK", False)
     run.follow_up("ramble")
-    assert desk.busy.acquire(timeout=20)
+    assert desk.busy.acquire(timeout=DEADLINE)
     assert run.stop()
     run.steer("next")
-    assert run.wait(20) == "OK"
+    assert run.wait() == "OK"
     assert desk.read[2:] == [("user", "ramble"), ("assistant", "Once upon"), NOTE, ("user", "next")]
     assert [record.text for record in run.journal() if record.kind == "stopped"] == ["Once upon"]
     said = [entry.text for entry in run.chat.entries if entry.kind == "agent"]
@@ -128,7 +129,7 @@ def test_a_fork_stops_where_its_original_was_stopped(book, kind, stopped):
     desk.results_read_after(run)
     read, started, desk.read = desk.read, list(desk.started), []
     fork = run.fork(at=-1, code=desk.agent)
-    assert (fork.wait(20), desk.read, desk.started) == ("OK", read, started)
+    assert (fork.wait(), desk.read, desk.started) == ("OK", read, started)
     assert fork.check()
 
 
@@ -147,12 +148,12 @@ def test_an_unsafe_call_that_does_not_finish_is_reported_and_not_repeated(book, 
     desk = Desk(kind)
     run = desk.start(book, "call pay")
     run.stop()
-    assert run.wait(20) is None
+    assert run.wait() is None
     assert "pay" in run.info.warning
     assert [text[:15] for text in desk.results_read_after(run)] == ["Outcome unknown"]
     run.follow_up("call pay")
     with pytest.raises(RunWaiting):
-        run.wait(20, until="pause")
+        run.wait(until="pause")
     assert ([each.kind for each in run.pending()], desk.started) == (["approval"], ["pay"])
 
 
@@ -161,7 +162,7 @@ def test_a_stop_does_not_pass_a_call_that_must_be_resolved(book, kind):
     run = desk.start(book, "call pay")
     run.stop()
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     with pytest.raises(RunHalted):
         run.stop()
     run.resolve(run.pending()[0].subject, value="paid by hand")
@@ -181,14 +182,14 @@ def test_a_stop_reaches_a_sub_agent_and_reports_its_unknown_call(book, kind):
     helper = sub_agent("delegate", "Ask.", desk.agent)
     model = ScriptedModel([ToolCall("delegate", {"input": "call pay"}), "OK"])
     run = book.start(Agent("boss", model=model, tools=[helper]), "go", conversation=True)
-    assert desk.busy.acquire(timeout=20)
+    assert desk.busy.acquire(timeout=DEADLINE)
     run.stop()
-    assert run.wait(20) is None
+    assert run.wait() is None
     assert "pay" in run.info.warning
     run.follow_up("next")
-    assert (run.wait(20), desk.started) == ("OK", ["pay"])
+    assert (run.wait(), desk.started) == ("OK", ["pay"])
     assert book.get(next(call.child for call in run.calls() if call.child)).status == "failed"
-    assert (run.fork(at=-1, value="Edited.").wait(20), desk.started) == ("Edited.", ["pay"])
+    assert (run.fork(at=-1, value="Edited.").wait(), desk.started) == ("Edited.", ["pay"])
 
 
 def test_a_stop_that_no_worker_has_seen_takes_effect_in_the_next_process(new_book, kind):
@@ -206,11 +207,11 @@ def test_a_stop_ends_an_answer_that_is_halted_at_a_limit(book):
     agent = Agent("looker", model=ScriptedModel([ToolCall("look", {}), "OK"]), tools=[look], max_iterations=1)
     run = book.start(agent, "go", conversation=True)
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     run.stop()
-    assert run.wait(20) is None
+    assert run.wait() is None
     run.follow_up("next")
-    assert run.wait(20) == "OK"
+    assert run.wait() == "OK"
 
 
 @pytest.mark.parametrize("options", [{}, {"conversation": True, "saga": True}])

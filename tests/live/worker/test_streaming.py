@@ -5,6 +5,7 @@ import threading
 import time
 
 import pytest
+from deadlines import DEADLINE
 
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, UsageError, handler, tool
 from agentbook.history.previews import Preview
@@ -19,7 +20,9 @@ class Heard:
         self.pieces = []
         self._book = book
         self._news = threading.Condition()
-        book.service.submit(book.connection.subscribe(book.connection.names.tokens(run, "*"), self._hear)).result(10)
+        book.service.submit(book.connection.subscribe(book.connection.names.tokens(run, "*"), self._hear)).result(
+            DEADLINE
+        )
 
     async def _hear(self, message):
         with self._news:
@@ -56,7 +59,7 @@ def test_text_streams_before_the_reply_is_complete(book):
     heard.until(lambda heard: heard.text == "It was delivered.")
     assert [record.kind for record in run.journal()] == ["claim"]
     gate.set()
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     claim, *_ = run.journal()
     assert {(piece.claim, piece.holder[0]) for piece in heard.pieces} == {(claim.claim, claim.seq)}
     assert [piece.at for piece in heard.pieces] == [
@@ -73,7 +76,7 @@ def test_stream_chunks_are_batched(book):
 
     heard = Heard(book, "many")
     began = time.monotonic()
-    book.start(Agent("speaker", model=model), "hi", run_id="many").wait(20)
+    book.start(Agent("speaker", model=model), "hi", run_id="many").wait()
     seconds = time.monotonic() - began
     assert 1 < len(heard.pieces) < 2 + 20 * seconds
 
@@ -86,7 +89,7 @@ def test_a_too_fast_stream_keeps_only_its_end(book):
     assert len(heard.text) < 20_000
     assert heard.pieces[-1].at + len(heard.pieces[-1].text) == 500_007
     gate.set()
-    run.wait(20)
+    run.wait()
 
 
 def test_a_secret_split_across_chunks_is_redacted(book):
@@ -106,7 +109,7 @@ def test_a_secret_split_across_chunks_is_redacted(book):
     heard.until(lambda heard: heard.text.endswith("keep it"))
     assert heard.text == "the key is «redacted: KEY», keep it"
     gate.set()
-    run.wait(20)
+    run.wait()
 
 
 def test_a_replayed_call_streams_nothing(new_book):
@@ -128,12 +131,12 @@ def test_a_replayed_call_streams_nothing(new_book):
     first, second = new_book(), new_book()
     agent = Agent("speaker", model=model, tools=[hold])
     first.start(agent, "hi", run_id="replayed")
-    assert asked.wait(20)
+    assert asked.wait(DEADLINE)
     heard = Heard(second, "replayed")
     second.register(agent)
     second.attach("replayed", force=True)
     gate.set()
-    assert second.get("replayed").wait(30) == "done"
+    assert second.get("replayed").wait() == "done"
     heard.until(lambda heard: "reply 1 " in heard.text)
     assert said == [0, 1]
     assert "reply 0" not in heard.text
@@ -157,7 +160,7 @@ def test_a_handler_streams_with_a_journal_and_without(book):
         heard.until(lambda heard: heard.text == "one two")
         assert bool(heard.pieces[0].claim) == (how == "journal")
         gate.set()
-        assert run.wait(20) == "told"
+        assert run.wait() == "told"
         gate.clear()
 
 
@@ -169,14 +172,14 @@ def test_stream_rejects_a_non_string(book):
         ctx.stream("half \ud800 a pair")
         await ctx.complete("refused")
 
-    assert book.start(numbers, run_id="numbers").wait(20) == "refused"
+    assert book.start(numbers, run_id="numbers").wait() == "refused"
 
 
 def test_streaming_without_subscribers_does_not_slow_a_turn(book):
     agent = Agent("speaker", model=ScriptedModel([" ".join(["word"] * 5_000)], stream=0))
     began = time.monotonic()
     run = book.start(agent, "hi")
-    assert run.wait(20).startswith("word word")
+    assert run.wait().startswith("word word")
     assert time.monotonic() - began < 10
 
 
@@ -200,4 +203,4 @@ def test_a_handlers_own_model_call_streams_at_its_position(book):
     heard.until(lambda heard: heard.pieces)
     assert heard.pieces[0].position == 0
     gate.set()
-    assert run.wait(20) == "thought"
+    assert run.wait() == "thought"

@@ -8,6 +8,7 @@ import threading
 import time
 
 import pytest
+from deadlines import DEADLINE
 
 from agentbook import Agent, RunCancelledError, RunHalted, ScriptedModel, ToolCall, ValueNotJournalable, tool
 from agentbook.runs.liveness import Holder
@@ -32,10 +33,10 @@ def test_a_tool_exception_is_its_result_and_other_runs_continue(book, kind, plai
 
     raises = tool(replay="safe", name="raises")(in_thread if plain else on_loop)
     run = book.start(agent_with("breaks", raises), "go", run_id="breaks")
-    assert run.wait(20) == "I saw an error."
+    assert run.wait() == "I saw an error."
     (result,) = [record for record in run.journal() if record.kind == "tool.result"]
     assert result.error.type == kind.__name__
-    assert book.start(Agent("other", model=ScriptedModel(["fine"])), "go").wait(20) == "fine"
+    assert book.start(Agent("other", model=ScriptedModel(["fine"])), "go").wait() == "fine"
 
 
 @pytest.mark.parametrize("kind", RAISED, ids=lambda kind: kind.__name__)
@@ -44,8 +45,8 @@ def test_a_model_exception_halts_only_its_run(book, kind):
         raise kind("enough")
 
     with pytest.raises(RunHalted, match=kind.__name__):
-        book.start(Agent("breaks", model=model), "go", run_id="breaks").wait(20)
-    assert book.start(Agent("other", model=ScriptedModel(["fine"])), "go").wait(20) == "fine"
+        book.start(Agent("breaks", model=model), "go", run_id="breaks").wait()
+    assert book.start(Agent("other", model=ScriptedModel(["fine"])), "go").wait() == "fine"
 
 
 def test_an_unprintable_exception_is_still_recorded(book):
@@ -58,7 +59,7 @@ def test_an_unprintable_exception_is_still_recorded(book):
         raise Broken
 
     run = book.start(agent_with("breaks", raises), "go", run_id="breaks")
-    assert run.wait(20) == "I saw an error."
+    assert run.wait() == "I saw an error."
     (result,) = [record for record in run.journal() if record.kind == "tool.result"]
     assert (result.error.type, result.error.message) == ("Broken", "<str() raised ValueError>")
 
@@ -70,13 +71,13 @@ def test_a_non_json_number_from_a_model_does_not_break_the_next_turn(book):
 
     agent = Agent("nan", model=ScriptedModel([ToolCall("raises", {"x": float("nan")}), "done"]), tools=[raises])
     run = book.start(agent, "go")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     (result,) = [record for record in run.journal() if record.kind == "tool.result"]
     assert result.output is True  # NaN is what the tool saw
 
 
 def test_plain_tools_that_wait_do_not_keep_others_from_starting(book):
-    gate = threading.Barrier(40, timeout=20)
+    gate = threading.Barrier(40, timeout=DEADLINE)
 
     @tool(replay="safe")
     def meet() -> bool:
@@ -84,9 +85,10 @@ def test_plain_tools_that_wait_do_not_keep_others_from_starting(book):
         return True
 
     model = ScriptedModel([[ToolCall("meet") for _ in range(40)], "met"])
-    assert book.start(Agent("crowd", model=model, tools=[meet]), "go").wait(20) == "met"
+    assert book.start(Agent("crowd", model=model, tools=[meet]), "go").wait() == "met"
 
 
+@pytest.mark.rule("a-task-belongs-to-its-holder")
 def test_a_holder_that_was_fenced_does_not_pass_for_a_live_one(new_book):
     running, release = threading.Event(), threading.Event()
 
@@ -99,7 +101,7 @@ def test_a_holder_that_was_fenced_does_not_pass_for_a_live_one(new_book):
 
     stubborn = new_book(concurrency=1)
     stubborn.start(Agent("clerk", model=model), "go", run_id="r")
-    assert running.wait(20)
+    assert running.wait(DEADLINE)
     holding = threading.Event()
 
     async def successor(request):
@@ -110,7 +112,7 @@ def test_a_holder_that_was_fenced_does_not_pass_for_a_live_one(new_book):
     second = new_book()
     second.register(Agent("clerk", model=successor))
     run = second.attach("r", force=True)
-    assert holding.wait(20)
+    assert holding.wait(DEADLINE)
     newest = [record.claim for record in run.journal() if record.kind == "claim"][-1]
     end, alone = time.monotonic() + 15, 0
     while alone < 3:
@@ -118,7 +120,7 @@ def test_a_holder_that_was_fenced_does_not_pass_for_a_live_one(new_book):
         alone = alone + 1 if [Holder.model_validate_json(each).claim for each in answers] == [newest] else 0
         assert time.monotonic() < end, "the fenced holder still answers for the run"
     release.set()
-    assert run.wait(20) == "answered"
+    assert run.wait() == "answered"
 
 
 def test_a_worker_whose_loop_is_blocked_does_not_keep_new_runs_from_others(new_book):
@@ -127,21 +129,21 @@ def test_a_worker_whose_loop_is_blocked_does_not_keep_new_runs_from_others(new_b
     async def model(request):
         if request.messages[0].content == "block":
             blocking.set()
-            release.wait(40)
+            release.wait(DEADLINE)
         return "done"
 
     clerk = Agent("clerk", model=model)
     first = new_book()
     stuck = first.start(clerk, "block", run_id="stuck")
-    assert blocking.wait(20)
+    assert blocking.wait(DEADLINE)
     second = new_book()
     second.register(Agent("clerk", model=clerk.model))
     runs = [second.start(clerk, "go", run_id=f"r{number}") for number in range(10)]
     try:
-        assert [run.wait(20) for run in runs] == ["done"] * 10
+        assert [run.wait() for run in runs] == ["done"] * 10
     finally:
         release.set()
-    assert stuck.wait(20) == "done"
+    assert stuck.wait() == "done"
 
 
 def test_secrets_are_in_no_title_label_or_reason(book):
@@ -153,7 +155,7 @@ def test_secrets_are_in_no_title_label_or_reason(book):
         title="with hunter2-hunter2",
         labels={"hunter2-hunter2": "x hunter2-hunter2"},
     )
-    run.wait(20)
+    run.wait()
     assert "hunter2" not in str(run.info)
     assert run.info.title == "with «redacted: PASSWORD»"
 
@@ -164,10 +166,10 @@ def test_secrets_are_in_no_title_label_or_reason(book):
         await asyncio.Event().wait()
 
     cut = book.start(Agent("waiter", model=model), "go", run_id="cut")
-    assert waits.wait(20)
+    assert waits.wait(DEADLINE)
     cut.cancel("it said hunter2-hunter2")
     with pytest.raises(RunCancelledError, match="it said «redacted: PASSWORD»"):
-        cut.wait(20)
+        cut.wait()
 
 
 def test_a_title_that_no_record_can_carry_is_refused_by_name(book):

@@ -5,6 +5,7 @@ import threading
 from datetime import timedelta
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 from reasons import raises_reason
 
@@ -55,11 +56,11 @@ def test_a_sub_agent_is_a_run_of_its_own_and_its_answer_is_the_result_of_its_cal
     clerk = Agent("clerk", model=ScriptedModel([[ToolCall("charge", {"cents": 5})], "clerk done"]), tools=[charge])
     model = ScriptedModel([calls("file", "five cents"), "boss done"])
     run = book.start(boss(model, sub_agent("file", "Files it.", clerk)), "go", run_id="r")
-    assert run.wait(20) == "boss done"
+    assert run.wait() == "boss done"
     assert told(model)[0].output == "clerk done"
     assert charged == [(CHILD, f"{CHILD}.agent.0.1", 5)]
     child = book.get(CHILD)
-    assert (child.status, child.wait(5)) == ("completed", "clerk done")
+    assert (child.status, child.wait()) == ("completed", "clerk done")
     assert [record.kind for record in child.journal()][:4] == ["claim", "model", "tool.intent", "tool.result"]
     assert run.check()
     assert run.check().records == len(run.journal()) + len(child.journal())
@@ -67,7 +68,7 @@ def test_a_sub_agent_is_a_run_of_its_own_and_its_answer_is_the_result_of_its_cal
 
 
 def test_sub_agents_of_one_response_run_at_once_and_each_has_its_own_run(book):
-    together = threading.Barrier(3, timeout=10)
+    together = threading.Barrier(3, timeout=DEADLINE)
 
     @tool(replay="safe")
     def meet() -> str:
@@ -84,7 +85,7 @@ def test_sub_agents_of_one_response_run_at_once_and_each_has_its_own_run(book):
     clerk = Agent("clerk", model=worker, tools=[meet])
     model = ScriptedModel([calls("file", "a", "b", "c"), "all"])
     run = book.start(boss(model, sub_agent("file", "Files it.", clerk)), "go", run_id="r")
-    assert run.wait(20) == "all"
+    assert run.wait() == "all"
     assert [answer.output for answer in told(model)] == ["done"] * 3
     assert [book.get(f"r~agent~0~{n}").status for n in (1, 2, 3)] == ["completed"] * 3
     assert run.check()
@@ -101,8 +102,8 @@ def test_max_depth_limits_nesting(new_book):
 
     nested.models = []
     run = book.start(nested(0), "go", run_id="r")
-    assert run.wait(20) == "back at 0"
-    assert book.get("r~agent~0~1~agent~0~1").wait(5) == "back at 2"
+    assert run.wait() == "back at 0"
+    assert book.get("r~agent~0~1~agent~0~1").wait() == "back at 2"
     refused = told(nested.models[2])[0]
     assert refused.error is not None
     assert "2 deep" in refused.error.message
@@ -115,7 +116,7 @@ def test_max_children_limits_sub_agents_per_turn(new_book):
     clerk = Agent("clerk", model=ScriptedModel(["a", "b"]))
     model = ScriptedModel([calls("file", "a", "b", "c"), "all"])
     run = book.start(boss(model, sub_agent("file", "Files it.", clerk)), "go", run_id="r")
-    assert run.wait(20) == "all"
+    assert run.wait() == "all"
     assert [answer.error is not None for answer in told(model)].count(True) >= 1
     assert any("max_children" in answer.error.message for answer in told(model) if answer.error)
 
@@ -126,7 +127,7 @@ def test_a_sub_agent_that_fails_is_an_error_that_the_model_reads(book):
 
     model = ScriptedModel([calls("file", "a"), "sorry"])
     run = book.start(boss(model, sub_agent("file", "Files it.", Agent("clerk", model=broken))), "go", run_id="r")
-    assert run.wait(20) == "sorry"
+    assert run.wait() == "sorry"
     error = told(model)[0].error
     assert error.type == "RunFailed"
     assert "Failure: no such account" in error.message
@@ -150,10 +151,10 @@ def test_a_sub_agents_retries_and_bounds_are_its_own(book):
         boss(model, sub_agent("file", "Files it.", clerk), sub_agent("spin", "Spins.", endless)), "go", run_id="r"
     )
     with pytest.raises(LimitReached, match=r"r~agent~0~2 \(agent endless\) is 3"):
-        run.wait(20)
+        run.wait()
     assert book.get("r~agent~0~2").info.turns == 3
     run.resume(max_iterations=4)
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     first, second = told(model)
     assert (first.output, len(tries)) == ("at last", 3)
     assert second.output == "spun"
@@ -179,21 +180,21 @@ def test_a_halt_deep_in_a_tree_halts_the_root_and_is_resolved_by_the_childs_key(
     started = []
     run = book.start(halting_tree(started), "go", run_id="r")
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait()
     deep = f"{CHILD}~agent~0~1"
     halt = halted.value.halt
     assert (halt.run, halt.subject) == (deep, f"{deep}.agent.0.1")
     assert book.get(deep).status == "halted"
     run.resolve(halt.subject, value="charged")
     with pytest.raises(RunHalted) as second:
-        run.wait(20)
+        run.wait()
     assert second.value.halt.subject == f"{deep}.agent.0.2"
     book.get(deep).resolve(second.value.halt.subject, did_not_happen=True)
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     assert sorted(started) == [5, 6, 6]
     run.resolve(f"{deep}.agent.0.2", value="charged too")
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert sorted(started) == [5, 6, 6]
     assert run.check()
     with raises_reason(OperationRejected, "not_halted"):
@@ -219,7 +220,7 @@ def test_a_sub_agent_that_halts_at_the_start_of_a_new_attempt_continues_once_res
     clerk = Agent("clerk", model=model, tools=[charge, stall], retry=RetryPolicy(delay=0), timeout=60)
     run = book.start(boss(ScriptedModel([calls("file", "x"), "done"]), sub_agent("file", "-", clerk)), "go", run_id="r")
     with pytest.raises(RunHalted) as halted:
-        run.wait(20)
+        run.wait()
     run.resolve(halted.value.halt.subject, value="charged")
     wait_until(lambda: run.status in ("completed", "halted"))
     assert run.status == "completed"
@@ -237,13 +238,13 @@ def test_cancelling_a_root_ends_every_run_below_it(book):
     clerk = Agent("clerk", model=ScriptedModel([[ToolCall("slow")], "-"]), tools=[slow])
     middle = Agent("middle", model=ScriptedModel([calls("file", "x"), "-"]), tools=[sub_agent("file", "-", clerk)])
     run = book.start(boss(ScriptedModel([calls("pass", "x"), "-"]), sub_agent("pass", "-", middle)), "go", run_id="r")
-    assert inside.wait(20)
+    assert inside.wait(DEADLINE)
     deep = book.get(f"{CHILD}~agent~0~1")
     with pytest.raises(UsageError, match="cancel r"):
         deep.cancel()
     run.cancel("enough")
     with pytest.raises(RunCancelledError):
-        run.wait(20)
+        run.wait()
     wait_until(lambda: [book.get(each).status for each in (CHILD, deep.id)] == ["cancelled"] * 2)
     wait_until(lambda: deep.journal()[-1].kind == "tool.result")
     assert deep.journal()[-1].interrupted.cause == "cancelled"
@@ -277,18 +278,18 @@ def test_an_attempt_that_does_not_call_a_sub_agent_again_ends_it(new_book, clock
         changes_its_mind, sub_agent("file", "-", clerk), retry=RetryPolicy(max_attempts=2, delay=0), timeout=60
     )
     run = book.start(agent, "go", run_id="r")
-    assert inside.wait(20)
+    assert inside.wait(DEADLINE)
     clock.advance(timedelta(seconds=70))
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     wait_until(lambda: book.get(CHILD).status == "cancelled")
-    assert book.get("r~agent~0~2").wait(5) == "quick"
+    assert book.get("r~agent~0~2").wait() == "quick"
     assert run.check()
 
 
 def test_purging_a_root_removes_its_tree(book):
     clerk = Agent("clerk", model=ScriptedModel(["filed"]))
     run = book.start(boss(ScriptedModel([calls("file", "x"), "done"]), sub_agent("file", "-", clerk)), "go", run_id="r")
-    run.wait(20)
+    run.wait()
     with pytest.raises(UsageError, match="purge r"):
         book.purge(CHILD)
     book.purge("r")
@@ -314,7 +315,7 @@ def test_the_views_show_the_tree(book):
     middle = Agent("middle", model=ScriptedModel([calls("file", "x"), "m"]), tools=[sub_agent("file", "-", clerk)])
     passed = sub_agent("pass", "-", middle)
     run = book.start(boss(ScriptedModel([calls("pass", "x"), "done"]), passed), "go", run_id="r")
-    run.wait(20)
+    run.wait()
     chip = run.timeline.blocks[0].rows[0].chips[1]
     assert (chip.kind, chip.name, chip.declared, chip.child) == ("agent", "pass", None, CHILD)
     assert "sub-agent pass" in str(run.timeline)
@@ -336,22 +337,23 @@ def test_a_sub_agent_is_steered_by_its_own_run_and_each_input_is_done_once(book)
     @tool(replay="safe")
     def pause() -> str:
         inside.set()
-        go.wait(20)
+        go.wait(DEADLINE)
         return "went on"
 
     model = ScriptedModel([[ToolCall("pause")], [ToolCall("pause")], "filed"])
     clerk = Agent("clerk", model=model, tools=[pause])
     run = book.start(boss(ScriptedModel([calls("file", "x"), "done"]), sub_agent("file", "-", clerk)), "go", run_id="r")
-    assert inside.wait(20)
+    assert inside.wait(DEADLINE)
     given = book.get(CHILD).steer("be quick", request_id="s")
     go.set()
-    assert run.wait(20) == "done"
+    assert run.wait() == "done"
     assert [message.content for message in model.received()[1].messages if message.role == "user"] == ["x", "be quick"]
     wait_until(lambda: [each.state for each in book.get(CHILD).inputs()] == ["done"])
     assert given.request_id == "s"
     assert run.check()
 
 
+@pytest.mark.rule("sub-agents-are-fenced")
 @pytest.mark.parametrize(("failpoint", "nth"), [("after_claim", 2), ("after_commit", 1)], ids=["claimed", "later"])
 def test_a_sub_agent_under_a_claimed_root_claims_nothing_and_asks_no_model(book, failpoint, nth):
     """The successor claims the root first. Until it claims the child, only the root's tail fences the old holder."""
@@ -363,7 +365,7 @@ def test_a_sub_agent_under_a_claimed_root_claims_nothing_and_asks_no_model(book,
         if left == 0:
             failpoints.set_hook(None)
             successor = JournalRequest(Place("r", "agent", 0, 1), dispatch=1, delivery=2, worker="a successor", code="")
-            book.service.submit(open_journal(book.connection, successor, Limits())).result(10)
+            book.service.submit(open_journal(book.connection, successor, Limits())).result(DEADLINE)
 
     @tool(replay="safe")
     def work() -> str:
@@ -380,7 +382,7 @@ def test_a_sub_agent_under_a_claimed_root_claims_nothing_and_asks_no_model(book,
     failpoints.set_hook(take_over)
     try:
         run = book.start(boss(root, sub_agent("file", "Files it.", boss(model, work, name="clerk"))), "go", run_id="r")
-        assert run.wait(30) == "boss done"
+        assert run.wait() == "boss done"
     finally:
         failpoints.set_hook(None)
     assert left == 0

@@ -6,6 +6,7 @@ import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, SettableClock, ToolCall, handler, tool, workflow
@@ -78,18 +79,19 @@ def crashed(new_book):
     versions = Versions()
     first = new_book()
     begin(first, versions.handler(100, versions.stuck))
-    assert versions.started.wait(20)
+    assert versions.started.wait(DEADLINE)
     first.close()
     return versions, new_book()
 
 
+@pytest.mark.rule("changed-code-halts")
 def test_changed_code_halts_the_run_and_shows_both_calls_and_the_old_code_resumes(crashed):
     versions, book = crashed
     run = book.get("r")
     before = run.journal()
     serve(book, versions.handler(999, versions.quick))
     with pytest.raises(RunHalted) as caught:
-        run.wait(20)
+        run.wait()
     assert "position 0" in caught.value.cause
     assert '"cents":100' in caught.value.cause.replace(" ", "")
     assert '"cents":999' in caught.value.cause.replace(" ", "")
@@ -102,7 +104,7 @@ def test_changed_code_halts_the_run_and_shows_both_calls_and_the_old_code_resume
 
     serve(book, versions.handler(100, versions.quick))
     assert run.resume() == "dispatched"
-    assert run.wait(20) == "paid"
+    assert run.wait() == "paid"
     assert versions.ran == [100]
 
 
@@ -122,12 +124,12 @@ def test_retry_restarts_the_turn_with_new_code_and_repeats_no_unsafe_call(crashe
     run = book.get("r")
     serve(book, versions.handler(999, versions.quick))
     with pytest.raises(RunHalted):
-        run.wait(20)
+        run.wait()
     run.retry()
     wait_until(lambda: [each for each in run.pending() if each.kind == "approval"])
     assert versions.ran == [100]  # the new call may be the completed one, reworded
     run.approve(run.pending()[0].subject)
-    assert run.wait(20) == "paid"
+    assert run.wait() == "paid"
     assert versions.ran == [100, 999]
     assert {record.attempt for record in run.journal()} == {1, 2}
 
@@ -150,7 +152,7 @@ def test_a_run_with_a_missing_journal_halts_instead_of_restarting(new_book, agen
     calls = [ToolCall("search", {"query": query}) for query in ("first", "second")]
     agent = Agent("seeker", model=ScriptedModel([*calls, DONE]), tools=[search])
     book.start(agent, "hi", run_id="r")
-    assert started.wait(20)
+    assert started.wait(DEADLINE)
     book.close()
 
     book = new_book(namespace=f"{agentbook_settings.namespace}x")
@@ -158,13 +160,13 @@ def test_a_run_with_a_missing_journal_halts_instead_of_restarting(new_book, agen
     book.register(agent)
     run = book.get("r")
     with pytest.raises(RunHalted, match="Journal head missing"):
-        run.wait(20)
+        run.wait()
     assert run.journal() == []
     assert searches == ["first", "second"]
     assert not run.check()
     run.resume()
     with pytest.raises(RunHalted, match="Journal head missing"):
-        run.wait(20)
+        run.wait()
 
 
 @pytest.mark.parametrize("kind", ["async", "plain"])
@@ -190,11 +192,12 @@ def test_a_tool_that_blocks_three_times_the_ack_wait_runs_once(book, kind):
             return "slow"
 
     run = book.start(Agent("sleeper", model=ScriptedModel([ToolCall("slow"), DONE]), tools=[slow]), "hi")
-    assert run.wait(20) == DONE
+    assert run.wait() == DONE
     assert len(starts) == 1
     assert kinds(run) == ["claim", "model", "tool.intent", "tool.result", "commit", "claim", "model", "commit"]
 
 
+@pytest.mark.rule("a-task-belongs-to-its-holder")
 def test_a_redelivery_does_not_fence_a_live_holder(book, monkeypatch, caplog):
     """Lost heartbeats cause a redelivery, but the holder is alive and answers the liveness probe."""
     go = threading.Event()
@@ -204,7 +207,7 @@ def test_a_redelivery_does_not_fence_a_live_holder(book, monkeypatch, caplog):
 
     @tool(replay="unsafe")
     def slow() -> str:
-        assert go.wait(20)
+        assert go.wait(DEADLINE)
         return "slow"
 
     monkeypatch.setattr(Execution, "_heartbeat", lost)
@@ -212,7 +215,7 @@ def test_a_redelivery_does_not_fence_a_live_holder(book, monkeypatch, caplog):
     run = book.start(Agent("sleeper", model=ScriptedModel([ToolCall("slow"), DONE]), tools=[slow]), "hi")
     wait_until(lambda: "skipped delivery" in caplog.text or kinds(run).count("claim") > 1)
     go.set()
-    assert run.wait(20) == DONE
+    assert run.wait() == DONE
     assert kinds(run) == ["claim", "model", "tool.intent", "tool.result", "commit", "claim", "model", "commit"]
 
 
@@ -225,20 +228,20 @@ def test_a_sync_tool_timeout_ends_the_call_and_drops_the_late_result(book, repla
     def stubborn() -> str:
         """Take no notice of a time-out."""
         starts.append(1)
-        assert release.wait(20)
+        assert release.wait(DEADLINE)
         returned.set()
         return "late"
 
     model = ScriptedModel([ToolCall("stubborn"), DONE])
     run = book.start(Agent("sleeper", model=model, tools=[stubborn]), "hi")
-    assert run.wait(20) == DONE
+    assert run.wait() == DONE
     message = model.received()[1].messages[-1]
     if replay == "unsafe":
         assert message.interrupted is not None
     else:
         assert message.error.type == "TimeoutError"
     release.set()
-    assert returned.wait(20)
+    assert returned.wait(DEADLINE)
     assert len(starts) == 1
     assert kinds(run).count("tool.result") == 1
 
@@ -280,7 +283,7 @@ def test_a_handler_that_swallows_exceptions_swallows_no_fence(new_book, way):
     stubborn = Stubborn()
     first = new_book()
     begin(first, getattr(stubborn, way))
-    assert stubborn.started.wait(20)
+    assert stubborn.started.wait(DEADLINE)
 
     async def finish(ctx):
         journal = await ctx.journal()
@@ -290,7 +293,7 @@ def test_a_handler_that_swallows_exceptions_swallows_no_fence(new_book, way):
     second = new_book()
     serve(second, finish)
     run = second.attach("r", force=True)
-    assert run.wait(20) == "finished by another"
+    assert run.wait() == "finished by another"
     wait_until(lambda: first.status()["holding"] == [])
     assert stubborn.effects == 1
     assert kinds(run) == ["claim", "tool.intent", "claim", "tool.result", "commit"]
@@ -301,10 +304,10 @@ def test_a_handler_that_swallows_exceptions_swallows_no_fence(new_book, way):
 def test_a_handler_that_swallows_exceptions_swallows_no_cancellation(book, way):
     stubborn = Stubborn()
     run = begin(book, getattr(stubborn, way))
-    assert stubborn.started.wait(20)
+    assert stubborn.started.wait(DEADLINE)
     run.cancel()
     with pytest.raises(RunCancelledError):
-        run.wait(20)
+        run.wait()
     wait_until(lambda: book.status()["holding"] == [])
     assert stubborn.effects == 1
     results = [record for record in run.journal() if record.kind == "tool.result"]
@@ -316,15 +319,16 @@ def test_a_handler_that_returns_without_ending_the_turn_halts_the_run(book):
         await ctx.journal()
 
     with pytest.raises(RunHalted, match="without calling complete"):
-        begin(book, silent).wait(20)
+        begin(book, silent).wait()
 
 
+@pytest.mark.rule("changed-code-halts")
 def test_a_handler_that_skips_a_recorded_call_halts(new_book, agentbook_settings):
     apart = f"{agentbook_settings.namespace}x"
     versions = Versions()
     first = new_book(namespace=apart)
     begin(first, versions.handler(100, versions.stuck))
-    assert versions.started.wait(20)
+    assert versions.started.wait(DEADLINE)
     first.close()
 
     async def shorter(ctx):
@@ -334,7 +338,7 @@ def test_a_handler_that_skips_a_recorded_call_halts(new_book, agentbook_settings
     second = new_book(namespace=apart)
     serve(second, shorter)
     with pytest.raises(RunHalted):
-        second.get("r").wait(20)
+        second.get("r").wait()
 
 
 def test_tasks_that_cannot_be_read_take_no_slot_and_stop_no_other(new_book):
@@ -348,7 +352,7 @@ def test_tasks_that_cannot_be_read_take_no_slot_and_stop_no_other(new_book):
     for number, data in enumerate([newer, b"no task"] * 3):
         book.service.call(send, f"foreign{number}", data)
     agent = Agent("quick", model=ScriptedModel([DONE]))
-    assert book.start(agent, "hi", run_id="r").wait(20) == DONE
+    assert book.start(agent, "hi", run_id="r").wait() == DONE
     assert book.status()["worker"] == "healthy"
 
 
@@ -375,7 +379,7 @@ def test_an_attempt_that_timed_out_in_the_queue_does_not_start(agentbook_setting
         book.register(late)
         wait_until(lambda: tasks() == 0)
         clock.advance(timedelta(seconds=60))
-        assert run.wait(20) == "done"
+        assert run.wait() == "done"
     assert begun == [2]
 
 
@@ -385,7 +389,7 @@ def test_an_attempt_that_timed_out_in_the_queue_does_not_start(agentbook_setting
 )
 def test_blocking_code_is_reported_with_a_fix(book, caplog, kind, named, mend):
     async def count(given: object = None) -> str:
-        wait_until(lambda: caplog.messages, 10)
+        wait_until(lambda: caplog.messages)
         return DONE
 
     async def flow(run, given):
@@ -393,6 +397,6 @@ def test_blocking_code_is_reported_with_a_fix(book, caplog, kind, named, mend):
 
     model = count if kind == "model" else ScriptedModel([ToolCall("rows"), DONE])
     agent = Agent("counter", model=model, tools=[tool(replay="safe", name="rows")(count)])
-    assert book.start(workflow()(flow) if kind == "step" else agent, "hi").wait(20) == DONE
+    assert book.start(workflow()(flow) if kind == "step" else agent, "hi").wait() == DONE
     assert [line[: len(named)] for line in caplog.messages] == [named]
     assert all(part in caplog.messages[0] for part in ("async def count", "test_worker.py:", mend))

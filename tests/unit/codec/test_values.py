@@ -160,6 +160,7 @@ def test_json_is_stored_unchanged(value):
     assert spelled(through_the_journal(value)) == spelled(value)
 
 
+@pytest.mark.rule("values-survive-unchanged")
 @pytest.mark.parametrize(
     "value", TAGGED, ids=lambda value: type(value).__name__
 )  # a set prints differently in each process

@@ -21,6 +21,7 @@ def test_the_first_interceptor_that_decides_wins(decision):
     assert admit(PAY, deciding(None, decision, Use("later"))) == decision
 
 
+@pytest.mark.rule("approvals-come-first")
 @pytest.mark.parametrize("note", ["", "its rule raised"])
 def test_a_tool_that_requires_an_approval_is_executed_only_with_one(note):
     call = PAY._replace(approval=note)

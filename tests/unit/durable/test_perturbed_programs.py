@@ -120,6 +120,7 @@ def faults(end, halts, world):
             yield f"the audit fails: {report}"
 
 
+@pytest.mark.rule("changed-code-halts")
 @pytest.mark.filterwarnings("ignore::agentbook.notices.AgentbookWarning")
 @pytest.mark.parametrize("half", [0, 1], ids=["even", "odd"])
 @pytest.mark.parametrize("host", HOSTS)
@@ -145,6 +146,7 @@ def test_a_pydantic_ai_agent_replays_the_denials_and_approval_requests_of_a_remo
     Trial("pydantic-ai", 453).run()
 
 
+@pytest.mark.rule("no-second-payment")
 def test_a_timer_that_comes_due_just_after_a_halt_does_not_delay_the_pause():
     source = """
 async def program(run):

@@ -123,6 +123,7 @@ def test_an_error_provably_raised_before_the_effect_has_not_started(error):
     assert classify(error) == "not_started"
 
 
+@pytest.mark.rule("timeouts-count-as-unknown")
 @pytest.mark.parametrize("error", CUT, ids=repr)
 def test_an_interruption_is_unknown(error):
     assert classify(error) == "unknown"
@@ -202,6 +203,7 @@ def test_a_refused_connection_of_a_real_client_has_not_started_and_one_without_a
             server.listen()
 
 
+@pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize(
     "read",
     [
@@ -250,6 +252,7 @@ WRAPPERS = {
 }
 
 
+@pytest.mark.rule("timeouts-count-as-unknown")
 @pytest.mark.parametrize("wrap", WRAPPERS.values(), ids=WRAPPERS)
 def test_an_error_is_unknown_if_any_error_in_its_chain_is(wrap):
     assert classify(wrap(TimeoutError())) == "unknown"

@@ -174,6 +174,7 @@ def test_finds_a_record_in_a_committed_turn():
     assert behind == {("no record in a committed turn", 7), ("turns in order", 7)}
 
 
+@pytest.mark.rule("the-audit-finds-broken-histories")
 def test_finds_a_record_after_a_fencing_claim():
     only(journal(*TURN[:2], ("b", claim()), ("a", model(1))), "no record after the fence", 4, 3)
 
@@ -209,6 +210,7 @@ def test_finds_an_intent_without_a_result_at_the_end_of_its_turn():
     only(journal(*TURN[:3], ("a", commit())), "every intent has a result", 3, 4)
 
 
+@pytest.mark.rule("the-audit-finds-broken-histories")
 def test_finds_an_intent_with_two_results():
     only(journal(*TURN[:4], ("a", result(3)), ("a", commit())), "one result per intent", 5, 4)
 
@@ -410,6 +412,7 @@ BREAKS = {
 }
 
 
+@pytest.mark.rule("the-audit-finds-broken-histories")
 @pytest.mark.parametrize("rule", BREAKS)
 def test_any_corruption_of_a_correct_history_is_found(rule):
     done = 0

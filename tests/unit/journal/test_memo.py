@@ -267,6 +267,7 @@ def test_an_unsafe_call_that_was_open_when_the_memo_was_written_is_still_open():
     assert found.intents[intent.seq] is again, "one call, held once"
 
 
+@pytest.mark.rule("a-memo-equals-its-journal")
 def test_a_call_of_an_earlier_turn_whose_outcome_is_unknown_is_in_the_memo():
     paper = Paper()
     paper.write(Claim(worker="w", dispatch=1, delivery=1, code="c", prev=None, head=None), "a" * 32)

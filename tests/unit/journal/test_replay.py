@@ -82,6 +82,7 @@ def test_a_finished_model_call_is_never_sent_again_in_its_attempt(calls, deaths)
     )
 
 
+@pytest.mark.rule("changed-code-halts")
 @given(st.lists(asks, min_size=1, max_size=5), st.integers(0, 40), st.data())
 @settings(max_examples=times(400), deadline=None)
 def test_changed_call_raises_a_mismatch_with_its_position_and_old_calls_still_replay(calls, dies, data):
@@ -130,6 +131,7 @@ def started(*asks, declared=None, attempt=1, dies_after=None):
     return desk
 
 
+@pytest.mark.rule("at-most-once")
 @pytest.mark.parametrize("recorded", ["safe", "unsafe"])
 @pytest.mark.parametrize("current", ["safe", "unsafe", None])
 def test_intent_without_a_result_reruns_only_if_it_was_and_is_safe(recorded, current):
@@ -195,6 +197,7 @@ def test_the_same_charge_at_another_position_has_the_same_key():
     assert answer == rules.RunNow("order-42.agent.0.0")
 
 
+@pytest.mark.rule("redelivery-and-retry")
 def test_unsafe_result_is_reused_once_at_any_position():
     desk = second_attempt(Ask("charge", 10))
     closed = desk.paper.records[-1]

@@ -86,6 +86,7 @@ def test_the_checkpoint_of_the_c2sp_specification_round_trips():
     assert (checkpoint.origin, checkpoint.size, checkpoint.encode()) == ("example.com/behind-the-sofa", 20852163, text)
 
 
+@pytest.mark.rule("proofs-cannot-be-forged")
 def test_no_proof_with_a_changed_inserted_or_missing_byte_is_accepted():
     """`make proofs-interop` tries all 255 other values of each byte."""
     data = proof_file()

@@ -190,6 +190,7 @@ def test_a_wait_is_woken_by_its_own_modes_and_questions_alone():
     assert (run.step.status, run.step.iteration, run.step.attempt) == ("running", 0, 1)
 
 
+@pytest.mark.rule("an-event-is-accepted-once")
 def test_a_timer_of_an_earlier_wait_does_not_wake_a_later_one():
     run = accept(a_run(), event("step.continue", 5, wait=WAIT))
     old = fired(run, "wait")
@@ -228,6 +229,7 @@ def test_an_event_of_a_handler_without_a_journal_counts_once_by_its_dispatch():
     assert accept(taken_over, event("step.completed", dispatch=3, iteration=1, output=7)).step.output == 7
 
 
+@pytest.mark.rule("an-event-is-accepted-once")
 def test_event_without_identity_counts_only_in_legacy_mode():
     assert refuse(a_run(), event("step.continue")) == "no_identity"
     assert accept(a_run(), event("step.continue"), legacy=True).step.iteration == 1

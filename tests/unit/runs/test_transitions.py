@@ -100,6 +100,7 @@ def test_resolution_dispatches_the_same_attempt_even_before_the_halt_event(heard
     assert isinstance(advance(run, resolution, at=AT), Again)
 
 
+@pytest.mark.rule("an-event-is-accepted-once")
 def test_duplicate_event_is_ensured_again_even_if_it_ended_the_run():
     ending = event("step.completed", 5)
     assert advance(accept(fresh(), ending), ending, at=AT) == Again()
@@ -113,6 +114,7 @@ def test_an_advancing_commit_of_an_earlier_attempt_wins_over_the_retry():
     assert advance(run, event("step.continue", 8, attempt=2), at=AT) == Dropped("other_iteration")
 
 
+@pytest.mark.rule("an-event-is-accepted-once")
 @pytest.mark.parametrize(
     ("happened", "reason"),
     [
@@ -130,6 +132,7 @@ def test_rejected_events_are_dropped_with_a_reason(happened, reason):
     assert advance(run, happened, at=AT) == Dropped(reason)
 
 
+@pytest.mark.rule("an-event-is-accepted-once")
 @pytest.mark.parametrize("status", sorted(TERMINAL))
 def test_nothing_leaves_a_terminal_status(status):
     run = finish(fresh(), Final(status=status, reason="asked", at=AT))

@@ -27,6 +27,7 @@ def test_each_solution_gets_its_verdict_within_two_seconds(level, verdict, work)
     assert bool(grade) == (verdict == "pass") == (grade.steps == ())
 
 
+@pytest.mark.rule("the-lookup-must-carry-the-token")
 def test_a_file_of_the_reference_solutions_survives_every_schedule():
     assert [grade.schedules for grade in fence.grade(solutions.__file__)] == [10, 12, 73_398, 1_791_348, 22_668]
 
@@ -35,6 +36,7 @@ def test_the_students_notebook_contains_no_solution():
     assert [grade.flaw.kind for grade in fence.grade(NOTEBOOK)] == ["doubled"] * 5
 
 
+@pytest.mark.rule("the-lookup-must-carry-the-token")
 def test_the_shortest_schedule_is_drawn_in_text_and_in_svg():
     grade = fence.check(5, solutions.token_on_the_payment_only)
     calls = [(step.worker, step.move.name) for step in grade.steps]

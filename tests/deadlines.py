@@ -1,0 +1,10 @@
+"""The two durations that tests use instead of guessing how fast a machine is (CONTRIBUTING.md, Time in tests)."""
+
+DEADLINE = 120
+"""Seconds after which a wait counts as a hang. It equals pytest's `timeout`, so a wait that expires fails its test.
+
+pytest can interrupt only the main thread. Pass this to a wait that may run in another thread or process.
+"""
+
+NEVER = 3600
+"""Seconds for a timer that must not fire. A test that depends on such a timer reaches `DEADLINE` first, and fails."""
