@@ -10,22 +10,31 @@ import asyncio
 import os
 import tempfile
 import time
-from collections.abc import Generator
+from collections.abc import Coroutine, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from os import PathLike
 from pathlib import Path
+from typing import TypeVar
 
 import pytest
 
 from agentbook.authoring import Runnable
 from agentbook.book import Book, LoadedRun, Run, RunInfo, load
 from agentbook.book import open as open_book
-from agentbook.jetstream import embedded
+from agentbook.book.outcome import check_tree
+from agentbook.jetstream import embedded, streams
+from agentbook.jetstream.connection import connect
+from agentbook.jetstream.messages import Target
+from agentbook.journal.check import CheckReport
 from agentbook.models.model import FORCED
+from agentbook.proofs.seals import check_seal
 from agentbook.recordings.replayer import differences
+from agentbook.runs import storage
 from agentbook.settings import Settings
 from agentbook.wrappers import ForeignAgent, wrap_foreign
+
+T = TypeVar("T")
 
 ALL_RUNS = 100_000
 _LAST_RUNS_SECONDS = 30.0
@@ -84,9 +93,7 @@ def assert_replays(
     """
     what = wrap_foreign(what)
     recorded = run if isinstance(run, LoadedRun) else run._loaded() if isinstance(run, Run) else load(Path(run))  # pyright: ignore[reportPrivateUsage]
-    # Use a separate thread, because in a notebook or async test this one already runs an event loop.
-    with ThreadPoolExecutor(1) as pool:
-        drifts = pool.submit(lambda: asyncio.run(differences(recorded, what, strict=strict))).result()
+    drifts = _run_in_thread(differences(recorded, what, strict=strict))
     if drifts:  # not `assert`, to which pytest would add its own introspection
         raise AssertionError(
             f"Replay of run {recorded.id} diverged with the current {what.name}.\n" + "\n".join(drifts)
@@ -99,10 +106,34 @@ def audit(settings: Settings) -> None:
     Raises:
         AssertionError: A journal violates an invariant. The message names the invariant and the record.
     """
-    with open_book(settings=settings) as reader:
-        reports = {info.id: reader.get(info.id).check() for info in reader.runs(limit=ALL_RUNS)}
+    lease = embedded.acquire(settings)
+    try:
+        reports = _run_in_thread(_check_runs(lease.target, settings))
+    finally:
+        lease.release()
     broken = [f"run {run}: {report}" for run, report in reports.items() if not report]
     assert not broken, "\n".join(broken)
+
+
+async def _check_runs(target: Target, settings: Settings) -> dict[str, CheckReport]:
+    # A book would start an engine, which takes time and could advance the runs.
+    connection = await connect(target, settings)
+    reports: dict[str, CheckReport] = {}
+    try:
+        if await streams.exists(connection, streams.RUNS):
+            async for snapshot in storage.every(connection):
+                if snapshot.parent is None and snapshot.status != "purged":
+                    report = await check_tree(connection, snapshot.run)
+                    reports[snapshot.run] = await check_seal(connection, snapshot.run, report, keys=())
+    finally:
+        await connection.close()
+    return reports
+
+
+def _run_in_thread(coroutine: Coroutine[object, object, T]) -> T:
+    # In a notebook or an async test, the calling thread already runs an event loop.
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(asyncio.run, coroutine).result()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:

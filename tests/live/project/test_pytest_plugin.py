@@ -2,7 +2,9 @@
 
 import pytest
 
-from agentbook import Agent, ScriptedModel
+import agentbook
+from agentbook import Agent, ScriptedModel, testing
+from agentbook.jetstream.streams import JOURNAL
 from agentbook.testing import agentbook_server  # noqa: F401 - overrides the fixture of that name in this module
 
 pytestmark = pytest.mark.live
@@ -12,3 +14,17 @@ def test_book_is_open_on_the_sessions_server(book, request):
     assert book.start(Agent("greeter", model=ScriptedModel(["hello"])), "hi").wait() == "hello"
     assert book.settings.dir == request.getfixturevalue("agentbook_server").dir
     assert "_shared_server" not in request.fixturenames
+
+
+@pytest.mark.rule("the-audit-finds-broken-histories")
+def test_audit_names_the_run_whose_journal_repeats_a_record(settings):
+    with agentbook.open(settings=settings) as book:
+        greeter = Agent("greeter", model=ScriptedModel(["hello"]))
+        for run_id in ("sound", "damaged"):
+            book.start(greeter, "hi", run_id=run_id).wait()
+        subject = book.connection.names.journal("damaged", "agent")
+        record = book.service.call(book.connection.last, JOURNAL, subject)
+        book.service.call(book.connection.publish, subject, record.data)
+    with pytest.raises(AssertionError, match="run damaged") as failure:
+        testing.audit(settings)
+    assert "run sound" not in str(failure.value)
