@@ -3,6 +3,7 @@
 import html
 
 import pytest
+from deadlines import DEADLINE
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agentbook.book.run import next_steps
@@ -37,7 +38,8 @@ def test_no_front_end_shortens_an_approval_or_shows_a_secret(book, repeats):
     pending, card = book.pending()._repr_mimebundle_(), run.chat._repr_mimebundle_()
     pages = [pending["text/html"], card["text/html"]]
     shown = [
-        run.pending()[0].prompt, str(run.pending()[0]), str(waiting.value), pending["text/plain"], card["text/plain"],
+        run.pending(DEADLINE)[0].prompt, str(run.pending(DEADLINE)[0]), str(waiting.value),
+        pending["text/plain"], card["text/plain"],
         *map(html.unescape, pages), "\n".join(next_steps(run, "%")),
         "\n".join(book.service.call(waiting_reasons, book, run.id).values()),
     ]  # fmt: skip

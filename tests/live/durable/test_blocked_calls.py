@@ -1,7 +1,7 @@
 """Blocked tool calls: their siblings finish first, and one pause covers them all (durable/README.md, Waiting)."""
 
 import asyncio
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 
 import pytest
 from live.journal_steps import Step, outcome
@@ -140,19 +140,21 @@ async def test_the_run_never_pauses_for_an_unsafe_call(step):
     assert await step.kinds() == ["claim", "tool.intent", "tool.result"]
 
 
-def test_a_sleeping_tool_occupies_no_worker_and_wakes_up(book):
-    wakes = []
+def test_a_sleeping_tool_occupies_no_worker_and_wakes_up(new_book, clock):
+    book, wakes = new_book(clock=clock), []
 
     @tool(replay="safe")
     async def wait(*, call: ToolCall) -> str:
-        now = datetime.now(UTC)
+        now = clock.now()
         if not wakes:
-            wakes.append(now + timedelta(seconds=0.5))
+            wakes.append(now + timedelta(minutes=1))
             raise Sleeping(call.run, "cool off", timestamp(wakes[0]))
         return "awake" if now >= wakes[0] else "too early"
 
     model = ScriptedModel([ToolCall("wait", {}), "done"])
     run = book.start(Agent("waits", model=model, tools=[wait]), run_id="r")
+    wait_until(lambda: run.status == "waiting")
+    clock.advance(timedelta(seconds=61))
     assert run.wait() == "done"
     assert [record.output for record in run.journal() if isinstance(record, ToolResult)] == ["awake"]
     assert [record.reason for record in run.journal() if record.kind == "pause"] == ["sleep"]

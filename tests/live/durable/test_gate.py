@@ -5,6 +5,7 @@ import contextlib
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from live.journal_steps import Step, outcome
 from pydantic_ai.models.test import TestModel
 
@@ -159,7 +160,7 @@ def test_a_tool_call_waits_for_the_approval_that_an_interceptor_asks_for(book, i
     intercept("target", AskApproval("this is an experiment"))
     target = Target(book)
     run = target.agent_tool()
-    assert len(run.pending(20)) == 1
+    assert len(run.pending(DEADLINE)) == 1
     (question,) = [record for record in run.journal() if record.kind == "question"]
     assert (target.executed, "this is an experiment" in question.prompt) == (0, True)
     run.approve(question.id)

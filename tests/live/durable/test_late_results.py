@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 
 import pytest
 from deadlines import DEADLINE
@@ -15,15 +16,17 @@ pytestmark = pytest.mark.live
 
 
 class Bank:
-    """A payment that blocks until it is released, or for `seconds`."""
+    """A payment that blocks until it is released, and then takes `seconds`."""
 
-    def __init__(self, seconds=20):
-        self.started, self.release, self.paid, self.refunded = threading.Event(), threading.Event(), [], []
+    def __init__(self, release=None, seconds=0):
+        self.started, self.paid, self.refunded = threading.Event(), [], []
+        self.release = release or threading.Event()
         self.seconds = seconds
 
     def pay(self) -> str:
         self.started.set()
-        self.release.wait(self.seconds)
+        self.release.wait(DEADLINE)
+        time.sleep(self.seconds)  # gives a holder that does not wait the chance to interrupt the payment
         self.paid.append(1)
         return "receipt"
 
@@ -138,8 +141,9 @@ def test_a_late_result_is_a_conflict_once_the_model_has_seen_the_interruption(bo
 @pytest.mark.rule("late-results-are-kept")
 @pytest.mark.parametrize("function", ["pay", "pay_async"])
 @pytest.mark.parametrize("host", [Bank.as_workflow, Bank.as_agent])
-def test_close_gives_an_unsafe_call_a_grace_period(new_book, host, function):
-    bank, first = Bank(seconds=0.3), new_book(ack_wait=10)
+@pytest.mark.usefixtures("endless_grace_period")
+def test_close_gives_an_unsafe_call_a_grace_period(new_book, turn_closing, host, function):
+    bank, first = Bank(turn_closing, seconds=0.2), new_book()
     first.start(code := host(bank, function), "go", run_id="r")
     assert bank.started.wait(DEADLINE)
     first.close()
@@ -149,11 +153,12 @@ def test_close_gives_an_unsafe_call_a_grace_period(new_book, host, function):
 
 
 @pytest.mark.anyio
-async def test_close_gives_a_cells_unsafe_step_a_grace_period(new_book):
-    bank, first = Bank(seconds=0.3), new_book(ack_wait=10)
+@pytest.mark.usefixtures("endless_grace_period")
+async def test_close_gives_a_cells_unsafe_step_a_grace_period(new_book, turn_closing):
+    bank, first = Bank(turn_closing, seconds=0.2), new_book()
     async with first.run("r") as run:
         paying = asyncio.create_task(run.step("pay", bank.pay_async))
-        await asyncio.to_thread(bank.started.wait, 20)
+        await asyncio.to_thread(bank.started.wait, DEADLINE)
         await asyncio.to_thread(first.close)
         await asyncio.gather(paying, return_exceptions=True)
     async with new_book().run("r") as run:
@@ -162,6 +167,7 @@ async def test_close_gives_a_cells_unsafe_step_a_grace_period(new_book):
 
 
 @pytest.mark.rule("late-results-are-kept")
+@pytest.mark.usefixtures("short_grace_period")
 def test_a_result_after_the_grace_period_is_recorded_although_the_book_is_closed(new_book):
     bank, first = Bank(), new_book()
     first.start(code := bank.as_workflow(), "go", run_id="r")
@@ -176,11 +182,13 @@ def test_a_result_after_the_grace_period_is_recorded_although_the_book_is_closed
 @pytest.mark.rule("late-results-are-kept")
 @pytest.mark.parametrize("function", ["pay", "pay_async"])
 @pytest.mark.parametrize("host", [Bank.as_saga, Bank.as_agent])
-def test_the_rollback_of_a_cancelled_saga_waits_for_unsafe_calls_in_flight(new_book, host, function):
-    bank = Bank()
-    run = new_book(ack_wait=10).start(host(bank, function), "go", saga=host is Bank.as_agent)
+@pytest.mark.usefixtures("endless_grace_period")
+def test_the_rollback_of_a_cancelled_saga_waits_for_unsafe_calls_in_flight(new_book, turn_closing, host, function):
+    bank = Bank(seconds=0.2)
+    run = new_book().start(host(bank, function), "go", saga=host is Bank.as_agent)
     assert bank.started.wait(DEADLINE)
     run.cancel()
-    threading.Timer(0.3, bank.release.set).start()  # time for a rollback that does not wait to show
-    wait_until(lambda: run.status == "cancelled")
+    wait_until(lambda: turn_closing.is_set() or run.status == "halted")
+    bank.release.set()
+    wait_until(lambda: run.status in ("cancelled", "halted"))
     assert (bank.refunded, resolutions(run)) == (["receipt"], [])

@@ -8,9 +8,10 @@ import time
 from contextlib import aclosing, suppress
 
 import pytest
-from deadlines import DEADLINE
-from live.durable.test_plain_python import Bank, asked, halted, of, result_or_halt
-from live.durable.test_replay_guards import LIMIT, charges, in_cell, run_twice
+from code_timeouts import LIMIT, outlast_timeout
+from deadlines import DEADLINE, NEVER
+from live.durable.test_plain_python import Bank, asked, halted, of, result_or_halt, value_recorded
+from live.durable.test_replay_guards import charges, in_cell, run_twice
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, journaled, tool, workflow
@@ -23,7 +24,7 @@ pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
 @pytest.fixture
 def book(new_book):
-    return new_book(replay_waits=True, catch_up_timeout=1.5)
+    return new_book(replay_waits=True, catch_up_timeout=NEVER)
 
 
 def fallback(way, book, bank, then=lambda: asyncio.sleep(0)):
@@ -213,7 +214,7 @@ def test_a_timeout_around_another_run_halts_the_workflow_before_its_fallback(boo
     async def time_out():
         loop, limit = limits[-1]
         loop.call_soon_threadsafe(limit.reschedule, 0, context=contextvars.Context())
-        await asyncio.to_thread(ended.wait, 20)
+        await asyncio.to_thread(ended.wait, DEADLINE)
 
     @workflow()
     async def checkout(run, _):
@@ -379,7 +380,7 @@ def test_a_thread_of_a_workflow_cannot_start_a_run_without_an_id(book):
     with suppress(RunHalted):
         run.wait()
     assert bank.charged == ["in a step", "with an id"]
-    assert "Pass run_id=" in str(run.pending())
+    assert "Pass run_id=" in str(run.pending(DEADLINE))
 
 
 def test_an_unsafe_step_follows_a_run_whose_result_a_thread_has_received(book):
@@ -560,7 +561,7 @@ def test_a_fallback_stays_refused_if_a_rollback_has_left_the_abandoned_payment(b
     async def trip(run, _):
         with suppress(SagaAborted):
             async with run.saga() as saga, asyncio.timeout(LIMIT):
-                await asyncio.gather(saga.do("card", bank.charge, "card", LIMIT + 0.5))
+                await asyncio.gather(saga.do("card", bank.charge_after(outlast_timeout), "card"))
         await run.step("wallet", bank.charge, "wallet")
 
     run = book.start(trip)
@@ -598,8 +599,16 @@ def test_a_tool_that_pays_in_a_step_needs_an_approval_after_its_namesake_has_tim
 
 
 @pytest.mark.rule("no-second-payment")
-@pytest.mark.parametrize("can_refund", [False, True])
-def test_a_saga_accounts_for_an_agent_that_finishes_as_its_sibling_fails(book, can_refund):
+@pytest.mark.parametrize(
+    ("can_refund", "stride"),
+    [
+        pytest.param(False, 10, id="False"),
+        pytest.param(True, 10, id="True"),
+        pytest.param(False, 1, marks=pytest.mark.slow),
+        pytest.param(True, 1, marks=pytest.mark.slow),
+    ],
+)
+def test_a_saga_accounts_for_an_agent_that_finishes_as_its_sibling_fails(book, can_refund, stride):
     def outcome(delay):
         bank, has_paid, uncompensated = [], threading.Event(), []
 
@@ -631,7 +640,8 @@ def test_a_saga_accounts_for_an_agent_that_finishes_as_its_sibling_fails(book, c
         return bank, uncompensated
 
     # The delays place the failure before, during and after the agent's last records.
-    assert [outcome(step / 2000) for step in range(30)] == [(["fee"], [0 if can_refund else 1])] * 30
+    for step in range(0, 30, stride):
+        assert outcome(step / 2000) == (["fee"], [0 if can_refund else 1])
 
 
 @pytest.mark.rule("no-second-payment")
@@ -673,14 +683,15 @@ def test_a_step_with_an_unknown_outcome_cannot_be_retried_or_overridden(book, ov
 @pytest.mark.parametrize("host", ["workflow", "cell"])
 async def test_no_fallback_follows_a_payment_that_has_lost_a_race_to_a_safe_step(book, host, card, charged):
     bank = Bank("expired")
+    loses = bank.charge_after(lambda: value_recorded(book, "order", "race"))
 
     async def code(run, _=None):
-        await run.first_completed("race", Task("card", bank.charge, card, 0.7), Task("timer", int, replay="safe"))
+        await run.first_completed("race", Task("card", loses, card), Task("timer", int, replay="safe"))
         await run.step("invoice", bank.charge, "invoice")
 
     with suppress(RunHalted, StepMismatch):
         if host == "workflow":
-            await (await book.astart(workflow()(code)))
+            await (await book.astart(workflow()(code), run_id="order"))
         else:
             async with book.run("order") as run:
                 await code(run)
@@ -694,7 +705,9 @@ def test_another_run_is_no_fallback_for_a_payment_that_a_timeout_has_abandoned(b
     async def checkout(run, _):
         with suppress(TimeoutError):
             async with asyncio.timeout(LIMIT):
-                await asyncio.gather(run.step("card", bank.charge, "card", LIMIT + 0.7), run.sleep("rest", 60))
+                await asyncio.gather(
+                    run.step("card", bank.charge_after(outlast_timeout), "card"), run.sleep("rest", NEVER)
+                )
         await book.once("invoice", bank.charge, "invoice")
 
     with suppress(RunHalted):
@@ -724,7 +737,7 @@ def test_a_workflow_may_deliver_an_event_twice_and_from_a_compensation(book):
 async def test_another_run_closes_the_question_that_a_cell_has_stopped_waiting_for(book):
     async with book.run("cell") as run:
         asking = asyncio.create_task(run.ask("card", "Pay by card?"))
-        await asyncio.to_thread(wait_until, lambda: of(run.handle, Question), 20)
+        await asyncio.to_thread(wait_until, lambda: of(run.handle, Question))
         asking.cancel()
         await asyncio.wait([asking])
         await book.once("invoice", str)
@@ -735,7 +748,7 @@ def test_another_run_does_not_pin_the_error_of_a_sibling_task(book):
     bank, declined = Bank("card"), threading.Event()
 
     async def invoice():
-        await asyncio.to_thread(declined.wait, 20)
+        await asyncio.to_thread(declined.wait, DEADLINE)
         await book.once("other", str)
 
     @workflow()
@@ -904,7 +917,7 @@ def test_the_override_that_a_halt_names_reaches_a_step_in_a_sub_agents_tool(book
         return await run.agent("clerk", clerk, "go")
 
     run = book.start(shop)
-    (asked,) = run.pending(30)
+    (asked,) = run.pending(DEADLINE)
     cards.insert(0, "tip")
     run.answer(asked.subject, "yes")
     with pytest.raises(RunHalted) as halt:

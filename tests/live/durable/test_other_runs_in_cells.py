@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
+from deadlines import DEADLINE, NEVER
 from live.durable.test_other_runs_and_overrides import fallback
 from live.durable.test_plain_python import Bank, halted
 from live.durable.test_replay_guards import in_cell
@@ -19,7 +20,7 @@ pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
 @pytest.fixture
 def book(new_book):
-    return new_book(catch_up_timeout=1.5)
+    return new_book(catch_up_timeout=NEVER)
 
 
 @pytest.mark.filterwarnings("ignore:No model request was recorded")
@@ -30,7 +31,7 @@ async def test_a_timeout_around_another_run_refuses_a_cells_fallback(book, way, 
 
     async def time_out():
         loop.call_soon_threadsafe(limit.reschedule, 0)
-        await asyncio.to_thread(ended.wait, 20)
+        await asyncio.to_thread(ended.wait, DEADLINE)
 
     async def wallet(run):
         await run.step("wallet", bank.charge, "wallet")
@@ -48,8 +49,9 @@ async def test_a_timeout_around_another_run_refuses_a_cells_fallback(book, way, 
 
 
 @pytest.mark.parametrize("way", ["wait", "asyncio.wait", "status"])
-async def test_a_cell_continues_once_it_has_received_the_result_of_another_run(book, way):
-    bank = Bank()
+async def test_a_cell_continues_once_it_has_received_the_result_of_another_run(new_book, way):
+    book = new_book(catch_up_timeout=0.01)  # after `asyncio.wait`, the fallback is refused when this expires
+    bank, patience = Bank(), 0.1
 
     @workflow()
     async def by_card(run, _):
@@ -61,9 +63,9 @@ async def test_a_cell_continues_once_it_has_received_the_result_of_another_run(b
         if way == "status":
             return card.status == "completed"
         if way == "asyncio.wait":
-            return bool((await asyncio.wait([asyncio.ensure_future(card)], timeout=1))[0])
+            return bool((await asyncio.wait([asyncio.ensure_future(card)], timeout=patience))[0])
         with suppress(TimeoutError):
-            return card.wait(1)
+            return card.wait(patience)
 
     async def checkout(run):
         await asyncio.gather(*(run.step("read", str, n, replay="safe") for n in range(2)))
@@ -73,6 +75,8 @@ async def test_a_cell_continues_once_it_has_received_the_result_of_another_run(b
     with suppress(StepMismatch):
         await in_cell(book, checkout)
     assert bank.charged == ["card"]
+    patience = DEADLINE
+    book.get("card").pending(DEADLINE)
     book.get("card").answer("receipt", True)
     await book.get("card")
     await in_cell(book, checkout)
@@ -140,7 +144,7 @@ async def test_a_wait_in_a_thread_pool_counts_for_the_code_that_started_the_run(
         card, then = await book.astart(by_card, run_id="card"), "wallet"
         await asyncio.to_thread(wait_until, lambda: bank.charged)
         with suppress(TimeoutError, RunWaiting):
-            await asyncio.get_running_loop().run_in_executor(None, card.wait, 20 if is_answered else 0.1)
+            await asyncio.get_running_loop().run_in_executor(None, card.wait, DEADLINE if is_answered else 0.1)
             then = "parcel"
         await run.step("then", bank.charge, then)
 

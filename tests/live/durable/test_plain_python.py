@@ -13,7 +13,9 @@ from datetime import UTC, datetime, timedelta
 from typing import ClassVar
 
 import pytest
-from deadlines import DEADLINE
+from code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_cancellation, outlast_timeout
+from compose_runs import until
+from deadlines import DEADLINE, NEVER
 from processes import environment, python, wait_until
 
 from agentbook import Agent, RetryPolicy, RunWaiting, ScriptedModel, ToolCall, handler, tool, workflow
@@ -21,6 +23,7 @@ from agentbook.book.starting import first_snapshot
 from agentbook.errors import AgentbookError, OutcomeUnknown, Paused, RunCancelledError, RunHalted, SagaAborted
 from agentbook.journal.records import Claim, Pause, Question, QuestionClosed, StepValue
 from agentbook.settings import Settings
+from agentbook.worker import task_delivery
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -37,6 +40,19 @@ class Bank:
     def charge(self, card, takes=0.0):
         self.asked.append(card)
         time.sleep(takes)
+        return self._settle(card)
+
+    def charge_after(self, wait):
+        """Return a function like `charge` that stays in flight until it has awaited `wait()`."""
+
+        async def charge(card):
+            self.asked.append(card)
+            await wait()
+            return self._settle(card)
+
+        return charge
+
+    def _settle(self, card):
         if card in self._declined:
             self._declined.remove(card)
             raise ValueError(f"{card} is declined")
@@ -92,6 +108,11 @@ def replayed(new_book):
 
 def of(run, kind):
     return [record for record in run.journal() if isinstance(record, kind)]
+
+
+async def value_recorded(book, run_id, step):
+    """Wait until the value of a step is recorded."""
+    await asyncio.to_thread(wait_until, lambda: step in [record.name for record in of(book.get(run_id), StepValue)])
 
 
 def asked(run, count=1):
@@ -529,7 +550,7 @@ async def sale(run, _):
 
 book = agentbook.open()
 try:
-    book.start(sale, run_id="r").wait(20, until="pause")
+    book.start(sale, run_id="r").wait(until="pause")
 except agentbook.RunWaiting:
     print("asked")
 if sys.argv[1] == "closed":
@@ -544,7 +565,8 @@ def test_a_process_that_exits_during_a_wait_runs_no_finally_block(settings, end)
 
 
 @pytest.mark.rule("waiting-code-stays-suspended")
-def test_a_run_continues_in_place_in_its_host_although_another_worker_is_available(new_book):
+def test_a_run_continues_in_place_in_its_host_although_another_worker_is_available(new_book, monkeypatch):
+    monkeypatch.setattr(task_delivery, "_HANDOVER_TIMEOUT", NEVER)
     passes = []
 
     @workflow()
@@ -583,12 +605,14 @@ def test_replay_waits_replays_the_code_after_every_wait(new_book, clock):
 
 def test_fixed_code_continues_and_the_old_coroutine_never_wakes(new_book):
     woke, (here, there) = [], (new_book(), new_book())
+    executions = {}
 
     def program(version):
         @workflow("asks")
         async def asks(run, _):
+            executions[version] = calling_executions()
             try:
-                async with asyncio.timeout(2):
+                async with asyncio.timeout(LIMIT):
                     await run.ask("ok", "Go on?")
             finally:
                 woke.append(version)
@@ -603,41 +627,42 @@ def test_fixed_code_continues_and_the_old_coroutine_never_wakes(new_book):
     run.resume()
     run.answer("ok", True)
     assert run.wait() == "new"
-    time.sleep(2)  # the old coroutine's timeout expires now, and must have no effect
+    assert expire_timeouts(executions["old"])
+    here.user.call(asyncio.sleep, 0.1)  # the timeout must have no effect, so there is nothing to await
     assert woke == ["new"]
 
 
-async def by_timeout(run, wait):
-    async with asyncio.timeout(0.5):
+async def by_timeout(run, wait, seconds):
+    async with asyncio.timeout(seconds):
         await wait()
 
 
-async def by_wait_for(run, wait):
-    await asyncio.wait_for(wait(), 0.5)
+async def by_wait_for(run, wait, seconds):
+    await asyncio.wait_for(wait(), seconds)
 
 
-async def by_wait_with_a_timeout(run, wait):
-    _, left = await asyncio.wait([asyncio.create_task(wait())], timeout=0.5)
+async def by_wait_with_a_timeout(run, wait, seconds):
+    _, left = await asyncio.wait([asyncio.create_task(wait())], timeout=seconds)
     for each in left:
         each.cancel()
         raise TimeoutError
 
 
-async def by_name(run, wait):
+async def by_name(run, wait, seconds):
     """Accept the arguments of a timedelta."""
-    async with run.timeout("decide", seconds=0.5):
+    async with run.timeout("decide", seconds=seconds):
         await wait()
 
 
 WAITS = {
-    "ask": lambda run: run.ask("gift", "Is it a gift?"),
-    "ask with a timeout": lambda run: run.ask("gift", "Is it a gift?", timeout=0.5),
-    "sleep": lambda run: run.sleep("a day", 86400),
-    "safe step": lambda run: run.step("look", comes, "late", 30, replay="safe"),
+    "ask": lambda run, _: run.ask("gift", "Is it a gift?"),
+    "ask with a timeout": lambda run, seconds: run.ask("gift", "Is it a gift?", timeout=seconds),
+    "sleep": lambda run, _: run.sleep("a day", 86400),
+    "safe step": lambda run, _: run.step("look", comes, "late", NEVER, replay="safe"),
 }
 
 
-async def as_it_is(run, wait):
+async def as_it_is(run, wait, seconds):
     await wait()
 
 
@@ -654,9 +679,10 @@ def test_a_wait_times_out_and_times_out_again_in_each_replay(replayed, gives_up,
     took, questions = [], "ask" in wait
 
     async def order(run, _):
+        seconds = NEVER if took else 0.5  # a replay must not wait a second time
         began = time.monotonic()
         try:
-            await gives_up(run, lambda: WAITS[wait](run))
+            await gives_up(run, lambda: WAITS[wait](run, seconds), seconds)
             said = "waited to the end"
         except TimeoutError:
             said = "gave up"
@@ -673,13 +699,15 @@ def test_a_wait_times_out_and_times_out_again_in_each_replay(replayed, gives_up,
     replayed.answer(True)
     assert replayed.run.wait() == "gave up"
     assert took[0] >= 0.4
-    assert took[-1] < 0.4, "a replay waits no second time"
+    assert len(took) > 1
 
 
-def test_a_timeout_keeps_its_deadline_after_its_process_has_died(replayed):
+def test_a_timeout_keeps_its_deadline_after_its_process_has_died(new_book, clock):
+    replayed = Replayed(functools.partial(new_book, clock=clock))
+
     async def order(run, _):
         try:
-            async with asyncio.timeout(1.5):
+            async with asyncio.timeout(NEVER):
                 await run.ask("gift", "Is it a gift?")
         except TimeoutError:
             return "gave up"
@@ -689,6 +717,7 @@ def test_a_timeout_keeps_its_deadline_after_its_process_has_died(replayed):
     (pause,) = of(run, Pause)
     assert pause.wait.until is not None, "the pause names the earliest of the code's own timers"
     replayed.elsewhere()
+    clock.advance(timedelta(seconds=NEVER + 1))
     assert replayed.run.wait() == "gave up"
     assert len(of(replayed.run, Claim)) == 2, "it began to wait once more"
 
@@ -751,7 +780,7 @@ def test_a_timeout_does_not_interrupt_an_unsafe_step_and_its_value_is_returned(b
     @workflow()
     async def order(run, _):
         try:
-            await gives_up(run, lambda: run.step("charge", bank.charge, "first", 1.0))
+            await gives_up(run, lambda: run.step("charge", bank.charge_after(outlast_timeout), "first"), LIMIT)
         except TimeoutError:
             await run.step("charge", bank.charge, "second")
 
@@ -766,9 +795,9 @@ def test_a_timeout_during_a_payment_cancels_the_next_call(new_book, replays):
     @workflow()
     async def bill(run, _):
         try:
-            async with asyncio.timeout(0.2):
+            async with asyncio.timeout(LIMIT):
                 for each in CUSTOMERS:
-                    await run.step("charge", bank.charge, each, 0.5)
+                    await run.step("charge", bank.charge_after(outlast_timeout), each)
         except TimeoutError:
             return "late"
 
@@ -797,17 +826,21 @@ def test_a_receipt_that_cannot_be_stored_halts_before_the_code_can_pay_elsewhere
 def test_sleeps_and_questions_complete_while_another_task_is_still_running(book):
     order = []
 
+    def work():
+        wait_until(lambda: "yes" in order)
+        return "done"
+
     @workflow()
     async def busy(run, _):
         async def waits(wait):
             order.append(await wait)
 
         await asyncio.gather(
-            waits(run.ask("ok", "Go on?")), waits(run.sleep("a moment", 0.3)), waits(run.step("work", comes, "done", 3))
+            waits(run.ask("ok", "Go on?")), waits(run.sleep("a moment", 0.3)), waits(run.step("work", work))
         )
 
     run = book.start(busy)
-    wait_until(lambda: order)
+    wait_until(lambda: order and of(run, Question))
     run.answer("ok", "yes")
     run.wait()
     assert order == [None, "yes", "done"]
@@ -815,15 +848,13 @@ def test_sleeps_and_questions_complete_while_another_task_is_still_running(book)
 
 def test_a_failing_sibling_does_not_interrupt_an_unsafe_step(book):
     bank = Bank("ben")
-
-    async def slowly(card):
-        await asyncio.sleep(0.5)
-        return bank.charge(card)
+    slowly = bank.charge_after(outlast_cancellation)
+    declines = bank.charge_after(lambda: until(lambda: "ada" in bank.asked))
 
     @workflow()
     async def bill(run, _):
         async with asyncio.TaskGroup() as group:
-            steps = run.step("charge ada", slowly, "ada"), run.step("charge ben", bank.charge, "ben")
+            steps = run.step("charge ada", slowly, "ada"), run.step("charge ben", declines, "ben")
             tasks = [group.create_task(each) for each in steps]
         return [task.result() for task in tasks]
 
@@ -1056,6 +1087,7 @@ async def test_a_race_in_a_cell_has_the_same_winner_in_every_rerun(book, first_o
     assert bank.charged == ["quick"]
 
 
+@pytest.mark.usefixtures("repeated_timeouts")
 async def test_a_fixed_cell_keeps_its_recorded_path(new_book):
     """A caught error and an expired timeout are both pinned by the unsafe step that followed."""
     bank = Bank("first")

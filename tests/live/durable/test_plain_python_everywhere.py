@@ -7,6 +7,9 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 
 import pytest
+from code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_timeout
+from deadlines import DEADLINE, NEVER
+from live.durable.test_plain_python import result_or_halt
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, Task, ToolCall, handler, sub_agent, tool, workflow
@@ -19,9 +22,10 @@ PLACES = ("workflow", "cell", "tool", "sub-agent")
 PROGRAMS = []
 
 
-def pays(*whom, places=PLACES, replayed_after=0.3):
+def pays(*whom, places=PLACES):
     def declare(program):
-        PROGRAMS.append(pytest.param(program, list(whom), places, replayed_after, id=program.__name__))
+        PROGRAMS.append(pytest.param(program, list(whom), places, id=program.__name__))
+        return program
 
     return declare
 
@@ -33,8 +37,7 @@ class Bank:
     paid: list = field(default_factory=list)
     payments: int = 0
 
-    def pay(self, whom, takes=0.0):
-        time.sleep(takes)
+    def pay(self, whom):
         self.paid.append(whom)
         self.payments += 1
         return whom
@@ -123,57 +126,72 @@ async def a_time_out_that_came_in_a_plain_sleep(run, pay):
     got = []
 
     async def slowly():
-        for name, rest in zip(NAMES, (0.01, 60, 0), strict=True):
+        for name, rest in zip(NAMES, (0.01, NEVER, 0), strict=True):
             got.append(await run.step("pay", pay, name))
+            if rest == NEVER:
+                expire_timeouts(calling_executions())
             await asyncio.sleep(rest)
 
-    return [await or_late(run, pay, 1.5, slowly()), got]
+    return [await or_late(run, pay, LIMIT, slowly()), got]
 
 
-@pays("ada", replayed_after=1.6)
+@pays("ada")
 async def a_time_out_that_never_came(run, pay):
     async def in_time():
         await asyncio.to_thread(time.sleep, 0.1)
         return await run.step("pay", pay, "ada")
 
-    return await or_late(run, pay, 1.5, in_time())
+    return await or_late(run, pay, LIMIT, in_time())
 
 
-@pays("late", replayed_after=1)
+@pays("late")
 async def a_safe_step_that_took_too_long(run, pay):
-    return await or_late(run, pay, 0.2, run.step("look", time.sleep, 1, replay="safe"))
+    return await or_late(run, pay, LIMIT, run.step("look", outlast_timeout, replay="safe"))
 
 
-@pays("late", replayed_after=2)
+@pays("late")
 async def a_sleep_that_took_too_long(run, pay):
-    return await or_late(run, pay, 0.1, run.sleep("a while", 2))
+    return await or_late(run, pay, 0.1, run.sleep("a while", NEVER))
+
+
+def past_the_timeout(pay, payments=1):
+    """Return a function like `pay`. The timeout fires once that many `payments` are in flight."""
+    together = asyncio.Barrier(payments)
+
+    async def pay_late(whom):
+        if await together.wait() == 0:
+            await outlast_timeout()
+        await together.wait()
+        return pay(whom)
+
+    return pay_late
 
 
 @pays("ada", "late")
 async def a_time_out_during_one_of_several_payments(run, pay):
     async def each():
-        return [await run.step("pay", pay, name, 1) for name in NAMES]
+        return [await run.step("pay", past_the_timeout(pay), name) for name in NAMES]
 
-    return await or_late(run, pay, 0.3, each())
+    return await or_late(run, pay, LIMIT, each())
 
 
 @pays("ada", "ben", places=PLACES[:2])
 async def a_time_out_during_payments_side_by_side(run, pay):
-    return await or_late(run, pay, 0.3, run.parallel(Task("ada", pay, "ada", 0.6), Task("ben", pay, "ben", 0.6)))
+    slowly = past_the_timeout(pay, payments=2)
+    return await or_late(run, pay, LIMIT, run.parallel(Task("ada", slowly, "ada"), Task("ben", slowly, "ben")))
 
 
 @pays("ada", places=PLACES[:2])
 async def a_time_out_during_a_payment_of_a_saga(run, pay):
     async with run.saga() as saga:
-        return await or_late(run, pay, 0.3, saga.do("pay", pay, "ada", 0.6))
+        return await or_late(run, pay, LIMIT, saga.do("pay", past_the_timeout(pay), "ada"))
 
 
 @pytest.mark.rule("steps-are-identified-by-name-and-arguments", "timeouts-are-replayed")
 @pytest.mark.filterwarnings("ignore:step 'pay' is recorded with equal arguments")
-@pytest.mark.parametrize(("program", "whom", "places", "replayed_after"), PROGRAMS)
-async def test_every_host_pays_the_same_people_once_and_replays_the_same_results(
-    new_book, program, whom, places, replayed_after
-):
+@pytest.mark.parametrize(("program", "whom", "places"), PROGRAMS)
+@pytest.mark.usefixtures("repeated_timeouts")
+async def test_every_host_pays_the_same_people_once_and_replays_the_same_results(new_book, program, whom, places):
     book = new_book(replay_waits=True)
 
     async def at(place):
@@ -181,7 +199,7 @@ async def test_every_host_pays_the_same_people_once_and_replays_the_same_results
 
         async def code(run, _=None):
             seen.append(await program(run, bank.pay))
-            await run.sleep("until the replay", replayed_after)
+            await run.sleep("until the replay", 0.3)
 
         try:
             await run_at(book, place, code)
@@ -190,6 +208,45 @@ async def test_every_host_pays_the_same_people_once_and_replays_the_same_results
         return sorted(bank.paid), [each for each in seen if each != seen[0]]
 
     assert await asyncio.gather(*map(at, places)) == [(whom, [])] * len(places)
+
+
+@pytest.mark.rule("timeouts-are-replayed")
+@pytest.mark.parametrize("place", ["workflow", "tool", "sub-agent"])
+@pytest.mark.parametrize(
+    ("program", "whom"), [(a_time_out_that_never_came, "ada"), (a_sleep_that_took_too_long, "late")]
+)
+def test_a_replay_takes_the_same_path_although_every_timer_is_overdue(new_book, clock, place, program, whom):
+    book, bank, seen = new_book(clock=clock, replay_waits=True), Bank(), []
+
+    async def code(run, _=None):
+        seen.append(await program(run, bank.pay))
+        await run.sleep("until the replay", timedelta(days=1))
+
+    def sleeps_until_the_replay():
+        clock.advance(timedelta(seconds=0.05))
+        return seen and run.status == "waiting"
+
+    run = book.start(workflow(place)(code) if place == "workflow" else agent_of(place, code), "go")
+    wait_until(sleeps_until_the_replay)
+    clock.advance(timedelta(days=2))
+    result_or_halt(run)
+    assert (bank.paid, seen) == ([whom], [whom, whom])
+
+
+@pytest.mark.rule("timeouts-are-replayed")
+@pytest.mark.usefixtures("repeated_timeouts")
+async def test_a_cell_times_out_again_although_its_sleep_is_overdue(new_book, clock):
+    book, bank = new_book(clock=clock), Bank()
+    async with book.run("cell") as run:
+        sleeping = asyncio.create_task(or_late(run, bank.pay, LIMIT, run.sleep("a while", NEVER)))
+        await asyncio.to_thread(wait_until, lambda: run.handle.journal()[-1].kind == "timer")
+        await run.step("expire", outlast_timeout, replay="safe")
+        assert await sleeping == "late"
+    clock.advance(timedelta(days=1))
+    async with book.run("cell") as run:
+        sleeping = asyncio.create_task(or_late(run, bank.pay, LIMIT, run.sleep("a while", NEVER)))
+        assert await sleeping == "late"
+    assert bank.paid == ["late"]
 
 
 async def run_at(book, place, code):
@@ -228,7 +285,7 @@ def test_a_sub_agents_tool_is_suspended_while_it_waits_and_cleans_up_once(book, 
     wait_until(run.pending)
     assert seat == ["held"]
     if end == "answered":
-        run.answer(run.pending()[0].subject, True)
+        run.answer(run.pending(DEADLINE)[0].subject, True)
         assert run.wait() == "done"
     else:
         run.cancel()
@@ -258,9 +315,9 @@ def test_a_timeout_of_one_handler_turn_does_not_fire_in_the_next(book):
     async def twice(ctx):
         run = await ctx.workflow()
         try:
-            async with asyncio.timeout(30 if ctx.iteration else 0.1):
+            async with asyncio.timeout(NEVER if ctx.iteration else 0.1):
                 said = await run.step(
-                    f"look {ctx.iteration}", asyncio.sleep, 0.2 if ctx.iteration else 30, "seen", replay="safe"
+                    f"look {ctx.iteration}", asyncio.sleep, 0.2 if ctx.iteration else NEVER, "seen", replay="safe"
                 )
         except TimeoutError:
             said = "late"

@@ -388,7 +388,7 @@ def test_a_new_attempt_of_a_handler_cannot_repeat_a_call_under_another_name(book
 
 @pytest.mark.parametrize("through", ["sub-agent", "step"])
 def test_a_new_attempt_cannot_reword_a_call_that_had_an_effect_further_down(new_book, clock, through):
-    book, bank, hang = new_book(clock=clock, ack_wait=30), Bank(lost=0), asyncio.Event()
+    book, bank, hang = new_book(clock=clock), Bank(lost=0), asyncio.Event()
     wordings = iter(["Refund 1.", "Please refund 1."])
 
     @tool(replay="safe", name="delegate")

@@ -11,7 +11,8 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 import pytest
-from deadlines import DEADLINE
+from code_timeouts import LIMIT, calling_executions, expire_timeouts, outlast_cancellation, outlast_timeout
+from deadlines import DEADLINE, NEVER
 from live.durable.test_plain_python import Bank, asked, halted, of
 from processes import wait_until
 
@@ -21,14 +22,17 @@ from agentbook.journal.records import StepAttempt
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
-LIMIT = 1.0
-"""Seconds of a timeout: enough to start a step, or to replay one, on a busy machine."""
-
 
 @pytest.fixture
 def book(new_book):
-    """A book that replays its workflows after each wait, and gives up quickly on a replay that is stuck."""
-    return new_book(replay_waits=True, catch_up_timeout=1.5)
+    """A book that replays its workflows after each wait, and never takes a slow replay for a stalled one."""
+    return new_book(replay_waits=True, catch_up_timeout=NEVER)
+
+
+@pytest.fixture
+def impatient_book(new_book):
+    """A book that gives up at once on a replay that cannot catch up."""
+    return new_book(replay_waits=True, catch_up_timeout=0.01)
 
 
 def run_twice(book, first, second):
@@ -62,7 +66,7 @@ async def in_cell(book, program):
 
 
 @pytest.mark.rule("changed-code-halts")
-def test_a_new_call_in_another_task_waits_for_the_recorded_one_and_halts_if_that_never_comes(book):
+def test_a_new_call_in_another_task_waits_for_the_recorded_one_and_halts_if_that_never_comes(impatient_book):
     bank = Bank()
 
     def carrier(winner):
@@ -74,7 +78,7 @@ def test_a_new_call_in_another_task_waits_for_the_recorded_one_and_halts_if_that
 
         return lambda run: asyncio.gather(bid(run, "north"), bid(run, "south"))
 
-    halted(run_twice(book, carrier("south"), carrier("north")), "'pay south' is recorded", "'pay north'")
+    halted(run_twice(impatient_book, carrier("south"), carrier("north")), "'pay south' is recorded", "'pay north'")
     assert bank.charged == ["south"]
 
 
@@ -162,7 +166,7 @@ async def test_an_agent_in_a_cell_takes_a_changed_input_unless_it_has_unsafe_too
 
 @pytest.mark.rule("changed-code-halts")
 @pytest.mark.parametrize("ways", [("tool", "step"), ("step", "tool")])
-def test_a_handler_cannot_repeat_a_tool_call_as_a_step_nor_the_reverse(book, ways):
+def test_a_handler_cannot_repeat_a_tool_call_as_a_step_nor_the_reverse(impatient_book, ways):
     bank, ways = Bank(), list(ways)
 
     @handler("pays")
@@ -175,7 +179,7 @@ def test_a_handler_cannot_repeat_a_tool_call_as_a_step_nor_the_reverse(book, way
         await run.ask("replay", "Continue?")
         await ctx.complete()
 
-    run = book.start(pays)
+    run = impatient_book.start(pays)
     run.answer(asked(run), True)
     halted(run, "'charge' is recorded")
     assert bank.charged == ["ada"]
@@ -224,7 +228,7 @@ def test_the_winner_of_a_race_wins_the_replay_despite_a_detour(book, detour, rep
 
 
 async def _outcomes(*runs):
-    return await asyncio.gather(*(asyncio.to_thread(run.wait, 20) for run in runs), return_exceptions=True)
+    return await asyncio.gather(*(asyncio.to_thread(run.wait, DEADLINE) for run in runs), return_exceptions=True)
 
 
 @pytest.mark.parametrize("spin", [lambda: asyncio.sleep(0), lambda: asyncio.gather(ticks(1))], ids=["sleep", "tasks"])
@@ -336,7 +340,7 @@ async def polled(card):
 def checkout(bank, under_timeout):
     async def program(run, _=None):
         try:
-            await under_timeout(lambda: run.step("card", bank.charge, "card", LIMIT + 0.7))
+            await under_timeout(lambda: run.step("card", bank.charge_after(outlast_timeout), "card"))
         except TimeoutError:
             await asyncio.gather(run.step("invoice", bank.charge, "invoice"))
         await run.step("receipt", bank.charge, "receipt")
@@ -379,6 +383,7 @@ async def test_a_cell_halts_before_a_fallback_exactly_if_a_timeout_dropped_the_r
 
 
 @pytest.mark.parametrize("is_added", [False, True])
+@pytest.mark.usefixtures("repeated_timeouts")
 async def test_after_a_timeout_the_user_chooses_between_the_result_and_the_fallback(book, is_added):
     in_workflow, in_block = Bank(), Bank()
     run = book.start(workflow("checkout")(checkout(in_workflow, gathered)))
@@ -401,7 +406,7 @@ async def test_a_fallback_in_the_next_block_turn_or_reply_is_refused_too(book):
 
     async def times_out(step, bank):
         with suppress(TimeoutError):
-            await gathered(lambda: step("card", bank.charge, "card", LIMIT + 0.7))
+            await gathered(lambda: step("card", bank.charge_after(outlast_timeout), "card"))
 
     @handler("turns")
     async def turns(ctx):
@@ -437,13 +442,16 @@ async def test_a_cell_does_not_retry_a_failed_step_past_a_later_call_of_another_
 
 def test_a_loop_that_polls_its_payments_may_mail_each_receipt(book):
     bank = Bank()
+    second_may_end = asyncio.Event()
+    payments = {"1": bank.charge_after(outlast_timeout), "2": bank.charge_after(second_may_end.wait)}
 
     @workflow()
     async def pipeline(run, _):
-        pending = {asyncio.create_task(run.step("pay", bank.charge, str(n), n * 0.7)) for n in (1, 2)}
+        pending = {asyncio.create_task(run.step("pay", charge, card)) for card, charge in payments.items()}
         while pending:
-            done, pending = await asyncio.wait(pending, timeout=0.5, return_when=asyncio.FIRST_COMPLETED)
+            done, pending = await asyncio.wait(pending, timeout=LIMIT, return_when=asyncio.FIRST_COMPLETED)
             for receipt in sorted(task.result() for task in done):
+                asyncio.get_running_loop().call_later(0.1, second_may_end.set)
                 await run.step("mail", len, receipt)
 
     book.start(pipeline).wait()
@@ -462,7 +470,7 @@ def test_a_resume_does_not_start_a_refused_fallback_if_the_sibling_fails_again(b
     async def sells(run, _):
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(run.step("card", bank.charge, "card", 0.7))
+                group.create_task(run.step("card", bank.charge_after(outlast_cancellation), "card"))
                 group.create_task(run.step("look up", look_up, replay="safe"))
         except* LookupError:
             await run.step("invoice", bank.charge, "invoice")
@@ -479,27 +487,31 @@ def test_a_resume_does_not_start_a_refused_fallback_if_the_sibling_fails_again(b
 
 @pytest.mark.rule("no-fallback-after-an-abandoned-call")
 async def test_a_timeout_around_parallel_steps_or_an_agent_halts_before_the_fallback(book):
-    bank = Bank()
+    bank, executions = Bank(), {}
 
     @tool(replay="unsafe")
     def pay() -> str:
         return bank.charge("by agent")
 
     async def slow_after_paying(request):
-        return ToolCall("pay", {}) if request.messages[-1].role == "user" else await asyncio.sleep(9, "Paid.")
+        if request.messages[-1].role == "user":
+            return ToolCall("pay", {})
+        expire_timeouts(executions["agent"])
+        return await asyncio.sleep(NEVER, "Paid.")
 
     agent = Agent("clerk", model=slow_after_paying, tools=[pay])
     works = {
         "parallel": lambda run: run.parallel(
-            Task("card", bank.charge, "card", 2.5), Task("slow", asyncio.sleep, 9, replay="safe")
+            Task("card", bank.charge_after(outlast_timeout), "card"), Task("slow", asyncio.sleep, NEVER, replay="safe")
         ),
         "agent": lambda run: run.agent("pay", agent, "Pay."),
     }
 
     @workflow()
     async def falls_back(run, work):
+        executions[work] = calling_executions()
         try:
-            async with asyncio.timeout(2):
+            async with asyncio.timeout(LIMIT):
                 await works[work](run)
         except TimeoutError:
             await run.step("invoice", bank.charge, "invoice")
@@ -632,6 +644,7 @@ async def test_a_key_read_outside_a_step_serves_only_one_call(book):
     assert len(set(keys)) == 3
 
 
+@pytest.mark.slow
 def test_a_task_does_not_copy_what_earlier_calls_have_counted(book):
     async def nothing(*_):
         pass
@@ -652,7 +665,7 @@ def test_a_task_does_not_copy_what_earlier_calls_have_counted(book):
 
 
 @pytest.mark.rule("no-second-payment")
-async def test_a_cell_does_not_take_another_path_because_a_late_result_is_now_recorded(book):
+async def test_a_cell_does_not_take_another_path_because_a_late_result_is_now_recorded(impatient_book):
     bank, quoted = Bank(), asyncio.Event()
 
     async def quote():
@@ -661,7 +674,7 @@ async def test_a_cell_does_not_take_another_path_because_a_late_result_is_now_re
 
     async def program(run):
         offer = asyncio.ensure_future(run.step("quote", quote, replay="safe"))
-        done, _ = await asyncio.wait([offer], timeout=30 if quoted.is_set() else 0.05)
+        done, _ = await asyncio.wait([offer], timeout=NEVER if quoted.is_set() else 0.05)
         if done:
             await run.step("pay the quote", lambda: bank.charge(offer.result()))
         else:
@@ -669,9 +682,9 @@ async def test_a_cell_does_not_take_another_path_because_a_late_result_is_now_re
         quoted.set()
         await offer
 
-    await in_cell(book, program)
+    await in_cell(impatient_book, program)
     with suppress(StepMismatch):
-        await in_cell(book, program)
+        await in_cell(impatient_book, program)
     assert bank.charged == ["list price"]
 
 
@@ -741,7 +754,7 @@ async def test_a_cell_does_not_leave_its_fallback_because_a_question_is_reworded
             return await run.step("charge", bank.charge, card)
 
     await cell("Which card", 0.05)
-    again = asyncio.create_task(cell("Which card?", 30 if is_answered else 0.05, "reminder"))
+    again = asyncio.create_task(cell("Which card?", NEVER if is_answered else 0.05, "reminder"))
     if is_answered:
         await asyncio.to_thread(wait_until, book.pending)
         await asyncio.to_thread(book.get("cell").answer, "card·2", "visa")

@@ -671,7 +671,7 @@ async def test_a_halt_in_a_rollback_is_not_swallowed_outside_a_cell(runs, trip):
             async with run.saga() as saga:
                 await saga.do("flight", runs.does("flight"), undo=trip.undo("flight"))
                 both = [asyncio.ensure_future(saga.do("a", unknown_one)), asyncio.ensure_future(saga.do("b", fails))]
-                asyncio.get_running_loop().call_later(0.05, go.set)
+                both[1].add_done_callback(lambda _: asyncio.get_running_loop().call_later(0.05, go.set))
                 await asyncio.gather(*both)
         except Exception:  # noqa: BLE001 - what people write
             return "swallowed"

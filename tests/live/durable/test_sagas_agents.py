@@ -197,6 +197,7 @@ def test_a_cancelled_run_is_compensated_in_reverse_order_before_it_ends(book, wo
     assert run.check()
 
 
+@pytest.mark.usefixtures("short_grace_period")
 def test_a_call_in_flight_at_cancellation_is_resolved_before_any_compensation(book, world):
     world.gates["hotel"] = threading.Event()
     run = start(book, trip(world, FLIGHT, HOTEL, "booked"))
@@ -217,6 +218,7 @@ def test_a_call_in_flight_at_cancellation_is_resolved_before_any_compensation(bo
 @pytest.mark.parametrize(
     ("verdict", "undone"), [(happened("room 7"), ["hotel", "flight"]), (did_not_happen, ["flight"]), (unknown, [])]
 )
+@pytest.mark.usefixtures("short_grace_period")
 def test_a_call_in_flight_is_reconciled_before_an_operator_is_asked(book, world, verdict, undone):
     world.gates["hotel"] = threading.Event()
     tools = [world.tool("flight"), world.tool("hotel", reconcile=lambda given, key: verdict)]
@@ -249,6 +251,7 @@ def test_an_error_named_like_a_denial_fails_the_run(book, world):
     assert aborted(start(book, trip(world, FLIGHT, HOTEL))).compensated == (key(1),)
 
 
+@pytest.mark.usefixtures("short_grace_period")
 def test_a_call_that_did_not_happen_is_skipped(book, world):
     world.gates["hotel"] = threading.Event()
     run = start(book, trip(world, FLIGHT, HOTEL, "booked"))

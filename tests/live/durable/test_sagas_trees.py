@@ -5,7 +5,7 @@ import threading
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 
 from agentbook import Agent, ModelReply, RetryPolicy, ScriptedModel, ToolCall, sub_agent, tool
 from agentbook.errors import OutcomeUnknown, RunCancelledError, RunHalted, SagaAborted
@@ -99,7 +99,7 @@ def test_cancelling_the_root_rolls_back_the_whole_tree(book, trip):
     @tool(replay="safe")
     async def linger() -> str:
         inside.set()
-        await asyncio.sleep(60)
+        await asyncio.sleep(NEVER)
         return "never"
 
     clerk = trip.agent("clerk", wants("flight"), [ToolCall("linger")], tools=[linger])
@@ -153,13 +153,13 @@ def test_a_failing_compensation_in_a_child_halts_the_root_and_resumes_there(book
 def test_a_sub_agent_that_a_later_attempt_does_not_call_again_is_rolled_back_before_the_commit(
     new_book, clock, trip, unwilling
 ):
-    book, tries, inside = new_book(clock=clock, ack_wait=30), [], threading.Event()
+    book, tries, inside = new_book(clock=clock), [], threading.Event()
     trip.unwilling = {"flight"} if unwilling else set()
 
     @tool(replay="safe")
     async def linger() -> str:
         inside.set()
-        await asyncio.sleep(60)
+        await asyncio.sleep(NEVER)
         return "never"
 
     async def changes_its_mind(request):
@@ -176,7 +176,7 @@ def test_a_sub_agent_that_a_later_attempt_does_not_call_again_is_rolled_back_bef
     run = book.start(boss, "go", run_id="r", saga=True)
     assert inside.wait(DEADLINE)
     clock.advance(timedelta(seconds=70))
-    (asked,) = run.pending(30)  # the train may be the sub-agent's booking in other words
+    (asked,) = run.pending(DEADLINE)  # the train may be the sub-agent's booking in other words
     run.approve(asked.subject)
     if unwilling:
         with pytest.raises(RunHalted, match="cannot cancel flight now"):

@@ -144,6 +144,7 @@ def test_a_waiting_run_that_is_cancelled_is_rolled_back_at_once(book, world):
     assert world.undone == ["hotel", "flight"]
 
 
+@pytest.mark.usefixtures("endless_grace_period")
 def test_a_run_that_fails_outside_an_open_saga_rolls_it_back(new_book, clock, turn_closing, world):
     def slow():
         clock.advance(timedelta(seconds=70))
@@ -155,7 +156,7 @@ def test_a_run_that_fails_outside_an_open_saga_rolls_it_back(new_book, clock, tu
             await saga.do("flight", world.does("flight"), undo=world.undo)
             await run.step("slow", slow)
 
-    run = new_book(clock=clock, ack_wait=30).start(late, run_id="r")
+    run = new_book(clock=clock).start(late, run_id="r")
     wait_until(lambda: run.status == "halted")
     assert world.undone == []
     run.fail()
@@ -322,7 +323,7 @@ def test_an_interrupted_attempt_leaves_compensation_to_the_rollback(book, world)
     async def slow(value):
         world.undone.append(value)
         undoing.set()
-        await asyncio.to_thread(go.wait, 10)
+        await asyncio.to_thread(go.wait, DEADLINE)
 
     @workflow("slow")
     async def slow_one(run: WorkflowContext, given):

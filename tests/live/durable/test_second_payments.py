@@ -6,15 +6,18 @@ import imaplib
 import queue
 import threading
 from contextlib import suppress
+from datetime import timedelta
 
 import anyio
 import pydantic
 import pytest
 import zmq
 from aiohttp import WSMessageTypeError
-from deadlines import DEADLINE
-from live.durable.test_plain_python import Bank
-from live.durable.test_replay_guards import LIMIT, Photo, charges, gathered, in_cell, left_running, single_task
+from code_timeouts import LIMIT, outlast_cancellation, outlast_timeout
+from compose_runs import until
+from deadlines import DEADLINE, NEVER
+from live.durable.test_plain_python import Bank, value_recorded
+from live.durable.test_replay_guards import Photo, charges, gathered, in_cell, left_running, single_task
 from processes import wait_until
 
 from agentbook import (
@@ -65,13 +68,14 @@ def invoice(bank):
 def times_out(bank, under_timeout):
     async def program(run):
         with suppress(TimeoutError):
-            await under_timeout(lambda: run.step("card", bank.charge, "card", LIMIT + 0.7))
+            await under_timeout(lambda: run.step("card", bank.charge_after(outlast_timeout), "card"))
 
     return program
 
 
 @pytest.mark.rule("no-second-payment")
 @pytest.mark.parametrize("under_timeout", [gathered, left_running])
+@pytest.mark.usefixtures("endless_grace_period")
 async def test_a_new_book_refuses_the_fallback_until_the_cell_has_received_the_result(book, new_book, under_timeout):
     bank = Bank()
     await in_cell(book, times_out(bank, under_timeout))
@@ -93,7 +97,8 @@ async def test_an_abandoned_step_is_recorded_before_the_cell_sees_the_timeout(bo
 
 async def test_a_payment_that_has_lost_a_race_is_recorded_before_the_cell_continues(book, new_book):
     bank = Bank()
-    tasks = Task("card", bank.charge, "card", 0.7), Task("timer", int, replay="safe")
+    loses = bank.charge_after(lambda: value_recorded(book, "cell", "race"))
+    tasks = Task("card", loses, "card"), Task("timer", int, replay="safe")
     successor = await asyncio.to_thread(new_book)
     await in_cell(book, lambda run: run.first_completed("race", *tasks))
     assert isinstance(await outcome(successor, invoice(bank), takeover=True), StepMismatch)
@@ -123,7 +128,7 @@ async def test_a_new_book_refuses_a_fallback_again_if_the_sibling_fails_again(bo
     async def sells(run):
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(run.step("card", bank.charge, "card", 0.7))
+                group.create_task(run.step("card", bank.charge_after(outlast_cancellation), "card"))
                 group.create_task(run.step("look up", look_up, replay="safe"))
         except* LookupError:
             failed = True
@@ -166,12 +171,14 @@ async def test_a_cell_that_catches_a_halt_cannot_pay_another_way(book, happened)
 
 @pytest.mark.rule("no-second-payment")
 async def test_a_step_that_was_in_flight_in_a_lost_book_blocks_other_steps(book, new_book):
-    bank = Bank()
+    bank, taken_over = Bank(), threading.Event()
     async with book.run("cell") as run:
-        paying = asyncio.create_task(run.step("card", bank.charge, "card", 2))
+        paying = asyncio.create_task(run.step("card", bank.charge_after(lambda: until(taken_over.is_set)), "card"))
         await asyncio.to_thread(wait_until, lambda: bank.asked)
     successor = await asyncio.to_thread(new_book)
-    ended, _ = await asyncio.gather(outcome(successor, invoice(bank), takeover=True), paying, return_exceptions=True)
+    ended = await outcome(successor, invoice(bank), takeover=True)
+    taken_over.set()
+    await asyncio.gather(paying, return_exceptions=True)
     assert isinstance(ended, ResumeHalt)
 
 
@@ -310,7 +317,7 @@ async def test_a_paid_step_is_not_repeated_by_declaring_it_safe_with_other_argum
 
         return shop
 
-    await asyncio.to_thread((await book.astart(version(("card",), "unsafe"), run_id="order")).pending, 30)
+    await asyncio.to_thread((await book.astart(version(("card",), "unsafe"), run_id="order")).pending, DEADLINE)
     book = await reopened(book, new_book)
     run = await book.astart(version(("card", 0.0), "safe"), run_id="order")
     await asyncio.to_thread(run.answer, "close", True)
@@ -346,12 +353,13 @@ async def test_a_cell_does_not_fall_back_if_a_recorded_payment_cannot_be_returne
 
 
 def test_a_timeout_reaches_the_workflow_while_the_sub_agent_of_its_agent_pays(book):
-    bank, paying = Bank(), asyncio.Event()
+    bank, paying, tasks = Bank(), asyncio.Event(), []
 
     @tool(replay="unsafe")
     async def pay():
         paying.set()
-        return await asyncio.to_thread(bank.charge, "card", LIMIT + 0.7)
+        await until(tasks[0].cancelling)
+        return await asyncio.to_thread(bank.charge, "card", 0.3)
 
     clerk = Agent("clerk", model=ScriptedModel([ToolCall("pay", {}), "Paid."]), tools=[pay])
     replies = [ToolCall("clerk", {"input": "Pay."}), "Done."]
@@ -360,13 +368,14 @@ def test_a_timeout_reaches_the_workflow_while_the_sub_agent_of_its_agent_pays(bo
     @workflow()
     async def sells(run, _):
         working = asyncio.create_task(run.agent("pay", manager, "Pay."))
+        tasks.append(working)
         await paying.wait()
         with suppress(TimeoutError):
-            await asyncio.wait_for(working, LIMIT)
+            await asyncio.wait_for(working, 0.05)
         await invoice(bank)(run)
 
     run = book.start(sells)
-    with suppress(RunHalted, TimeoutError):
+    with suppress(RunHalted):
         run.wait()
     assert (bank.charged, run.status) == (["card"], "halted")
 
@@ -440,14 +449,19 @@ def test_a_handler_does_not_fall_back_to_a_tool_if_a_payment_cannot_be_matched(b
 @pytest.mark.parametrize("host", ["workflow", "cell"])
 @pytest.mark.parametrize("timer_fires", ["between items", "in the loop's body"])
 async def test_a_timeout_around_as_completed_does_not_start_a_fallback(book, host, timer_fires):
-    bank = Bank()
+    bank, iterating = Bank(), threading.Event()
+
+    async def time_out():
+        await until(iterating.is_set)
+        await outlast_timeout()
 
     async def sells(run, _=None):
-        tasks = Task("card", bank.charge, "card", LIMIT + 0.7), Task("look up", str, replay="safe")
+        tasks = Task("card", bank.charge_after(time_out), "card"), Task("look up", str, replay="safe")
         try:
             async with asyncio.timeout(LIMIT):
                 async for _ in run.as_completed("all", *tasks):
-                    await asyncio.sleep(0 if timer_fires == "between items" else 30)
+                    iterating.set()
+                    await asyncio.sleep(0 if timer_fires == "between items" else NEVER)
         except TimeoutError:
             await invoice(bank)(run)
 
@@ -461,9 +475,11 @@ def test_a_cancel_scope_of_anyio_halts_the_run_before_a_fallback(book):
 
     @workflow()
     async def sells(run, _):
-        with anyio.move_on_after(LIMIT):
+        with anyio.move_on_after(NEVER) as scope:
             async with anyio.create_task_group() as group:
-                group.start_soon(run.step, "card", bank.charge, "card", LIMIT + 0.7)
+                group.start_soon(run.step, "card", bank.charge_after(outlast_cancellation), "card")
+                await asyncio.to_thread(wait_until, lambda: bank.asked)
+                scope.deadline = anyio.current_time() + 0.05
         await invoice(bank)(run)
 
     with pytest.raises(RunHalted, match="abandon"):
@@ -522,16 +538,19 @@ async def test_a_timeout_with_an_unusual_name_leaves_the_outcome_unknown(book, k
 
 @pytest.mark.rule("no-second-payment")
 def test_a_handler_needs_an_approval_to_fall_back_after_it_has_cancelled_a_payment(book):
-    bank = Bank()
+    bank, limit = Bank(), asyncio.Timeout(None)
 
-    def slowly(_):
-        return asyncio.to_thread(bank.charge, "card", LIMIT + 0.7)
+    async def slowly(_):
+        bank.charge("card")
+        limit.reschedule(0)
+        await asyncio.sleep(NEVER)
 
     @handler("clerk")
     async def clerk(ctx):
         journal = await ctx.journal()
         try:
-            await asyncio.wait_for(journal.tool(ToolCall("card", {}), "unsafe", slowly), LIMIT)
+            async with limit:
+                await journal.tool(ToolCall("card", {}), "unsafe", slowly)
         except TimeoutError:
             await journal.tool(ToolCall("invoice", {}), "unsafe", lambda _: bank.charge("invoice"))
         await ctx.complete(None)
@@ -557,16 +576,20 @@ async def test_a_cell_does_not_pay_again_while_its_rollback_is_unfinished(book):
 
 
 @pytest.mark.rule("no-second-payment")
-def test_a_timeout_that_fires_again_in_a_new_attempt_still_abandons_its_payment(book):
-    bank = Bank("log")
+def test_a_timeout_that_fires_again_in_a_new_attempt_still_abandons_its_payment(new_book, clock):
+    book, bank = new_book(clock=clock), Bank("log")
 
-    @workflow(retry=RetryPolicy(delay=0.01))
+    async def time_out():
+        clock.advance(timedelta(seconds=LIMIT))  # the recorded deadline has passed for the next attempt too
+        await outlast_timeout()
+
+    @workflow(retry=RetryPolicy(delay=0))
     async def sells(run, _):
         try:
             async with run.timeout("limit", LIMIT):
                 # In a task, or the rule for a result that only the `gather` has would halt the run too.
-                card = asyncio.create_task(run.step("card", bank.charge, "card", LIMIT + 0.7))
-                await asyncio.gather(card, run.sleep("rest", 60))
+                card = asyncio.create_task(run.step("card", bank.charge_after(time_out), "card"))
+                await asyncio.gather(card, run.sleep("rest", NEVER))
         except TimeoutError:
             await run.step("log", bank.charge, "log", replay="safe")
             await invoice(bank)(run)
@@ -584,7 +607,7 @@ def test_no_fallback_starts_while_a_task_group_passes_on_a_cancellation(book):
     async def sells(run, _):
         async def in_group():
             async with asyncio.TaskGroup() as group:
-                group.create_task(run.step("card", bank.charge, "card", LIMIT + 0.7))
+                group.create_task(run.step("card", bank.charge_after(outlast_timeout), "card"))
 
         await asyncio.wait([paying := asyncio.create_task(in_group())], timeout=LIMIT)
         paying.cancel()
@@ -609,7 +632,7 @@ def test_one_yes_does_not_release_the_payments_of_two_tasks(new_book):
 
     run = new_book(replay_waits=True).start(refunds)
     wait_until(run.pending)
-    for question, answer in zip(sorted(each.subject for each in run.pending()), (True, False), strict=False):
+    for question, answer in zip(sorted(each.subject for each in run.pending(DEADLINE)), (True, False), strict=False):
         run.answer(question, answer)
     run.wait()
     assert bank.charged == ["first"]
@@ -625,7 +648,7 @@ def test_an_answer_reaches_the_question_with_its_id_and_not_a_namesake(book):
 
     run = book.start(refunds)
     wait_until(run.pending)
-    run.answer(next(each.subject for each in run.pending() if each.prompt == "Refund 5?"), True)
+    run.answer(next(each.subject for each in run.pending(DEADLINE) if each.prompt == "Refund 5?"), True)
     assert run.wait() == [True, False]
 
 

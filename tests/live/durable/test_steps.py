@@ -12,7 +12,7 @@ from decimal import Decimal
 import pydantic
 import pytest
 from compose_runs import Dies, Runs, cancelled, dies_at, outcome, same
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 
 from agentbook.durable.code_tasks import code_of
 from agentbook.durable.reconcilers import did_not_happen, happened, unknown
@@ -364,7 +364,7 @@ async def test_a_plain_function_past_its_timeout_is_unknown_and_its_late_value_i
 
     assert isinstance(await outcome(run.step("charge", late, timeout=0.01)), ResumeHalt)
     go.set()
-    await asyncio.to_thread(ended.wait, 10)
+    await asyncio.to_thread(ended.wait, DEADLINE)
     assert await runs.told("charge") == ["start", "unknown"]
 
 
@@ -780,7 +780,7 @@ async def test_a_step_keeps_its_value_if_a_library_cancels_its_task_without_unca
     async def late():
         asyncio.get_running_loop().call_soon(asyncio.current_task().cancel)
         try:
-            await asyncio.sleep(10)
+            await asyncio.sleep(NEVER)
         except asyncio.CancelledError:
             return "what it had by then"
 
@@ -793,7 +793,7 @@ async def test_a_step_whose_function_cancels_its_own_task_is_recorded(runs):
 
     async def gives_up():
         asyncio.current_task().cancel()
-        await asyncio.sleep(10)
+        await asyncio.sleep(NEVER)
 
     with pytest.raises((asyncio.CancelledError, ResumeHalt)):
         await run.step("gives up", gives_up)

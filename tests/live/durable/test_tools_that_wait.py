@@ -6,6 +6,7 @@ import time
 from datetime import timedelta
 
 import pytest
+from deadlines import DEADLINE, NEVER
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
@@ -115,7 +116,7 @@ def test_questions_wait_in_the_order_in_which_they_were_asked(book):
         await asyncio.gather(run.ask("a", "a?", str), later(), run.step("slow", asyncio.sleep, 0.65, replay="safe"))
 
     run = book.start(flow, run_id="r")
-    assert [each.subject for each in run.pending(20)] == ["a", "b"]
+    assert [each.subject for each in run.pending(DEADLINE)] == ["a", "b"]
     assert of(run, Pause)[-1].wait.questions == ["a", "b"]
 
 
@@ -408,10 +409,8 @@ def test_a_step_in_flight_is_recorded_before_its_handlers_failure(book):
     @handler("fails")
     async def fails(ctx):
         run = await ctx.workflow()
-        asyncio.create_task(run.step("pay", asyncio.sleep, 60))  # noqa: RUF006 - it is cut
-        wait = asyncio.get_running_loop().time() + 5
-        while not (await ctx.journal())._target.writer.fold.facts.steps:
-            assert asyncio.get_running_loop().time() < wait
+        asyncio.create_task(run.step("pay", asyncio.sleep, NEVER))  # noqa: RUF006 - it is cut
+        while not (await ctx.journal())._target.writer.fold.facts.steps:  # noqa: ASYNC110 - no event exists
             await asyncio.sleep(0.005)
         raise Failure("no")
 
@@ -426,7 +425,7 @@ def test_a_step_in_flight_is_recorded_when_its_run_is_cancelled(book):
     @handler("long")
     async def long(ctx):
         run = await ctx.workflow()
-        task = asyncio.create_task(run.step("pay", asyncio.sleep, 60))
+        task = asyncio.create_task(run.step("pay", asyncio.sleep, NEVER))
         await asyncio.wait({task}, timeout=None)
 
     run = book.start(long, run_id="r")

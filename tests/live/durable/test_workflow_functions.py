@@ -5,7 +5,7 @@ import threading
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from processes import wait_until
 from reasons import raises_reason
 
@@ -117,7 +117,7 @@ def test_a_cancelled_workflow_is_interrupted(book):
     async def long():
         started.set()
         try:
-            await asyncio.sleep(60)
+            await asyncio.sleep(NEVER)
         except asyncio.CancelledError:
             cut.set()
             raise
