@@ -7,6 +7,7 @@ its test ends.
 import asyncio
 import json
 import threading
+import time
 from collections import Counter
 from contextlib import suppress
 
@@ -14,7 +15,7 @@ import pytest
 from agent_hosts import AGENT_HOSTS, TOKENS, HostedTool
 from agents import checkout
 from crash.side_by_side import beginning, cell
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from library_loops import LOOPS, SLOW_IMPORTS
 from processes import wait_until
 from repetitions import EXHAUSTIVE
@@ -39,6 +40,7 @@ from agentbook import (
 from agentbook.book.starting import first_snapshot
 from agentbook.crashlab import fork_server
 from agentbook.failpoints import FAILPOINTS, SAGA_FAILPOINTS
+from agentbook.settings import Settings
 
 pytestmark = pytest.mark.live
 
@@ -99,14 +101,14 @@ class Shop:
         self.keys.append(key)
         self.paying.set()
         if not self.may_return.is_set():
-            await asyncio.to_thread(self.may_return.wait, 30)
+            await asyncio.to_thread(self.may_return.wait, DEADLINE)
         if given["order"] in self.errors:
             raise self.errors.pop(given["order"])
         return f"receipt {given['order']}"
 
 
 def approval(run):
-    (item,) = run.pending(30)
+    (item,) = run.pending(DEADLINE)
     assert item.kind == "approval"
     return item
 
@@ -254,13 +256,20 @@ def test_an_unsafe_call_that_raised_is_reported_and_not_started_again(book, host
     assert "no such account" in shop.requests[-1][-1].content
 
 
-def test_closing_the_book_lets_an_unsafe_call_finish(new_book, host):
-    shop, first = Shop([1]), new_book(ack_wait=10)
+def test_closing_the_book_lets_an_unsafe_call_finish(new_book, host, turn_closing, monkeypatch):
+    monkeypatch.setattr(Settings, "grace_period", NEVER)
+    shop, first = Shop([1]), new_book()
     agent = shop.agent(host)
     shop.may_return.clear()
     first.start(agent, "Pay.", run_id="r")
     assert shop.paying.wait(DEADLINE)
-    threading.Timer(0.2, shop.may_return.set).start()
+
+    def release():
+        turn_closing.wait(DEADLINE)
+        time.sleep(0.2)  # gives a book that does not wait the chance to interrupt the payment
+        shop.may_return.set()
+
+    threading.Thread(target=release, daemon=True).start()
     first.close()
     assert (new_book().start(agent, "Pay.", run_id="r").wait(), shop.paid) == ("done", [1])
 
@@ -299,7 +308,7 @@ def test_an_approval_shows_every_argument_and_covers_one_call(book, host):
     shop = Shop([("pay", {"letter": "Dear Sir, " * 2000, "order": order}) for order in ("to-alice", "to-bob")])
     run = book.start(shop.agent(host, policy={"approve": True}), "Pay.")
     wait_until(lambda: len(run.pending(0)) == 2)
-    for item in run.pending():
+    for item in run.pending(DEADLINE):
         assert item.prompt.count("Dear Sir") == 2000
         (run.approve if "to-bob" in item.prompt else run.deny)(item.subject)
     assert (run.wait(), shop.paid) == ("denied done", ["to-bob"])

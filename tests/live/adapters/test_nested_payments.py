@@ -304,7 +304,7 @@ class LostResponse(Checkout):
                 await asyncio.to_thread(card)
         else:
             other = await self.book.astart(delegates if self.way == "sub-agent" else clerk, "Pay.", run_id="card")
-            await (asyncio.to_thread(other.wait, 20) if self.way == "wait" else other)
+            await (asyncio.to_thread(other.wait, DEADLINE) if self.way == "wait" else other)
             assert self.way != "status" or other.status == "completed"
 
 

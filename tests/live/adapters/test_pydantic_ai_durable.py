@@ -9,7 +9,7 @@ from datetime import timedelta
 from typing import Annotated
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from fastmcp import FastMCP
 from mcp.shared.exceptions import ConnectionClosedError, RequestTimeoutError
 from pydantic import BaseModel, Field
@@ -52,6 +52,7 @@ from agentbook import (
     happened,
     workflow,
 )
+from agentbook.durable import questions_and_sleeps
 
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
@@ -114,7 +115,7 @@ async def no_answer():
 
 
 async def pending(book, count=1):
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(DEADLINE):
         while len(found := await asyncio.to_thread(book.pending)) < count:  # noqa: ASYNC110 - another thread asks
             await asyncio.sleep(0.02)
     return found
@@ -348,7 +349,7 @@ async def test_a_caller_that_leaves_cuts_only_a_safe_tool(book, replay, paid):
     request = asyncio.create_task(shop.run(durable=Durable("order", replay=replay)))
     await gate.reached.wait()
     request.cancel()
-    await asyncio.wait([request], timeout=0.1 if replay == "unsafe" else 20)
+    await asyncio.wait([request], timeout=0.1 if replay == "unsafe" else DEADLINE)
     gate.opened.set()
     await asyncio.wait([request])
     assert (request.cancelled(), shop.asked) == (True, [0])
@@ -465,7 +466,8 @@ async def test_calls_that_are_left_to_the_caller_go_on_under_the_same_id(book):
     assert (shop.paid, await book.get("order")) == ([5], "go, paid")
 
 
-async def test_an_external_event_is_a_question_and_its_time_out_stands(book):
+async def test_an_external_event_is_a_question_and_its_time_out_stands(book, monkeypatch):
+    monkeypatch.setattr(questions_and_sleeps, "_GRACE", NEVER)  # the rerun waits for its timeout
     shop, tokens = Shop("pay", tool={"durable": False}), []
 
     async def paying():

@@ -4,10 +4,12 @@ import asyncio
 import itertools
 import threading
 import uuid
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 
+import anyio
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from fastmcp import FastMCP
 from processes import wait_until
 from providers import script
@@ -494,7 +496,7 @@ def test_a_question_shows_the_metadata_of_its_deferral(book, deferral):
     def refund():
         raise deferral(metadata={"sum": "9400 euros"})
 
-    assert "9400 euros" in book.start(Agent(calling("refund"), tools=[refund]), "go").pending(30)[0].prompt
+    assert "9400 euros" in book.start(Agent(calling("refund"), tools=[refund]), "go").pending(DEADLINE)[0].prompt
 
 
 def test_an_approval_shows_the_arguments_that_validation_has_produced(book):
@@ -505,7 +507,7 @@ def test_an_approval_shows_the_arguments_that_validation_has_produced(book):
     def refund(cents: int = 100): ...
 
     agent = Agent(calling("refund"), tools=[Tool(refund, requires_approval=True)], capabilities=[Converts()])
-    assert "cents=5000" in book.start(agent, "go").pending(30)[0].prompt
+    assert "cents=5000" in book.start(agent, "go").pending(DEADLINE)[0].prompt
 
 
 async def test_an_approval_within_a_tool_names_the_way_out(book, bank):
@@ -551,14 +553,23 @@ async def test_an_unattended_agent_refuses_to_repeat_an_unknown_call(book):
 
 
 @pytest.mark.parametrize("id_", ["bank", None])
-async def test_the_late_result_of_a_threaded_tool_resolves_its_halt(book, id_):
-    released = threading.Event()
+async def test_the_late_result_of_a_threaded_tool_resolves_its_halt(book, id_, monkeypatch):
+    released, expirations, fail_after = threading.Event(), [], anyio.fail_after
+
+    @contextmanager
+    def expiring_on_request(*args, **kwargs):
+        with fail_after(*args, **kwargs) as scope:
+            loop = asyncio.get_running_loop()
+            expirations.append(lambda: loop.call_soon_threadsafe(setattr, scope, "deadline", 0))
+            yield scope
 
     def pay():
+        expirations[-1]()  # an earlier timeout would keep this thread from starting
         released.wait(DEADLINE)
         return "receipt"
 
-    bank = FunctionToolset([pay], id=id_, timeout=0.2, metadata={"agentbook": {"on_unknown": "halt"}})
+    monkeypatch.setattr(anyio, "fail_after", expiring_on_request)
+    bank = FunctionToolset([pay], id=id_, timeout=NEVER, metadata={"agentbook": {"on_unknown": "halt"}})
     agent = Agent(calling("pay"), toolsets=[bank])
     with pytest.raises(ResumeHalt):
         await run(agent)

@@ -45,7 +45,7 @@ def ledger(tmp_path, monkeypatch):
 def approval(run):
     with pytest.raises(agentbook.RunWaiting):
         run.wait(DEADLINE, until="pause")
-    (asked,) = run.pending()
+    (asked,) = run.pending(DEADLINE)
     assert (asked.kind, run.status) == ("approval", "waiting")
     return asked.subject
 

@@ -5,6 +5,7 @@ from decimal import Decimal
 
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
@@ -120,7 +121,7 @@ async def test_an_agent_in_a_cell_can_be_steered_from_its_chat_and_says_when_it_
 def test_a_denied_call_is_shown_as_a_call(book):
     run = book.start(pydantic_ai.Agent(TestModel(), tools=[pydantic_ai.Tool(find, requires_approval=True)]), "go")
     wait_until(run.pending)
-    run.deny(run.pending()[0].subject, by="Ann")
+    run.deny(run.pending(DEADLINE)[0].subject, by="Ann")
     run.wait()
     assert [(each.call, each.error) for each in run.chat.entries if each.call] == [("find(0)", "Denied: Ann denied it")]
 

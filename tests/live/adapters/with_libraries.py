@@ -10,6 +10,7 @@ import httpx
 import httpx2
 import openai
 import pytest
+from deadlines import NEVER
 from langchain.agents import create_agent
 from langchain.agents.structured_output import ToolStrategy
 from langchain.tools import BaseTool, ToolRuntime
@@ -45,7 +46,7 @@ def shop(provider, book, monkeypatch):
 
 @pytest.fixture
 def patient(shop, monkeypatch):
-    monkeypatch.setattr(matching, "CATCH_UP_SECONDS", 30.0)
+    monkeypatch.setattr(matching, "CATCH_UP_SECONDS", NEVER)
 
 
 def test_a_checkpointer_that_is_given_its_input_again_has_a_grown_history(shop):
