@@ -7,6 +7,8 @@ import os
 from collections import Counter
 from pathlib import Path
 
+from deadlines import NEVER
+
 from agentbook import Agent, Task, ToolCall, sub_agent, tool, workflow
 
 LEDGER = "FORKED_SHOP_LEDGER"
@@ -140,7 +142,7 @@ async def trip(run, _):
         return await offer("slow", 0.05)
 
     offers = Task("slow", slow), Task("quick", quick)
-    best = await run.first_completed("best", *offers, Task("never", offer, "never", 60, replay="safe"))
+    best = await run.first_completed("best", *offers, Task("never", offer, "never", NEVER, replay="safe"))
     await run.sleep("cool off", 0.1)
     async with run.saga() as saga:
         await saga.do("flight", reserve_part, "flight", undo=lambda: note("unflight"))

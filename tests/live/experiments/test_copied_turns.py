@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import re
 import threading
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from processes import wait_until
 
 from agentbook import Agent, ToolCall, crashlab, failpoints, tool
@@ -56,6 +56,19 @@ def announced_turns(book, run):
     return [event.iteration for event in book.service.call(read) if event.type.startswith("step.")]
 
 
+async def redeliver(connection):
+    """Do to the fork's task what the end of its ack wait would do."""
+    current = await storage.require(connection, "fork")
+    task = await connection.last(
+        TASKS, connection.names.task("looker", "fork", "agent", current.snapshot.step.dispatch)
+    )
+    assert task is not None, "the task was acknowledged"
+    consumer = f"{connection.names.stream(TASKS)}.{connection.names.stream('w-looker')}"
+    info = await connection.api.call(f"CONSUMER.INFO.{consumer}")
+    subject = f"$JS.ACK.{consumer}.1.{task.seq}.{info['delivered']['consumer_seq']}.0.0"
+    await connection.request(subject, b"-NAK", DEADLINE)
+
+
 @contextmanager
 def held_after_commit(iteration):
     """Block the holder after a commit until the block ends. Yield the event that is set when it gets there."""
@@ -77,7 +90,7 @@ def held_after_commit(iteration):
 @pytest.mark.filterwarnings("ignore:Fork .* made no new call")
 @pytest.mark.parametrize(("at", "announced"), [(-1, [5]), (None, [5]), (4, [2, 5])])
 def test_only_a_turn_with_a_new_call_needs_an_event_and_a_dispatch(at, announced, new_book):
-    book = new_book(ack_wait=30)
+    book = new_book(ack_wait=NEVER)
     run = finished(book)
     fork = run.fork(at=at, code=looker)
     assert fork.wait() == "Done."
@@ -94,7 +107,7 @@ def test_a_copied_turn_sends_only_its_records_and_a_snapshot(new_book):
     async def look_closely(number: int) -> str:
         return str(number) * 20_000  # every other turn of an ordinary run stores a memo
 
-    book, subjects = new_book(ack_wait=600), []
+    book, subjects = new_book(ack_wait=NEVER), []
     agent = Agent("looker", model=model, tools=[look_closely])
     (run := book.start(agent, "Go.")).wait()
 
@@ -117,7 +130,7 @@ def test_a_copied_turn_sends_only_its_records_and_a_snapshot(new_book):
 
 
 def test_a_waiter_decodes_no_snapshot_between_copied_turns(new_book):
-    book = new_book(ack_wait=600)
+    book = new_book(ack_wait=NEVER)
     run, turns = finished(book), []
 
     def has_ended(snapshot):
@@ -127,14 +140,14 @@ def test_a_waiter_decodes_no_snapshot_between_copied_turns(new_book):
     async def watch():
         async with book.connection.notices(book.connection.names.run("fork"), has_ended) as ended:
             await asyncio.to_thread(run.fork, "fork", at=-1, code=looker)
-            await asyncio.wait_for(ended.wait(), 30)
+            await asyncio.wait_for(ended.wait(), DEADLINE)
 
     book.service.call(watch)
     assert set(turns) == {0, TURNS}
 
 
 def test_a_heartbeat_does_not_mistake_the_next_copied_turn_for_a_takeover(new_book):
-    book = new_book(ack_wait=600, heartbeat=0.0001)
+    book = new_book(ack_wait=NEVER, heartbeat=0.0001)
     fork = finished(book).fork(at=-1, code=looker)
     assert fork.wait() == "Done."
     assert {(claim.dispatch, claim.delivery) for claim in claims(fork)} == {(1, 1)}
@@ -159,7 +172,7 @@ def test_a_cancellation_between_copied_turns_starts_no_further_turn(book):
         fork.cancel()
     with pytest.raises(RunCancelledError):
         fork.wait()
-    assert book.service.call(book.worker.drain, 30)
+    assert book.service.call(book.worker.drain, DEADLINE)
     assert claims(fork)[-1].iteration == 1
 
 
@@ -187,22 +200,22 @@ def test_a_holder_that_was_overtaken_leaves_the_task_for_the_later_turns(book):
         fork = run.fork("fork", at=-1, code=looker)
         assert reached.wait(DEADLINE)
         book.service.call(overtake)
-    answer = None
-    with suppress(TimeoutError):
-        answer = fork.wait()
-    assert answer == "Done."
+    wait_until(lambda: not book.worker.holding)
+    book.service.call(redeliver, book.connection)
+    assert fork.wait() == "Done."
     assert next(claim for claim in claims(fork) if claim.iteration == 2).delivery > 1
 
 
 @pytest.mark.crash
 @pytest.mark.parametrize("failpoint", ["after_save", "after_commit"])
 def test_a_redelivery_resumes_a_killed_fork_in_a_later_turn_of_its_dispatch(failpoint, new_book):
-    with new_book() as first:
+    with new_book(ack_wait=NEVER) as first:
         finished(first)
-    book = new_book()
+    book = new_book(ack_wait=NEVER)
     book.service.call(operations.fork, book, "original", ForkChange("fork", at=-1), elsewhere=True)
     with crashlab.holder(looker, settings=book.settings, fault=f"{failpoint}@2") as child:
         child.wait()
+    book.service.call(redeliver, book.connection)
     with crashlab.holder(looker, settings=book.settings):
         assert book.get("fork").wait() == "Done."
     assert [claim.iteration for claim in claims(book.get("fork"))] == list(range(TURNS))
@@ -220,6 +233,7 @@ def test_publishing_the_event_of_another_holder_leaves_the_task(new_book):
     with crashlab.holder(looker, settings=book.settings, engine=False, fault="after_commit@0") as child:
         child.wait()
     book.register(looker)
+    book.service.call(redeliver, book.connection)
     wait_until(lambda: announced_turns(book, book.get("fork")) == [0])
-    assert book.service.call(book.worker.drain, 30)
+    assert book.service.call(book.worker.drain, DEADLINE)
     assert book.service.call(book.connection.last, TASKS, book.connection.names.task("looker", "fork", "agent", 1))

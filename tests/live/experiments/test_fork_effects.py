@@ -317,7 +317,7 @@ def test_no_program_causes_a_real_effect(name, of_nothing, book, ledger):
 
     _settle(book, original := book.start(earlier_version))
     if name == "answers_a_real_run":
-        book.start(gated, run_id="real").pending(30)
+        book.start(gated, run_id="real").pending(DEADLINE)
     assert ledger() == {"pay": 4}
 
     if of_nothing:
@@ -344,7 +344,7 @@ async def test_no_program_causes_a_real_effect_in_an_evaluation(book, ledger):
     async def code(run, name):
         await PROGRAMS[name](run, book)
 
-    book.start(gated, run_id="real").pending(30)
+    book.start(gated, run_id="real").pending(DEADLINE)
     dataset = Dataset(name="programs", cases=[Case(name=name, inputs=name) for name in PROGRAMS])
     report = await book.evaluate("programs", dataset, code, progress=False)
 
@@ -353,7 +353,7 @@ async def test_no_program_causes_a_real_effect_in_an_evaluation(book, ledger):
     expected |= {"relies_on_the_originals_yes": "to ask: Pay?", "compensates_the_originals_steps": "booked()"}
     assert [case.error_message for case in report.failures if expected[case.name] not in case.error_message] == []
     assert {case.name for case in report.cases} == {"starts_a_detached_run", "starts_a_run_from_a_thread"}
-    started = [book.get(run.id).pending(30) for run in book.runs() if "-fork-" in run.id]
+    started = [book.get(run.id).pending(DEADLINE) for run in book.runs() if "-fork-" in run.id]
     assert ["pay()" in held.prompt for (held,) in started] == [True, True]
     assert (ledger(), book.get("real").inputs()) == ({}, [])
 
@@ -367,7 +367,7 @@ def test_a_denied_step_has_failed_whatever_its_unknown_on(book, ledger):
 
     _settle(book, original := book.start(earlier_version))
     fork = original.fork(code=code)
-    (held,) = fork.pending(30)
+    (held,) = fork.pending(DEADLINE)
     with pytest.raises(agentbook.ConfigError):
         fork.deny(held)
     fork.deny(held.subject)

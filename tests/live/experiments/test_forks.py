@@ -42,14 +42,14 @@ def answer_all(run, *values):
 
 def test_a_fork_survives_another_fork_an_export_and_the_purge_of_its_original(book, ledger, tmp_path):
     fork = finished(book, ledger).fork("cheaper", **CHEAPER, pretend={"mail": "sent"})
-    (held,) = fork.pending(30)
+    (held,) = fork.pending(DEADLINE)
     assert fork.chat.asks[0].choices == (("Run it for real", "true"),)
     book.purge("original")
     fork.approve(held.subject)
     assert (fork.wait(), ledger()["refund"]) == ("refunded 5, mailed", 1)
 
     again = book.fork(fork.export(tmp_path / "fork.jsonl"), at="refund")
-    assert again.pending(30)[0].kind == "approval", "the approval of its original does not count"
+    assert again.pending(DEADLINE)[0].kind == "approval", "the approval of its original does not count"
     assert again.calls()[1].source == "cheaper#1"
     assert ledger() == {}
     assert agentbook.load(again.export(tmp_path / "again.jsonl")).check()
@@ -76,11 +76,11 @@ def test_waiting_for_a_fork_warns_of_a_held_call(book, ledger, caplog, monkeypat
     monkeypatch.setattr(waiting_reasons, "_PAUSE", 0.01)
     fork = finished(book, ledger).fork(**CHEAPER, pretend={"refnud": "refunded 5", "mail": "sent"})
     with ThreadPoolExecutor() as pool:
-        result = pool.submit(fork.wait, 30)
+        result = pool.submit(fork.wait, DEADLINE)
         try:
             wait_until(lambda: any("May refund(" in message for message in caplog.messages))
         finally:
-            fork.approve(fork.pending(30)[0].subject, value="refunded 5")
+            fork.approve(fork.pending(DEADLINE)[0].subject, value="refunded 5")
     assert result.result() == "refunded 5, mailed"
 
 
@@ -131,7 +131,7 @@ def test_a_killed_fork_resumes_without_an_effect_or_an_unknown_outcome(host, fai
 def test_a_fork_does_not_resume_with_its_originals_agent(new_book, ledger):
     with new_book() as first:
         fork = finished(first, ledger).fork("half", at=4, code=shop.billing_with("Refund half."))
-        (held,) = fork.pending(30)
+        (held,) = fork.pending(DEADLINE)
     book = new_book()
     book.register(shop.billing)
     book.get("half").deny(held.subject)
@@ -144,7 +144,7 @@ def test_a_fork_does_not_resume_with_its_originals_agent(new_book, ledger):
 
 def test_cancelling_the_fork_of_a_saga_compensates_only_what_the_fork_executed(book, ledger):
     fork = finished(book, ledger, saga=True).fork(at="mail")
-    assert fork.pending(30)
+    assert fork.pending(DEADLINE)
     fork.cancel()
     with pytest.raises((RunCancelledError, SagaAborted)):
         fork.wait()
@@ -227,7 +227,7 @@ def test_what_cannot_be_forked_is_refused(book, ledger):
         await ctx.complete()
 
     run = book.start(Agent("nested", model=ScriptedModel([ToolCall("outer"), "Done."]), tools=[outer]))
-    run.approve(run.pending(30)[0].subject)
+    run.approve(run.pending(DEADLINE)[0].subject)
     run.wait()
     (unjournaled := book.start(bare)).wait()
     refused = [
@@ -293,8 +293,8 @@ def test_an_approval_does_not_cover_a_step_that_has_captured_another_value(new_b
 
     book = new_book(replay_waits=True)
     fork = finished(book, ledger, drifting).fork()
-    fork.approve((first := fork.pending(30)[0]).subject)
-    assert [item.subject != first.subject for item in fork.pending(30)] == [True]
+    fork.approve((first := fork.pending(DEADLINE)[0]).subject)
+    assert [item.subject != first.subject for item in fork.pending(DEADLINE)] == [True]
     assert ledger() == {}
 
 
@@ -316,12 +316,12 @@ def test_a_conversation_is_repeated_up_to_an_edited_message_at_no_cost(book):
 def test_a_tool_of_pydantic_ai_that_needs_an_approval_is_asked_about_once_and_only_if_it_runs(book, ledger):
     pytest.importorskip("pydantic_ai")
     run = book.start(agent := shop.pydantic_billing("Refund.", requires_approval=True), "order 42")
-    run.approve(run.pending(30)[0].subject)
+    run.approve(run.pending(DEADLINE)[0].subject)
     assert run.wait() == ANSWER
     ledger()
     assert run.fork(at=-1, code=agent).wait() == ANSWER
     fork = run.fork(at="refund", code=agent)
-    fork.approve(fork.pending(30)[0].subject)
+    fork.approve(fork.pending(DEADLINE)[0].subject)
     assert (fork.wait(), ledger()["refund"]) == (ANSWER, 1)
     assert sum(call.kind == "question" for call in fork.calls()) == 1
 

@@ -294,7 +294,7 @@ async def test_cancelling_amap_starts_no_further_row_and_lets_the_one_in_flight_
         await run.step("work", work, number, replay="unsafe")
 
     mapping = asyncio.create_task(book.amap(slow, range(3), name="slow", limit=1))
-    await asyncio.to_thread(entered.wait, 30)
+    await asyncio.to_thread(entered.wait, DEADLINE)
     mapping.cancel()
     await asyncio.wait([mapping])
     proceed.set()
