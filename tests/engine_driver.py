@@ -6,6 +6,8 @@ import asyncio
 import json
 from contextlib import aclosing, asynccontextmanager
 
+from deadlines import DEADLINE, NEVER
+
 from agentbook.jetstream.streams import HISTORY, JOURNAL, RUNS, TASKS
 from agentbook.journal.records import Claim, Commit, ModelResponse, Pause
 from agentbook.runs import storage
@@ -23,13 +25,13 @@ def a_run(run="r", given="refund order 42", **more):
 
 @asynccontextmanager
 async def serving(connection, count=1):
-    """Engines at work; they must end promptly and leave no task behind."""
-    engines = [Engine(connection, connection.settings) for _ in range(count)]
+    """Engines at work; they must leave no task behind. Periodic repair is off, because it would hide a lost effect."""
+    engines = [Engine(connection, connection.settings, reconcile_every=NEVER) for _ in range(count)]
     tasks = [asyncio.create_task(engine.run()) for engine in engines]
     try:
         yield engines[0] if count == 1 else engines
     finally:
-        async with asyncio.timeout(3):
+        async with asyncio.timeout(DEADLINE):
             await asyncio.gather(*(engine.stop() for engine in engines))
             await asyncio.gather(*tasks)
     ours = [task for task in asyncio.all_tasks() if "/agentbook/runs/" in task.get_coro().cr_code.co_filename]
@@ -93,7 +95,7 @@ async def turn_without_engine(holder, wait):
 
 async def reached(connection, run, wanted):
     """The first stored snapshot of a run that `wanted` accepts."""
-    async with asyncio.timeout(20), aclosing(connection.follow(RUNS, connection.names.run(run))) as stored:
+    async with asyncio.timeout(DEADLINE), aclosing(connection.follow(RUNS, connection.names.run(run))) as stored:
         async for message in stored:
             snapshot = RunSnapshot.model_validate_json(message.data)
             if wanted(snapshot):
@@ -141,7 +143,7 @@ async def newest_task(connection, run):
 
 async def eventually(look):
     """What `look` answers once it is truthy; for effects that nobody announces."""
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(DEADLINE):
         while True:
             found = await look()
             if found:

@@ -5,6 +5,8 @@ import contextlib
 import dataclasses
 import itertools
 
+from deadlines import DEADLINE
+
 from agentbook.durable.claiming import JournalRequest, Limits, open_journal
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.streams import JOURNAL
@@ -14,7 +16,7 @@ from agentbook.journal.fold import Fold
 from agentbook.journal.reader import read_journal
 from agentbook.journal.redaction import Redactor
 
-LIMITS = Limits(append_deadline=10.0)
+LIMITS = Limits(append_deadline=DEADLINE)
 _runs = itertools.count()
 
 
@@ -38,7 +40,7 @@ class Step:
         )
         return await open_journal(self.connection, holding, limits, cache=cache)
 
-    def writer(self, claim, deadline=10.0):
+    def writer(self, claim, deadline=DEADLINE):
         """A writer that has read nothing: it expects an empty subject."""
         place = Place(self.run, "agent", 0, 1)
         return Writer(self.connection, place, claim, Fold(), deadline=deadline, redactor=Redactor())

@@ -100,7 +100,7 @@ async def test_a_cancelled_start_leaves_no_orphaned_run(book):
         await asyncio.sleep(number * 0.0001)
         start.cancel()
         await asyncio.wait([start])
-    await asyncio.to_thread(wait_until, lambda: {run.status for run in book.runs()} == {"completed"}, 20)
+    await asyncio.to_thread(wait_until, lambda: {run.status for run in book.runs()} == {"completed"})
 
 
 def test_an_async_tool_starts_an_agent_that_is_new_to_the_book(book):

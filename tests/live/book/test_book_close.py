@@ -164,7 +164,7 @@ def test_closing_a_book_frees_a_thread_that_waits_for_a_run(new_book, blocker):
 async def test_close_does_not_look_like_a_cancellation_to_an_awaiting_caller(new_book, blocker):
     book = new_book()
     run = book.start(agent_of(blocker, "awaiting"), "hi")
-    assert await asyncio.to_thread(blocker.started.wait, 20)
+    assert await asyncio.to_thread(blocker.started.wait, DEADLINE)
 
     async def wait():
         return await run
@@ -259,7 +259,7 @@ async def test_a_task_that_waits_for_an_unsafe_result_ends_when_the_book_closes(
     async with book.run("r") as run:
         charge = asyncio.create_task(run.step("charge", lambda: (started.set(), proceed.wait(DEADLINE))))
         rest = asyncio.create_task(run.sleep("rest", 60))
-        await asyncio.to_thread(started.wait, 20)
+        await asyncio.to_thread(started.wait, DEADLINE)
     proceed.set()
     book.close()  # blocks this loop, so the result is never released
     ended, _ = await asyncio.wait([charge, rest], timeout=PROMPT)

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 
 import pytest
+from deadlines import NEVER
 
 from agentbook.errors import StepMismatch
 
@@ -37,7 +38,7 @@ async def test_a_fallback_does_not_start_while_the_payment_that_timed_out_is_sti
         async with book.run("r") as run:
             try:
                 async with asyncio.timeout(None) as limit:
-                    await asyncio.gather(run.step("card", bank.pay, "card"), bank.time_out(limit), asyncio.sleep(60))
+                    await asyncio.gather(run.step("card", bank.pay, "card"), bank.time_out(limit), asyncio.sleep(NEVER))
             except TimeoutError:
                 await run.step("voucher", bank.pay, "voucher")
     assert bank.started == ["card"]

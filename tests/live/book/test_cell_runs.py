@@ -60,9 +60,9 @@ def steps():
     return Steps()
 
 
-async def eventually(condition, seconds=20):
+async def eventually(condition):
     """Wait on what nobody announces here."""
-    end = time.monotonic() + seconds
+    end = time.monotonic() + DEADLINE
     while not condition():
         assert time.monotonic() < end
         await asyncio.sleep(0.01)

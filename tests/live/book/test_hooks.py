@@ -128,7 +128,7 @@ def test_a_run_that_halts_again_is_a_new_item(book):
 async def test_the_question_of_a_block_is_delivered(book):
     book.on_pending("answers", lambda notice: book.get(notice.item.run).answer(notice.item.subject, "red"))
     async with book.run("block") as run, asyncio.timeout(DEADLINE):
-        await asyncio.to_thread(wait_until, lambda: consumer(book, "answers").get("num_ack_pending"), 20)
+        await asyncio.to_thread(wait_until, lambda: consumer(book, "answers").get("num_ack_pending"))
         assert await run.ask("colour", "Which colour?", str) == "red"
 
 

@@ -4,7 +4,7 @@ import asyncio
 import threading
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
@@ -31,7 +31,7 @@ def read(request):
     return request.messages[-1]
 
 
-def ask(book, *replies, tools=(), wait=20, **more):
+def ask(book, *replies, tools=(), wait=DEADLINE, **more):
     """Run an agent; its answer and its model."""
     model = ScriptedModel(replies)
     run = book.start(Agent("asked", model=model, tools=tools, **more), "hi", run_id="r")
@@ -243,7 +243,7 @@ def test_a_handler_that_swallows_every_exception_swallows_no_cancellation(book):
         while True:
             try:
                 started.set()
-                await asyncio.sleep(60)
+                await asyncio.sleep(NEVER)
             except Exception:  # noqa: BLE001 - the point of this test
                 pass
 

@@ -35,7 +35,7 @@ class Gate:
 
     async def pass_through(self):
         self.began.set()
-        await asyncio.to_thread(self.opened.wait, 20)
+        await asyncio.to_thread(self.opened.wait, DEADLINE)
 
     def tool(self):
         @tool(replay="safe")
@@ -103,7 +103,7 @@ async def test_a_late_stream_replays_the_past_and_continues_live(book):
     gate = Gate()
     agent = Agent("holder", model=ScriptedModel([ToolCall("hold"), "It is done."], stream=0.01), tools=[gate.tool()])
     run = book.start(agent, "hi", run_id="late")
-    await asyncio.to_thread(gate.began.wait, 20)
+    await asyncio.to_thread(gate.began.wait, DEADLINE)
     past = []
     async for event in run.stream():
         past.append(event)
@@ -133,7 +133,7 @@ async def test_live_events_wait_for_all_past_events(book):
         await ctx.complete()
 
     run = book.start(teller, run_id="past")
-    await asyncio.to_thread(gate.began.wait, 20)
+    await asyncio.to_thread(gate.began.wait, DEADLINE)
     events = []
     async for event in run.stream():
         events.append(event)
@@ -172,7 +172,7 @@ async def test_late_tokens_of_a_fenced_holder_are_dropped(book):
             # The old holder keeps streaming before the new one starts.
             late = said[0].model_copy(update={"at": 9, "text": "late"})
             book.service.submit(book.connection.send(subject.replace("*", "agent"), late.encode())).result(DEADLINE)
-            await asyncio.to_thread(wait_until, lambda: said[-1].text == "late", 20)
+            await asyncio.to_thread(wait_until, lambda: said[-1].text == "late")
             gates[1].opened.set()
     gates[0].opened.set()
     assert "".join(event.text for event in told if event.kind == "token") == "holder 0 holder 1 "
@@ -271,7 +271,7 @@ async def test_an_input_is_streamed_where_it_is_placed(book):
     gate = Gate()
     agent = Agent("holder", model=ScriptedModel([ToolCall("hold"), "done"]), tools=[gate.tool()])
     run = book.start(agent, "hi", run_id="steered")
-    await asyncio.to_thread(gate.began.wait, 20)
+    await asyncio.to_thread(gate.began.wait, DEADLINE)
     run.steer("use staging")
     gate.opened.set()
     placed = [event for event in await collect(run) if event.kind == "input_placed"]

@@ -14,7 +14,7 @@ from typing import Annotated
 
 import pydantic
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from processes import environment
 from pydantic import AfterValidator, BaseModel, SecretStr
 from pydantic_core import PydanticCustomError
@@ -191,7 +191,7 @@ def test_a_field_that_may_be_left_out_changes_no_input_step_race_or_question(boo
         await run.step("pack", done.append, [order])
         await run.step("label", lambda: done.append(order))
         await run.first_completed("courier", Task("post", done.append, order, replay="safe"))
-        return (await run.ask("next", "And then?", type(order), timeout=10)).gift
+        return (await run.ask("next", "And then?", type(order), timeout=NEVER)).gift
 
     run = asked(book.start(ship, order_class(more=False)(number=42), run_id="r"))
     run.answer("next", {"number": 43})
@@ -228,7 +228,7 @@ def test_a_secret_changes_no_input_or_question_whenever_it_is_named(new_book):
     @workflow()
     async def flow(run, _):
         await run.step("count", lambda: calls.update("a"))
-        return await run.ask("use", "Use sk-early or sk-later?", bool, timeout=5)
+        return await run.ask("use", "Use sk-early or sk-later?", bool, timeout=NEVER)
 
     book.redact(SecretStr("sk-early"))
     asked(book.start(flow, "sk-later", run_id="r"))
@@ -308,7 +308,7 @@ def go(answer):
         if answer:
             run.answer("next", Order(2))
         try:
-            print(run.wait(20, until="pause") == [Order(1), Order(2)])
+            print(run.wait(until="pause") == [Order(1), Order(2)])
         except agentbook.RunWaiting:
             print("asked")
 

@@ -4,7 +4,7 @@ import asyncio
 import time
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from engine_driver import a_run
 from live.journal_steps import through_proxy
 
@@ -38,8 +38,8 @@ async def test_an_end_that_is_saved_while_the_run_is_being_read_is_noticed_befor
                 await connection.last(stream, subject)
             return stored
 
-    monkeypatch.setattr(outcome, "_POLL_SECONDS", 60)
-    monkeypatch.setattr(outcome, "_SOON_SECONDS", 60)
+    monkeypatch.setattr(outcome, "_POLL_SECONDS", NEVER)
+    monkeypatch.setattr(outcome, "_SOON_SECONDS", NEVER)
     await start(connection, a_run())
     begun = time.monotonic()
     snapshot = await until(Slow(), "r", lambda run: run.ended)
@@ -48,8 +48,8 @@ async def test_an_end_that_is_saved_while_the_run_is_being_read_is_noticed_befor
 
 
 async def test_an_end_is_noticed_whose_announcement_was_lost_with_the_connection(own_server, monkeypatch):
-    monkeypatch.setattr(outcome, "_POLL_SECONDS", 60)
-    monkeypatch.setattr(outcome, "_SOON_SECONDS", 60)
+    monkeypatch.setattr(outcome, "_POLL_SECONDS", NEVER)
+    monkeypatch.setattr(outcome, "_SOON_SECONDS", NEVER)
     connection = await connect(own_server.target, own_server.settings, provision=True)
     await start(connection, a_run())
     async with through_proxy(own_server, own_server.settings) as (proxy, distant):
@@ -82,7 +82,7 @@ async def test_an_end_that_was_announced_before_and_is_stored_after_the_first_lo
         looks.append(subject)
         return running if len(looks) == 1 else await last(stream, subject)
 
-    monkeypatch.setattr(outcome, "_POLL_SECONDS", 60)
+    monkeypatch.setattr(outcome, "_POLL_SECONDS", NEVER)
     monkeypatch.setattr(connection, "last", behind)
     async with asyncio.timeout(DEADLINE):
         assert (await until(connection, "r", lambda run: run.ended)).status == "cancelled"

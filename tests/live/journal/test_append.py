@@ -5,7 +5,7 @@ import os
 from dataclasses import replace
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from live.journal_steps import Step, outcome, through_proxy
 from nats_servers import NatsServer
 from pydantic import ValidationError
@@ -399,7 +399,7 @@ async def test_recent_ack_replaces_the_tail_check(step, monkeypatch):
 
 
 async def test_holder_makes_no_model_call_after_its_last_record(step, monkeypatch):
-    monkeypatch.setattr(fenced_writer, "_JUST_NOW", 60)
+    monkeypatch.setattr(fenced_writer, "_JUST_NOW", NEVER)
     journal = await step.open()
     await journal.commit("continue")
     with pytest.raises(UsageError, match="after its commit"):

@@ -222,7 +222,7 @@ def test_stalled_holder_cannot_resurrect_a_purged_run(book):
 
 
 async def purged(step):
-    await purge_journal(step.connection, step.run, "agent", deadline=10)
+    await purge_journal(step.connection, step.run, "agent", deadline=DEADLINE)
 
 
 @pytest.mark.anyio
@@ -277,7 +277,7 @@ async def test_a_tombstone_whose_ack_is_lost_is_written_once(server, settings, c
     await step.open()
     async with through_proxy(server, settings) as (proxy, lossy):
         proxy.lose_next_ack(cut=cut)
-        await purge_journal(lossy, step.run, "agent", deadline=10)
+        await purge_journal(lossy, step.run, "agent", deadline=DEADLINE)
         assert proxy.lost == 1
     assert await step.kinds() == ["purged"]
 

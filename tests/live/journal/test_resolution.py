@@ -6,6 +6,7 @@ import threading
 from datetime import UTC, datetime, timedelta
 
 import pytest
+from deadlines import DEADLINE
 from live.journal_steps import Step, outcome, through_proxy
 from reasons import raises_reason
 from typer.testing import CliRunner
@@ -241,7 +242,7 @@ def say(step, answer, subject=None, connection=None, **more):
     place = (step.run, "agent")
     return resolve(
         connection or step.connection, place, subject or subject_of(step), answer,
-        deadline=10, redactor=Redactor(), **more,
+        deadline=DEADLINE, redactor=Redactor(), **more,
     )  # fmt: skip
 
 
@@ -533,7 +534,7 @@ def test_repeating_a_resolution_republishes_its_lost_event(book):
         run.wait()
     answer = StatedOutcome("happened", "ann", value="receipt 7")
     place, redactor = ("r", "agent"), Redactor()
-    book.service.call(resolve, book.connection, place, "r.agent.0.1", answer, deadline=5, redactor=redactor)
+    book.service.call(resolve, book.connection, place, "r.agent.0.1", answer, deadline=DEADLINE, redactor=redactor)
     assert run.status == "halted"
     run.resolve("r.agent.0.1", value="receipt 7")
     assert run.wait() == "done"

@@ -6,13 +6,12 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 from deadlines import DEADLINE
 from mcp_types import CallToolResult, TextContent
-from processes import alive
+from processes import alive, wait_until
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, mcp_tools
@@ -50,7 +49,7 @@ class Web:
 
     def start(self):
         self.process = subprocess.Popen([*COMMAND, str(self.port)], stderr=subprocess.DEVNULL)
-        until(self.listens)
+        wait_until(self.listens)
 
     def listens(self):
         try:
@@ -69,13 +68,6 @@ def web():
     server = Web()
     yield server
     server.stop()
-
-
-def until(holds):
-    deadline = time.monotonic() + 30
-    while not holds():
-        assert time.monotonic() < deadline, "it did not come to that in time"
-        time.sleep(0.05)
 
 
 def called(book, run_id, tools, *calls):
@@ -141,7 +133,7 @@ def test_dead_server_fails_one_call_and_is_restarted(shop, tools):
 def test_unsafe_call_is_not_sent_to_a_server_that_has_died_meanwhile(shop, tools):
     (who,) = called(shop, "before", tools.values(), ToolCall("who"))
     os.kill(process_of(who), signal.SIGKILL)
-    until(lambda: not alive(process_of(who)))
+    wait_until(lambda: not alive(process_of(who)))
     (paid,) = called(shop, "after", tools.values(), ToolCall("charge", {"card": "c"}))
     assert "charged c" in str(paid.output)
 
@@ -176,10 +168,10 @@ def test_timed_out_call_is_cancelled_and_the_server_exits_with_the_book(shop, to
     slow.timeout, mark = 2.0, tmp_path / "mark"
     who, late = called(shop, "late", [tools["who"], slow], ToolCall("who"), ToolCall("slow", {"mark": str(mark)}))
     assert "exceeded its timeout" in late.interrupted.cause
-    until(mark.exists)
+    wait_until(mark.exists)
     assert alive(process_of(who))
     shop.close()
-    until(lambda: not alive(process_of(who)))
+    wait_until(lambda: not alive(process_of(who)))
 
 
 def test_server_stdout_noise_is_not_an_error(caplog):

@@ -71,9 +71,9 @@ async def short(run, count):
 
 def onboarded(book):
     run = book.start(onboard, "zoe", run_id="kyc")
-    run.pending(20)
+    run.pending(DEADLINE)
     run.answer("accept", "gladly", by="grace", reason="known to us")
-    run.approve(run.pending(20)[0].subject, by="linus")
+    run.approve(run.pending(DEADLINE)[0].subject, by="linus")
     run.wait(DEADLINE)
     return run
 
@@ -162,7 +162,7 @@ def test_an_approval_does_not_quote_the_call_that_it_may_repeat(book):
 
     model = ScriptedModel([ToolCall("wire", {"to": "first-payee"}), ToolCall("wire", {"to": "second"}), "Done."])
     run = book.start(Agent("payer", model=model, tools=[wire]), "Pay.")
-    (approval,) = run.pending(20)
+    (approval,) = run.pending(DEADLINE)
     assert "first-payee" in approval.prompt
     run.deny(approval.subject)
     run.wait()
@@ -210,14 +210,14 @@ def test_a_large_value_is_in_its_proof_and_a_huge_one_is_a_digest(book, monkeypa
 
 def test_an_open_run_is_sealed_again_under_another_origin_when_it_has_continued(book):
     run = book.start(onboard, "zoe")
-    run.pending(20)
+    run.pending(DEADLINE)
     early = run.prove("accept")
     assert (early.statement.status, early.statement.run_status) == ("open", "waiting")
     assert run.prove("accept").data == early.data
     with pytest.raises(UsageError):
         run.prove()
     run.answer("accept", "yes")
-    run.pending(20)
+    run.pending(DEADLINE)
     assert run.check()
     late = run.prove("accept")
     assert (late.statement.output, late.origin != early.origin) == ("yes", True)
@@ -251,7 +251,7 @@ def test_a_run_is_sealed_as_it_ends_only_if_the_process_has_a_key(new_book, monk
         assert keys.Keyring.load(book.settings).signer is None
     monkeypatch.setenv(keys.VARIABLE, KEY.encode())
     cancelled = new_book().start(onboard, "zoe")
-    cancelled.pending(20)
+    cancelled.pending(DEADLINE)
     cancelled.cancel("changed our mind")
     wait_until(lambda: is_sealed(cancelled))
     assert cancelled.prove().statement.status == "cancelled"
@@ -356,7 +356,7 @@ def test_a_seal_that_was_edited_replaced_or_removed_is_reported(tampered, monkey
 
 def test_a_restored_book_keeps_the_seals_of_ended_runs(tmp_path, settings, book):
     ended, waiting = finished(book), book.start(onboard, "zoe")
-    waiting.pending(20)
+    waiting.pending(DEADLINE)
     proof, key = ended.prove(), book.key()
     waiting.prove("register")
     command(settings, "backup", tmp_path / "book.zip")

@@ -179,7 +179,7 @@ def test_a_tool_that_the_recording_answers_for_still_needs_its_approval(book, tm
     for recorded in (False, True):
         agentbook.record(tmp_path / "pay.jsonl", recorded=recorded, tools=["pay"])
         run = book.start(agent, "pay")
-        assert len(run.pending(20)) == 1
+        assert len(run.pending(DEADLINE)) == 1
         run.approve(f"{run.id}.agent.0.1")
         assert run.wait() == "paid"
     assert ran == ["pay"]

@@ -294,7 +294,7 @@ def test_a_workflow_whose_agent_still_waits_is_compared_as_far_as_it_is_recorded
         return flow
 
     run = book.start(sending("Be strict."), "A draft.")
-    assert run.pending(20)
+    assert run.pending(DEADLINE)
     assert_replays(run, sending("Be strict."))
     with pytest.raises(AssertionError, match="Be kind"):
         assert_replays(run, sending("Be kind."))

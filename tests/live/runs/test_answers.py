@@ -5,6 +5,7 @@ from datetime import date
 from typing import Literal
 
 import pytest
+from deadlines import DEADLINE
 from processes import wait_until
 from pydantic import BaseModel
 from reasons import raises_reason
@@ -128,6 +129,6 @@ def test_answering_shows_the_next_question(book):
         run.wait(until="pause")
     assert "asks next: Which size?\n    agentbook answer r size VALUE" in cli(book, "answer", "r", "colour", "red")
     run.answer("size", 9)
-    assert [each.prompt for each in run.pending(20)] == ["Which day?"]
+    assert [each.prompt for each in run.pending(DEADLINE)] == ["Which day?"]
     run.answer("day", "Monday")
-    assert (run.pending(20), run.status) == ([], "completed")
+    assert (run.pending(DEADLINE), run.status) == ([], "completed")

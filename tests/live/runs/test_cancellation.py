@@ -4,7 +4,7 @@ import asyncio
 import threading
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from handler_runs import snapshot, timers
 from processes import wait_until
 
@@ -32,11 +32,11 @@ def test_cancellation_interrupts_the_holder_and_records_its_calls(book):
     @tool(replay="unsafe")
     async def pay():
         started.set()
-        await asyncio.sleep(60)
+        await asyncio.sleep(NEVER)
 
     @tool(replay="safe")
     async def look():
-        await asyncio.sleep(60)
+        await asyncio.sleep(NEVER)
 
     calls = [ToolCall("pay"), ToolCall("look")]
     run = book.start(Agent("payer", model=ScriptedModel([calls]), tools=[pay, look]), run_id="r")
@@ -56,7 +56,7 @@ def test_a_handler_that_ignores_cancellation_runs_to_its_end_and_its_events_are_
     @handler("deaf")
     async def deaf(ctx):
         started.set()
-        end = asyncio.get_running_loop().time() + 20
+        end = asyncio.get_running_loop().time() + DEADLINE
         while not gate.is_set() and asyncio.get_running_loop().time() < end:
             try:
                 await asyncio.sleep(0.02)
@@ -76,13 +76,13 @@ def test_a_handler_that_ignores_cancellation_runs_to_its_end_and_its_events_are_
 
 
 def test_heartbeat_detects_a_missed_cancellation_notice(new_book):
-    book = new_book(ack_wait=60)  # or the worker's own heartbeat may notice first
+    book = new_book(ack_wait=NEVER)  # or the worker's own heartbeat may notice first
     started, gate, told = threading.Event(), threading.Event(), []
 
     @handler("beats")
     async def beats(ctx):
         started.set()
-        await asyncio.to_thread(gate.wait, 20)
+        await asyncio.to_thread(gate.wait, DEADLINE)
         try:
             await ctx.heartbeat()
         except CancelSignal as signal:
@@ -113,7 +113,7 @@ def cut_off(name, started, cut, **options):
     async def works(ctx):
         started.set()
         try:
-            await asyncio.sleep(60)
+            await asyncio.sleep(NEVER)
         except asyncio.CancelledError:
             cut.set()
             raise
@@ -128,7 +128,7 @@ def starting(book):
     @handler("fills")
     async def fills(ctx):
         begun.set()
-        await asyncio.to_thread(gate.wait, 20)
+        await asyncio.to_thread(gate.wait, DEADLINE)
         await ctx.complete()
 
     other = book.start(fills)
@@ -211,7 +211,7 @@ def test_holder_stops_at_its_heartbeat_if_the_notice_is_lost(book, journaled):
             await ctx.journal()
         started.set()
         try:
-            await asyncio.sleep(60)
+            await asyncio.sleep(NEVER)
         except asyncio.CancelledError:
             cut.set()
             raise
@@ -250,7 +250,7 @@ def test_a_cancellation_before_the_first_call_leaves_nothing_open(book):
 
     async def model(request):
         started.set()
-        await asyncio.sleep(60)
+        await asyncio.sleep(NEVER)
 
     run = book.start(Agent("thinks", model=model), run_id="r")
     assert started.wait(DEADLINE)
@@ -267,7 +267,7 @@ def test_a_handler_that_catches_its_cancellation_can_store_nothing_more(book):
         await ctx.journal()
         started.set()
         try:
-            await asyncio.sleep(60)
+            await asyncio.sleep(NEVER)
         except asyncio.CancelledError:
             for late in (lambda: ctx.complete("late"), ctx.continue_, ctx.heartbeat, ctx.journal):
                 try:

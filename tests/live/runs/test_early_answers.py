@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from datetime import date
 
 import pytest
+from deadlines import DEADLINE, NEVER
 
 from agentbook import workflow
 from agentbook.errors import ConfigError, NotFound, OperationRejected, RunEnded, UsageError
@@ -22,7 +23,7 @@ async def votes(run, count):
 
 def started(book, count):
     run = book.start(votes, count)
-    run.pending(20)
+    run.pending(DEADLINE)
     return run
 
 
@@ -41,7 +42,7 @@ def test_each_question_takes_the_oldest_valid_answer_once(new_book, replay_waits
         assert vote(run, value, request_id).state == "queued"
     assert run.withdraw("early:c")
     run.answer("go", None)
-    assert [item.subject for item in run.pending(20)] == ["vote·3"]
+    assert [item.subject for item in run.pending(DEADLINE)] == ["vote·3"]
     assert vote(run, 1, "a").state == "placed"
     assert [item.state for item in run.chat.queue if item.unread] == ["refused"]
     run.answer("vote·3", 3)
@@ -51,7 +52,7 @@ def test_each_question_takes_the_oldest_valid_answer_once(new_book, replay_waits
 def test_an_open_question_refuses_an_invalid_answer_at_once_and_stays_open(book):
     run = started(book, 1)
     run.answer("go", None, early=True)
-    run.pending(20)
+    run.pending(DEADLINE)
     with pytest.raises(OperationRejected) as refused:
         vote(run, "one", "a")
     assert (refused.value.reason, states(run)["a"]) == ("wrong_answer", "refused")
@@ -93,7 +94,7 @@ def test_an_answer_after_a_timeout_is_kept_and_beats_the_next_timeout(book):
         return await run.ask("paid", "Paid?", Payment, timeout=0.0001)
 
     run, payment = book.start(patient), Payment(date(2027, 1, 31), {1: (590, "EUR")})
-    while [item.subject for item in run.pending(20)] != ["go"]:
+    while [item.subject for item in run.pending(DEADLINE)] != ["go"]:
         pass
     run.answer("paid", payment, early=True)
     run.answer("go", None)
@@ -125,8 +126,8 @@ async def test_a_question_that_a_cell_has_given_up_takes_no_answer(book):
         with pytest.raises(TimeoutError):
             await run.ask("vote", "Which number?", int, timeout=0.05)
         await asyncio.to_thread(vote, book.get("cell"), 1, "a")
-        assert await run.ask("vote", "Which number?", int, timeout=20) == 1
-        asking = asyncio.create_task(run.ask("vote", "Which number?", int, timeout=20))
-        await asyncio.to_thread(book.get("cell").pending, 20)
+        assert await run.ask("vote", "Which number?", int, timeout=NEVER) == 1
+        asking = asyncio.create_task(run.ask("vote", "Which number?", int, timeout=NEVER))
+        await asyncio.to_thread(book.get("cell").pending, DEADLINE)
         await asyncio.to_thread(vote, book.get("cell"), 2, "b")
         assert await asking == 2

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from compose_runs import Dies, dies_at
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from live.journal_steps import Step, outcome
 
 from agentbook import failpoints
@@ -287,7 +287,7 @@ async def test_cancelled_placement_happens_once(talk, monkeypatch, nth):
             written.append(subject)
             if len(written) == nth + 1:
                 cut.set()
-                await asyncio.sleep(20)
+                await asyncio.sleep(NEVER)
             return ack
 
         return then_waits

@@ -15,6 +15,7 @@ from processes import wait_until
 from reasons import raises_reason
 
 from agentbook import Agent, OutcomeUnknown, SagaAborted, ScriptedModel, ToolCall, handler, tool
+from agentbook.book.nats_api import LONGEST_WAIT
 from agentbook.errors import (
     ConfigError,
     InputsQueued,
@@ -315,7 +316,7 @@ def test_input_arriving_as_the_turn_starts_to_wait_wakes_the_run(book):
 
         async def held(*arguments, **more):
             committed.set()
-            await asyncio.to_thread(go.wait, 20)
+            await asyncio.to_thread(go.wait, DEADLINE)
             return await append(*arguments, **more)
 
         journal._target.writer.append = held
@@ -400,11 +401,11 @@ def test_conversation_waits_after_each_answer_and_keeps_its_history(book):
 async def test_outcome_can_be_awaited_and_reports_the_position(book):
     listener = Listener()
     run = await asyncio.to_thread(book.start, listener.agent, "hi", run_id="r")
-    await asyncio.to_thread(listener.began.wait, 10)
+    await asyncio.to_thread(listener.began.wait, DEADLINE)
     given = await asyncio.to_thread(run.steer, "go")
     assert (await given.outcome(0.05)).state == "queued"
     listener.gate.set()
-    done = await given.outcome(20)
+    done = await given.outcome(DEADLINE)
     assert (done.state, done.iteration, done.position) == ("done", 1, 0)
 
 
@@ -424,7 +425,7 @@ def test_settling_an_ended_run_is_idempotent(book):
     assert states(run) == {"a": "done"}
 
 
-CLIENT = textwrap.dedent("""
+CLIENT = textwrap.dedent(f"""
     import asyncio, json, sys
     import nats
 
@@ -432,9 +433,9 @@ CLIENT = textwrap.dedent("""
         client = await nats.connect(sys.argv[1], user=sys.argv[2], password=sys.argv[3])
         for line in sys.stdin:
             name, body = json.loads(line)
-            subject = f"{sys.argv[4]}.api.inputs.{name}"
-            reply = await client.request(subject, json.dumps(body).encode(), timeout=10)
-            headers = dict(reply.headers or {})
+            subject = f"{{sys.argv[4]}}.api.inputs.{{name}}"
+            reply = await client.request(subject, json.dumps(body).encode(), timeout={DEADLINE})
+            headers = dict(reply.headers or {{}})
             print(json.dumps([json.loads(reply.data or b"null"), headers.get("Nats-Service-Error-Code")]), flush=True)
         await client.close()
 
@@ -463,7 +464,7 @@ def test_another_process_with_plain_nats_steers_a_running_agent(book):
         assert ask("submit", run="r", request_id="o", mode="shout", content=1)[1] == "422"
         assert ask("submit", run="r", request_id="o", mode="steer")[1] == "400"
         listener.gate.set()
-        told, code = ask("get", run="r", request_id="n", wait="8s")
+        told, code = ask("get", run="r", request_id="n", wait=f"{LONGEST_WAIT}s")
         assert (told["state"], told["iteration"], code) == ("done", 1, None)
         told, code = ask("withdraw", run="r", request_id="n")
         assert (told["state"], told["position"], code) == ("done", 0, "409")
@@ -481,11 +482,11 @@ def test_waiting_get_does_not_block_other_requests(book):
     async def both():
         names = book.connection.names
         body = {"run": "r", "request_id": "a"}
-        slow = asyncio.create_task(
-            book.connection.request(names.subject("api", "inputs", "get"), json.dumps({**body, "wait": 8}).encode(), 10)
-        )
+        subject = names.subject("api", "inputs", "get")
+        waiting = json.dumps({**body, "wait": LONGEST_WAIT}).encode()
+        slow = asyncio.create_task(book.connection.request(subject, waiting, DEADLINE))
         await asyncio.sleep(0)
-        quick = await book.connection.request(names.subject("api", "inputs", "get"), json.dumps(body).encode(), 3)
+        quick = await book.connection.request(subject, json.dumps(body).encode(), DEADLINE)
         assert json.loads(quick)["request_id"] == "a"
         assert not slow.done()
         slow.cancel()

@@ -23,7 +23,7 @@ def test_follow_up_placed_by_a_failed_attempt_is_read_when_the_next_attempt_dive
         told.append([message.content if message.role == "user" else message.role for message in request.messages])
         if len(told) == 1:
             began.set()
-            await asyncio.to_thread(go.wait, 20)
+            await asyncio.to_thread(go.wait, DEADLINE)
             return "an answer"
         return ToolCall("work", {}) if len(told) == 2 else "another answer"
 

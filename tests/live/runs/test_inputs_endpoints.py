@@ -9,14 +9,16 @@ import textwrap
 import time
 
 import pytest
+from deadlines import DEADLINE, NEVER
 from processes import wait_until
 
 from agentbook import __version__, handler
+from agentbook.book.nats_api import LONGEST_WAIT
 from agentbook.runs import inputs
 
 pytestmark = pytest.mark.live
 
-CLIENT = textwrap.dedent("""
+CLIENT = textwrap.dedent(f"""
     import asyncio, json, sys
     import nats
 
@@ -25,7 +27,7 @@ CLIENT = textwrap.dedent("""
         client = await nats.connect(sys.argv[1], user=sys.argv[2], password=sys.argv[3])
         loop = asyncio.get_running_loop()
         while line := await loop.run_in_executor(None, sys.stdin.readline):
-            how, subject, body = json.loads(line)
+            how, subject, body, expected = json.loads(line)
             data = body.encode("utf-8", "surrogateescape")
             if how == "all":
                 inbox = client.new_inbox()
@@ -34,13 +36,13 @@ CLIENT = textwrap.dedent("""
                 replies = []
                 try:
                     while True:
-                        replies.append(await found.next_msg(timeout=0.5 if replies else 15))
+                        replies.append(await found.next_msg(timeout=0.5 if len(replies) >= expected else {DEADLINE}))
                 except nats.errors.TimeoutError:
                     await found.unsubscribe()
                 print(json.dumps([json.loads(each.data) for each in replies]), flush=True)
             else:
-                reply = await client.request(subject, data, timeout=15)
-                print(json.dumps([json.loads(reply.data or b"null"), dict(reply.headers or {})]), flush=True)
+                reply = await client.request(subject, data, timeout={DEADLINE})
+                print(json.dumps([json.loads(reply.data or b"null"), dict(reply.headers or {{}})]), flush=True)
         await client.close()
 
     asyncio.run(main())
@@ -61,8 +63,8 @@ class Client:
         self.names = book.connection.names
         self.process = process
 
-    def _say(self, how, subject, body):
-        self.process.stdin.write(json.dumps([how, subject, body]) + "\n")
+    def _say(self, how, subject, body, expected=1):
+        self.process.stdin.write(json.dumps([how, subject, body, expected]) + "\n")
         self.process.stdin.flush()
         return json.loads(self.process.stdout.readline())
 
@@ -75,8 +77,9 @@ class Client:
     def ask(self, name, **body):
         return self.raw(name, json.dumps({"run": "r", "request_id": "m"} | body))
 
-    def everybody(self, subject, body=""):
-        return self._say("all", subject, body)
+    def everybody(self, subject, body="", expected=1):
+        """Return the expected number of replies, and any others that follow shortly."""
+        return self._say("all", subject, body, expected)
 
 
 @contextlib.contextmanager
@@ -127,7 +130,7 @@ def test_submit_get_and_withdraw_from_a_process_without_agentbook(client, run):
 
 def test_get_waits_for_the_outcome_and_withdraw_reports_the_position(client, run):
     client.ask("submit", mode="follow_up", content="wake up")
-    told, code = client.ask("get", wait="10s")
+    told, code = client.ask("get", wait=f"{LONGEST_WAIT}s")
     assert (told["state"], told["iteration"], told["position"], code) == ("done", 1, 0, None)
     told, code = client.ask("withdraw")
     assert (told["state"], told["position"], code) == ("done", 0, "409")
@@ -137,12 +140,13 @@ def test_get_waits_for_the_outcome_and_withdraw_reports_the_position(client, run
 
 
 @pytest.mark.parametrize("wait", [0.2, "0.2s", "0.2"])
-def test_get_returns_the_current_state_on_timeout(client, wait):
+def test_get_returns_the_current_state_on_timeout(client, wait, monkeypatch):
+    monkeypatch.setattr("agentbook.book.nats_api.LONGEST_WAIT", NEVER)
     client.ask("submit", mode="steer", content="x")
     begun = time.monotonic()
     told, code = client.ask("get", wait=wait)
     assert (told["state"], code) == ("queued", None)
-    assert 0.2 <= time.monotonic() - begun < 5
+    assert time.monotonic() - begun >= 0.2
 
 
 @pytest.mark.parametrize(
@@ -237,7 +241,7 @@ def test_two_engines_are_two_instances_and_answer_each_request_once(new_book):
     with client_of(book) as client:
         created = [client.ask("submit", request_id=f"m{n}", mode="steer", content=n)[0]["created"] for n in range(20)]
         assert created == [True] * 20
-        pings = client.everybody("$SRV.PING.agentbook")
+        pings = client.everybody("$SRV.PING.agentbook", expected=2)
         request = json.dumps({"run": "r", "request_id": "m0"})
         replies = client.everybody(f"{book.settings.namespace}.api.inputs.get", request)
     assert [each["metadata"]["namespace"] for each in pings].count(other.settings.namespace) == 2

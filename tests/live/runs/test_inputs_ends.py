@@ -59,7 +59,7 @@ def test_views_and_inputs_agree_on_an_input_that_a_failed_turn_read(book):
     async def reads(ctx):
         await ctx.journal()
         began.set()
-        await asyncio.to_thread(gate.wait, 20)
+        await asyncio.to_thread(gate.wait, DEADLINE)
         await ctx.place_inputs("steer")
         raise Failure("away")
 
@@ -297,7 +297,7 @@ def test_waiting_for_a_deleted_input_ends(book):
         given, _ = await submit(book, "r", "a", mode="answer")
         await book.connection.purge(INPUTS, book.connection.names.input("r", "main", "a"))
         with pytest.raises(RunEnded, match="no longer exists"):
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(DEADLINE):
                 await outcome(book.connection, given)
 
     book.service.call(look)

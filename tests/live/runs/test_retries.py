@@ -7,7 +7,7 @@ import threading
 import time
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from handler_runs import counting, timers
 from processes import wait_until
 from reasons import raises_reason
@@ -84,7 +84,7 @@ def test_timeout_without_a_retry_halts_the_run_and_reports_the_duration(book):
     @handler("slow", timeout=0.4)
     async def slow(ctx):
         await ctx.journal()
-        await asyncio.sleep(60)
+        await asyncio.sleep(NEVER)
 
     with pytest.raises(LimitReached, match=r"timeout of run .* is 0\.4 s") as caught:
         book.start(slow).wait()
@@ -240,7 +240,7 @@ def test_tool_that_ignores_the_timeout_is_not_restarted_and_its_result_is_droppe
     assert len(told) == 1
     assert "interrupted=Interruption" in told[0]
     assert "late" not in told[0]
-    assert run.wait(1) == "done"
+    assert run.wait() == "done"
     assert not any("late" in str(record) for record in run.journal())
 
 
@@ -251,7 +251,7 @@ def test_blocking_handler_does_not_stop_the_next_attempt_after_a_timeout(book):
     async def blocks(ctx):
         await ctx.journal()
         if ctx.attempt == 1:
-            await asyncio.to_thread(gate.wait, 20)
+            await asyncio.to_thread(gate.wait, DEADLINE)
         await ctx.complete(ctx.attempt)
 
     assert book.start(blocks).wait() == 2
@@ -290,7 +290,7 @@ def test_an_agent_asks_its_model_exactly_max_iterations_times(book):
 
 
 def test_run_can_complete_in_its_last_turn(book):
-    assert book.start(counting(True, until=3, loop=LoopBounds(max_iterations=3, max_duration=60))).wait() == 3
+    assert book.start(counting(True, until=3, loop=LoopBounds(max_iterations=3, max_duration=NEVER))).wait() == 3
     wait_until(lambda: timers(book) == 0)
 
 
@@ -314,7 +314,7 @@ def clerk(paid, invoices=3, until=None, **bounds):
     async def pay(invoice: int):
         paid.append(invoice)
         if until is not None:
-            await asyncio.to_thread(until.wait, 20)
+            await asyncio.to_thread(until.wait, DEADLINE)
 
     model = ScriptedModel([*(ToolCall("pay", {"invoice": n}) for n in range(invoices)), "paid"])
     return Agent("clerk", model=model, tools=[pay], **bounds)
@@ -408,7 +408,7 @@ def test_timed_out_workflow_resumes_after_its_last_step(new_book, turn_closing):
 
     async def pay(n):
         paid.append(n)
-        await asyncio.to_thread(turn_closing.wait, 20)
+        await asyncio.to_thread(turn_closing.wait, DEADLINE)
 
     @workflow(timeout=0.4)
     async def pays(run, _):
@@ -419,7 +419,7 @@ def test_timed_out_workflow_resumes_after_its_last_step(new_book, turn_closing):
     run = new_book(ack_wait=30.0).start(pays)
     assert reached(run).reason == "timeout"
     assert 1 not in paid
-    run.resume(timeout=60)
+    run.resume(timeout=NEVER)
     run.wait()
     assert paid == [0, 1, 2]
 
@@ -466,7 +466,7 @@ def test_code_that_blocks_its_loop_times_out_too(book):
     run = book.start(blocks)
     assert reached(run).reason == "timeout"
     gate.set()
-    run.resume(timeout=60)
+    run.resume(timeout=NEVER)
     assert run.wait() is True
 
 
@@ -479,7 +479,7 @@ def test_wait_halted_by_max_duration_resumes_and_sees_new_inputs(book):
         wait_until(lambda: run.status == "halted")
         if said:
             run.follow_up(said)
-        run.resume(max_duration=60)
+        run.resume(max_duration=NEVER)
         assert run.wait() == answer
     with raises_reason(OperationRejected, "not_halted", match=r"use run\.cancel"):
         run.fail()

@@ -36,7 +36,7 @@ def test_a_view_that_is_opened_as_its_run_ends_shows_it(book):
         await ended.wait()
         for _ in range(len(live.run)):
             await asyncio.sleep(0)
-        async with asyncio.timeout(10):
+        async with asyncio.timeout(DEADLINE):
             return await chat.snapshot()
 
     for turns in range(1, 25):

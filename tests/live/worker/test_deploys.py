@@ -126,9 +126,9 @@ def test_a_pinned_run_waits_for_its_version_and_says_so(new_book):
 def test_objects_made_for_a_request_forks_and_rows_stay_bound_to_their_code(new_book):
     with new_book() as old:
         old.register(exported := order())
-        old.start(order(price=7), run_id="request").pending(timeout=20)
-        (original := old.start(exported, run_id="r")).pending(timeout=20)
-        original.fork(run_id="fork").pending(timeout=20)
+        old.start(order(price=7), run_id="request").pending(timeout=DEADLINE)
+        (original := old.start(exported, run_id="r")).pending(timeout=DEADLINE)
+        original.fork(run_id="fork").pending(timeout=DEADLINE)
         old.map(exported, [1], name="rows", progress=False)
     book = new_book()
     found = {info.id: outlook(book, order(after="mail"), info.id) for info in book.runs()}
@@ -149,7 +149,7 @@ if __name__ == "__main__":
     mine = clerk("For Ada.")
     with agentbook.open() as book:
         for run, agent in dict(shared=shared, mine=mine, echo=agentbook.FunctionAgent(reply)).items():
-            book.start(agent, "Hi.", run_id=run, conversation=True).wait(20)
+            book.start(agent, "Hi.", run_id=run, conversation=True).wait()
 """)
     subprocess.run([sys.executable, path], env=environment(settings), check=True)
     monkeypatch.setattr(sys, "path", list(sys.path))
@@ -364,14 +364,14 @@ async def checkout(run, order):
     return await run.ask("shipped", "Shipped?", bool)
 """
 
-START = """
+START = f"""
 import sys, agentbook
 from shop import checkout, desk
 with agentbook.open() as book:
-    runs = [book.start(desk, f"order{n}", run_id=f"order{n}") for n in range(int(sys.argv[1]))]
-    runs += [book.start(checkout, n, run_id=f"checkout{n}") for n in range(int(sys.argv[2]))]
-    chats = [book.start(desk, "Hello.", run_id=f"chat{n}", conversation=True) for n in range(int(sys.argv[2]))]
-    assert all(run.pending(timeout=60) for run in runs) and all(chat.wait(60) for chat in chats)
+    runs = [book.start(desk, f"order{{n}}", run_id=f"order{{n}}") for n in range(int(sys.argv[1]))]
+    runs += [book.start(checkout, n, run_id=f"checkout{{n}}") for n in range(int(sys.argv[2]))]
+    chats = [book.start(desk, "Hello.", run_id=f"chat{{n}}", conversation=True) for n in range(int(sys.argv[2]))]
+    assert all(run.pending(timeout={DEADLINE}) for run in runs) and all(chat.wait({DEADLINE}) for chat in chats)
 """
 
 

@@ -5,7 +5,7 @@ import contextlib
 import threading
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from handler_runs import counting, snapshot
 from processes import wait_until
 
@@ -81,7 +81,7 @@ def test_a_turn_without_a_journal_that_is_taken_over_is_repeated_and_its_first_e
         first = len(begun) == 1
         if first:
             began.set()
-            await asyncio.to_thread(gate.wait, 20)
+            await asyncio.to_thread(gate.wait, DEADLINE)
         await ctx.complete("first" if first else "second")
 
     run = book.start(held, run_id="r")
@@ -90,7 +90,7 @@ def test_a_turn_without_a_journal_that_is_taken_over_is_repeated_and_its_first_e
     assert run.wait() == "second"
     gate.set()
     wait_until(lambda: book.status()["holding"] == [])
-    assert (run.status, run.wait(1)) == ("completed", "second")
+    assert (run.status, run.wait()) == ("completed", "second")
     assert begun == [(0, 1), (0, 1)]
 
 
@@ -249,7 +249,7 @@ def test_a_handler_that_cancels_its_own_task_fails_its_attempt(book, journaled):
             await ctx.journal()
         attempts.append(ctx.attempt)
         asyncio.current_task().cancel()
-        await asyncio.sleep(20)
+        await asyncio.sleep(NEVER)
 
     with pytest.raises(RunFailed, match="CancelledError"):
         book.start(cancels).wait()
@@ -278,7 +278,7 @@ def test_a_call_that_a_handler_cancels_has_an_outcome_when_the_turn_ends(book):
 
         async def long(call):
             limit.reschedule(0)
-            await asyncio.sleep(20)
+            await asyncio.sleep(NEVER)
 
         for replay in ("safe", "unsafe"):
             with contextlib.suppress(TimeoutError):
@@ -312,7 +312,7 @@ def test_a_live_view_shows_the_holder_of_a_handler_as_alive(book):
     async def holds(ctx):
         await ctx.journal()
         held.set()
-        await asyncio.to_thread(gate.wait, 20)
+        await asyncio.to_thread(gate.wait, DEADLINE)
         await ctx.complete()
 
     run = book.start(holds, run_id="r")

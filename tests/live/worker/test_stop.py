@@ -172,7 +172,7 @@ def test_a_stop_does_not_pass_a_call_that_must_be_resolved(book, kind):
 def test_an_open_approval_is_denied(book, kind):
     desk = Desk(kind)
     run = desk.start(book, "call wire", busy=0)
-    assert run.pending(20)
+    assert run.pending(DEADLINE)
     run.stop()
     assert (["denied" in text for text in desk.results_read_after(run)], desk.started) == ([True], [])
 

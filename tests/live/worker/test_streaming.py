@@ -35,7 +35,7 @@ class Heard:
 
     def until(self, condition):
         with self._news:
-            assert self._news.wait_for(lambda: condition(self), 20), self.pieces
+            assert self._news.wait_for(lambda: condition(self), DEADLINE), self.pieces
         return self
 
 
@@ -46,7 +46,7 @@ def gated(*pieces):
     async def model(request):
         for piece in pieces:
             yield piece
-        await asyncio.to_thread(gate.wait, 20)
+        await asyncio.to_thread(gate.wait, DEADLINE)
         yield ModelReply(text="done")
 
     return model, gate
@@ -98,9 +98,9 @@ def test_a_secret_split_across_chunks_is_redacted(book):
 
     async def model(request):
         yield "the key is sk-1234"
-        await asyncio.to_thread(told.wait, 20)
+        await asyncio.to_thread(told.wait, DEADLINE)
         yield "5678, keep it"
-        await asyncio.to_thread(gate.wait, 20)
+        await asyncio.to_thread(gate.wait, DEADLINE)
 
     heard = Heard(book, "secret")
     run = book.start(Agent("speaker", model=model), "hi", run_id="secret")
@@ -120,7 +120,7 @@ def test_a_replayed_call_streams_nothing(new_book):
     async def hold() -> str:
         """Wait."""
         asked.set()
-        await asyncio.to_thread(gate.wait, 20)
+        await asyncio.to_thread(gate.wait, DEADLINE)
         return "held"
 
     async def model(request):
@@ -151,7 +151,7 @@ def test_a_handler_streams_with_a_journal_and_without(book):
             await ctx.journal()
         ctx.stream("one ")
         await asyncio.to_thread(ctx.stream, "two")
-        await asyncio.to_thread(gate.wait, 20)
+        await asyncio.to_thread(gate.wait, DEADLINE)
         await ctx.complete("told")
 
     for how in ("journal", "plain"):
@@ -192,7 +192,7 @@ def test_a_handlers_own_model_call_streams_at_its_position(book):
 
         async def request():
             ctx.stream("thinking")
-            await asyncio.to_thread(gate.wait, 20)
+            await asyncio.to_thread(gate.wait, DEADLINE)
             return "thought"
 
         await journal.model(request)

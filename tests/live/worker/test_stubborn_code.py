@@ -106,7 +106,7 @@ def test_a_holder_that_was_fenced_does_not_pass_for_a_live_one(new_book):
 
     async def successor(request):
         holding.set()
-        await asyncio.to_thread(release.wait, 40)
+        await asyncio.to_thread(release.wait, DEADLINE)
         return "answered"
 
     second = new_book()

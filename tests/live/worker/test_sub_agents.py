@@ -5,7 +5,7 @@ import threading
 from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from processes import wait_until
 from reasons import raises_reason
 
@@ -213,7 +213,7 @@ def test_a_sub_agent_that_halts_at_the_start_of_a_new_attempt_continues_once_res
     async def stall() -> None:
         await charged.wait()
         clock.advance(timedelta(seconds=61))
-        await asyncio.sleep(60)
+        await asyncio.sleep(NEVER)
 
     replies = iter([[ToolCall("charge"), ToolCall("stall")]])
     model = ScriptedModel([lambda _: next(replies, "clerk done")])
@@ -232,7 +232,7 @@ def test_cancelling_a_root_ends_every_run_below_it(book):
     @tool(replay="unsafe")
     async def slow() -> str:
         inside.set()
-        await asyncio.sleep(60)
+        await asyncio.sleep(NEVER)
         return "never"
 
     clerk = Agent("clerk", model=ScriptedModel([[ToolCall("slow")], "-"]), tools=[slow])
@@ -258,7 +258,7 @@ def test_an_attempt_that_does_not_call_a_sub_agent_again_ends_it(new_book, clock
     @tool(replay="safe")
     async def slow() -> str:
         inside.set()
-        await asyncio.sleep(60)
+        await asyncio.sleep(NEVER)
         return "never"
 
     async def changes_its_mind(request):

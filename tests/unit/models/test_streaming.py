@@ -5,6 +5,7 @@ import inspect
 from functools import partial
 
 import pytest
+from deadlines import NEVER
 
 from agentbook.durable.tool_call_types import ToolCall
 from agentbook.errors import ConfigError
@@ -101,7 +102,7 @@ def test_cancelled_stream_is_closed():
     async def model(request):
         try:
             yield "a"
-            await asyncio.sleep(60)
+            await asyncio.sleep(NEVER)
         finally:
             closed.append(True)
 
