@@ -1,7 +1,7 @@
 """journal/README.md, Check: correct histories are clean, and a broken rule is reported by its name."""
 
+import cProfile
 import random
-import time
 
 import pytest
 from hypothesis import given, settings
@@ -431,13 +431,15 @@ def test_any_corruption_of_a_correct_history_is_found(rule):
     assert done > 10
 
 
-def test_eight_thousand_records_are_checked_in_seconds():
-    desk = Desk()
-    for _ in range(1000):
-        many = [Ask(), Ask("charge", 1), Ask("search", 1)]
-        declared = {"charge": "unsafe", "search": "safe"}
-        desk.deliver(1, many, declared, ANY_LENGTH, lambda desk: desk.commit("continue"))
-    assert len(desk.paper.records) > 8000
-    begun = time.process_time()
-    assert check(desk.paper.records, turns=1000)
-    assert time.process_time() - begun < 3
+def test_the_cost_of_a_check_is_linear_in_the_number_of_records():
+    def calls_made(turns):
+        desk = Desk()
+        for _ in range(turns):
+            many = [Ask(), Ask("charge", 1), Ask("search", 1)]
+            declared = {"charge": "unsafe", "search": "safe"}
+            desk.deliver(1, many, declared, ANY_LENGTH, lambda desk: desk.commit("continue"))
+        with cProfile.Profile() as profile:
+            assert check(desk.paper.records, turns=turns)
+        return sum(entry.callcount for entry in profile.getstats())
+
+    assert calls_made(150) < 3.5 * calls_made(50)

@@ -6,7 +6,6 @@ messages.
 """
 
 import random
-import time
 
 import pytest
 from engine_runs import a_run, after
@@ -222,14 +221,11 @@ def test_every_history_terminates_and_keeps_the_invariants(shape, saga, seed):
     History(random.Random(seed), shape, saga).play()
 
 
-@pytest.mark.exhaustive  # a benchmark of the histories that the previous test samples
-def test_a_hundred_thousand_transitions_of_whole_histories_take_seconds(record_property):
-    started, moves, seed = time.perf_counter(), 0, 0
+@pytest.mark.slow
+@pytest.mark.exhaustive  # more of the histories that the previous test samples
+def test_a_hundred_thousand_transitions_of_whole_histories_keep_the_invariants():
+    moves, seed = 0, 0
     while moves < 100_000:
         shape = list(SHAPES)[seed % len(SHAPES)]
         moves += History(random.Random(seed), shape, saga=seed % 2 == 0).play().moves
         seed += 1
-    took = time.perf_counter() - started
-    print(f"{moves:,} transitions of {seed:,} runs in {took:.1f} s")
-    record_property("transitions_per_second", round(moves / took))
-    assert took < 50

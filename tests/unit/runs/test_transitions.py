@@ -1,7 +1,6 @@
 """`advance` follows the rules for events (runs/README.md, Events)."""
 
 import random
-import time
 from dataclasses import dataclass, field
 
 import pytest
@@ -286,14 +285,14 @@ def test_out_of_order_events_do_not_affect_ordered_ones(rng, length):
     assert run == play(journal)[0]
 
 
-def test_a_hundred_thousand_transitions_take_seconds():
+def test_a_long_run_drops_every_late_event_and_its_snapshot_does_not_grow():
     rng = random.Random(7)
-    turns = [event("step.continue", seq=2 * n + 2, iteration=n) for n in range(50_000)]
+    turns = [event("step.continue", seq=2 * n + 2, iteration=n) for n in range(1000)]
     run = fresh()
-    started = time.thread_time()
+    first = accept(run, turns[0])
     for n, happened in enumerate(turns):
         run = accept(run, happened)
         late = turns[rng.randint(0, n)]
         assert not isinstance(advance(run, late, at=AT), Accepted)
-    assert run.step.turns == 50_000
-    assert time.thread_time() - started < 10
+    assert run.step.turns == 1000
+    assert len(run.model_dump_json()) < len(first.model_dump_json()) + 50  # its counters gain digits

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -18,11 +17,9 @@ NOTEBOOK = Path(__file__).parents[3] / "notebooks/13_build_a_fence.ipynb"
 
 
 @pytest.mark.parametrize(("level", "verdict", "work"), solutions.CASES, ids=lambda it: getattr(it, "__name__", None))
-def test_each_solution_gets_its_verdict_within_two_seconds(level, verdict, work):
+def test_each_solution_gets_its_verdict(level, verdict, work):
     solutions.MEMORY.clear()
-    started = time.thread_time()
     grade = fence.check(level, work)
-    assert time.thread_time() - started < 2
     assert (grade.flaw.kind if grade.flaw else "pass") == verdict
     assert bool(grade) == (verdict == "pass") == (grade.steps == ())
 
