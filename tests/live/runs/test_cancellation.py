@@ -26,7 +26,8 @@ async def never(ctx):
 
 
 @pytest.mark.rule("late-results-are-kept")
-def test_cancellation_interrupts_the_holder_and_records_its_calls(book):
+def test_cancellation_interrupts_the_holder_and_records_its_calls(new_book):
+    book = new_book(ack_wait=NEVER)  # without heartbeats, only the notification can interrupt the holder
     started = threading.Event()
 
     @tool(replay="unsafe")
@@ -202,7 +203,8 @@ def test_cancelled_run_cannot_be_resumed_or_retried(book):
 
 
 @pytest.mark.parametrize("journaled", [True, False])
-def test_holder_stops_at_its_heartbeat_if_the_notice_is_lost(book, journaled):
+def test_holder_stops_at_its_heartbeat_if_the_notice_is_lost(new_book, journaled):
+    book = new_book(heartbeat=0.05)
     started, cut = threading.Event(), threading.Event()
 
     @handler("works")
@@ -221,7 +223,7 @@ def test_holder_stops_at_its_heartbeat_if_the_notice_is_lost(book, journaled):
     for holder in list(book.worker._executions):
         holder.cancel = lambda: None  # the announcement is lost
     run.cancel()
-    assert cut.wait(DEADLINE), "the ack wait is one second: its heartbeats come faster"
+    assert cut.wait(DEADLINE)
 
 
 def test_sync_tool_finishes_after_cancellation_and_its_result_is_not_recorded(book):

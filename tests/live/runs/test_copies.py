@@ -7,6 +7,7 @@ import shutil
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from datetime import UTC, datetime
 from zipfile import ZipFile
 
 import pytest
@@ -19,10 +20,13 @@ import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
 from agentbook.book.starting import first_snapshot
 from agentbook.cli.app import app
+from agentbook.clock import SettableClock
 from agentbook.errors import ConfigError, JournalTruncated, RunHalted, RunWaiting, ServerError, UsageError
 from agentbook.jetstream import copy_detection, embedded, stream_backups, streams
+from agentbook.jetstream.connection import connect
 from agentbook.jetstream.server import Folder, users_of
 from agentbook.runs import control, idempotent_start, storage
+from agentbook.runs.dispatching import ensure
 from agentbook.runs.suspended_copies import in_a_copy
 from agentbook.settings import Settings
 
@@ -74,6 +78,20 @@ def command(*words):
 def waiting(book, run_id, seconds=0, what=order):
     with pytest.raises(RunWaiting):
         book.start(what, seconds, run_id=run_id).wait(DEADLINE, until="pause")
+
+
+def leave_asleep(folder, run_id):
+    """Leave a run in a short sleep. Its timer reaches the server only when no book is open to wake the run."""
+    with agentbook.open(dir=folder, clock=SettableClock(datetime.now(UTC))) as book:
+        waiting(book, run_id, 2)
+
+    async def arm():
+        connection = await connect(book.target, book.settings)
+        await ensure(connection, await storage.load(connection, run_id))
+        assert await connection.count(streams.TIMERS, connection.names.subject(">"))
+        await connection.close()
+
+    asyncio.run(arm())
 
 
 def queued(book, run_id):
@@ -153,9 +171,9 @@ def test_unfinished_runs_of_a_copy_are_suspended_until_resumed(opened, caplog):
     book.service.call(
         control.acquire, book.connection, control.first_of_cell("cell", book="gone", created=book.runs()[0].created)
     )
-    waiting(book, "sleeps", 2)
     old = id_of(book)
     book.close()  # its server runs on
+    leave_asleep("one", "sleeps")
     shutil.copytree("one", "two", copy_function=copy_if_there)
     with ThreadPoolExecutor() as threads:
         copy, other = threads.map(opened, ["two", "two"])
@@ -383,9 +401,9 @@ def test_book_moved_to_a_cluster_resumes_only_there(opened, tmp_path, monkeypatc
         book.get("queued").steer(text)
     with pytest.raises(UsageError, match="is open"):
         command("move")
-    waiting(book, "sleeps", 2)
     old = id_of(book)
     book.close()
+    leave_asleep(".agentbook", "sleeps")
 
     assert "Resumed at the new server: 3 runs" in command("move")
     left = opened(".agentbook")

@@ -3,8 +3,10 @@
 import json
 import shlex
 from contextlib import suppress
+from datetime import timedelta
 
 import pytest
+from deadlines import NEVER
 from processes import wait_until
 from reasons import raises_reason
 from typer.testing import CliRunner
@@ -112,21 +114,24 @@ def test_sub_agent_items_are_listed_and_handled_under_the_root(book):
         wait_until(lambda: not book.pending())
 
 
-def test_question_shows_its_deadline_and_then_its_timeout(book):
+def test_question_shows_its_deadline_and_then_its_timeout(new_book, clock):
+    book = new_book(clock=clock)
+
     @workflow("asks_in_vain")
     async def asks_in_vain(run, _):
         with suppress(TimeoutError):
-            await run.ask("agreed", "Refund it?", bool, timeout=3)
+            await run.ask("agreed", "Refund it?", bool, timeout=NEVER)
         await run.ask("size", "Which size?", str)
 
     run = book.start(asks_in_vain, run_id="r")
-    wait_until(book.pending)
+    wait_until(lambda: run.status == "waiting")
     (pause,) = [record for record in run.journal() if isinstance(record, Pause)]
     until = f"{pause.wait.until[:19].replace('T', ' ')} UTC"
     (found,) = book.pending()
     assert found.until == pause.wait.until
     assert f"The run waits until {until}." in cli(book, "pending")
     assert f"until {until}" in run.info.waiting_for
+    clock.advance(timedelta(seconds=NEVER))
     wait_until(lambda: [each.name for each in book.pending()] == ["size"])
     assert book.pending()[0].until == ""
     told = "timed out: the run continued without an answer at "

@@ -236,7 +236,8 @@ async def test_parked_run_waits_for_new_code(connection):
 
 
 async def test_engine_reconciles_periodically_by_the_server_clock(connection):
-    assert abs((await connection.read_clock() - datetime.now(UTC)).total_seconds()) < 5
+    before = soon(-1)
+    assert before < await connection.read_clock() < soon(1)
     assert await storage.create(connection, a_run())
     engine = Engine(connection, connection.settings, reconcile_every=0.2)
     engine.reconciler.settled = 0.5

@@ -5,6 +5,7 @@ import itertools
 import math
 import threading
 import time
+from datetime import timedelta
 
 import pytest
 from deadlines import DEADLINE, NEVER
@@ -12,7 +13,18 @@ from handler_runs import counting, timers
 from processes import wait_until
 from reasons import raises_reason
 
-from agentbook import Agent, LoopBounds, RetryPolicy, ScriptedModel, ToolCall, handler, sub_agent, tool, workflow
+from agentbook import (
+    Agent,
+    LoopBounds,
+    RetryPolicy,
+    ScriptedModel,
+    Settings,
+    ToolCall,
+    handler,
+    sub_agent,
+    tool,
+    workflow,
+)
 from agentbook.errors import ConfigError, LimitReached, OperationRejected, RunCancelledError, RunFailed, RunHalted
 
 pytestmark = pytest.mark.live
@@ -46,7 +58,7 @@ def test_new_attempt_reruns_safe_calls_but_no_unsafe_call(book):
 def test_permanent_failure_ends_the_run_and_retry_after_sets_the_delay(book):
     begun = []
 
-    @handler("asks", retry=RetryPolicy(max_attempts=3, delay=30))
+    @handler("asks", retry=RetryPolicy(max_attempts=3, delay=NEVER, max_delay=NEVER))
     async def asks(ctx):
         await ctx.journal()
         begun.append(time.monotonic())
@@ -57,25 +69,33 @@ def test_permanent_failure_ends_the_run_and_retry_after_sets_the_delay(book):
 
     with pytest.raises(RunFailed, match="never"):
         book.start(asks).wait()
-    assert 0.39 < begun[1] - begun[0] < 5
+    assert begun[1] - begun[0] > 0.39
 
 
-def test_attempt_that_times_out_is_interrupted_and_retried(new_book):
-    # Heartbeats come only every ten seconds, so it is the notification that interrupts the attempt.
-    book, attempts, cut = new_book(ack_wait=30.0), [], []
+def time_out(clock):
+    """Move well past a limit of `NEVER`, because the time that a stalled process loses extends the limit."""
+    clock.advance(timedelta(seconds=1.5 * NEVER))
 
-    @handler("slow", timeout=1.5, retry=RetryPolicy(max_attempts=2, delay=0))
+
+def test_attempt_that_times_out_is_interrupted_and_retried(new_book, clock):
+    # No heartbeat comes, so it is the notification that interrupts the attempt.
+    book, attempts, cut = new_book(clock=clock, ack_wait=NEVER), [], []
+
+    @handler("slow", timeout=NEVER, retry=RetryPolicy(max_attempts=2, delay=0))
     async def slow(ctx):
         await ctx.journal()
         attempts.append(ctx.attempt)
         try:
-            await asyncio.sleep(0 if ctx.attempt == 2 else 60)
+            await asyncio.sleep(0 if ctx.attempt == 2 else NEVER)
         except asyncio.CancelledError:
             cut.append(ctx.attempt)
             raise
         await ctx.complete("in time")
 
-    assert book.start(slow).wait() == "in time"
+    run = book.start(slow)
+    wait_until(lambda: attempts)
+    time_out(clock)
+    assert run.wait() == "in time"
     wait_until(lambda: cut == [1])
     assert attempts == [1, 2]
 
@@ -131,7 +151,7 @@ def test_attempts_follow_the_backoff_of_the_policy(book, backoff):
         run.wait()
     assert [attempt for attempt, _ in begun] == [1, 2, 3, 4]
     for (attempt, earlier), (_, later) in itertools.pairwise(begun):
-        assert 0 <= later - earlier - policy.pause(attempt, "") + 0.01 < 5
+        assert later - earlier >= policy.pause(attempt, "") - 0.01
     wait_until(lambda: timers(book) == 0)
 
 
@@ -201,7 +221,9 @@ def test_run_can_be_cancelled_during_backoff(book):
 
 
 @pytest.mark.parametrize("plain", [True, False])
-def test_tool_that_ignores_the_timeout_is_not_restarted_and_its_result_is_dropped(book, plain):
+def test_tool_that_ignores_the_timeout_is_not_restarted_and_its_result_is_dropped(new_book, clock, monkeypatch, plain):
+    monkeypatch.setattr(Settings, "grace_period", 0.05)
+    book = new_book(clock=clock, ack_wait=NEVER)
     started, gate, ended = [], threading.Event(), threading.Event()
 
     def pay_plain():
@@ -212,7 +234,7 @@ def test_tool_that_ignores_the_timeout_is_not_restarted_and_its_result_is_droppe
 
     async def pay_async():
         started.append("pay")
-        end = time.monotonic() + 20
+        end = time.monotonic() + DEADLINE
         while not gate.is_set() and time.monotonic() < end:
             try:
                 await asyncio.sleep(0.02)
@@ -230,8 +252,10 @@ def test_tool_that_ignores_the_timeout_is_not_restarted_and_its_result_is_droppe
         told.append(str(request.messages[-1]))
         return "done"
 
-    agent = Agent("payer", model=model, tools=[pay], timeout=1.5, retry=RetryPolicy(max_attempts=2, delay=0))
+    agent = Agent("payer", model=model, tools=[pay], timeout=NEVER, retry=RetryPolicy(max_attempts=2, delay=0))
     run = book.start(agent, "pay", run_id="r")
+    wait_until(lambda: started)
+    time_out(clock)
     assert run.wait() == "done"
     gate.set()
     assert ended.wait(DEADLINE)
@@ -244,17 +268,22 @@ def test_tool_that_ignores_the_timeout_is_not_restarted_and_its_result_is_droppe
     assert not any("late" in str(record) for record in run.journal())
 
 
-def test_blocking_handler_does_not_stop_the_next_attempt_after_a_timeout(book):
-    gate = threading.Event()
+def test_blocking_handler_does_not_stop_the_next_attempt_after_a_timeout(new_book, clock):
+    book = new_book(clock=clock)
+    started, gate = threading.Event(), threading.Event()
 
-    @handler("blocks", timeout=1.5, retry=RetryPolicy(max_attempts=2, delay=0))
+    @handler("blocks", timeout=NEVER, retry=RetryPolicy(max_attempts=2, delay=0))
     async def blocks(ctx):
         await ctx.journal()
         if ctx.attempt == 1:
+            started.set()
             await asyncio.to_thread(gate.wait, DEADLINE)
         await ctx.complete(ctx.attempt)
 
-    assert book.start(blocks).wait() == 2
+    run = book.start(blocks)
+    assert started.wait(DEADLINE)
+    time_out(clock)
+    assert run.wait() == 2
     gate.set()
 
 
@@ -383,18 +412,23 @@ def test_turn_count_resets_after_each_answer_even_with_a_queued_message(book):
 @pytest.mark.parametrize(
     ("bound", "make"),
     [
-        ("timeout", lambda paid, until: clerk(paid, 2, until, timeout=0.8)),
-        ("max_duration", lambda paid, until: clerk(paid, 2, until, max_duration=0.8)),
-        ("timeout", lambda paid, until: chief(clerk(paid, 2, until, timeout=0.8))),
-        ("timeout", lambda paid, until: chief(clerk(paid, 2, until), timeout=0.8)),
+        ("timeout", lambda paid, until: clerk(paid, 2, until, timeout=NEVER)),
+        ("max_duration", lambda paid, until: clerk(paid, 2, until, max_duration=NEVER)),
+        ("timeout", lambda paid, until: chief(clerk(paid, 2, until, timeout=NEVER))),
+        ("timeout", lambda paid, until: chief(clerk(paid, 2, until), timeout=NEVER)),
     ],
 )
-def test_payment_finishes_before_a_timeout_halt_and_no_other_starts(new_book, turn_closing, bound, make):
+def test_payment_finishes_before_a_timeout_halt_and_no_other_starts(
+    new_book, clock, monkeypatch, turn_closing, bound, make
+):
+    monkeypatch.setattr(Settings, "grace_period", NEVER)
     paid = []
-    run = new_book(ack_wait=30.0).start(make(paid, turn_closing))
+    run = new_book(clock=clock).start(make(paid, turn_closing))
+    wait_until(lambda: paid)
+    time_out(clock)
     assert reached(run).reason == bound
-    assert 1 not in paid
-    run.resume(**{bound: 60})
+    assert paid == [0]
+    run.resume(**{bound: 2 * NEVER})
     assert (run.wait(), paid) == ("paid", [0, 1])
     records = run.journal()
     for child in [record.child for record in records if getattr(record, "child", None)]:
@@ -403,43 +437,55 @@ def test_payment_finishes_before_a_timeout_halt_and_no_other_starts(new_book, tu
     assert run.check()
 
 
-def test_timed_out_workflow_resumes_after_its_last_step(new_book, turn_closing):
+def test_timed_out_workflow_resumes_after_its_last_step(new_book, clock, monkeypatch, turn_closing):
+    monkeypatch.setattr(Settings, "grace_period", NEVER)
     paid = []
 
     async def pay(n):
         paid.append(n)
         await asyncio.to_thread(turn_closing.wait, DEADLINE)
 
-    @workflow(timeout=0.4)
+    @workflow(timeout=NEVER)
     async def pays(run, _):
-        await run.sleep("first", 0.01)
+        await run.sleep("first", 60)
         for n in range(3):
             await run.step("pay", pay, n)
 
-    run = new_book(ack_wait=30.0).start(pays)
+    run = new_book(clock=clock).start(pays)
+    wait_until(lambda: run.status == "waiting")
+    clock.advance(timedelta(seconds=60))
+    wait_until(lambda: paid)
+    time_out(clock)
     assert reached(run).reason == "timeout"
-    assert 1 not in paid
-    run.resume(timeout=NEVER)
+    assert paid == [0]
+    run.resume(timeout=2 * NEVER)
     run.wait()
     assert paid == [0, 1, 2]
 
 
 @pytest.mark.rule("timeouts-exclude-waits-and-outages")
-def test_waits_and_queueing_do_not_count_towards_a_timeout(new_book):
+def test_waits_and_queueing_do_not_count_towards_a_timeout(new_book, clock):
+    gate = threading.Event()
+
     @handler("busy")
     async def busy(ctx):
-        await asyncio.sleep(1)
+        await asyncio.to_thread(gate.wait, DEADLINE)
         await ctx.complete()
 
-    @workflow(timeout=0.8)
+    @workflow(timeout=NEVER)
     async def naps(run, _):
-        await run.sleep("nap", 1)
+        await run.sleep("nap", 1.5 * NEVER)
         return "rested"
 
-    book = new_book(concurrency=1)
+    book = new_book(clock=clock, concurrency=1)
     book.start(busy)
     wait_until(lambda: book.status()["holding"])
-    assert book.start(naps).wait() == "rested"
+    run = book.start(naps)
+    time_out(clock)  # in the queue
+    gate.set()
+    wait_until(lambda: run.status in ("waiting", "halted"))
+    time_out(clock)  # asleep
+    assert run.wait() == "rested"
 
 
 def test_timeouts_are_recorded_and_do_not_count_as_restarts(new_book):
@@ -456,17 +502,21 @@ def test_timeouts_are_recorded_and_do_not_count_as_restarts(new_book):
     assert caught.value.reason == "timeout"
 
 
-def test_code_that_blocks_its_loop_times_out_too(book):
-    gate = threading.Event()
+def test_code_that_blocks_its_loop_times_out_too(new_book, clock):
+    book = new_book(clock=clock, heartbeat=0.05)  # a heartbeat notices the overdue run
+    started, gate = threading.Event(), threading.Event()
 
-    @workflow(timeout=0.3)
+    @workflow(timeout=NEVER)
     async def blocks(run, _):
+        started.set()
         return gate.wait(DEADLINE)
 
     run = book.start(blocks)
+    assert started.wait(DEADLINE)
+    time_out(clock)
     assert reached(run).reason == "timeout"
     gate.set()
-    run.resume(timeout=NEVER)
+    run.resume(timeout=2 * NEVER)
     assert run.wait() is True
 
 

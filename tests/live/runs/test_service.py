@@ -360,7 +360,7 @@ async def test_engine_reports_a_failed_loop(connection):
 @pytest.fixture
 async def own_server(tmp_path, settings):
     """A server that a test may kill or stall, and a connection to it."""
-    settings = dataclasses.replace(settings, dir=tmp_path / "book")
+    settings = dataclasses.replace(settings, dir=tmp_path / "book", ack_wait=1)  # an extra redelivery is harmless
     lease = embedded.acquire(settings)
     connection = await connect(lease.target, settings, provision=True)
     yield lease, connection
@@ -377,15 +377,12 @@ async def test_engine_continues_after_a_server_crash(own_server, capfd):
         await holder.turn("continue")
         await reached(connection, "r", at_iteration(1))
         os.kill(lease.server_pid(), signal.SIGKILL)
-        await eventually(lambda: unhealthy(engine))
+        while engine.healthy:  # noqa: ASYNC110 - a longer pause could miss the whole outage
+            await asyncio.sleep(0)
         await eventually(lambda: healthy(engine))
         await holder.turn("complete")
         assert await end_published(connection, "r") == ["run.completed"]
     assert capfd.readouterr() == ("", "")
-
-
-async def unhealthy(engine):
-    return not engine.healthy
 
 
 @pytest.mark.crash
@@ -393,6 +390,7 @@ async def test_an_engine_stops_promptly_while_the_server_does_not_answer(own_ser
     """The engine also stops in the middle of an event, which the next engine finishes."""
     lease, connection = own_server
     await start(connection, a_run())
+    await Holder(connection, "r").turn("continue")
     stalled = asyncio.Event()
     pid = lease.server_pid()
 
@@ -404,7 +402,6 @@ async def test_an_engine_stops_promptly_while_the_server_does_not_answer(own_ser
     failpoints.set_hook(stall)
     try:
         async with serving(connection):
-            await Holder(connection, "r").turn("continue")
             await asyncio.wait_for(stalled.wait(), DEADLINE)
     finally:
         failpoints.set_hook(None)
@@ -415,6 +412,7 @@ async def test_an_engine_stops_promptly_while_the_server_does_not_answer(own_ser
     assert await tasks_of(connection, "r") == [1, 2]
 
 
+@pytest.mark.slow
 async def test_many_runs_advance_concurrently(connection):
     names = [f"r{number}" for number in range(150)]
     await asyncio.gather(*(start(connection, a_run(name)) for name in names))

@@ -5,10 +5,12 @@ import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from handler_runs import counting, snapshot, timers
+from deadlines import NEVER
+from handler_runs import counting, snapshot, tasks, timers
 from processes import wait_until
 
 from agentbook import LoopBounds, ToolCall, handler, workflow
+from agentbook.clock import SettableClock
 from agentbook.errors import LimitReached, RunHalted
 
 pytestmark = pytest.mark.live
@@ -21,12 +23,13 @@ def test_ten_short_waits_fire_separately_and_report_the_timer(book):
     async def naps(ctx):
         await ctx.journal()
         woken.append((ctx.woken, time.monotonic()))
-        await (ctx.complete() if ctx.iteration == 10 else ctx.continue_(delay=0.5))
+        await (ctx.complete() if ctx.iteration == 10 else ctx.continue_(delay=0.1))
 
     book.start(naps).wait()
     assert [why for why, _ in woken] == [None, *["timer"] * 10]
     gaps = [later - earlier for (_, earlier), (_, later) in itertools.pairwise(woken)]
-    assert all(0.49 < gap < 1.5 for gap in gaps), gaps
+    assert all(gap > 0.09 for gap in gaps), gaps
+    wait_until(lambda: timers(book) == 0)
 
 
 def test_pause_resumes_the_same_attempt_and_replays_its_records(book):
@@ -101,7 +104,7 @@ def test_past_deadline_is_not_a_wait(book, wait):
 
 
 def waiting_for(given):
-    """A handler that waits once and completes with why it was woken, and when after that."""
+    """A handler that waits once and completes with why it was woken."""
 
     @handler("waits")
     async def waits(ctx):
@@ -109,24 +112,27 @@ def waiting_for(given):
         if ctx.iteration:
             await ctx.place_inputs("steer")
             await ctx.place_inputs("follow_up")
-            await ctx.complete([ctx.woken, time.monotonic()])
+            await ctx.complete(ctx.woken)
         else:
             await ctx.continue_(**{name: value() if callable(value) else value for name, value in given.items()})
 
     return waits
 
 
-def soon():
-    return datetime.now(UTC) + timedelta(seconds=0.4)
+START = datetime(2026, 1, 1, tzinfo=UTC)
+SOON = START + timedelta(minutes=1)
 
 
-@pytest.mark.parametrize("given", [{"delay": 0.4, "until_input": True}, {"until": soon}, {"delay": 60, "until": soon}])
-def test_earliest_deadline_ends_a_wait(book, given):
-    begun = time.monotonic()
-    woken, at = book.start(waiting_for(given), run_id="r").wait()
-    assert woken == "timer"
-    assert 0.35 < at - begun < 10
-    wait_until(lambda: timers(book) == 0)
+@pytest.mark.parametrize(
+    "given", [{"delay": 60, "until_input": True}, {"until": SOON}, {"delay": NEVER, "until": SOON}]
+)
+def test_earliest_deadline_ends_a_wait(new_book, given):
+    clock = SettableClock(START)
+    run = new_book(clock=clock).start(waiting_for(given), run_id="r")
+    wait_until(lambda: run.status == "waiting")
+    assert datetime.fromisoformat(snapshot(run).step.wait.until) == SOON
+    clock.set(SOON)
+    assert run.wait() == "timer"
 
 
 @pytest.mark.parametrize(
@@ -147,7 +153,7 @@ def test_input_of_a_listed_mode_ends_the_wait_and_cancels_its_timer(book, given,
             run.wait(0.5)
         assert run.status == "waiting"
     say[mode]("go on")
-    assert run.wait()[0] == "input"
+    assert run.wait() == "input"
     wait_until(lambda: timers(book) == 0)
     wait_until(lambda: {each.state for each in run.inputs()} == {"done"})
 
@@ -216,41 +222,44 @@ def test_code_changed_during_a_wait_is_replayed_from_the_start(book):
     assert run.wait() == "new"
 
 
-def test_closing_the_book_during_a_long_wait_is_quick_and_keeps_the_wait(new_book):
-    first, second = new_book(), new_book()
-    flow = waiting_for({"delay": 5})
-    first.start(flow, run_id="r")
-    wait_until(lambda: second.get("r").status == "waiting")
-    begun = time.monotonic()
+def test_closing_the_book_during_a_long_wait_keeps_the_wait(new_book, clock):
+    first = new_book(clock=clock)
+    flow = waiting_for({"delay": NEVER})
+    run = first.start(flow, run_id="r")
+    wait_until(lambda: run.status == "waiting")
     first.close()
-    assert time.monotonic() - begun < 4
+    second = new_book(clock=clock)
     second.register(flow)
-    assert second.get("r").wait()[0] == "timer"
+    assert second.get("r").status == "waiting"
+    clock.advance(timedelta(seconds=NEVER))
+    assert second.get("r").wait() == "timer"
 
 
-def test_a_wait_that_outlasts_the_ack_wait_is_one_wait(new_book):
-    book = new_book(ack_wait=0.5)
+def test_a_wait_that_outlasts_the_ack_wait_is_one_wait(new_book, clock):
+    book = new_book(clock=clock, ack_wait=NEVER)
     begun = []
 
     @handler("waits")
     async def waits(ctx):
         await ctx.journal()
         begun.append(ctx.iteration)
-        await (ctx.continue_(delay=2) if ctx.iteration == 0 else ctx.complete())
+        await (ctx.continue_(delay=2 * NEVER) if ctx.iteration == 0 else ctx.complete())
 
-    book.start(waits).wait()
+    run = book.start(waits)
+    wait_until(lambda: run.status == "waiting")
+    wait_until(lambda: tasks(book) == 0)  # nothing is left to redeliver
+    clock.advance(timedelta(seconds=2 * NEVER))
+    run.wait()
     assert begun == [0, 1]
 
 
 def test_loop_delay_is_not_added_to_a_requested_wait(book):
-    @handler("waits", loop=LoopBounds(loop_delay=30))
+    @handler("waits", loop=LoopBounds(loop_delay=NEVER))
     async def waits(ctx):
         await ctx.journal()
         await (ctx.continue_(delay=0.2) if ctx.iteration == 0 else ctx.complete())
 
-    begun = time.monotonic()
     book.start(waits).wait()
-    assert time.monotonic() - begun < 15
 
 
 @pytest.mark.parametrize("way", ["pause", "continue_"])

@@ -152,6 +152,7 @@ def held_up(book, run):
 
 @pytest.mark.rule("only-workers-take-over")
 def test_a_book_that_is_no_worker_neither_takes_nor_halts_a_run_that_it_has_not_named(new_book):
+    # The last delivery that `held_up` waits for follows the ack wait.
     one, rehearsal, terminal = new_book(), new_book(ack_wait=1), new_book()
     rehearsal.start(counter("one"), run_id="rehearsal")
     one.start(counter("one"), run_id="r")

@@ -3,10 +3,11 @@
 import asyncio
 import contextlib
 import threading
+from datetime import timedelta
 
 import pytest
 from deadlines import DEADLINE, NEVER
-from handler_runs import counting, snapshot
+from handler_runs import counting, snapshot, tasks
 from processes import wait_until
 
 import agentbook
@@ -163,7 +164,8 @@ def test_a_handler_receives_the_input_and_position_of_its_run(book):
 
 @pytest.mark.parametrize("journaled", [True, False])
 @pytest.mark.parametrize("way", ["continue_", "pause"])
-def test_a_turn_that_raises_after_its_end_is_not_called_again(book, journaled, way):
+def test_a_turn_that_raises_after_its_end_is_not_called_again(new_book, clock, journaled, way):
+    book = new_book(clock=clock, ack_wait=NEVER)
     begun = []
 
     @handler("raises")
@@ -174,10 +176,14 @@ def test_a_turn_that_raises_after_its_end_is_not_called_again(book, journaled, w
         if ctx.woken:
             await ctx.complete("done")
             return
-        await getattr(ctx, way)(delay=2.5)  # longer than the ack wait
+        await getattr(ctx, way)(delay=NEVER)
         raise RuntimeError("late")
 
-    assert book.start(raises).wait() == "done"
+    run = book.start(raises)
+    wait_until(lambda: run.status == "waiting")
+    wait_until(lambda: tasks(book) == 0)  # nothing is left to redeliver
+    clock.advance(timedelta(seconds=NEVER))
+    assert run.wait() == "done"
     assert begun == [(0, None), (1 if way == "continue_" else 0, "timer")]
 
 

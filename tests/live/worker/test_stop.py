@@ -6,10 +6,20 @@ import threading
 
 import pydantic_ai
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
-from agentbook import Agent, OperationRejected, RunHalted, RunWaiting, ScriptedModel, ToolCall, sub_agent, tool
+from agentbook import (
+    Agent,
+    OperationRejected,
+    RunHalted,
+    RunWaiting,
+    ScriptedModel,
+    Settings,
+    ToolCall,
+    sub_agent,
+    tool,
+)
 from agentbook.errors import AnswerStopped
 from agentbook.testing import assert_replays
 
@@ -106,6 +116,12 @@ def kind(request):
     return request.param
 
 
+@pytest.fixture
+def short_grace_period(monkeypatch):
+    """For a payment that never finishes, so the grace period cannot end too early."""
+    monkeypatch.setattr(Settings, "grace_period", 0.05)
+
+
 def test_a_stopped_reply_keeps_its_text_and_a_later_message_is_answered(book, kind):
     desk = Desk(kind)
     run = desk.start(book, "hello", busy=0)
@@ -133,9 +149,10 @@ def test_a_fork_stops_where_its_original_was_stopped(book, kind, stopped):
     assert fork.check()
 
 
-def test_an_unsafe_call_finishes_and_a_safe_one_is_interrupted(new_book, kind):
+def test_an_unsafe_call_finishes_and_a_safe_one_is_interrupted(book, kind, monkeypatch):
+    monkeypatch.setattr(Settings, "grace_period", NEVER)
     desk = Desk(kind)
-    run = desk.start(new_book(ack_wait=10), "call pay search", busy=2)
+    run = desk.start(book, "call pay search", busy=2)
     assert run.chat.frame.stop
     run.stop()
     desk.may_finish.set()
@@ -144,6 +161,7 @@ def test_an_unsafe_call_finishes_and_a_safe_one_is_interrupted(new_book, kind):
     assert run.info.warning is None
 
 
+@pytest.mark.usefixtures("short_grace_period")
 def test_an_unsafe_call_that_does_not_finish_is_reported_and_not_repeated(book, kind):
     desk = Desk(kind)
     run = desk.start(book, "call pay")
@@ -157,6 +175,7 @@ def test_an_unsafe_call_that_does_not_finish_is_reported_and_not_repeated(book, 
     assert ([each.kind for each in run.pending()], desk.started) == (["approval"], ["pay"])
 
 
+@pytest.mark.usefixtures("short_grace_period")
 def test_a_stop_does_not_pass_a_call_that_must_be_resolved(book, kind):
     desk = Desk(kind, on_unknown="halt")
     run = desk.start(book, "call pay")
@@ -177,6 +196,7 @@ def test_an_open_approval_is_denied(book, kind):
     assert (["denied" in text for text in desk.results_read_after(run)], desk.started) == ([True], [])
 
 
+@pytest.mark.usefixtures("short_grace_period")
 def test_a_stop_reaches_a_sub_agent_and_reports_its_unknown_call(book, kind):
     desk = Desk(kind)
     helper = sub_agent("delegate", "Ask.", desk.agent)

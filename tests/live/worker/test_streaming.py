@@ -5,7 +5,7 @@ import threading
 import time
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 
 from agentbook import Agent, ModelReply, ScriptedModel, ToolCall, UsageError, handler, tool
 from agentbook.history.previews import Preview
@@ -77,8 +77,9 @@ def test_stream_chunks_are_batched(book):
     heard = Heard(book, "many")
     began = time.monotonic()
     book.start(Agent("speaker", model=model), "hi", run_id="many").wait()
+    heard.until(lambda heard: len(heard.pieces) > 1)
     seconds = time.monotonic() - began
-    assert 1 < len(heard.pieces) < 2 + 20 * seconds
+    assert len(heard.pieces) < 2 + 20 * seconds
 
 
 def test_a_too_fast_stream_keeps_only_its_end(book):
@@ -175,12 +176,11 @@ def test_stream_rejects_a_non_string(book):
     assert book.start(numbers, run_id="numbers").wait() == "refused"
 
 
-def test_streaming_without_subscribers_does_not_slow_a_turn(book):
-    agent = Agent("speaker", model=ScriptedModel([" ".join(["word"] * 5_000)], stream=0))
-    began = time.monotonic()
+def test_a_model_does_not_wait_for_its_chunks_to_be_sent(book, monkeypatch):
+    monkeypatch.setattr("agentbook.history.previews.INTERVAL_SECONDS", NEVER)
+    agent = Agent("speaker", model=ScriptedModel([" ".join(["word"] * 500)], stream=0))
     run = book.start(agent, "hi")
     assert run.wait().startswith("word word")
-    assert time.monotonic() - began < 10
 
 
 def test_a_handlers_own_model_call_streams_at_its_position(book):

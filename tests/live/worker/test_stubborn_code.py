@@ -99,7 +99,7 @@ def test_a_holder_that_was_fenced_does_not_pass_for_a_live_one(new_book):
                 await asyncio.sleep(0.05)
         return "late"
 
-    stubborn = new_book(concurrency=1)
+    stubborn = new_book(concurrency=1, heartbeat=0.05)  # a heartbeat notices the fence
     stubborn.start(Agent("clerk", model=model), "go", run_id="r")
     assert running.wait(DEADLINE)
     holding = threading.Event()
@@ -114,7 +114,7 @@ def test_a_holder_that_was_fenced_does_not_pass_for_a_live_one(new_book):
     run = second.attach("r", force=True)
     assert holding.wait(DEADLINE)
     newest = [record.claim for record in run.journal() if record.kind == "claim"][-1]
-    end, alone = time.monotonic() + 15, 0
+    end, alone = time.monotonic() + DEADLINE, 0
     while alone < 3:
         answers = second.service.call(second.connection.survey, second.connection.names.holder("r", "agent"), 0.2)
         alone = alone + 1 if [Holder.model_validate_json(each).claim for each in answers] == [newest] else 0
@@ -133,7 +133,7 @@ def test_a_worker_whose_loop_is_blocked_does_not_keep_new_runs_from_others(new_b
         return "done"
 
     clerk = Agent("clerk", model=model)
-    first = new_book()
+    first = new_book(ack_wait=1)  # a task that the blocked worker has fetched returns after the ack wait
     stuck = first.start(clerk, "block", run_id="stuck")
     assert blocking.wait(DEADLINE)
     second = new_book()

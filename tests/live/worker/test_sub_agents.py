@@ -9,7 +9,7 @@ from deadlines import DEADLINE, NEVER
 from processes import wait_until
 from reasons import raises_reason
 
-from agentbook import Agent, ModelReply, RetryPolicy, ScriptedModel, ToolCall, failpoints, sub_agent, tool
+from agentbook import Agent, ModelReply, RetryPolicy, ScriptedModel, Settings, ToolCall, failpoints, sub_agent, tool
 from agentbook.durable.claiming import JournalRequest, Limits, open_journal
 from agentbook.errors import (
     ConfigError,
@@ -201,8 +201,9 @@ def test_a_halt_deep_in_a_tree_halts_the_root_and_is_resolved_by_the_childs_key(
         run.resolve(f"{deep}.agent.0.9", value=1)
 
 
-def test_a_sub_agent_that_halts_at_the_start_of_a_new_attempt_continues_once_resolved(new_book, clock):
-    book, charged = new_book(clock=clock), asyncio.Event()
+def test_a_sub_agent_that_halts_at_the_start_of_a_new_attempt_continues_once_resolved(new_book, clock, monkeypatch):
+    monkeypatch.setattr(Settings, "grace_period", 0.05)  # the charge never gets an outcome
+    book, charged = new_book(clock=clock, ack_wait=NEVER), asyncio.Event()
 
     @tool(replay="unsafe", on_unknown="halt")
     async def charge() -> str:
@@ -212,7 +213,7 @@ def test_a_sub_agent_that_halts_at_the_start_of_a_new_attempt_continues_once_res
     @tool(replay="safe")
     async def stall() -> None:
         await charged.wait()
-        clock.advance(timedelta(seconds=61))
+        clock.advance(timedelta(seconds=60 + DEADLINE))  # a stall of this process extends the timeout
         await asyncio.sleep(NEVER)
 
     replies = iter([[ToolCall("charge"), ToolCall("stall")]])
@@ -253,7 +254,7 @@ def test_cancelling_a_root_ends_every_run_below_it(book):
 
 
 def test_an_attempt_that_does_not_call_a_sub_agent_again_ends_it(new_book, clock):
-    book, inside, tries = new_book(clock=clock, ack_wait=30), threading.Event(), []
+    book, inside, tries = new_book(clock=clock, ack_wait=NEVER), threading.Event(), []
 
     @tool(replay="safe")
     async def slow() -> str:
@@ -279,7 +280,7 @@ def test_an_attempt_that_does_not_call_a_sub_agent_again_ends_it(new_book, clock
     )
     run = book.start(agent, "go", run_id="r")
     assert inside.wait(DEADLINE)
-    clock.advance(timedelta(seconds=70))
+    clock.advance(timedelta(seconds=60 + DEADLINE))  # a stall of this process extends the timeout
     assert run.wait() == "done"
     wait_until(lambda: book.get(CHILD).status == "cancelled")
     assert book.get("r~agent~0~2").wait() == "quick"

@@ -2,11 +2,11 @@
 
 import asyncio
 import threading
-import time
 from datetime import UTC, datetime, timedelta
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
+from handler_runs import tasks
 from processes import wait_until
 
 from agentbook import Agent, RetryPolicy, ScriptedModel, SettableClock, ToolCall, handler, tool, workflow
@@ -14,10 +14,11 @@ from agentbook import open as open_book
 from agentbook.authoring import Handler
 from agentbook.book.starting import first_snapshot
 from agentbook.errors import RunCancelledError, RunHalted
-from agentbook.jetstream.streams import JOURNAL, TASKS
+from agentbook.jetstream.reading import Delivery
+from agentbook.jetstream.streams import JOURNAL
+from agentbook.runs import liveness
 from agentbook.runs.idempotent_start import start
 from agentbook.runs.timers import now_of
-from agentbook.worker.task_delivery import Execution
 
 pytestmark = pytest.mark.live
 
@@ -170,9 +171,20 @@ def test_a_run_with_a_missing_journal_halts_instead_of_restarting(new_book, agen
 
 
 @pytest.mark.parametrize("kind", ["async", "plain"])
-def test_a_tool_that_blocks_three_times_the_ack_wait_runs_once(book, kind):
-    starts = []
-    seconds = 3 * book.settings.ack_wait
+def test_a_tool_that_blocks_keeps_its_task_alive_and_runs_once(new_book, monkeypatch, kind):
+    book = new_book(heartbeat=0.05)
+    starts, heartbeats = [], []
+    in_progress = Delivery.in_progress
+
+    async def counted(delivery):
+        await in_progress(delivery)
+        heartbeats.append(1)
+
+    def block_for_three_heartbeats():
+        heartbeats.clear()
+        wait_until(lambda: len(heartbeats) >= 3)
+
+    monkeypatch.setattr(Delivery, "in_progress", counted)
 
     if kind == "async":
 
@@ -180,7 +192,7 @@ def test_a_tool_that_blocks_three_times_the_ack_wait_runs_once(book, kind):
         async def slow() -> str:
             """Block the loop it runs on."""
             starts.append(1)
-            time.sleep(seconds)  # noqa: ASYNC251 - the point of this test
+            block_for_three_heartbeats()
             return "slow"
     else:
 
@@ -188,7 +200,7 @@ def test_a_tool_that_blocks_three_times_the_ack_wait_runs_once(book, kind):
         def slow() -> str:
             """Block a thread."""
             starts.append(1)
-            time.sleep(seconds)
+            block_for_three_heartbeats()
             return "slow"
 
     run = book.start(Agent("sleeper", model=ScriptedModel([ToolCall("slow"), DONE]), tools=[slow]), "hi")
@@ -199,20 +211,21 @@ def test_a_tool_that_blocks_three_times_the_ack_wait_runs_once(book, kind):
 
 @pytest.mark.rule("a-task-belongs-to-its-holder")
 def test_a_redelivery_does_not_fence_a_live_holder(book, monkeypatch, caplog):
-    """Lost heartbeats cause a redelivery, but the holder is alive and answers the liveness probe."""
-    go = threading.Event()
-
-    async def lost(holder):
-        return None
+    """The task is redelivered, as after lost heartbeats, but the holder is alive and answers the liveness probe."""
+    started, go = threading.Event(), threading.Event()
 
     @tool(replay="unsafe")
     def slow() -> str:
+        started.set()
         assert go.wait(DEADLINE)
         return "slow"
 
-    monkeypatch.setattr(Execution, "_heartbeat", lost)
+    monkeypatch.setattr(liveness, "SILENCE", NEVER)  # a slow reply must not count as none
     caplog.set_level("INFO", "agentbook.worker.task_delivery")
     run = book.start(Agent("sleeper", model=ScriptedModel([ToolCall("slow"), DONE]), tools=[slow]), "hi")
+    assert started.wait(DEADLINE)
+    (holder,) = book.worker._executions
+    book.service.call(holder._delivery.nak)
     wait_until(lambda: "skipped delivery" in caplog.text or kinds(run).count("claim") > 1)
     go.set()
     assert run.wait() == DONE
@@ -281,7 +294,7 @@ class Stubborn:
 @pytest.mark.parametrize("way", ["handle", "worse"])
 def test_a_handler_that_swallows_exceptions_swallows_no_fence(new_book, way):
     stubborn = Stubborn()
-    first = new_book()
+    first = new_book(heartbeat=0.05)  # a heartbeat notices the fence
     begin(first, getattr(stubborn, way))
     assert stubborn.started.wait(DEADLINE)
 
@@ -366,18 +379,14 @@ def test_an_attempt_that_timed_out_in_the_queue_does_not_start(agentbook_setting
         await ctx.complete("done")
 
     with open_book(settings=agentbook_settings, clock=clock) as book:
-
-        def tasks():
-            return book.service.call(book.connection.count, TASKS, book.connection.names.subject("task", ">"))
-
         first = first_snapshot(late, "r", None, book=book.id, created=now_of(book.connection))
         book.service.call(start, book.connection, first)
         run = book.get("r")
         clock.advance(timedelta(seconds=60))
         wait_until(lambda: run.status == "waiting")  # for the second attempt
-        assert tasks() == 1  # that of the first one
+        assert tasks(book) == 1  # that of the first one
         book.register(late)
-        wait_until(lambda: tasks() == 0)
+        wait_until(lambda: tasks(book) == 0)
         clock.advance(timedelta(seconds=60))
         assert run.wait() == "done"
     assert begun == [2]
