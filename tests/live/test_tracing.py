@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from datetime import timedelta
 
 import pytest
 from deadlines import DEADLINE
@@ -170,10 +171,10 @@ def test_cancelled_turn_is_recorded_without_error_status(book, spans):
     assert turn.status.status_code is StatusCode.UNSET
 
 
-def test_untraced_run_does_not_join_the_trace_that_opened_its_book(new_book, exporter):
+def test_untraced_run_does_not_join_the_trace_that_opened_its_book(new_book, clock, exporter):
     exporter.clear()
     with trace.get_tracer("mine").start_as_current_span("opening"):
-        book = new_book()
+        book = new_book(clock=clock)
     provider, trace._TRACER_PROVIDER = trace._TRACER_PROVIDER, None
     try:
         run = book.start(waiting, run_id="r")
@@ -181,6 +182,7 @@ def test_untraced_run_does_not_join_the_trace_that_opened_its_book(new_book, exp
     finally:
         trace._TRACER_PROVIDER = provider
     exporter.clear()
+    clock.advance(timedelta(seconds=1))
     run.wait()
     wait_until(lambda: named(exporter.get_finished_spans(), "process waiting"))
     assert [span.parent for span in exporter.get_finished_spans()] == [None]
@@ -219,7 +221,8 @@ def test_failure_message_is_redacted(book, spans):
     assert "hunter22" not in "".join(span.to_json() for span in spans())
 
 
-def test_unknown_outcome_is_an_event_of_the_successors_turn(book, spans):
+def test_unknown_outcome_is_an_event_of_the_successors_turn(new_book, spans):
+    book = new_book(heartbeat=0.05)  # a heartbeat notices the fence
     began = threading.Event()
 
     @handler("cut")

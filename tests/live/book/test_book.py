@@ -5,12 +5,11 @@ import gc
 import os
 import signal
 import threading
-import time
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from processes import environment, python, suspend, wait_until
 from reasons import raises_reason
 
@@ -72,20 +71,16 @@ async def test_an_async_function_awaits_runs(book):
 
 @pytest.mark.anyio
 async def test_async_code_goes_on_while_runs_are_started(own_server):
-    settings = replace(own_server.settings, namespace="many")
+    settings = replace(own_server.settings, namespace="many", ack_wait=NEVER, append_deadline=NEVER)
     async with agentbook.open(own_server.target.url, settings=settings) as book:
         book.register(greeter())
         suspend(own_server.pid)
-        # Should a start block this loop, the server answers all the same, and the test ends.
-        answers = threading.Timer(3, os.kill, (own_server.pid, signal.SIGCONT))
-        answers.start()
+        # A start that blocks this loop hangs the test.
         starts = [asyncio.create_task(book.astart(greeter(), number, run_id=f"r{number}")) for number in range(3)]
         await asyncio.sleep(0)
         assert not any(start.done() for start in starts)
-        assert answers.is_alive()
         os.kill(own_server.pid, signal.SIGCONT)
         runs = await asyncio.gather(*starts)
-        answers.cancel()
         assert await asyncio.gather(*runs) == [HELLO] * 3
         assert await (await book.astart(greeter(), 0, run_id="r0")) == HELLO, "it attaches, as start does"
         with raises_reason(OperationRejected, "run_conflict", match="r0"):
@@ -115,7 +110,7 @@ def test_an_async_tool_starts_an_agent_that_is_new_to_the_book(book):
 
 
 def test_a_run_whose_process_died_after_taking_its_task_resumes_immediately(new_book):
-    book = new_book(ack_wait=30.0)
+    book = new_book(ack_wait=NEVER)
     code = """
 import agentbook
 from agentbook import Agent, ScriptedModel, crashlab
@@ -126,9 +121,7 @@ with crashlab.crash("before_claim"):
     with python(code, env=environment(book.settings)) as child:
         assert child.wait() == -signal.SIGKILL
     assert book.get("r").journal() == [], "it died before its claim"
-    begun = time.monotonic()
     assert book.start(greeter(), "hi", run_id="r").wait() == HELLO
-    assert time.monotonic() - begun < 15, "the ack wait is 30 s"
 
 
 @pytest.mark.anyio

@@ -5,20 +5,16 @@ import contextlib
 import subprocess
 import sys
 import threading
-import time
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from processes import environment
 
-from agentbook import Agent, ScriptedModel, ToolCall, handler, tool
+from agentbook import Agent, ScriptedModel, Settings, ToolCall, handler, tool
 from agentbook.errors import UsageError
 from agentbook.jetstream.refusals import NotConnected
 
 pytestmark = pytest.mark.live
-
-PROMPT = 5.0
-"""Seconds that closing may take, whatever runs; the machine may be busy."""
 
 
 class Blocker:
@@ -34,31 +30,32 @@ class Blocker:
         @tool(replay=replay)
         async def awaiting() -> str:
             """Await something long."""
-            await self._begin()
-            if self.blocks:
+            if self._begin():
                 await asyncio.Event().wait()
             return "done"
 
         @tool(replay=replay)
         async def blocking() -> str:
             """Block the loop it runs on."""
-            await self._begin()
-            assert not self.blocks or self.release.wait(DEADLINE)
+            if self._begin():
+                assert self.release.wait(DEADLINE)
             return "done"
 
         @tool(replay=replay)
         def threaded() -> str:
             """Block a thread."""
-            self.starts.append(threading.get_ident())
-            self.started.set()
-            assert not self.blocks or self.release.wait(DEADLINE)
+            if self._begin():
+                assert self.release.wait(DEADLINE)
             return "done"
 
         return [awaiting, blocking, threaded]
 
-    async def _begin(self):
+    def _begin(self):
+        """Announce a call, and return whether it must block."""
+        blocks = self.blocks  # the test may change this as soon as the call has started
         self.starts.append(threading.get_ident())
         self.started.set()
+        return blocks
 
 
 @pytest.fixture
@@ -68,56 +65,64 @@ def blocker():
     blocker.release.set()
 
 
+@pytest.fixture
+def patient_close(monkeypatch):
+    """Make `close` wait until its tasks are released, however slow the machine is."""
+    monkeypatch.setattr("agentbook.book.book._STOP_SECONDS", NEVER)
+    monkeypatch.setattr("agentbook.worker.worker._STOP_SECONDS", NEVER)
+
+
 def agent_of(blocker, name, replay="safe"):
     model = ScriptedModel([ToolCall(name), lambda request: str(request.messages[-1].output)])
     return Agent("blocked", model=model, tools=blocker.tools(replay))
 
 
 @pytest.mark.parametrize("name", ["awaiting", "threaded", "blocking"])
-def test_close_is_prompt_while_a_tool_runs(new_book, blocker, name):
+def test_close_does_not_wait_for_a_safe_tool(new_book, blocker, monkeypatch, name):
+    monkeypatch.setattr(Settings, "grace_period", NEVER)
     book = new_book()
     book.start(agent_of(blocker, name), "hi")
     assert blocker.started.wait(DEADLINE)
-    begun = time.monotonic()
     book.close()
-    assert time.monotonic() - begun < PROMPT
 
 
+@pytest.mark.usefixtures("patient_close")
 @pytest.mark.parametrize("name", ["awaiting", "threaded"])
 def test_close_releases_the_task_to_another_book_immediately(new_book, blocker, name):
-    first = new_book(ack_wait=30)
+    first = new_book(ack_wait=NEVER)
     agent = agent_of(blocker, name)
     first.start(agent, "hi", run_id="r")
     assert blocker.started.wait(DEADLINE)
-    second = new_book(ack_wait=30)
+    second = new_book(ack_wait=NEVER)
     second.register(agent)
     blocker.blocks = False
-    begun = time.monotonic()
     first.close()
     assert second.get("r").wait() == "done"
-    assert time.monotonic() - begun < 10
     assert len(blocker.starts) == 2
 
 
+@pytest.mark.usefixtures("patient_close")
 def test_close_also_releases_a_task_that_has_not_started(new_book):
     """A script that starts a run and ends leaves it to the workers: they need not wait for the ack wait."""
     agent = Agent("greeter", model=ScriptedModel(["hello"], delay=0.2))
     for number in range(3):
-        with new_book(ack_wait=30) as first:
+        with new_book(ack_wait=NEVER) as first:
             first.start(agent, run_id=f"r{number}")
-    second = new_book(ack_wait=30)
+    second = new_book(ack_wait=NEVER)
     second.register(agent)
     assert [second.get(f"r{number}").wait() for number in range(3)] == ["hello"] * 3
 
 
-def test_a_call_interrupted_by_close_runs_again_only_if_safe(new_book, blocker):
-    first = new_book(ack_wait=30)
+@pytest.mark.usefixtures("patient_close")
+def test_a_call_interrupted_by_close_runs_again_only_if_safe(new_book, blocker, monkeypatch):
+    monkeypatch.setattr(Settings, "grace_period", 0.05)
+    first = new_book(ack_wait=NEVER)
     agent = agent_of(blocker, "awaiting", "unsafe")
     first.start(agent, "hi", run_id="r")
     assert blocker.started.wait(DEADLINE)
     first.close()
     blocker.blocks = False
-    second = new_book(ack_wait=30)
+    second = new_book(ack_wait=NEVER)
     second.register(agent)
     second.get("r").wait()
     assert len(blocker.starts) == 1
@@ -127,17 +132,17 @@ def test_a_call_interrupted_by_close_runs_again_only_if_safe(new_book, blocker):
 
 def test_a_blocked_books_run_is_recovered_after_the_ack_wait(new_book, blocker):
     """A tool that blocks the loop cannot be cancelled, but must not keep its task alive either."""
-    first = new_book()
+    first = new_book(ack_wait=1)
     agent = agent_of(blocker, "blocking")
     first.start(agent, "hi", run_id="r")
     assert blocker.started.wait(DEADLINE)
     first.close()
     blocker.blocks = False
-    second = new_book()
+    second = new_book(ack_wait=1)
     second.register(agent)
     assert second.get("r").wait() == "done"
     blocker.release.set()
-    assert len(blocker.starts) == 2
+    assert len(blocker.starts) >= 2  # a stall may cause a further redelivery
 
 
 def test_closing_a_book_frees_a_thread_that_waits_for_a_run(new_book, blocker):
@@ -216,7 +221,7 @@ def test_a_connection_lost_by_close_is_reported_as_a_closed_book(book):
         book.service.submit(subscribes()).result(DEADLINE)
 
 
-FORKS = """
+FORKS = f"""
 import asyncio, os, signal, sys, agentbook
 
 async def holds():
@@ -226,7 +231,7 @@ async def holds():
 with agentbook.open() as book:
     asyncio.run(holds())
     if not os.fork():
-        signal.alarm(10)
+        signal.alarm({DEADLINE})
         try:
             book.runs()
         except agentbook.UsageError as refused:
@@ -258,10 +263,10 @@ async def test_a_task_that_waits_for_an_unsafe_result_ends_when_the_book_closes(
 
     async with book.run("r") as run:
         charge = asyncio.create_task(run.step("charge", lambda: (started.set(), proceed.wait(DEADLINE))))
-        rest = asyncio.create_task(run.sleep("rest", 60))
+        rest = asyncio.create_task(run.sleep("rest", NEVER))
         await asyncio.to_thread(started.wait, DEADLINE)
     proceed.set()
     book.close()  # blocks this loop, so the result is never released
-    ended, _ = await asyncio.wait([charge, rest], timeout=PROMPT)
+    ended, _ = await asyncio.wait([charge, rest], timeout=DEADLINE)
     await asyncio.gather(*ended, return_exceptions=True)
     assert ended == {charge, rest}

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 
 import pytest
 from compose_runs import Work
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from reasons import raises_reason
 
 import agentbook
@@ -186,7 +186,7 @@ async def test_a_run_of_a_live_book_is_held_elsewhere(new_book, steps):
 
 
 async def test_a_takeover_fences_the_other_books_handle_and_ends_what_it_waits_for(new_book, steps):
-    first, second = new_book(), new_book()
+    first, second = new_book(heartbeat=0.05), new_book()  # a heartbeat notices the fence
     async with first.run("r") as old:
         await old.step("a", steps.does("a"))
         sleeping = asyncio.create_task(old.sleep("nap", 3600))
@@ -352,17 +352,20 @@ async def test_a_question_waits_in_place_and_is_listed_as_pending(new_book):
     assert kinds(run.handle) == ["claim", "question", "answer"]
 
 
-async def test_a_sleep_waits_in_place_for_the_instant_that_is_recorded(new_book):
-    first, second = new_book(), new_book()
+async def test_a_sleep_waits_in_place_for_the_instant_that_is_recorded(new_book, clock):
+    first, second = new_book(clock=clock), new_book(clock=clock)
     async with first.run("r") as run:
-        napping = asyncio.create_task(run.sleep("nap", 1.5))
+        napping = asyncio.create_task(run.sleep("nap", 60))
         await eventually(lambda: "timer" in kinds(run.handle))
         napping.cancel()
     until = datetime.fromisoformat(run.handle.journal()[-1].wake_at)
     await asyncio.to_thread(first.close)
     async with second.run("r") as run:
-        await asyncio.create_task(run.sleep("nap", 3600))
-        assert datetime.now(UTC) >= until
+        napping = asyncio.create_task(run.sleep("nap", NEVER))
+        await asyncio.wait([napping], timeout=0.1)
+        assert not napping.done()
+        clock.set(until)
+        await napping
     assert kinds(run.handle).count("timer") == 1
 
 

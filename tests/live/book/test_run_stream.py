@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from dataclasses import replace
 
 import pytest
 from deadlines import DEADLINE
@@ -16,6 +17,7 @@ from agentbook import (
     RunHalted,
     RunNotFound,
     ScriptedModel,
+    Settings,
     ToolCall,
     handler,
     sub_agent,
@@ -189,7 +191,8 @@ async def test_a_stream_survives_a_server_restart(own_server):
         yield "is done."
 
     agent = Agent("holder", model=ScriptedModel([ToolCall("hold"), answer]), tools=[gate.tool()])
-    async with Book(own_server.target, own_server.settings, None) as book:
+    settings = replace(own_server.settings, ack_wait=Settings().ack_wait)  # a redelivery would add events
+    async with Book(own_server.target, settings, None) as book:
         run = book.start(agent, "hi", run_id="restarted")
         events = []
         async for event in run.stream():

@@ -3,9 +3,11 @@
 import asyncio
 import threading
 from dataclasses import dataclass
+from datetime import timedelta
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
+from handler_runs import expire
 from processes import wait_until
 
 from agentbook import Agent, Failure, ScriptedModel, ToolCall, handler, tool, workflow
@@ -166,8 +168,8 @@ def test_code_can_catch_the_failure_of_its_agent(new_book):
 
 
 @pytest.mark.parametrize("asks", [False, True])
-def test_a_timeout_cancels_an_agent_without_interrupting_an_unsafe_call(new_book, asks):
-    paid, limits, book = [], [], new_book(replay_waits=True)
+def test_a_timeout_cancels_an_agent_without_interrupting_an_unsafe_call(new_book, clock, asks):
+    paid, limits, book = [], [], new_book(clock=clock, replay_waits=True)
 
     async def outlasts():
         await asyncio.to_thread(wait_until, limits[0].expired)
@@ -176,14 +178,24 @@ def test_a_timeout_cancels_an_agent_without_interrupting_an_unsafe_call(new_book
     @workflow()
     async def order(run, given):
         try:
-            async with asyncio.timeout(1.5) as limit:
+            async with asyncio.timeout(NEVER) as limit:
                 limits.append(limit)
                 return await run.agent("pay", payer(paid, within=outlasts, approve=asks), "go")
         except TimeoutError:
-            await run.sleep("rest", 0.2)
+            await run.sleep("rest", 60)
             return "late"
 
-    assert book.start(order, run_id="r").wait() == "late"
+    run = book.start(order, run_id="r")
+    if asks:
+        wait_until(lambda: run.status == "waiting")
+        clock.advance(timedelta(seconds=NEVER))
+    else:
+        wait_until(lambda: paid)
+        expire(limits[0])
+    wait_until(lambda: any(record.kind == "timer" and record.name == "rest" for record in run.journal()))
+    wait_until(lambda: run.status == "waiting")
+    clock.advance(timedelta(seconds=60))
+    assert run.wait() == "late"
     assert (book.get(CHILD).status, paid) == ("cancelled", [] if asks else [1, "whole"])
 
 

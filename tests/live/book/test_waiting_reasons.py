@@ -6,14 +6,13 @@ import pty
 import subprocess
 import sys
 import threading
-import time
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
 from agents import held
 from agents.ledger import Ledger
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from processes import python, wait_until
 
 from agentbook import (
@@ -28,7 +27,9 @@ from agentbook import (
     tool,
     workflow,
 )
+from agentbook.book import waiting_reasons
 from agentbook.book.starting import first_snapshot
+from agentbook.runs import liveness
 
 pytestmark = pytest.mark.live
 
@@ -42,8 +43,9 @@ async def refund(cents: int) -> str:
 
 
 @pytest.fixture
-def told(caplog):
+def told(caplog, monkeypatch):
     """What was said so far."""
+    monkeypatch.setattr(waiting_reasons, "_PAUSE", 0.05)
     caplog.set_level(logging.INFO, "agentbook.book.waiting_reasons")
     return lambda: [record.getMessage() for record in caplog.records if record.name == "agentbook.book.waiting_reasons"]
 
@@ -62,20 +64,43 @@ def waiting():
         thread.join(DEADLINE)
 
 
-def test_an_approval_is_reported_once_with_its_command(book, told, waiting):
+@pytest.fixture
+def polls(monkeypatch):
+    """What each poll of a waiting script has found. A reason is reported after the second poll that finds it."""
+    found, poll = [], waiting_reasons.waiting_reasons
+
+    async def recorded(book, run):
+        reasons = await poll(book, run)
+        found.append(reasons)
+        return reasons
+
+    monkeypatch.setattr(waiting_reasons, "waiting_reasons", recorded)
+    return found
+
+
+@pytest.fixture
+def patient_probes(monkeypatch):
+    """Keep a holder that is slow to reply from being reported as unresponsive."""
+    monkeypatch.setattr(liveness, "SILENCE", NEVER)
+
+
+def test_an_approval_is_reported_once_with_its_command(book, told, waiting, polls):
     run = book.start(Agent("payer", model=ScriptedModel([ToolCall("refund", {"cents": 5}), "done"]), tools=[refund]))
+    wait_until(lambda: run.status == "waiting")
     waiting(run)
     wait_until(told)
     (line,) = told()
     assert f"run {run.id} needs your input: May refund(cents=5) run?" in line
     assert f"agentbook approve {run.id} {run.id}.agent.0.1" in line
     assert f"AGENTBOOK_NAMESPACE={book.settings.namespace} agentbook approve" in line
-    with pytest.raises(TimeoutError):
-        run.wait(2.5)
+    polls.clear()
+    waiting(run)
+    wait_until(lambda: len(polls) >= 6)
     assert told() == [line]
     run.approve(f"{run.id}.agent.0.1")
 
 
+@pytest.mark.usefixtures("patient_probes")
 def test_model_retries_are_reported_with_the_cause(book, told, waiting):
     up = threading.Event()
 
@@ -88,35 +113,52 @@ def test_model_retries_are_reported_with_the_cause(book, told, waiting):
                 raise ModelError("away gave no answer: the connection failed.", retriable=True)
             return ModelReply(text="here")
 
-    waiting(book.start(Agent("clerk", model=Away()), run_id="r"))
+    run = book.start(Agent("clerk", model=Away()), run_id="r")
+    wait_until(lambda: any(record.kind == "model.failed" for record in run.journal()))
+    waiting(run)
     wait_until(told)
     (line,) = told()
     assert line.startswith("run r is retrying its model: away gave no answer: the connection failed. Is the model")
     up.set()
 
 
-def test_a_wait_for_an_instant_says_that_no_process_is_needed(book, told, waiting):
+def test_a_wait_for_an_instant_says_that_no_process_is_needed(new_book, clock, told, waiting):
     @handler("later")
     async def later(ctx):
         if ctx.woken is None:
-            await ctx.pause(until=datetime.now(UTC) + timedelta(seconds=5))
+            await ctx.pause(until=clock.now() + timedelta(hours=1))
         await ctx.complete("woken")
 
-    waiting(book.start(later, run_id="r"))
+    run = new_book(clock=clock).start(later, run_id="r")
+    wait_until(lambda: run.status == "waiting")
+    waiting(run)
     wait_until(told)
     (line,) = told()
+    clock.advance(timedelta(hours=1))
     assert line.startswith("run r is waiting until 20")
     assert "No process is needed until then" in line
 
 
-def test_a_call_with_a_timeout_is_not_reported_as_a_wait(book, told):
+@pytest.mark.usefixtures("patient_probes")
+def test_a_call_with_a_timeout_is_not_reported_as_a_wait(book, told, waiting, polls):
+    began, go = threading.Event(), threading.Event()
+
+    def look():
+        began.set()
+        go.wait(DEADLINE)
+
     @workflow("bounded")
     async def bounded(run, _):
         async with run.timeout("decide", days=3):
-            await run.step("look", time.sleep, 4, replay="safe")
+            await run.step("look", look, replay="safe")
 
-    book.start(bounded, run_id="r").wait()
-    assert told() == []
+    run = book.start(bounded, run_id="r")
+    assert began.wait(DEADLINE)
+    waiting(run)
+    wait_until(lambda: len(polls) >= 3)
+    notices = told()
+    go.set()
+    assert notices == []
 
 
 def test_a_run_without_a_worker_reports_which_one_is_needed(book, told, waiting):
@@ -134,6 +176,7 @@ def test_a_run_of_a_dead_process_reports_when_and_how_it_recovers(new_book, told
     with crashlab.holder(held.agent, settings=book.settings, start="r", input="hi") as child:
         wait_until(lambda: Ledger(tmp_path / "ledger").count("hold") == 1)
         child.kill()
+    wait_until(lambda: book.service.call(liveness.ask_holder, book.connection, "r", "agent") is None)
     book.register(held.agent)
     waiting(book.get("r"))
     wait_until(told)
@@ -160,24 +203,35 @@ def test_the_command_printed_on_a_terminal_works(agentbook_settings, tmp_path):
     ours, theirs = pty.openpty()
     with python(script, stderr=theirs, env=ENVIRONMENT) as child, os.fdopen(ours, "rb", 0) as terminal:
         os.close(theirs)
-        line = terminal.readline().decode()
+        # On a slow machine, other notices may come first.
+        line = next(line for line in map(bytes.decode, terminal) if "needs your input" in line)
         assert line.startswith("agentbook: run r needs your input: Release 1.0? Run: ")
         command = line.partition("Run: ")[2].strip().rpartition(" ")[0]
         subprocess.run(f"{command} true", shell=True, check=True, env=ENVIRONMENT, stdout=subprocess.DEVNULL)
         assert child.communicate(timeout=DEADLINE)[0] == "True\n"
 
 
-def test_a_fast_run_prints_no_notice(book, told):
+@pytest.mark.usefixtures("patient_probes")
+def test_a_fast_run_prints_no_notice(book, told, waiting, polls):
+    began, go = threading.Event(), threading.Event()
+
     @tool(replay="safe")
-    async def slow() -> str:
+    def slow() -> str:
         """Take a while, as work does."""
-        threading.Event().wait(2.5)
+        began.set()
+        go.wait(DEADLINE)
         return "slow"
 
-    assert book.start(Agent("a", model=ScriptedModel([ToolCall("slow"), "done"]), tools=[slow])).wait() == "done"
-    assert told() == []
+    run = book.start(Agent("a", model=ScriptedModel([ToolCall("slow"), "done"]), tools=[slow]))
+    assert began.wait(DEADLINE)
+    waiting(run)
+    wait_until(lambda: len(polls) >= 3)
+    notices = told()
+    go.set()
+    assert notices == []
 
 
+@pytest.mark.usefixtures("patient_probes")
 def test_starting_a_held_run_reports_the_holder_and_how_to_take_over(book, new_book, told, waiting):
     began, go = threading.Event(), threading.Event()
 

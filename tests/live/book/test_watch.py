@@ -1,7 +1,6 @@
 """Waiters are notified of each change immediately. Polling is only a fallback."""
 
 import asyncio
-import time
 
 import pytest
 from deadlines import DEADLINE, NEVER
@@ -41,10 +40,8 @@ async def test_an_end_that_is_saved_while_the_run_is_being_read_is_noticed_befor
     monkeypatch.setattr(outcome, "_POLL_SECONDS", NEVER)
     monkeypatch.setattr(outcome, "_SOON_SECONDS", NEVER)
     await start(connection, a_run())
-    begun = time.monotonic()
     snapshot = await until(Slow(), "r", lambda run: run.ended)
     assert snapshot.status == "cancelled"
-    assert time.monotonic() - begun < 20
 
 
 async def test_an_end_is_noticed_whose_announcement_was_lost_with_the_connection(own_server, monkeypatch):

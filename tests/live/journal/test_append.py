@@ -244,15 +244,15 @@ async def test_empty_journal_under_a_holder_raises_truncated(step):
 async def test_unconfirmed_append_raises_unavailable_and_is_settled_later(own_server):
     connection = await connect(own_server.target, own_server.settings, provision=True)
     step = Step(connection)
-    writer = step.writer("a" * 32, deadline=0.5)
+    writer = step.writer("a" * 32)
     await writer.append_claim(claim("w"))
     own_server.kill()
+    writer._deadline = 0.5
     with pytest.raises(JournalUnavailable, match=r"0\.5 s"):
         await writer.append(value(1))
     own_server.start()
-    async with asyncio.timeout(DEADLINE):
-        while isinstance(await outcome(writer.append(value(2))), JournalUnavailable):
-            pass
+    writer._deadline = DEADLINE
+    await writer.append(value(2))
     assert [getattr(record, "value", None) for record in await step.audit()] == [None, 1, 2]
     await connection.close()
 

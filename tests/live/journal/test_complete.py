@@ -3,7 +3,6 @@
 import asyncio
 import json
 import threading
-import time
 from contextlib import aclosing
 
 import pytest
@@ -108,16 +107,15 @@ async def test_one_of_200_concurrent_writers_wins(connection, server, settings):
         await other.close()
 
 
+@pytest.mark.slow
 @pytest.mark.anyio
-async def test_large_journal_is_fully_read_before_the_first_live_call(connection, capsys):
+async def test_large_journal_is_fully_read_before_the_first_live_call(connection):
     step = Step(connection)
     journal = await step.open()
     for number in range(1999):
         await journal.writer.append(StepValue(name=f"x{number}", value=f"{number:05}" + "y" * 26_000))
     last = journal.writer.tail
-    begun = time.perf_counter()
     again = await step.open(delivery=2)
-    seconds = time.perf_counter() - begun
     assert again.writer.fold.upto > last
     ran = []
     await again.model(lambda: asyncio.sleep(0, ran.append(1)))
@@ -127,9 +125,6 @@ async def test_large_journal_is_fully_read_before_the_first_live_call(connection
     assert [record.value[:5] for record in records if isinstance(record, StepValue)] == [
         f"{number:05}" for number in range(1999)
     ]
-    stored = (await connection.info(JOURNAL))["state"]["bytes"]
-    with capsys.disabled():
-        print(f"\nopen of {len(records):,} records, {1999 * 26_005 / 1e6:.0f} MB: {seconds:.2f} s ({stored:,} stored)")
 
 
 def consumers(book):
@@ -140,18 +135,16 @@ def consumers(book):
     return book.service.call(count)
 
 
+@pytest.mark.slow
 @pytest.mark.exhaustive
-def test_runs_leave_no_consumers(book, capsys):
+def test_runs_leave_no_consumers(book):
     agent = Agent("clerk", model=ScriptedModel(["done"]))
     book.start(agent, "go").wait()
     before = consumers(book)
-    begun = time.perf_counter()
     for _ in range(4):
         runs = [book.start(agent, "go") for _ in range(250)]
         assert [run.wait() for run in runs] == ["done"] * 250
         assert consumers(book) == before
-    with capsys.disabled():
-        print(f"\n1,000 runs in {time.perf_counter() - begun:.1f} s, consumers {before} before and after")
 
 
 @pytest.mark.anyio

@@ -5,7 +5,8 @@ import json
 import threading
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
+from handler_runs import expire
 from processes import wait_until
 from reasons import raises_reason
 from typer.testing import CliRunner
@@ -105,13 +106,14 @@ def test_after_a_timeout_the_card_offers_the_result_or_the_fallback(book, bank, 
     limits = []
 
     def slow_card():
+        expire(limits[0])
         wait_until(limits[0].expired)
         return bank.pay("card")
 
     @workflow()
     async def checkout(run, _):
         try:
-            async with asyncio.timeout(1) as limit:
+            async with asyncio.timeout(NEVER) as limit:
                 limits.append(limit)
                 await asyncio.gather(run.step("card", slow_card))
         except TimeoutError:
