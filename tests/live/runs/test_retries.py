@@ -344,6 +344,7 @@ def clerk(paid, invoices=3, until=None, **bounds):
         paid.append(invoice)
         if until is not None:
             await asyncio.to_thread(until.wait, DEADLINE)
+            await asyncio.sleep(0.1)  # lets a holder that does not wait interrupt the payment
 
     model = ScriptedModel([*(ToolCall("pay", {"invoice": n}) for n in range(invoices)), "paid"])
     return Agent("clerk", model=model, tools=[pay], **bounds)
