@@ -57,9 +57,10 @@ def die() -> str:
 
 @server.tool()
 async def slow(mark: str) -> str:
-    """Never come to an end; a cancelled call leaves a mark."""
+    """Never come to an end; a call leaves one mark as it starts, and one when it is cancelled."""
     try:
-        await asyncio.sleep(60)
+        Path(f"{mark}.started").touch()  # noqa: ASYNC240 - nobody else is served
+        await asyncio.Event().wait()
     finally:
         Path(mark).touch()  # noqa: ASYNC240 - nobody else is served
     return "late"

@@ -1,5 +1,6 @@
 """Tools of a real MCP server, over stdio and over HTTP, as the tools of an agent."""
 
+import asyncio
 import os
 import pickle
 import signal
@@ -9,7 +10,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from mcp_types import CallToolResult, TextContent
 from processes import alive, wait_until
 
@@ -163,9 +164,24 @@ def test_listing_errors_report_their_cause(web):
         mcp_tools([sys.executable, "-c", "raise SystemExit('boom')"])
 
 
-def test_timed_out_call_is_cancelled_and_the_server_exits_with_the_book(shop, tools, tmp_path):
+def test_timed_out_call_is_cancelled_and_the_server_exits_with_the_book(shop, tools, tmp_path, monkeypatch):
     slow = pickle.loads(pickle.dumps(tools["slow"]))
-    slow.timeout, mark = 2.0, tmp_path / "mark"
+    slow.timeout, mark = NEVER, tmp_path / "mark"
+    timeout = asyncio.timeout
+
+    def expire_once_started(limit):
+        if mark.with_suffix(".started").exists():
+            limit.reschedule(0)
+        else:
+            asyncio.get_running_loop().call_later(0.01, expire_once_started, limit)
+
+    def watched(seconds):
+        limit = timeout(seconds)
+        if seconds == slow.timeout:
+            expire_once_started(limit)
+        return limit
+
+    monkeypatch.setattr(asyncio, "timeout", watched)
     who, late = called(shop, "late", [tools["who"], slow], ToolCall("who"), ToolCall("slow", {"mark": str(mark)}))
     assert "exceeded its timeout" in late.interrupted.cause
     wait_until(mark.exists)

@@ -10,7 +10,7 @@ from itertools import product
 
 import pytest
 from commands import run_agentbook
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from processes import environment, wait_until
 
 import agentbook
@@ -67,6 +67,12 @@ async def onboard(run, customer):
 async def short(run, count):
     for number in range(count):
         await run.step(f"step-{number}", screen, number)
+
+
+@pytest.fixture(autouse=True)
+def patient_checks(monkeypatch):
+    """Make a check wait for the engine to end and seal a run, however slow the machine is."""
+    monkeypatch.setattr("agentbook.proofs.seals._SETTLE_SECONDS", NEVER)
 
 
 def onboarded(book):
@@ -351,6 +357,7 @@ def test_a_seal_that_was_edited_replaced_or_removed_is_reported(tampered, monkey
         with pytest.raises(JournalError):
             run.prove()
     call(blobs.remove, "short/seal")
+    monkeypatch.setattr("agentbook.proofs.seals._SETTLE_SECONDS", 0)
     assert not is_sealed(run)
 
 

@@ -11,7 +11,7 @@ import textwrap
 from contextlib import aclosing
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from engine_driver import Holder, a_run, ends, eventually, newest_task, reached, serving, tasks_of
 from processes import suspend
 
@@ -19,6 +19,7 @@ from agentbook import failpoints
 from agentbook.errors import JournalFull, UsageError
 from agentbook.jetstream import embedded
 from agentbook.jetstream.connection import connect
+from agentbook.jetstream.reading import Delivery
 from agentbook.jetstream.streams import DEAD, HISTORY, RUNS, TASKS
 from agentbook.runs import storage
 from agentbook.runs.consumer import replay_dead_letter
@@ -258,6 +259,15 @@ async def test_malformed_event_becomes_a_dead_letter_and_others_continue(connect
     assert second.data == b"\xff\x00"
 
 
+@pytest.fixture
+def no_backoff(monkeypatch):
+    """Redeliver an event as soon as the engine refuses it."""
+    nak = Delivery.nak
+    monkeypatch.setattr(Delivery, "nak", lambda delivery, delay=None: nak(delivery))
+    monkeypatch.setattr("agentbook.runs.engine._ACK_WAIT", NEVER)
+
+
+@pytest.mark.usefixtures("no_backoff")
 async def test_dead_letters_of_two_streams_can_share_a_sequence(connection):
     await connection.publish(connection.names.history("bad"), b"no event")
     await connection.publish(connection.names.wake("bad", "agent"), b"no timer")
@@ -278,6 +288,7 @@ async def of_length(found, length):
     return found if len(found) == length else None
 
 
+@pytest.mark.usefixtures("no_backoff")
 async def test_an_event_that_fails_eight_times_goes_to_the_dead_letters_with_its_error(connection):
     await start(connection, a_run("good"))
     await connection.publish(connection.names.run("bad"), b'{"v": 99}')

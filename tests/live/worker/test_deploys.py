@@ -5,6 +5,7 @@ import json
 import subprocess
 import sys
 from collections import Counter
+from functools import partial
 from typing import Annotated
 
 import pydantic_ai
@@ -111,7 +112,8 @@ def test_a_script_reports_that_it_continues_a_run_with_changed_code(new_book, ca
 
 
 def test_a_pinned_run_waits_for_its_version_and_says_so(new_book):
-    run = waiting(new_book, desk("old", "1"), conversation=True)
+    # A worker with another version leaves the task to the ack wait, which the first worker sets for the queue.
+    run = waiting(partial(new_book, ack_wait=1), desk("old", "1"), conversation=True)
     (new := new_book()).register(second := desk("new", "2"))
     assert outlook(run.book, second) == "pinned"
     run.follow_up("And now?")

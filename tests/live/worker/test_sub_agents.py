@@ -358,13 +358,14 @@ def test_a_sub_agent_is_steered_by_its_own_run_and_each_input_is_done_once(book)
 @pytest.mark.parametrize(("failpoint", "nth"), [("after_claim", 2), ("after_commit", 1)], ids=["claimed", "later"])
 def test_a_sub_agent_under_a_claimed_root_claims_nothing_and_asks_no_model(book, failpoint, nth):
     """The successor claims the root first. Until it claims the child, only the root's tail fences the old holder."""
-    asked_under, left = [], nth
+    asked_under, fenced, left = [], [], nth
 
     def take_over(reached):
         nonlocal left
         left -= reached.name == failpoint
         if left == 0:
             failpoints.set_hook(None)
+            fenced.extend(holder._delivery for holder in list(book.worker._executions))
             successor = JournalRequest(Place("r", "agent", 0, 1), dispatch=1, delivery=2, worker="a successor", code="")
             book.service.submit(open_journal(book.connection, successor, Limits())).result(DEADLINE)
 
@@ -383,6 +384,9 @@ def test_a_sub_agent_under_a_claimed_root_claims_nothing_and_asks_no_model(book,
     failpoints.set_hook(take_over)
     try:
         run = book.start(boss(root, sub_agent("file", "Files it.", boss(model, work, name="clerk"))), "go", run_id="r")
+        wait_until(lambda: fenced and book.status()["holding"] == [])
+        for delivery in fenced:
+            book.service.call(delivery.nak)  # the successor does no work, so redeliver as the ack wait would
         assert run.wait() == "boss done"
     finally:
         failpoints.set_hook(None)
