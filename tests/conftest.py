@@ -168,7 +168,7 @@ async def connection(server, settings):
 def own_server(tmp_path):
     """A server of the test's own, which it may kill and start again: no supervisor does."""
     server = NatsServer(tmp_path / "nats").start()
-    server.settings = Settings(namespace=f"t{os.urandom(4).hex()}", ack_wait=1)
+    server.settings = Settings(namespace=f"t{os.urandom(4).hex()}")
     yield server
     server.kill()
 
