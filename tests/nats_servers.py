@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import json
+import math
 import signal
 import socket
 import subprocess
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from unittest.mock import patch
 
 from deadlines import DEADLINE
 
 from agentbook.jetstream.messages import Target
+from agentbook.jetstream.requests import Tries
 from agentbook.jetstream.server import find_server
 
 
@@ -91,6 +94,22 @@ class Cluster:
     def url(self, first: int = 0) -> str:
         """All of them, beginning with one: where a client connects."""
         return ",".join(self.servers[(first + number) % 3].target.url for number in range(3))
+
+
+@contextmanager
+def deadlines_expire(on: str = ""):
+    """Within the block, a request's deadline expires as soon as an attempt fails with `on` in its error.
+
+    Unlike a short `append_deadline`, this does not hurry a request that succeeds. Requests without a deadline continue.
+    """
+    seconds_left = Tries._left
+
+    def expiring(tries: Tries) -> float:
+        left = seconds_left(tries)
+        return 0.0 if left < math.inf and on in str(tries.error) else left
+
+    with patch.object(Tries, "_left", expiring):
+        yield
 
 
 def free_ports(count: int) -> list[int]:

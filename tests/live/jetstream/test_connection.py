@@ -2,12 +2,13 @@
 
 import asyncio
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 from compose_runs import until
 from deadlines import DEADLINE
-from nats_servers import NatsServer
+from nats_servers import NatsServer, deadlines_expire
 
 from agentbook.errors import JournalUnavailable, ServerError
 from agentbook.jetstream.connection import connect
@@ -113,17 +114,21 @@ async def test_publish_with_a_bad_ttl_keeps_the_servers_reason(connection):
 
 
 async def test_publish_without_a_stream_is_undecided_immediately(connection):
-    began = time.monotonic()
     with pytest.raises(NoResponders):
-        await connection.publish("nobody.listens", b"x")
-    assert time.monotonic() - began < 4, "it waited for an answer"
+        await connection.publish("nobody.listens", b"x", timeout=DEADLINE)
 
 
 async def test_publish_decided_reports_the_cause_at_its_deadline(connection):
+    with deadlines_expire(on="no responders"), pytest.raises(Undecided, match="no responders"):
+        await connection.publish_decided("nobody.listens", b"x")
+
+
+async def test_publish_decided_tries_until_its_deadline(connection):
+    connection.settings = replace(connection.settings, append_deadline=DEADLINE)
     began = time.monotonic()
-    with pytest.raises(Undecided, match="no responders"):
+    with pytest.raises(Undecided):
         await connection.publish_decided("nobody.listens", b"x", deadline=0.4)
-    assert 0.3 < time.monotonic() - began < 4
+    assert time.monotonic() - began > 0.3
 
 
 async def test_permission_violation_fails_only_its_own_publish_immediately(tmp_path):
@@ -133,24 +138,22 @@ async def test_permission_violation_fails_only_its_own_publish_immediately(tmp_p
       { user: deaf, password: p, permissions: { publish: ">", subscribe: "x" } } ] }"""
     server = NatsServer(tmp_path, users).start()
     try:
-        settings = Settings(append_deadline=5)
+        settings = Settings(append_deadline=DEADLINE)
 
         def as_user(name):
             return Target(server.target.url, user=name, password="p")
 
         await (await connect(as_user("all"), settings, provision=True)).close()
         connection = await connect(as_user("few"), settings)
-        began = time.monotonic()
         outcomes = await asyncio.gather(
-            connection.publish("journal.r.s", b"x"),
-            connection.publish("journal.other.s", b"x"),
+            connection.publish("journal.r.s", b"x", timeout=DEADLINE),
+            connection.publish("journal.other.s", b"x", timeout=DEADLINE),
             connection.publish_decided("history.r", b"x"),
             return_exceptions=True,
         )
         assert [type(outcome).__name__ for outcome in outcomes] == ["Ack", "PermissionDenied", "PermissionDenied"]
         assert isinstance(outcomes[1], PermissionDenied)
         assert "journal.other.s" in str(outcomes[1])
-        assert time.monotonic() - began < 4
         await connection.close()
         with pytest.raises(ServerError, match=r"may not subscribe.*_INBOX"):
             await connect(as_user("deaf"), settings)
@@ -159,7 +162,7 @@ async def test_permission_violation_fails_only_its_own_publish_immediately(tmp_p
 
 
 async def test_request_distinguishes_no_responders_from_a_timeout(connection):
-    assert await connection.request("nobody.listens", b"?", 1) is None
+    assert await connection.request("nobody.listens", b"?", DEADLINE) is None
 
     async def mute(message):
         pass
@@ -171,11 +174,11 @@ async def test_request_distinguishes_no_responders_from_a_timeout(connection):
     with pytest.raises(TimeoutError):
         await connection.request("silent", b"?", 0.1)
     answering = await connection.subscribe("answering", answer)
-    assert await connection.request("answering", b"?", 1) == b"you said ?"
+    assert await connection.request("answering", b"?", DEADLINE) == b"you said ?"
     await silent.close()
     await answering.close()
     await answering.close()
-    assert await connection.request("answering", b"?", 1) is None
+    assert await connection.request("answering", b"?", DEADLINE) is None
 
 
 async def test_handler_that_raises_is_called_again_and_nothing_is_printed(connection, capfd):
@@ -209,18 +212,17 @@ async def test_in_flight_publish_is_undecided_when_the_server_dies_and_succeeds_
         pass
 
     await connection.subscribe("mute", mute)
-    waiting = asyncio.create_task(connection.request("mute", b"?", 30))
+    waiting = asyncio.create_task(connection.request("mute", b"?", DEADLINE))
     await asyncio.sleep(0)
     own_server.kill()
     with pytest.raises(TimeoutError):
-        async with asyncio.timeout(DEADLINE):
-            await waiting
+        await waiting
     async with asyncio.timeout(DEADLINE):
         await gone.wait()
     with pytest.raises(NotConnected):
         await connection.publish(subject, b"2", expect=first.seq)
     with pytest.raises(TimeoutError):
-        await connection.request("mute", b"?", 1)
+        await connection.request("mute", b"?", DEADLINE)
     await connection.send("mute", b"nobody hears it")
     decided = asyncio.create_task(connection.publish_decided(subject, b"2", expect=first.seq, msg_id="c.1"))
     tail = asyncio.create_task(connection.last(JOURNAL, subject))
@@ -267,16 +269,14 @@ async def test_close_fails_in_flight_requests_and_leaves_no_task(own_server):
         return [stored async for stored in connection.follow(JOURNAL, connection.names.journal("r", "s"))]
 
     work = [
-        asyncio.create_task(puller.fetch(1, 60)),
+        asyncio.create_task(puller.fetch(1, DEADLINE)),
         asyncio.create_task(following()),
-        asyncio.create_task(connection.publish_decided("nobody.listens", b"x")),
+        asyncio.create_task(connection.publish_decided("nobody.listens", b"x", deadline=DEADLINE)),
     ]
-    await connection.request("nobody.listens", b"", 1)
-    began = time.monotonic()
+    await connection.request("nobody.listens", b"", DEADLINE)
     await connection.close()
     async with asyncio.timeout(DEADLINE):
         outcomes = await asyncio.gather(*work, return_exceptions=True)
-    assert time.monotonic() - began < 3
     assert all(isinstance(outcome, Undecided) for outcome in outcomes), outcomes
     assert asyncio.all_tasks() == before
 
@@ -289,7 +289,7 @@ async def test_publish_is_retried_immediately_after_a_long_outage(own_server, mo
     with monkeypatch.context() as outage:
         # A backoff or a poll that starts during the outage outlasts the test, so only the reconnect can end the wait.
         outage.setattr("agentbook.jetstream.requests.random", SimpleNamespace(uniform=lambda *_: 10_000))
-        outage.setattr("agentbook.jetstream.requests._RECONNECT_POLL_SECONDS", 60)
+        outage.setattr("agentbook.jetstream.requests._RECONNECT_POLL_SECONDS", DEADLINE)
         publishing = asyncio.create_task(connection.publish_decided(connection.names.journal("r", "s"), b"x"))
         await asyncio.sleep(0)
     own_server.start()

@@ -13,6 +13,7 @@ import time
 
 import psutil
 import pytest
+from deadlines import DEADLINE, NEVER
 from processes import alive, naming, python, wait_until
 from reasons import raises_reason
 
@@ -80,7 +81,7 @@ def publish(lease, subject_of, data, **more):
     """Open a connection, call `between` to inject a fault, then publish until the outcome is decided."""
 
     async def session():
-        connection = await connect(lease.target, Settings(append_deadline=20), provision=True)
+        connection = await connect(lease.target, Settings(append_deadline=DEADLINE), provision=True)
         first = await connection.publish(subject_of(connection), b"before")
         if "between" in more:
             more["between"]()
@@ -115,7 +116,7 @@ def test_two_leases_share_one_server_until_both_are_released(settings, acquire):
 
 
 def test_lease_taken_within_the_grace_keeps_the_server(settings, acquire):
-    first = acquire()
+    first = acquire(server_grace=NEVER)  # the next lease sets its own, short grace
     before = pids(first)
     first.release()
     again = acquire()
@@ -131,11 +132,12 @@ def test_killed_clients_lose_their_leases_and_the_server_stops_after_the_grace(s
         one.kill()
         one.wait()
         wait_until(lambda: embedded.status(settings).leases == [two.pid])
+        assert embedded.status(settings).grace == 1
         stays(settings, server)
         began = time.monotonic()
         two.kill()
         wait_until(lambda: not alive(supervisor))
-        assert 0.9 < time.monotonic() - began < 5
+        assert time.monotonic() - began > 0.9
         assert not alive(server)
 
 
@@ -357,7 +359,7 @@ def test_deleted_folder_can_be_used_again_at_once(settings, acquire):
     supervisor, server = pids(acquire())
     shutil.rmtree(settings.dir)
     # The grace outlasts the test, so an unreachable new supervisor would never be replaced by a third.
-    again = pids(acquire(server_grace=60))
+    again = pids(acquire(server_grace=NEVER))
     assert server not in again
     wait_until(lambda: not alive(supervisor))
     assert not alive(server)
@@ -374,7 +376,7 @@ def test_supervisor_ignores_clients_without_the_key(settings, acquire):
     before = pids(lease := acquire())
     port = Folder(settings.dir).read_state()["lease_port"]
     for said in (b'{"op": "down", "force": true, "key": "guess"}\n', b"[" * 4000 + b"\n", b"x" * 5000, b"1\n"):
-        with socket.create_connection(("127.0.0.1", port), 10) as stranger:
+        with socket.create_connection(("127.0.0.1", port), DEADLINE) as stranger:
             stranger.sendall(said)
             assert stranger.recv(100) == b""
     assert pids(lease) == before

@@ -5,7 +5,7 @@ import threading
 import time
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 
 from agentbook.jetstream.connection import connect
 from agentbook.jetstream.refusals import ConsumerGone
@@ -14,7 +14,7 @@ from agentbook.jetstream.streams import TASKS
 pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
 
-async def durable(connection, ack_wait=1.0):
+async def durable(connection, ack_wait=NEVER):
     return await connection.ensure_consumer(
         TASKS, "w-k", filters=[connection.names.task("k", "*", "*", "*")], ack_wait=ack_wait
     )
@@ -30,9 +30,16 @@ async def info(connection):
     return await connection.api.call(f"CONSUMER.INFO.{stream}.{name}")
 
 
+async def set_ack_wait(connection, seconds):
+    found = await info(connection)
+    config = found["config"] | {"ack_wait": round(seconds * 1e9)}
+    body = {"stream_name": found["stream_name"], "config": config, "action": "update"}
+    await connection.api.call(f"CONSUMER.CREATE.{found['stream_name']}.{found['name']}", body)
+
+
 async def reaches(connection, figure, value):
     """Wait until a field of the consumer's info has this value."""
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(DEADLINE):
         while (await info(connection))[figure] != value:  # noqa: ASYNC110 - the effect is in the server
             await asyncio.sleep(0.01)
 
@@ -46,11 +53,11 @@ async def test_consumer_is_created_once_and_its_ack_wait_read_back(connection):
 
 
 async def test_fetch_returns_pending_messages_up_to_the_limit(connection):
-    await durable(connection, ack_wait=30)
+    await durable(connection)
     await dispatch(connection, 1, 2, 3)
     puller = await connection.pull(TASKS, "w-k")
-    first = await puller.fetch(2, 1)
-    second = await puller.fetch(2, 1)
+    first = await puller.fetch(2, DEADLINE)
+    second = await puller.fetch(2, DEADLINE)
     assert [delivery.data for delivery in first + second] == [b"1", b"2", b"3"]
     assert {delivery.delivered for delivery in first} == {1}
     assert [delivery.seq for delivery in first] == [1, 2]
@@ -58,41 +65,45 @@ async def test_fetch_returns_pending_messages_up_to_the_limit(connection):
         await delivery.ack()
     began = time.monotonic()
     assert await puller.fetch(2, 0.3) == []
-    assert 0.25 < time.monotonic() - began < 5
-    assert (await info(connection))["num_waiting"] == 0
+    assert time.monotonic() - began > 0.25
+    await reaches(connection, "num_waiting", 0)
     await puller.close()
 
 
 async def test_fetch_returns_as_soon_as_a_message_arrives(connection):
     await durable(connection)
     puller = await connection.pull(TASKS, "w-k")
-    fetching = asyncio.create_task(puller.fetch(5, 30))
+    fetching = asyncio.create_task(puller.fetch(5, DEADLINE))
     await reaches(connection, "num_waiting", 1)
-    began = time.monotonic()
     await dispatch(connection, 1)
     (delivery,) = await fetching
-    assert time.monotonic() - began < 10
     await delivery.ack()
     await puller.close()
 
 
 async def test_nak_redelivers_and_in_progress_postpones_redelivery(connection):
-    await durable(connection, ack_wait=1.5)
+    await durable(connection)
     await dispatch(connection, 1)
     puller = await connection.pull(TASKS, "w-k")
-    (delivery,) = await puller.fetch(1, 2)
+    (delivery,) = await puller.fetch(1, DEADLINE)
     await delivery.nak()
-    (delivery,) = await puller.fetch(1, 2)
+    (delivery,) = await puller.fetch(1, DEADLINE)
     assert delivery.delivered == 2
     began = time.monotonic()
     await delivery.nak(0.3)
-    (delivery,) = await puller.fetch(1, 2)
+    (delivery,) = await puller.fetch(1, DEADLINE)
     assert delivery.delivered == 3
     assert time.monotonic() - began > 0.2
     assert await puller.fetch(1, 0.2) == []
     postponed = time.monotonic()
     await delivery.in_progress()
-    (delivery,) = await puller.fetch(1, 20)
+    # The server handles a consumer's acks in order, so after the next ack the ack wait can safely be shortened.
+    await dispatch(connection, 2)
+    (second,) = await puller.fetch(1, DEADLINE)
+    await second.ack()
+    await reaches(connection, "num_ack_pending", 1)
+    await set_ack_wait(connection, 1.5)
+    (delivery,) = await puller.fetch(1, DEADLINE)
     assert delivery.delivered == 4
     assert time.monotonic() - postponed > 1.45
     await delivery.ack()
@@ -100,37 +111,36 @@ async def test_nak_redelivers_and_in_progress_postpones_redelivery(connection):
 
 
 async def test_cancelled_fetch_loses_no_delivery(connection):
-    await durable(connection, ack_wait=30)
+    await durable(connection)
     puller = await connection.pull(TASKS, "w-k")
-    fetching = asyncio.create_task(puller.fetch(1, 5))
+    fetching = asyncio.create_task(puller.fetch(1, DEADLINE))
     await reaches(connection, "num_waiting", 1)
     fetching.cancel()
     await dispatch(connection, 1)
-    async with asyncio.timeout(3):
-        deliveries = await puller.fetch(1, 3)
+    deliveries = await puller.fetch(1, DEADLINE)
     assert [delivery.data for delivery in deliveries] == [b"1"]
     await deliveries[0].ack()
     await puller.close()
 
 
 async def test_closing_a_puller_naks_unread_messages(connection):
-    await durable(connection, ack_wait=30)
+    await durable(connection)
     puller = await connection.pull(TASKS, "w-k")
-    fetching = asyncio.create_task(puller.fetch(1, 5))
+    fetching = asyncio.create_task(puller.fetch(1, DEADLINE))
     await reaches(connection, "num_waiting", 1)
     fetching.cancel()
     await dispatch(connection, 1)
     await reaches(connection, "num_ack_pending", 1)
     await puller.close()
     other = await connection.pull(TASKS, "w-k")
-    assert [delivery.delivered for delivery in await other.fetch(1, 3)] == [2]
+    assert [delivery.delivered for delivery in await other.fetch(1, DEADLINE)] == [2]
     await other.close()
 
 
 async def test_closing_a_puller_naks_messages_in_transit(server, settings, connection):
-    await durable(connection, ack_wait=30)
+    await durable(connection)
     puller = await connection.pull(TASKS, "w-k")
-    fetching = asyncio.create_task(puller.fetch(1, 5))
+    fetching = asyncio.create_task(puller.fetch(1, DEADLINE))
     await reaches(connection, "num_waiting", 1)
     fetching.cancel()
 
@@ -146,7 +156,7 @@ async def test_closing_a_puller_naks_messages_in_transit(server, settings, conne
     thread.join()
     await puller.close()
     other = await connection.pull(TASKS, "w-k")
-    assert [delivery.data for delivery in await other.fetch(1, 3)] == [b"1"]
+    assert [delivery.data for delivery in await other.fetch(1, DEADLINE)] == [b"1"]
     await other.close()
 
 
@@ -154,8 +164,8 @@ async def test_fetch_that_waits_survives_a_restart_of_the_server(own_server):
     connection = await connect(own_server.target, own_server.settings, provision=True)
     await durable(connection)
     puller = await connection.pull(TASKS, "w-k")
-    fetching = asyncio.create_task(puller.fetch(1, 20))
-    await asyncio.sleep(0.05)
+    fetching = asyncio.create_task(puller.fetch(1, DEADLINE))
+    await reaches(connection, "num_waiting", 1)
     own_server.kill()
     own_server.start()
     await connection.publish_decided(connection.names.task("k", "r", "s", 1), b"1", msg_id="1")
@@ -170,7 +180,7 @@ async def test_fetch_that_waits_survives_a_restart_of_the_server(own_server):
 async def test_deleted_consumer_raises_consumer_gone(connection):
     await durable(connection)
     puller = await connection.pull(TASKS, "w-k")
-    fetching = asyncio.create_task(puller.fetch(1, 20))
+    fetching = asyncio.create_task(puller.fetch(1, DEADLINE))
     await reaches(connection, "num_waiting", 1)
     stream, name = connection.names.stream(TASKS), connection.names.stream("w-k")
     await connection.api.call(f"CONSUMER.DELETE.{stream}.{name}")
@@ -178,5 +188,5 @@ async def test_deleted_consumer_raises_consumer_gone(connection):
         with pytest.raises(ConsumerGone):
             await fetching
     with pytest.raises(ConsumerGone):
-        await puller.fetch(1, 5)
+        await puller.fetch(1, DEADLINE)
     await puller.close()

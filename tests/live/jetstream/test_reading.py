@@ -5,7 +5,7 @@ from contextlib import aclosing
 from dataclasses import replace
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from engine_driver import eventually
 
 from agentbook.errors import JournalUnavailable
@@ -17,9 +17,8 @@ pytestmark = [pytest.mark.live, pytest.mark.anyio]
 
 
 async def fill(connection, subject, count, size=1, start=0):
-    acks = await asyncio.gather(
-        *(connection.publish(subject, f"{number}".encode().ljust(size)) for number in range(start, start + count))
-    )
+    messages = [f"{number}".encode().ljust(size) for number in range(start, start + count)]
+    acks = await asyncio.gather(*(connection.publish(subject, data, timeout=DEADLINE) for data in messages))
     return [ack.seq for ack in acks]
 
 
@@ -46,7 +45,7 @@ async def test_read_of_5000_interleaved_messages_is_complete_and_ordered(connect
 
 
 async def test_unreadable_message_counts_as_missing_only_if_the_disk_is_writable(own_server):
-    settings = replace(own_server.settings, append_deadline=2)
+    settings = replace(own_server.settings, append_deadline=DEADLINE)
     connection = await connect(own_server.target, settings, provision=True)
     subject, store = connection.names.journal("r", "s"), own_server.folder / "jetstream"
     try:
@@ -55,8 +54,10 @@ async def test_unreadable_message_counts_as_missing_only_if_the_disk_is_writable
         own_server.stop()
         own_server.start()  # with an empty cache
         away = store.rename(own_server.folder / "away")
+        connection.settings = replace(settings, append_deadline=0.3)  # limits the write that must fail, but no read
         with pytest.raises(JournalUnavailable, match="Check its disk"):
             await connection.last(JOURNAL, subject)
+        connection.settings = settings
         own_server.kill()
         away.rename(store)
         own_server.start()
@@ -184,7 +185,8 @@ async def test_journal_record_cannot_be_deleted_by_itself(connection):
         await connection.api.call(f"STREAM.MSG.DELETE.{connection.names.stream(JOURNAL)}", {"seq": ack.seq})
 
 
-async def test_follow_catches_up_continues_and_deletes_its_consumer(connection):
+async def test_follow_catches_up_continues_and_deletes_its_consumer(connection, monkeypatch):
+    monkeypatch.setattr("agentbook.jetstream.reading._INACTIVE", NEVER)
     subject = connection.names.journal("r", "s")
     written = await fill(connection, subject, 700)
     await fill(connection, connection.names.journal("r", "other"), 5)
@@ -198,7 +200,10 @@ async def test_follow_catches_up_continues_and_deletes_its_consumer(connection):
             if len(seen) == 605:
                 break
     assert seen == written[100:]
-    assert await consumers(connection, JOURNAL) == 0
+    # Closing waits only briefly for the server to confirm the deletion.
+    async with asyncio.timeout(DEADLINE):
+        while await consumers(connection, JOURNAL):  # noqa: ASYNC110 - the effect is in the server
+            await asyncio.sleep(0.01)
 
 
 async def test_follow_of_a_large_journal_keeps_its_order_under_flow_control(connection):

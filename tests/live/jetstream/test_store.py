@@ -86,13 +86,16 @@ def fill(place):
 @pytest.mark.anyio
 async def test_full_disk_is_reported_and_writes_resume_once_space_is_freed(mounted):
     place = mounted("size=40m")
-    settings = Settings(dir=place / "book", durability="process", server_grace=0.2, append_deadline=20)
+    settings = Settings(dir=place / "book", durability="process", server_grace=0.2, append_deadline=DEADLINE)
     lease = embedded.acquire(settings)
     try:
         connection = await connect(lease.target, settings, provision=True)
         subject = connection.names.journal("r", "s")
         first = await connection.publish(subject, b"1", expect=0, msg_id="c.0")
         fill(place)
+        with pytest.raises(Undecided):
+            await connection.publish(subject, os.urandom(9000), expect=first.seq, msg_id="c.1", timeout=1)
+        wait_until(lambda: "is full" in lease.trouble)
         with pytest.raises(Undecided, match=f"the disk of {settings.dir} is full: free some space"):
             await connection.publish_decided(subject, os.urandom(9000), expect=first.seq, msg_id="c.1", deadline=1)
         wait_until(lambda: "is full" in embedded.status(settings).trouble)
@@ -209,6 +212,7 @@ async def test_store_in_use_by_another_server(tmp_path, used):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere psutil lists the files")
+@pytest.mark.slow
 def test_user_of_the_store_is_found_while_it_opens_and_closes_other_files(tmp_path):
     folder = Folder(tmp_path)
     folder.store.mkdir()
