@@ -10,6 +10,7 @@ import json
 import os
 import sys
 
+from deadlines import DEADLINE
 from pydantic import TypeAdapter
 
 import agentbook
@@ -27,7 +28,7 @@ def main() -> None:
         sys.stdin.readline()
         if fault != "null":
             install(Fault(**json.loads(fault)))
-        print(json.dumps({"pid": os.getpid(), "answer": book.attach(run).wait(40)}), flush=True)
+        print(json.dumps({"pid": os.getpid(), "answer": book.attach(run).wait(DEADLINE)}), flush=True)
         sys.stdin.read()
 
 

@@ -8,6 +8,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
+from deadlines import NEVER
+
 from agentbook import Agent, RetryPolicy, ScriptedModel, ToolCall, handler, system, tool, workflow
 
 PAUSE = 1.5
@@ -107,17 +109,17 @@ async def sleeper(ctx) -> None:
         await ctx.complete(ctx.woken)
 
 
-@handler("late", timeout=3.0, retry=RetryPolicy(max_attempts=3, delay=0))
+@handler("late", timeout=3.0, retry=RetryPolicy(max_attempts=100, delay=0))
 async def late(ctx) -> None:
-    """Its first attempt takes too long."""
+    """Its first attempt takes too long. After a stall a later one may too, so each attempt has its own effect."""
     await ctx.journal()
     if ctx.attempt == 1:
-        await asyncio.sleep(60)
-    note("late", ctx.run)
+        await asyncio.Event().wait()
+    note(f"late-{ctx.attempt}", ctx.run)
     await ctx.complete("late")
 
 
-@handler("hurried", timeout=1.0, retry=RetryPolicy(max_attempts=3, delay=0))
+@handler("hurried", timeout=NEVER, retry=RetryPolicy(max_attempts=3, delay=0))
 async def hurried(ctx) -> None:
     """A turn that ends when it is told to, whatever cuts it short, and one more."""
     await ctx.journal()
@@ -161,7 +163,7 @@ async def seller(run, _) -> str:
     note("hold", run.id)
     try:
         with suppress(TimeoutError):
-            async with asyncio.timeout(PAUSE):  # long enough for a pause, on a busy machine too
+            async with asyncio.timeout(PAUSE):
                 await run.ask("gift", "Is it a gift?")
         await run.ask("agreed", "Take it?", bool)
         return await run.step("sell", sell, run.id)

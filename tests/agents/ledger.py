@@ -13,6 +13,8 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
+from deadlines import DEADLINE
+
 
 @dataclass(frozen=True)
 class Entry:
@@ -51,7 +53,7 @@ class Ledger:
         """How often each call was started, by name and key."""
         return Counter((entry.name, entry.key) for entry in self.entries())
 
-    def await_log(self, pid: int, text: str, seconds: float = 10.0) -> None:
+    def await_log(self, pid: int, text: str, seconds: float = DEADLINE) -> None:
         """Wait until a process has logged a text."""
         path = self.path.with_name(f"log-{pid}")
         end = time.monotonic() + seconds

@@ -7,6 +7,8 @@ import sys
 from contextlib import contextmanager
 from pathlib import Path
 
+from deadlines import DEADLINE
+
 from agentbook.crashlab import fork_server
 
 SLOW_TO_LOAD = (
@@ -26,7 +28,7 @@ def program(*arguments, environment, output, typed=""):
         yield child
     finally:
         child.kill()
-        child.wait(30)
+        child.wait(DEADLINE)
         child.stdin.close()
 
 

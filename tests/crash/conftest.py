@@ -3,14 +3,33 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
+from dataclasses import replace
 
 import pytest
 from agents import fleet
+from deadlines import NEVER
 
 from agentbook import crashlab
 from agentbook.crashlab import Fault
+from agentbook.runs.engine import Engine
 
 pytest.register_assert_rewrite("crash.cells")
+
+
+@pytest.fixture
+def agentbook_settings(agentbook_settings):
+    """Settings with which a dead worker's task is soon redelivered.
+
+    An early redelivery is harmless while only one worker is alive, because a worker skips a task that it holds. A test
+    with two live workers sets ``ack_wait=NEVER``.
+    """
+    return replace(agentbook_settings, ack_wait=1.0)
+
+
+@pytest.fixture
+def no_periodic_repair(monkeypatch):
+    """Keep the engines of this process from repairing a run whose timer or task was lost."""
+    monkeypatch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
 
 
 @pytest.fixture

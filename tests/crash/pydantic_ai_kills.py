@@ -20,6 +20,7 @@ from itertools import cycle
 from pathlib import Path
 
 from agents.program import SLOW_TO_LOAD, program
+from deadlines import DEADLINE
 from processes import ROOT, environment, wait_until
 from providers.script import Answer, Call
 from providers.server import ModelServer
@@ -102,9 +103,9 @@ class Trial:
         run = self.book.get(self.id)
         with self.process() as child:
             if self.way != "worker":
-                assert child.wait(60) == 0
-                assert self.output.read_text().strip() == run.wait(60)
-            assert run.wait(60).startswith(f"reply-{ROUNDS}-")
+                assert child.wait(DEADLINE) == 0
+                assert self.output.read_text().strip() == run.wait(DEADLINE)
+            assert run.wait(DEADLINE).startswith(f"reply-{ROUNDS}-")
         paid, asked = self.paid(), self.server.replies()
         assert len(paid) == len(set(paid)), f"{self.id} has paid twice: {paid}"
         for requests, held in self.kills:

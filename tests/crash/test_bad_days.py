@@ -12,7 +12,7 @@ from repetitions import nightly
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
 
-short = partial(Day, seconds=8, deadline=5, runs=10, patience=60)
+short = partial(Day, seconds=8, deadline=5, runs=10)
 DAYS = [
     short("disk-full", kill_supervisor=True),
     nightly(short("disk-read-only")),

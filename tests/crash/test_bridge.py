@@ -222,7 +222,7 @@ def test_a_task_outlives_its_gateway_and_nothing_is_repeated_or_left_in_doubt(pl
         stop = Stop("after_claim", turn + 1)
         order.callback(stop.lose)
         _, proxy = order.javascript(stop)
-        assert first.wait_changed(40) == STRUCK[kind]
+        assert first.wait_changed(DEADLINE) == STRUCK[kind]
         order.proven_at(failpoint, turn)
         order.gateway()
         proxy.given_up.add(port)
@@ -241,7 +241,7 @@ def test_a_gateway_that_wakes_places_no_input_for_a_request_that_was_given_up(pl
         stop = Stop("inside_model", turn)
         order.callback(stop.lose)
         _, proxy = order.javascript(stop)
-        first.wait_stalled()
+        first.wait_stalled(DEADLINE)
         order.gateway()
         proxy.given_up.add(port)
         assert stop.entered.wait(DEADLINE)
@@ -261,7 +261,7 @@ def test_the_javascript_worker_goes_on_where_a_python_worker_stopped(place, fail
         with order.gateway():  # ended, or its engine might come to the failpoint first
             order.start()
         python = order.python(Fault(failpoint, kind, iteration=turn))
-        assert python.wait_changed(40) == STRUCK[kind]
+        assert python.wait_changed(DEADLINE) == STRUCK[kind]
         before = order.proven_at(failpoint, turn)
         order.gateway()
         gate = order.at_its_claim("javascript", turn + committed(before, turn))
@@ -271,7 +271,7 @@ def test_the_javascript_worker_goes_on_where_a_python_worker_stopped(place, fail
             if not committed(before, turn):
                 order.ledger.await_log(python.pid, "fenced: ")
             python.process.stdin.close()
-            assert python.wait() == 0
+            assert python.wait(DEADLINE) == 0
             assert order.run.journal() == taken_over
         gate.released.set()
         order.ends_as_in_python(before, failpoint, turn, woken=kind == "stall")

@@ -11,6 +11,7 @@ from dataclasses import asdict
 import pytest
 from agents import cells
 from agents.ledger import Ledger
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import ResumeHalt, system
@@ -18,11 +19,18 @@ from agentbook.crashlab import Fault, HolderProcess
 from agentbook.crashlab.fork_server import fork
 from agentbook.errors import HeldElsewhere
 from agentbook.journal.records import Claim, StepAttempt
+from agentbook.settings import Settings
 
 pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.anyio]
 
 RETURNED = {"pay": "receipt for 5", "flight": "flight 7", "note": "noted"}
 ENDED = ["saw order", RETURNED["pay"]]
+
+
+@pytest.fixture
+def book(new_book):
+    """A book with the default ack wait, because a cell's run has no task to redeliver."""
+    return new_book(ack_wait=Settings().ack_wait)
 
 
 @pytest.fixture
@@ -68,7 +76,7 @@ async def test_a_cell_killed_at_each_write_in_turn_repeats_nothing_that_is_unsaf
         nth += 1
         run = f"r{nth}"
         with victim(book, run, Fault("after_append", nth=nth)) as child:
-            code = await asyncio.to_thread(child.wait)
+            code = await asyncio.to_thread(child.wait, DEADLINE)
         if code == 0:
             break
         assert code == system.KILLED
@@ -94,7 +102,7 @@ async def test_a_cell_killed_at_each_write_in_turn_repeats_nothing_that_is_unsaf
 
 async def test_a_stalled_process_is_not_taken_over_unasked_and_wakes_to_nothing(book, ledger):
     with victim(book, "r", Fault("inside_step", "stall", tool="pay")) as child:
-        await asyncio.to_thread(child.wait_stalled)
+        await asyncio.to_thread(child.wait_stalled, DEADLINE)
         assert ledger.count("pay") == 1, "it stalled elsewhere"
         with pytest.raises(HeldElsewhere, match="unresponsive"):
             await book.run("r", wait=False).__aenter__()
@@ -102,7 +110,7 @@ async def test_a_stalled_process_is_not_taken_over_unasked_and_wakes_to_nothing(
             with pytest.raises(ResumeHalt) as caught:
                 await run.step("pay", cells.pay, 5)
         child.wake()
-        assert await asyncio.to_thread(child.wait) == 1, "the zombie's write must be refused, and end it"
+        assert await asyncio.to_thread(child.wait, DEADLINE) == 1, "the zombie's write must be refused, and end it"
         book.get("r").resolve(caught.value.subject, value=ENDED[1])
         assert await run_again(book, "r", ledger) == []
     counts = {name: ledger.count(name) for name in cells.UNSAFE}
@@ -115,7 +123,7 @@ async def test_a_stalled_process_is_not_taken_over_unasked_and_wakes_to_nothing(
 
 async def test_who_waits_for_a_held_run_goes_on_when_its_holder_dies(book, ledger, caplog):
     with victim(book, "r", Fault("inside_step", "stall", tool="look")) as child:
-        await asyncio.to_thread(child.wait_stalled)
+        await asyncio.to_thread(child.wait_stalled, DEADLINE)
         late = asyncio.create_task(cells.cell(book, "r"))
         await asyncio.to_thread(wait_until, lambda: caplog.messages or late.done())
         assert not late.done()

@@ -9,6 +9,7 @@ import pytest
 from crash.chaos.blows import blows
 from crash.chaos.storm import storm
 from crash.chaos.weather import Weather
+from deadlines import DEADLINE
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
 
@@ -19,6 +20,7 @@ def test_a_seed_is_a_schedule():
 
 
 @pytest.mark.exhaustive  # the other crash tests inject these faults one at a time
+@pytest.mark.timeout(3 * DEADLINE)  # the storm alone may take 120 seconds
 def test_a_fleet_that_is_struck_at_random_ends_every_run_as_if_nothing_had_happened(tmp_path):
     seed = random.SystemRandom().randrange(1_000_000)
     print(f"make chaos SEED={seed} begins the same storm")

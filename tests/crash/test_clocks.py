@@ -27,24 +27,25 @@ WORKER = f"""
 import asyncio, sys, threading
 import agentbook
 
+limit = {LIMIT} if sys.argv[2] else {DEADLINE}  # only a test that stops a process waits out the limit
 paying, paid = threading.Semaphore(0), threading.Event()
 
 def pay():
     paying.release()
     return paid.wait()
 
-@agentbook.workflow("pays", timeout={LIMIT})
+@agentbook.workflow("pays", timeout=limit)
 async def pays(run, _):
-    return await run.step("pay", pay, timeout=None if sys.argv[2] == "server" else {LIMIT})
+    return await run.step("pay", pay, timeout=None if sys.argv[2] == "server" else limit)
 
-@agentbook.handler("handles", timeout={LIMIT})
+@agentbook.handler("handles", timeout=limit)
 async def handles(ctx):
     await ctx.complete(await asyncio.to_thread(pay))
 
 @agentbook.workflow("asks")
 async def asks(run, _):
     await run.sleep("nap", 0.5)
-    return await run.ask("ok", "Go on?", timeout=25)
+    return await run.ask("ok", "Go on?", timeout={DEADLINE})
 
 input("loaded\\n")
 with agentbook.open(sys.argv[1]) as book:
@@ -92,7 +93,7 @@ async def naps(run, seconds):
 
 
 @pytest.mark.rule("the-servers-clock-decides")
-@pytest.mark.parametrize(("at_first", "then"), [(-HOUR, YEAR), (YEAR, -31)])
+@pytest.mark.parametrize(("at_first", "then"), [(-HOUR, YEAR), (YEAR, -HOUR)])
 @cell
 def test_runs_go_by_the_servers_clock_whatever_their_workers_says(place, at_first, then):
     with own_server(place) as server, worker_of(server, place) as worker:
@@ -107,7 +108,7 @@ def test_runs_go_by_the_servers_clock_whatever_their_workers_says(place, at_firs
             run.answer("ok", "yes")
             assert run.wait(DEADLINE) == "yes"
             for record in (*run.journal(), *book.get("pays").journal()):
-                assert abs(datetime.fromisoformat(record.at) - datetime.now(UTC)) < timedelta(seconds=30)
+                assert abs(datetime.fromisoformat(record.at) - datetime.now(UTC)) < timedelta(seconds=DEADLINE)
 
 
 @pytest.mark.rule("timeouts-exclude-waits-and-outages")

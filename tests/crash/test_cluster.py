@@ -9,7 +9,7 @@ import time
 import pytest
 from crash.races import race
 from deadlines import DEADLINE
-from nats_servers import Cluster
+from nats_servers import Cluster, deadlines_expire
 from processes import wait_until
 
 from agentbook import Agent, ScriptedModel, ToolCall, tool
@@ -48,9 +48,9 @@ def test_a_turn_goes_on_though_the_server_that_leads_its_journal_is_killed(clust
         return "receipt"
 
     agent = Agent("payer", model=ScriptedModel([ToolCall("pay"), "done"]), tools=[pay])
-    with open_book(cluster.servers[0].target.url, settings=Settings(append_deadline=60.0)) as book:
+    with open_book(cluster.servers[0].target.url, settings=Settings(append_deadline=DEADLINE)) as book:
         book.service.call(ensure, book.connection, ACCESS)
-    with open_book(cluster.url(), settings=Settings(append_deadline=60.0)) as book:
+    with open_book(cluster.url(), settings=Settings(append_deadline=DEADLINE)) as book:
         api, names = book.connection.api, book.connection.names
         bases = [*layout(names), ACCESS]
         found = [book.service.call(api.call, f"STREAM.INFO.{names.stream(base)}") for base in bases]
@@ -75,10 +75,17 @@ def test_a_book_opens_though_the_servers_have_no_leader_yet(cluster):
     """Of three, two are gone: the one that is left takes the connection, and answers nothing."""
     for server in cluster.servers[1:]:
         server.kill()
-    back = threading.Timer(2.0, lambda: [server.start() for server in cluster.servers[1:]])
+    restarting = threading.Event()
+
+    def restart():
+        restarting.set()
+        for server in cluster.servers[1:]:
+            server.start()
+
+    back = threading.Timer(2.0, restart)
     back.start()
-    with open_book(cluster.url(), settings=Settings(replicas=3, append_deadline=60.0)) as book:
-        assert not back.is_alive(), "a leader was there"
+    with open_book(cluster.url(), settings=Settings(replicas=3, append_deadline=DEADLINE)) as book:
+        assert restarting.is_set(), "a leader was there"
         assert book.runs() is not None
     back.join()
 
@@ -89,15 +96,16 @@ def test_a_new_book_waits_for_as_many_servers_as_it_has_replicas(tmp_path):
     late = cluster.servers.pop()
     try:
         url = cluster.start().servers[0].target.url
-        with pytest.raises(ServerError, match="too few servers"):
-            open_book(url, settings=Settings(replicas=3, append_deadline=2.0))
-        few = Settings(namespace="few", append_deadline=1.0)
-        open_book(url, settings=few).close()
+        with deadlines_expire(on="peers"), pytest.raises(ServerError, match="too few servers"):
+            open_book(url, settings=Settings(replicas=3, append_deadline=DEADLINE))
+        few = Settings(namespace="few", append_deadline=DEADLINE)
+        with deadlines_expire(on="peers"):
+            open_book(url, settings=few).close()
         assert replicas_check(few, url).verdict == "warn"
         assert "few_AGENT_JOURNAL" in replicas_check(few, url).advice
         coming = threading.Timer(1.0, late.start)
         coming.start()
-        with open_book(url, settings=Settings(replicas=3, append_deadline=60.0)) as book:
+        with open_book(url, settings=Settings(replicas=3, append_deadline=DEADLINE)) as book:
             assert book.runs() is not None
         coming.join()
         wait_until(lambda: replicas_check(Settings(), url).verdict == "ok")  # new consumers elect their leaders

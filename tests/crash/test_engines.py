@@ -144,7 +144,7 @@ def test_an_engine_that_stalled_at_an_effect_and_wakes_repeats_nothing(place, na
         victim = member("engine", failpoint, nth, "stall")
         member("worker")
         run = start(reader, name)
-        victim.wait_stalled()
+        victim.wait_stalled(DEADLINE)
         prove_inside(reader, run, left)
         member("engine")
         if woken == "at once":
@@ -156,5 +156,5 @@ def test_an_engine_that_stalled_at_an_effect_and_wakes_repeats_nothing(place, na
         run.wait(DEADLINE)
         # It ends only after what it had in hand.
         victim.process.stdin.close()
-        assert victim.wait() == 0
+        assert victim.wait(DEADLINE) == 0
         assert_nothing_twice(reader, run, name, ledger)

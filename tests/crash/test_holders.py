@@ -4,14 +4,14 @@ import json
 import os
 import subprocess
 import sys
-import time
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 
 import pytest
 from agents import billing, dying, held
 from agents.ledger import Ledger
+from deadlines import DEADLINE, NEVER
 from processes import wait_until
 
 from agentbook import crashlab, system
@@ -34,13 +34,21 @@ def claims(run):
 
 
 def holder_of_r(settings):
-    return crashlab.holder("agents.held:agent", settings=settings, start="r", input="hi")
+    # With one slot and no engine, a stalled holder has no open fetch that could receive its successor's messages.
+    settings = replace(settings, concurrency=1)
+    return crashlab.holder("agents.held:agent", engine=False, settings=settings, start="r", input="hi")
 
 
 @pytest.fixture
-def holding(agentbook_settings, ledger):
+def book(new_book):
+    """A book in which only the test takes a run over."""
+    return new_book(ack_wait=NEVER, heartbeat=0.3)
+
+
+@pytest.fixture
+def holding(book, ledger):
     """A child process that holds run r inside its tool."""
-    with holder_of_r(agentbook_settings) as child:
+    with holder_of_r(book.settings) as child:
         wait_until(lambda: ledger.count("hold") == 1)
         yield child
 
@@ -76,7 +84,7 @@ def test_a_live_holder_is_fenced_by_force_alone_and_says_by_whom(book, holding, 
 
 def test_a_stalled_holder_is_viewed_and_force_fences_it_and_it_wakes_to_nothing(book, holding, ledger):
     holding.stall()
-    holding.wait_stalled()
+    holding.wait_stalled(DEADLINE)
     run = book.get("r")
     assert run.resume() == "viewing"
     assert len(claims(run)) == 1
@@ -88,21 +96,20 @@ def test_a_stalled_holder_is_viewed_and_force_fences_it_and_it_wakes_to_nothing(
     holding.wake()
     ledger.await_log(holding.pid, "fenced: ")
     holding.process.stdin.close()
-    assert holding.wait() == 0
+    assert holding.wait(DEADLINE) == 0
     assert run.journal() == records
     assert ledger.entries() == starts
     assert run.status == "completed"
 
 
+@pytest.mark.usefixtures("no_periodic_repair")
 def test_a_dead_holder_is_replaced_by_attach_without_waiting_for_the_ack_wait(new_book, ledger):
-    book = new_book(ack_wait=60.0)
+    book = new_book(ack_wait=NEVER)
     fault = Fault("inside_tool", tool="notify")
     with crashlab.holder("agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
-        assert child.wait() == system.KILLED
+        assert child.wait(DEADLINE) == system.KILLED
     book.register(billing.agent)
-    begun = time.monotonic()
     assert book.attach("r").wait() == billing.ANSWER
-    assert time.monotonic() - begun < 20
     assert ledger.count("refund") == 1
 
 
@@ -132,12 +139,13 @@ def attachers(settings, count):
         yield children
 
 
+@pytest.mark.usefixtures("no_periodic_repair")
 def test_of_five_processes_that_attach_at_once_one_takes_the_run_and_the_others_watch(new_book, ledger):
     # A long ack wait: nothing but their attaching brings the run back.
-    book = new_book(ack_wait=60.0)
+    book = new_book(ack_wait=NEVER)
     fault = Fault("inside_tool", tool="refund")
     with crashlab.holder("agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
-        assert child.wait() == system.KILLED
+        assert child.wait(DEADLINE) == system.KILLED
     run = book.get("r")
     before = claims(run)
     with attachers(book.settings, 5) as children:
@@ -176,7 +184,7 @@ def _halted(book):
 @pytest.mark.rule("at-most-once")
 def test_a_process_that_dies_inside_an_unsafe_tool_after_its_effect_is_not_started_again(book, ledger):
     with crashlab.holder("agents.dying:payer", settings=book.settings, start="r", input="hi") as child:
-        assert child.wait() == dying.CODE
+        assert child.wait(DEADLINE) == dying.CODE
     book.register(dying.payer)
     assert book.attach("r").wait() == "told"
     assert ledger.count("pay") == 1

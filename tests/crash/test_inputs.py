@@ -45,7 +45,7 @@ def test_a_holder_that_dies_while_it_reads_has_its_inputs_read_once_and_in_order
     for number in range(3):
         run.steer(number, request_id=f"z{3 - number}")
     victim = member("worker", failpoint, nth)
-    assert victim.wait() == -9
+    assert victim.wait(DEADLINE) == -9
     states = [each.state for each in run.inputs()]
     assert proof([record.kind for record in run.journal()], states), (states, run.journal())
     member("worker")
@@ -60,7 +60,7 @@ def test_an_input_that_comes_after_the_recorded_answer_is_not_done_unseen(reader
     member("engine")
     victim = member("worker", "after_model", 1)
     run = start(reader, "listener")
-    assert victim.wait() == -9
+    assert victim.wait(DEADLINE) == -9
     assert [record.kind for record in run.journal()] == ["claim", "model"]
     run.steer("after the answer", request_id="late")
     member("worker")
@@ -71,6 +71,7 @@ def test_an_input_that_comes_after_the_recorded_answer_is_not_done_unseen(reader
     assert run.check()
 
 
+@pytest.mark.slow
 def test_a_thousand_inputs_of_twenty_clients_are_each_read_once_though_the_worker_is_killed_twice(reader, member):
     seed = random.SystemRandom().randrange(1_000_000)
     print(f"seed {seed}")

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from agents import billing
 from agents.ledger import Ledger
+from deadlines import NEVER
 
 from agentbook import crashlab, failpoints
 from agentbook.errors import ConfigError
@@ -21,7 +22,9 @@ pytestmark = pytest.mark.crash
 
 
 @pytest.mark.live
-def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(book, tmp_path, monkeypatch):
+def test_two_holders_of_one_run_and_the_fence_refuses_what_the_first_one_writes(new_book, tmp_path, monkeypatch):
+    # A heartbeat would find the fence before the write does. A second slot would fetch the successor's task.
+    book = new_book(ack_wait=NEVER, concurrency=1)
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
     book.register(billing.agent)
     with crashlab.two_holders(billing.agent, "refund 42", at="inside_tool:refund", run_id="r", book=book) as pair:

@@ -85,7 +85,7 @@ class Order:
 def test_a_killed_holder_is_replaced_and_nothing_finished_is_repeated(place, failpoint, turn):
     order = Order(place)
     with order.victim(failpoint, iteration=turn) as child:
-        assert child.wait() == -signal.SIGKILL
+        assert child.wait(DEADLINE) == -signal.SIGKILL
     before = order.look()
     prove_inside(before, failpoint, turn, order.ledger)
 
@@ -103,7 +103,7 @@ def test_a_killed_holder_is_replaced_and_nothing_finished_is_repeated(place, fai
 def test_a_stalled_holder_that_wakes_changes_nothing(place, failpoint, turn):
     order = Order(place)
     with order.victim(failpoint, "stall", turn) as child:
-        child.wait_stalled()
+        child.wait_stalled(DEADLINE)
         before = order.look()
         prove_inside(before, failpoint, turn, order.ledger)
         with place.book() as book, gates.at_claim(book) as gate:
@@ -127,7 +127,7 @@ def wakes_to_nothing(order, child, before, failpoint, turn):
     if not committed(before, turn):
         order.ledger.await_log(child.pid, "fenced: ")
     child.process.stdin.close()
-    assert child.wait() == 0
+    assert child.wait(DEADLINE) == 0
 
     woken = order.look()
     assert woken.by(child.pid) == before.by(child.pid)
@@ -148,7 +148,7 @@ def test_a_run_whose_starter_stopped_before_its_first_dispatch_is_finished_by_at
             assert book.start(billing.agent, order.id, run_id=order.id).wait(DEADLINE) == billing.ANSWER
     else:
         with order.victim("after_save", kind) as child:
-            _ = child.wait() if kind == "crash" else child.wait_stalled()
+            _ = child.wait(DEADLINE) if kind == "crash" else child.wait_stalled(DEADLINE)
             before = order.look()
             assert (before.records, before.tasks, before.snapshot.status) == ([], [], "running")
             assert order.ledger.entries() == []
@@ -159,6 +159,6 @@ def test_a_run_whose_starter_stopped_before_its_first_dispatch_is_finished_by_at
                 written = order.look().records
                 child.wake()
                 child.process.stdin.close()
-                assert child.wait() == 0
+                assert child.wait(DEADLINE) == 0
                 assert order.look().records == written
     assert_counts(order.ledger, "before_claim", 0, woken=True)

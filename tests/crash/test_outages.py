@@ -9,8 +9,9 @@ from collections import Counter
 from dataclasses import replace
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from live.journal_steps import Proxy, Step, outcome, through_proxy
+from nats_servers import deadlines_expire
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool, workflow
@@ -74,26 +75,24 @@ class Line(Proxy):
 
 @pytest.fixture
 async def books(own_server):
-    """Opens books whose deadline is short, on a server that the test may kill."""
+    """Opens books that soon redeliver a task, on a server that the test may kill."""
     async with contextlib.AsyncExitStack() as stack:
 
         async def opened(url=own_server.target.url):
-            settings = replace(own_server.settings, append_deadline=1.5)
+            settings = replace(own_server.settings, ack_wait=1)
             return await stack.enter_async_context(await asyncio.to_thread(agentbook.open, url, settings=settings))
 
         yield opened
 
 
 async def until(reached):
-    for _ in range(1500):
-        if reached():
-            return
-        await asyncio.sleep(0.01)
-    raise AssertionError("it did not come about")
+    async with asyncio.timeout(DEADLINE):
+        while not reached():  # noqa: ASYNC110 - other threads set no event
+            await asyncio.sleep(0.01)
 
 
 async def ends(*work):
-    async with asyncio.timeout(30):
+    async with asyncio.timeout(DEADLINE):
         return await asyncio.gather(*work, return_exceptions=True)
 
 
@@ -116,10 +115,11 @@ async def test_results_outlast_an_outage_and_so_do_those_who_wait_for_them(own_s
 
     waiting = asyncio.create_task(ends(*runs, cell(book), streamed()))
     await until(lambda: len(bank.paid) == 5)
-    own_server.kill()
-    bank.open.set()
-    await until(lambda: "Waiting for the server" in caplog.text)
-    assert len(book.unrecorded) == 5
+    with deadlines_expire():
+        own_server.kill()
+        bank.open.set()
+        await until(lambda: "Waiting for the server" in caplog.text)
+        await until(lambda: len(book.unrecorded) == 5)
     own_server.start()
     assert await waiting == [1, LARGE, "paid", "r", "r", "paid"]
     assert set(bank.paid.values()) == {1}
@@ -136,10 +136,11 @@ async def test_results_wait_for_room(books, caplog):
     streams = [ask(book, f"STREAM.INFO.{book.connection.names.stream(base)}") for base in (JOURNAL, PAYLOADS)]
     for each in streams:
         ask(book, f"STREAM.UPDATE.{each['config']['name']}", each["config"] | {"max_bytes": each["state"]["bytes"] + 9})
-    bank.open.set()
-    await until(lambda: cancelled.id in book.unrecorded)
-    cancelled.cancel()
-    await until(lambda: "raise the stream's limit" in caplog.text)
+    with deadlines_expire():
+        bank.open.set()
+        await until(lambda: cancelled.id in book.unrecorded)
+        cancelled.cancel()
+        await until(lambda: "raise the stream's limit" in caplog.text)
     for each in streams:
         ask(book, f"STREAM.UPDATE.{each['config']['name']}", each["config"])
     assert await ends(*runs) == [1, LARGE]
@@ -148,7 +149,8 @@ async def test_results_wait_for_room(books, caplog):
 
 
 @pytest.mark.rule("outages-are-waited-out")
-async def test_who_is_back_first_leaves_the_others_their_runs(own_server, books):
+async def test_who_is_back_first_leaves_the_others_their_runs(own_server, books, monkeypatch):
+    monkeypatch.setattr("agentbook.jetstream.outages._SHORTEST_GRACE", NEVER)
     async with Line(own_server.target) as line:
         late, first = await books(line.url), await books()
         await asyncio.to_thread(late.start, order, 1, run_id="r")
@@ -194,13 +196,14 @@ async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, m
         book.start(*what, run_id=name)
     paying = asyncio.create_task(outcome(cell(book)))
     await until(lambda: len(bank.paid) == 3)
-    own_server.kill()
-    bank.open.set()
-    await until(lambda: book.unrecorded == ["a", "b", "cell"])
-    book.close()
-    # The outage outlasts every time limit of the stop, which would otherwise also stop the engine.
-    await asyncio.sleep(book.worker.grace + 1.5)
-    assert not book._engine_task.done()
+    with deadlines_expire():
+        own_server.kill()
+        bank.open.set()
+        await until(lambda: book.unrecorded == ["a", "b", "cell"])
+        book.close()
+        # The outage outlasts every time limit of the stop, which would otherwise also stop the engine.
+        await asyncio.sleep(book.worker.grace + 1.5)
+        assert not book._engine_task.done()
     own_server.start()
     await until(book.service.loop.is_closed)
     book = await books()
@@ -211,7 +214,8 @@ async def test_a_closed_book_stores_its_results_when_it_can(own_server, books, m
 
 @pytest.mark.rule("outages-are-waited-out")
 async def test_deliveries_that_an_outage_has_used_up_make_no_dead_letter(own_server):
-    with agentbook.open(own_server.target.url, settings=own_server.settings, engine=False) as book:
+    settings = replace(own_server.settings, ack_wait=1)  # the kill may lose a delivery
+    with agentbook.open(own_server.target.url, settings=settings, engine=False) as book:
         bank.open.set()
         run, connection = book.start(order, 1), book.connection
 
@@ -219,7 +223,7 @@ async def test_deliveries_that_an_outage_has_used_up_make_no_dead_letter(own_ser
             await connection.ensure_consumer(HISTORY, DURABLE, filters=[connection.names.history(">")], ack_wait=1)
             puller = await connection.pull(HISTORY, DURABLE)
             for _ in range(MAX_DELIVERED):
-                await (await puller.fetch(1, 10))[0].nak()
+                await (await puller.fetch(1, DEADLINE))[0].nak()
 
         own_server.kill()
         own_server.start()

@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 from agents import clerks
+from deadlines import DEADLINE
 from processes import wait_until
 
 from agentbook import crashlab
@@ -55,7 +56,7 @@ def test_a_death_after_a_question_was_stored_asks_it_once(work, fleet_ledger, nt
     if nth == 2:
         paused(run, [ASKED])
         run.approve("r.agent.0.1")
-    assert victim.wait() == -9
+    assert victim.wait(DEADLINE) == -9
     assert len(of(run, Question)) == nth
     begin()
     if nth == 1:
@@ -80,7 +81,7 @@ def test_a_death_after_an_answer_was_stored_does_not_lose_it(work, fleet_ledger,
     if nth == 2:
         paused(run, [COLOUR])
         run.answer(COLOUR, "blue", by="bob")
-    assert victim.wait() == -9
+    assert victim.wait(DEADLINE) == -9
     assert len(of(run, Answer)) == nth
     begin()
     if nth == 1:
@@ -98,7 +99,7 @@ def test_a_death_between_the_intent_of_what_was_denied_and_its_result_runs_nothi
     run = start(book, clerks.sender)
     paused(run, [ASKED])
     run.deny("r.agent.0.1", by="ada", reason="not him")
-    assert victim.wait() == -9
+    assert victim.wait(DEADLINE) == -9
     assert not [record for record in of(run, ToolResult) if record.position == 1]
     begin()
     paused(run, [COLOUR])
@@ -115,10 +116,10 @@ def test_a_death_in_a_reconciler_asks_it_again_and_charges_nothing_twice(work, f
     book, begin = work
     victim = begin("inside_tool", 1, "charge")
     run = start(book, clerks.charger)
-    assert victim.wait() == -9
+    assert victim.wait(DEADLINE) == -9
     monkeypatch.setenv("DIES_LOOKING", "1")
     looking = begin()
-    assert looking.wait() == -9
+    assert looking.wait(DEADLINE) == -9
     monkeypatch.delenv("DIES_LOOKING")
     begin()
     assert run.wait() == "done"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import time
 from contextlib import suppress
 from dataclasses import replace
 
@@ -24,7 +23,6 @@ from agentbook.testing import audit
 pytestmark = [pytest.mark.crash, pytest.mark.live]
 
 RUNS, KILLS = (150, 20) if EXHAUSTIVE else (40, 8)
-SECONDS = 100
 PLACES = {
     "after_append": 99, "after_step_attempt": 30, "inside_step": 30, "after_step_value": 30, "after_timer": 9,
     "after_pause": 30, "after_timer_fired": 9, "after_claim": 30,
@@ -47,6 +45,7 @@ def expected(program):
     return [said[0], None, True, said[1]], effects
 
 
+@pytest.mark.slow
 def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_happened(settings, tmp_path, monkeypatch):
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
     seed = random.SystemRandom().randrange(1_000_000)
@@ -59,10 +58,10 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
         for run, program in programs.items():
             book.service.call(book._start, first_snapshot(made_up, run, program, book=book.id))
 
-        end, struck = time.monotonic() + SECONDS, 0
+        struck = 0
 
         def goes_on():
-            return time.monotonic() < end and any(book.runs(each, limit=1) for each in ("running", "waiting", "halted"))
+            return any(book.runs(each, limit=1) for each in ("running", "waiting", "halted"))
 
         while goes_on():
             struck += 1
@@ -79,7 +78,7 @@ def test_programs_whose_processes_are_killed_everywhere_end_as_if_nothing_had_ha
                         elif each.subject != "gift" and "None" not in (each.prompt or ""):
                             with suppress(AgentbookError):  # it has this answer already, or has given up
                                 book.get(each.run).answer(each.subject, True)
-        print(f"{struck} processes, {end - time.monotonic():.0f} s left")
+        print(f"{struck} processes")
         done = Ledger(tmp_path / "ledger").starts()
         for number, (run, program) in enumerate(programs.items()):
             said = book.get(run).wait()

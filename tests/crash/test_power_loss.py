@@ -14,6 +14,7 @@ import subprocess
 from contextlib import ExitStack
 
 import pytest
+from deadlines import DEADLINE
 
 import agentbook
 from agentbook import Agent, ScriptedModel, ToolCall, tool
@@ -55,7 +56,7 @@ def disk(tmp_path):
 
 
 def settings(folder, durability):
-    return Settings(dir=folder / "store", durability=durability, server_grace=2.0, append_deadline=5.0, ack_wait=1.0)
+    return Settings(dir=folder / "store", durability=durability, server_grace=2.0, ack_wait=1.0)
 
 
 async def write_until_it_stands_still(connection, acknowledged):
@@ -65,7 +66,7 @@ async def write_until_it_stands_still(connection, acknowledged):
         subject, tail = connection.names.journal(f"r{number}", "main"), 0
         while True:
             try:
-                ack = await connection.publish(subject, b"x" * 300, expect=tail, timeout=1.0)
+                ack = await connection.publish(subject, b"x" * 300, expect=tail, timeout=DEADLINE)
             except PublishError:
                 return
             tail = ack.seq

@@ -3,7 +3,7 @@
 import signal
 import time
 from dataclasses import replace
-from datetime import datetime
+from datetime import datetime, timedelta
 
 import pytest
 from agents import provided
@@ -11,23 +11,17 @@ from agents.ledger import Ledger
 from agents.program import SLOW_TO_LOAD
 from crash import pydantic_ai_kills
 from deadlines import DEADLINE
-from processes import wait_until
 from providers.script import Answer, Call, Held, Refusal
 
 from agentbook import crashlab
 from agentbook.crashlab import Fault, fork_server
 from agentbook.failpoints import MODEL_FAILPOINTS, TURN_FAILPOINTS
+from agentbook.worker import agent_loop
 
 pytestmark = [pytest.mark.crash, pytest.mark.live]
 
 BOTH = Answer("I see to it.", (Call("search", {"q": "ada"}), Call("refund", {"order": 42})))
 FAILPOINTS = [*TURN_FAILPOINTS, *MODEL_FAILPOINTS]
-
-
-@pytest.fixture
-def agentbook_settings(agentbook_settings):
-    """Twice the usual ack wait: heartbeats that come a second late are no stall, and would cost a request."""
-    return replace(agentbook_settings, ack_wait=2.0)
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -72,7 +66,7 @@ def test_at_each_kill_point_only_a_request_without_its_answer_is_sent_again(sett
         )
         for failpoint in FAILPOINTS
     }  # fmt: skip
-    assert {each: child.wait() for each, child in victims.items()} == dict.fromkeys(FAILPOINTS, -signal.SIGKILL)
+    assert {each: child.wait(DEADLINE) for each, child in victims.items()} == dict.fromkeys(FAILPOINTS, -signal.SIGKILL)
     for child in victims.values():
         child.end()
     asked = {failpoint: server.replies_of(failpoint) for failpoint in FAILPOINTS}
@@ -97,7 +91,7 @@ def test_a_kill_in_the_middle_of_an_answer_sends_the_request_again(settings, new
     with victim(settings, "mid") as child:
         assert held.reached.wait(DEADLINE)
         child.kill()
-        assert child.wait() == -signal.SIGKILL
+        assert child.wait(DEADLINE) == -signal.SIGKILL
     held.released.set()
     book = new_book()
     assert kinds(book, "mid") == ["claim"]
@@ -108,33 +102,39 @@ def test_a_kill_in_the_middle_of_an_answer_sends_the_request_again(settings, new
 
 
 def test_a_kill_in_the_pause_between_two_requests_leaves_the_rest_of_the_pause_to_the_successor(
-    settings, new_book, server
+    settings, new_book, server, clock, monkeypatch
 ):
-    pause = 4.0
+    pause, rest = 4.0, 0.25
     server.say(Refusal(429, retry_after=pause), Answer("Done."))
-    provided.agent.model.check()  # it loads its client, which may take seconds
-    book = new_book()
-    with victim(settings, "paused") as child:
-        wait_until(lambda: server.asked and kinds(book, "paused")[-1:] == ["model.failed"])
-        # Half of it is over then, so that a whole one would be seen to be longer.
-        wait_until(lambda: time.monotonic() > server.asked[0].at + pause / 2)
-        child.kill()
-        assert child.wait() == -signal.SIGKILL
+    with victim(settings, "paused", Fault("after_append", tool="model.failed")) as child:
+        assert child.wait(DEADLINE) == -signal.SIGKILL
     assert server.replies() == [0]
+
+    backoffs, remaining_backoff = [], agent_loop._remaining_backoff
+
+    def noted(*arguments):
+        seconds = remaining_backoff(*arguments)
+        backoffs.append((time.monotonic(), seconds))
+        return seconds
+
+    monkeypatch.setattr(agent_loop, "_remaining_backoff", noted)
+    book = new_book(clock=clock)
+    run = book.get("paused")
+    retry_at = datetime.fromisoformat(run.journal()[-1].again)
+    assert retry_at >= datetime.fromisoformat(run.journal()[0].at) + timedelta(seconds=pause)
+    clock.set(retry_at - timedelta(seconds=rest))
     book.register(provided.agent)
-    run = book.attach("paused")
     assert run.wait() == "Done."
-    first, second = server.asked
-    assert second.at - first.at >= pause
+    [(began, seconds)] = backoffs
+    _, second = server.asked
+    assert seconds == rest
+    assert second.at - began >= rest
     assert kinds(book, "paused") == ["claim", "model.failed", "claim", "model", "commit"]
-    taken_over, answered = (datetime.fromisoformat(record.at) for record in run.journal()[2:4])
-    waited = (answered - taken_over).total_seconds() - run.journal()[3].ms / 1000
-    assert waited < pause
 
 
 def test_a_kill_between_two_parallel_tools_repeats_neither_them_nor_the_request(settings, new_book, server, ledger):
     with victim(settings, "between", Fault("after_result", tool="search"), WAITS="1") as child:
-        assert child.wait() == -signal.SIGKILL
+        assert child.wait(DEADLINE) == -signal.SIGKILL
     assert [ledger.count(name) for name in ("search", "refund")] == [1, 1]
     book = new_book()
     assert kinds(book, "between").count("tool.result") == 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from agents import sagas
+from deadlines import DEADLINE
 
 from agentbook import SagaAborted, crashlab
 from agentbook.book.starting import first_snapshot
@@ -47,7 +48,7 @@ def test_killed_in_a_rollback_each_effect_is_there_once_and_each_undo_until_it_i
 ):
     run = start(reader, name)
     with child(reader, name, Fault(failpoint, nth=nth)) as victim:
-        assert victim.wait() == -9
+        assert victim.wait(DEADLINE) == -9
     failed, undone, ledger = AT[failpoint, nth]
     assert (told(run, SagaFailed), told(run, SagaCompensated)) == (failed, undone), "it died elsewhere"
     effects = ["do a", "do b", "do c"]
@@ -68,7 +69,7 @@ def test_killed_after_an_effect_nothing_is_undone_before_a_person_has_said_that_
 ):
     run = start(reader, name)
     with child(reader, name, Fault(failpoint, nth=2)) as victim:
-        assert victim.wait() == -9
+        assert victim.wait(DEADLINE) == -9
     run.cancel()
     with child(reader, name):
         with pytest.raises(RunHalted) as halted:

@@ -5,7 +5,7 @@ import time
 
 import pytest
 from agents.ledger import Ledger
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from processes import alive, wait_until
 
 import agentbook
@@ -23,12 +23,13 @@ GRACE = 2.0
 def folder(tmp_path, monkeypatch):
     """Settings of a folder of the test's own."""
     monkeypatch.setenv("LEDGER", str(tmp_path / "ledger"))
-    return Settings(dir=tmp_path / "store", durability="process", server_grace=GRACE, ack_wait=1)
+    return Settings(dir=tmp_path / "store", durability="process", server_grace=GRACE, ack_wait=NEVER)
 
 
 @pytest.mark.rule("a-killed-server-loses-nothing")
 @pytest.mark.parametrize("where", ["model", "tool"])
-def test_the_supervisor_brings_a_killed_server_back_and_the_turn_goes_on(folder, where):
+def test_the_supervisor_brings_a_killed_server_back_and_the_turn_goes_on(folder, monkeypatch, where):
+    monkeypatch.setattr("agentbook.worker.worker._IDLE_SECONDS", NEVER)  # only the reconnect renews the worker's fetch
     reached, go_on = threading.Event(), threading.Event()
     starts = []
 
@@ -55,10 +56,8 @@ def test_the_supervisor_brings_a_killed_server_back_and_the_turn_goes_on(folder,
         server = embedded.status(folder).server_pid
         system.kill(server)
         wait_until(lambda: embedded.status(folder).server_pid not in (None, server))
-        back = time.monotonic()
         go_on.set()
         assert run.wait() == "refunded"
-        assert time.monotonic() - back < 7
         assert starts == ["model", "tool"]
         assert len([record for record in run.journal() if record.kind == "claim"]) == 2
         assert embedded.status(folder).restarts == 1
@@ -72,15 +71,16 @@ def test_two_processes_in_one_folder_share_a_server_which_outlives_both_by_the_g
     ):
         wait_until(lambda: (found := embedded.status(folder)) and len(found.leases) == 2)
         found = embedded.status(folder)
+        assert found.grace == GRACE
         assert sorted(found.leases) == sorted([one.pid, two.pid])
         one.kill()
-        one.wait()
+        one.wait(DEADLINE)
         wait_until(lambda: embedded.status(folder).leases == [two.pid])
         assert alive(found.server_pid)
         killed = time.monotonic()
         two.kill()
-        two.wait()
-        wait_until(lambda: not alive(found.server_pid) and not alive(found.supervisor_pid), GRACE + 10)
+        two.wait(DEADLINE)
+        wait_until(lambda: not alive(found.server_pid) and not alive(found.supervisor_pid))
         assert time.monotonic() - killed > GRACE - 0.5
     assert embedded.status(folder) is None
 

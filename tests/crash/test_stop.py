@@ -1,6 +1,7 @@
 """A stop survives the death of the holder that it interrupts, and of the one that carries it out."""
 
 import pytest
+from deadlines import DEADLINE
 
 from agentbook import Agent, ScriptedModel, ToolCall, crashlab, tool
 
@@ -20,7 +21,7 @@ def test_a_stop_survives_kills_and_reports_the_interrupted_payment(book, tmp_pat
     agent = Agent("payer", model=ScriptedModel([ToolCall("pay", {}), "Please check the payment."]), tools=[pay])
     for fault in ("inside_tool", second_kill):
         with crashlab.holder(agent, fault=fault, start="r", input="Pay.", conversation=True) as victim:
-            assert victim.wait() == -9
+            assert victim.wait(DEADLINE) == -9
         if fault == "inside_tool":
             assert book.get("r").stop()
     run = book.start(agent, "Pay.", run_id="r", conversation=True)

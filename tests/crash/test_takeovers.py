@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import json
 import signal
+import threading
 from contextlib import ExitStack
+from datetime import UTC, datetime, timedelta
 
 import pytest
 from agents import billing, fleet, held
 from agents.ledger import Ledger
 from crash.test_engines import at_rest, standing
 from crash.test_holders import attacher
-from crash.test_waits import claims, events
+from crash.test_waits import claims, events, start
+from deadlines import DEADLINE, NEVER
 from processes import wait_until
 
 from agentbook import crashlab
@@ -19,7 +22,7 @@ from agentbook.crashlab import Fault
 from agentbook.jetstream.streams import HISTORY, JOURNAL, TASKS
 from agentbook.journal.records import Commit
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
+pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.usefixtures("no_periodic_repair")]
 
 
 @pytest.fixture
@@ -31,14 +34,14 @@ def ledger(tmp_path, monkeypatch):
 def test_takeovers_that_a_person_forces_do_not_count_as_restarts(new_book, ledger):
     """Four holders stand still right after their claim: nothing is recorded between, and none of them has died."""
     # One slot: a process that stands still asks for no more tasks.
-    book = new_book(ack_wait=60.0, restart_limit=2, concurrency=1)
+    book = new_book(ack_wait=NEVER, restart_limit=2, concurrency=1)
     with ExitStack() as children:
 
         def stalled(**more):
             fault = Fault("after_claim", "stall", iteration=0)
-            child = crashlab.holder("agents.held:agent", settings=book.settings, fault=fault, **more)
+            child = crashlab.holder("agents.held:agent", engine=False, settings=book.settings, fault=fault, **more)
             children.enter_context(child)
-            child.wait_stalled()
+            child.wait_stalled(DEADLINE)
             return child
 
         stalled(start="r", input="hi")
@@ -55,10 +58,10 @@ def test_takeovers_that_a_person_forces_do_not_count_as_restarts(new_book, ledge
 
 def test_a_restart_after_a_death_counts_though_it_is_asked_for_with_force(new_book, ledger):
     """Force is not needed where the holder is dead, so it forces nothing."""
-    book = new_book(ack_wait=60.0, restart_limit=5)
+    book = new_book(ack_wait=NEVER, restart_limit=5)
     fault = Fault("after_claim", iteration=0)
     with crashlab.holder("agents.held:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
-        assert child.wait() == -signal.SIGKILL
+        assert child.wait(DEADLINE) == -signal.SIGKILL
     ledger.path.with_name(held.GATE).touch()
     book.register(held.agent)
     run = book.attach("r", force=True)
@@ -68,10 +71,10 @@ def test_a_restart_after_a_death_counts_though_it_is_asked_for_with_force(new_bo
 
 def test_a_turn_whose_holder_died_before_it_told_of_its_commit_goes_on_at_once(new_book, ledger):
     """Nothing but the commit's event is missing: whoever resumes the run tells it, and no ack wait is waited out."""
-    book = new_book(ack_wait=60.0)
+    book = new_book(ack_wait=NEVER)
     fault = Fault("after_commit", iteration=1)
     with crashlab.holder("agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
-        assert child.wait() == -signal.SIGKILL
+        assert child.wait(DEADLINE) == -signal.SIGKILL
     run = book.get("r")
     assert isinstance(run.journal()[-1], Commit)
     book.register(billing.agent)
@@ -82,11 +85,11 @@ def test_a_turn_whose_holder_died_before_it_told_of_its_commit_goes_on_at_once(n
 @pytest.fixture
 def dead(new_book, ledger):
     """A book without an engine, and in it run r, whose holder has died inside the unsafe call."""
-    book = new_book(ack_wait=60.0)
+    book = new_book(ack_wait=NEVER)
     book.service.call(book.engine.stop)
     fault = Fault("inside_tool", tool="refund")
     with crashlab.holder("agents.billing:agent", settings=book.settings, fault=fault, start="r", input="hi") as child:
-        assert child.wait() == -signal.SIGKILL
+        assert child.wait(DEADLINE) == -signal.SIGKILL
     return book
 
 
@@ -103,9 +106,9 @@ def test_whoever_dies_or_stalls_between_taking_a_run_over_and_dispatching_it_is_
         child.stdin.flush()
         wait_until(lambda: run._snapshot().step.dispatch == number + 1)
         if kind == "crash":
-            assert child.wait() == -signal.SIGKILL
+            assert child.wait(DEADLINE) == -signal.SIGKILL
         assert not standing(dead, run).sent, "it was dispatched"
-        book = new_book(ack_wait=60.0)
+        book = new_book(ack_wait=NEVER)
         book.register(billing.agent)
         assert book.attach("r").wait() == billing.UNSURE
         if kind == "stall":
@@ -123,14 +126,17 @@ def test_a_starter_that_dies_before_its_first_dispatch_is_finished_by_attach(new
     """Also one of a step that is to end in time: its clock runs from when it was saved."""
     book = new_book()
     fault = Fault(failpoint)
-    with crashlab.holder("agents.fleet:late", settings=book.settings, fault=fault, start="r", input="go") as child:
-        assert child.wait() == -signal.SIGKILL
+    with crashlab.holder("agents.fleet:hurried", settings=book.settings, fault=fault, start="r", input="go") as child:
+        assert child.wait(DEADLINE) == -signal.SIGKILL
     run = book.get("r")
     assert run.journal() == []
     assert standing(book, run)[:4] == ("running", 0 if failpoint == "after_save" else 1, 0, False)
-    book.register(fleet.late)
-    assert book.attach("r").wait() == "late"
-    assert fleet_ledger.read_text() == "late r\n"
+    book.register(fleet.hurried)
+    book.attach("r")
+    wait_until(lambda: standing(book, run).timers == 1)
+    fleet_ledger.with_name("go").touch()
+    assert run.wait() == 1
+    assert fleet_ledger.read_text() == "worked r\n"
 
 
 def commits(run):
@@ -138,28 +144,40 @@ def commits(run):
 
 
 @pytest.mark.parametrize("first", ["the commit", "the time-out"])
-def test_a_commit_whose_holder_died_before_it_said_so_wins_its_race_with_the_time_out(new_book, fleet_ledger, first):
-    book = new_book(ack_wait=60.0)
+def test_a_commit_whose_holder_died_before_it_said_so_wins_its_race_with_the_time_out(
+    new_book, fleet_ledger, clock, monkeypatch, first
+):
+    saved, released = threading.Event(), threading.Event()
+
+    def stall_after_save(reached):
+        if reached.name == "after_save":
+            saved.set()
+            released.wait(DEADLINE)
+
+    book = new_book(ack_wait=NEVER)
     book.service.call(book.engine.stop)
-    fault = Fault("after_save", "stall") if first == "the time-out" else None
+    run = start(book, "hurried")
+    fault = Fault("after_commit")
     with (
-        crashlab.holder(settings=book.settings, fault=fault) as engine,
-        crashlab.holder(
-            "agents.fleet:hurried", engine=False, settings=book.settings, fault=Fault("after_commit"), start="r",
-            input="go",
-        ) as victim,
-    ):  # fmt: skip
+        crashlab.holder("agents.fleet:hurried", engine=False, settings=book.settings, fault=fault) as victim,
+        ExitStack() as cleanup,
+    ):
+        cleanup.callback(released.set)
         wait_until(fleet_ledger.read_text)
-        run = book.get("r")
+        new_book(clock=clock, ack_wait=NEVER)  # the only engine
+        timed_out = datetime.now(UTC) + timedelta(seconds=NEVER + 1)
         if first == "the time-out":
-            engine.wait_stalled()  # it has saved the second attempt and told nobody
+            monkeypatch.setattr("agentbook.failpoints._hook", stall_after_save)
+            clock.set(timed_out)
+            assert saved.wait(DEADLINE)  # the engine has saved the second attempt and told nobody
             assert run._snapshot().step.attempt == 2
             assert commits(run) == []
         fleet_ledger.with_name("go").touch()
-        assert victim.wait() == -signal.SIGKILL
+        assert victim.wait(DEADLINE) == -signal.SIGKILL
         assert commits(run) == [(0, 1)]
         assert events(book, "r") == [], "it said so"
-        engine.wake()
+        clock.set(timed_out)
+        released.set()
         book.register(fleet.hurried)
         assert run.wait() == 1
     assert commits(run) == [(0, 1), (1, 1)]
@@ -172,7 +190,7 @@ def test_nothing_of_a_purged_run_comes_back_by_a_holder_that_stood_still(new_boo
     with crashlab.holder("agents.held:agent", settings=book.settings, start="r", input="hi") as child:
         wait_until(lambda: ledger.count("hold") == 1)
         child.stall()
-        child.wait_stalled()
+        child.wait_stalled(DEADLINE)
         book.get("r").cancel()
         book.purge("r")
 
@@ -188,7 +206,7 @@ def test_nothing_of_a_purged_run_comes_back_by_a_holder_that_stood_still(new_boo
         ledger.path.with_name(held.GATE).touch()
         child.wake()
         child.process.stdin.close()
-        assert child.wait() == 0
+        assert child.wait(DEADLINE) == 0
         assert left() == purged
         assert book.get("r").status == "purged"
     assert ledger.count("after") == 0

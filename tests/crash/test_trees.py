@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 from agents import trees
 from agents.ledger import Ledger
+from deadlines import DEADLINE, NEVER
 
 from agentbook import crashlab
 from agentbook.book.starting import first_snapshot
@@ -79,11 +80,11 @@ def test_a_stalled_holder_that_wakes_starts_nothing_more_in_its_tree(new_book, f
     monkeypatch.setenv("LEDGER", str(fleet_ledger))
     # No heartbeat comes due during the stall. It would race with the next write, and stop the holder before its fence.
     # With one slot, the stalled worker has no open fetch that could receive the successor's task.
-    new_book = partial(new_book, ack_wait=120.0, concurrency=1)
+    new_book = partial(new_book, ack_wait=NEVER, concurrency=1)
     engine = new_book()
     run = engine.get(start(engine, "t"))
     with worker(engine, Fault("after_model", "stall", nth=nth)) as stalled:
-        stalled.wait_stalled()
+        stalled.wait_stalled(DEADLINE)
         assert run.info.ended is None, "it stopped inside the run"
         with new_book() as successor:
             successor.register(trees.tree)

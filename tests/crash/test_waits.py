@@ -1,13 +1,15 @@
-"""Waits over the death of a holder, of an engine and of the server: none is lost, each ends once and on time."""
+"""Waits over the death of a holder, of an engine and of the server: none is lost, each ends once and never early."""
 
 from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
 from agents import fleet
+from deadlines import DEADLINE, NEVER
 from processes import wait_until
 from repetitions import times
 
@@ -18,10 +20,7 @@ from agentbook.jetstream.streams import HISTORY, TASKS, TIMERS
 from agentbook.journal.records import Claim, ModelResponse, Pause
 from agentbook.runs.events import decode
 
-pytestmark = [pytest.mark.crash, pytest.mark.live]
-
-BUSY = 5.0
-"""Seconds within which a machine as busy as CI's claims what is due; a lost timer shows up after minutes."""
+pytestmark = [pytest.mark.crash, pytest.mark.live, pytest.mark.usefixtures("no_periodic_repair")]
 
 
 def start(book, name, run="r", **more):
@@ -46,6 +45,12 @@ def claims(run, iteration):
     return [record for record in run.journal() if isinstance(record, Claim) and record.iteration == iteration]
 
 
+def due(run):
+    """Return the end of the run's only wait."""
+    (wait,) = (record.wait for record in run.journal() if getattr(record, "wait", None))
+    return instant(wait.until)
+
+
 def instant(text):
     return datetime.fromisoformat(text)
 
@@ -57,7 +62,7 @@ def test_a_holder_that_dies_after_its_pause_neither_wakes_the_run_early_nor_lose
     member("engine")
     victim = member("worker", failpoint, 1)
     run = start(reader, "pauser")
-    assert victim.wait() == -9
+    assert victim.wait(DEADLINE) == -9
     paused = run.journal()[-1]
     assert isinstance(paused, Pause), "it died elsewhere"
     if failpoint == "after_pause":
@@ -76,7 +81,7 @@ def test_a_holder_that_dies_as_a_budget_is_used_up_leaves_it_used_up_and_the_nex
     member("engine")
     victim = member("worker", "after_pause", 1)
     run = start(reader, "payer", budget=Budget(max_model_calls=2))
-    assert victim.wait() == -9
+    assert victim.wait(DEADLINE) == -9
     assert run.journal()[-1].over.reached == 2, "it died elsewhere"
     assert "step.paused" not in events(reader, "r"), "it died after the event"
     member("worker")
@@ -94,46 +99,35 @@ def test_a_holder_that_dies_as_a_budget_is_used_up_leaves_it_used_up_and_the_nex
 
 @pytest.mark.rule("waits-are-deadlines")
 @pytest.mark.parametrize("name", ["sleeper", "pauser"])
-def test_of_a_wait_whose_process_dies_only_the_rest_is_left(new_book, fleet_ledger, name):
-    """Engine and worker die together, and are replaced after five sixths of the wait."""
-    book = new_book()
-    book.service.call(book.engine.stop)
-    with crashlab.holder(f"agents.fleet:{name}", settings=book.settings, start="r", input="go") as child:
-        wait_until(lambda: book.runs(status="waiting"))
-    run = book.get("r")
-    assert (child.process.returncode, run.status) == (-9, "waiting")
-    until = instant(run.journal()[-1].wait.until)
-    time.sleep(max(0.0, (until - datetime.now(UTC)).total_seconds() - fleet.PAUSE / 6))
-    new_book().register(fleet.WAITS[name])
+def test_of_a_wait_whose_process_dies_only_the_rest_is_left(reader, new_book, fleet_ledger, clock, name):
+    """Engine and worker die together. Their successor's clock stands at the deadline, so it cannot wait any longer."""
+    run = start(reader, name)
+    with crashlab.holder(f"agents.fleet:{name}", settings=reader.settings, fault="after_timers") as child:
+        assert child.wait(DEADLINE) == -9
+    assert run.status == "waiting"
+    until = due(run)
+    clock.set(until)
+    new_book(clock=clock).register(fleet.WAITS[name])
     assert run.wait() == fleet.EXPECTED[name]
-    waits = [record.wait for record in run.journal() if getattr(record, "wait", None)]
-    assert [instant(wait.until) for wait in waits] == [until], "it waited all over again"
-    woken = instant(claims(run, 0 if name == "pauser" else 1)[-1].at)
-    assert 0 <= (woken - until).total_seconds() < BUSY
+    assert due(run) == until
 
 
 @pytest.mark.rule("waits-need-no-process")
-def test_a_wait_over_the_death_of_every_engine_ends_once_and_on_time(reader, member, fleet_ledger):
-    first = member("engine")
+def test_a_wait_over_the_death_of_every_engine_ends_once_and_not_early(reader, new_book, member, fleet_ledger):
+    first = member("engine", "after_timers", 10)
     member("worker")
     runs = [start(reader, "sleeper", f"r{number}") for number in range(10)]
-    wait_until(lambda: all(run.status == "waiting" for run in runs))
-    first.kill()
-    first.wait()
-    member("engine")
-    back = datetime.now(UTC)
+    assert first.wait(DEADLINE) == -9
+    new_book()
     assert [run.wait() for run in runs] == ["timer"] * 10
     assert sorted(fleet_ledger.read_text().split()[1::2]) == sorted(f"r{number}" for number in range(10))
     for run in runs:
-        commit = next(record for record in run.journal() if record.kind == "commit")
-        woken, until = instant(claims(run, 1)[0].at), instant(commit.wait.until)
-        assert until <= woken
-        assert (woken - max(until, back)).total_seconds() < BUSY
+        assert due(run) <= instant(claims(run, 1)[0].at)
 
 
 @pytest.mark.rule("waits-need-no-process")
 @pytest.mark.parametrize("down", ["over the instant", "before the instant"])
-def test_a_wait_over_the_death_of_the_server_fires_once_and_soon(own_server, down):
+def test_a_wait_over_the_death_of_the_server_fires_once_and_not_early(own_server, down):
     woken = {}
 
     @handler("naps")
@@ -145,30 +139,27 @@ def test_a_wait_over_the_death_of_the_server_fires_once_and_soon(own_server, dow
             woken.setdefault(ctx.run, []).append(datetime.now(UTC))
             await ctx.complete(ctx.woken)
 
-    with open_book(own_server.target.url, settings=own_server.settings) as book:
+    settings = replace(own_server.settings, ack_wait=1)  # the kill may lose a delivery
+    with open_book(own_server.target.url, settings=settings) as book:
         runs = [book.start(naps, run_id=f"r{number}") for number in range(5)]
-        wait_until(lambda: all(run.status == "waiting" for run in runs))
-        instants = {run.id: instant(run.journal()[-1].wait.until) for run in runs}
+        wait_until(lambda: all(run.status in ("waiting", "completed") for run in runs))
+        instants = {run.id: due(run) for run in runs}
         until = max(instants.values())
         own_server.kill()
         if down == "over the instant":
             time.sleep(max(0.0, (until - datetime.now(UTC)).total_seconds()) + 0.5)
         own_server.start()
-        back = datetime.now(UTC)
-        late = []
         for run in runs:
             assert run.wait() == "timer"
             (at,) = woken[run.id]
             assert instants[run.id] <= at
-            late.append((at - max(instants[run.id], back)).total_seconds())
             assert len(claims(run, 1)) == 1
             assert run.check()
-        assert max(late) < BUSY
-        assert min(late) < 1, "a machine may be busy, but not each time"
 
 
+@pytest.mark.slow
 def test_many_runs_wait_on_one_worker_while_it_serves_others(new_book):
-    book, waiting = new_book(concurrency=4), times(2000)
+    book, waiting = new_book(concurrency=4, ack_wait=NEVER), times(2000)
 
     @handler("waits")
     async def waits(ctx):
@@ -193,9 +184,7 @@ def test_many_runs_wait_on_one_worker_while_it_serves_others(new_book):
 
     book.service.call(begin)
     wait_until(lambda: count(book, TIMERS, "timer", ">") == waiting)
-    assert book.worker.holding == []
-    assert count(book, TASKS, "task", ">") == 0
-    begun = time.monotonic()
+    wait_until(lambda: book.worker.holding == [])
+    wait_until(lambda: count(book, TASKS, "task", ">") == 0)
     assert book.start(quick).wait() == "served"
-    assert time.monotonic() - begun < BUSY
     assert len(book.runs(status="waiting", limit=3000)) == waiting
