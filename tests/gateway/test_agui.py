@@ -223,7 +223,8 @@ def test_after_a_killed_gateway_nothing_is_done_or_shown_twice(gateway, chat, tm
             doomed.process.kill()
 
     (tmp_path / "talker.py").write_text(TALKER, "utf-8")
-    with serve_command(gateway.book, "talker.py", cwd=tmp_path) as doomed:
+    redelivering = {"AGENTBOOK_ACK_WAIT": "1"}  # the first worker sets the ack wait of its agent's queue
+    with serve_command(gateway.book, "talker.py", cwd=tmp_path, env=redelivering) as doomed:
         assert chat("talker", "killed", at=doomed, say="Pay", watch=kill).shown[-1].startswith("assistant: Well")
     (tmp_path / "killed").touch()
     with serve_command(gateway.book, "talker.py", cwd=tmp_path) as again:

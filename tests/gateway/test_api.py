@@ -215,7 +215,7 @@ def test_an_input_is_placed_once_or_withdrawn(http):
     say(http, "said", "m2")
     assert [http.delete(f"{inputs}/{each}").status_code for each in ("m2", "m2", "m3")] == [204, 204, 404]
     http.post(approval, json={"approved": True})
-    done = http.get(f"{inputs}/m%2F1?wait=30s").json()
+    done = http.get(f"{inputs}/m%2F1?wait=50s").json()
     assert (done["state"], done["by"], done["iteration"], done["position"]) == ("done", "ada", 1, 0)
     assert refusal(http.delete(f"{inputs}/m%2F1")) == (409, "placed")
     settled(http, "said")

@@ -9,7 +9,9 @@ from dataclasses import replace
 
 import httpx2
 import pytest
+from deadlines import DEADLINE, NEVER
 from gateways import serving
+from nats_servers import deadlines_expire
 from processes import wait_until
 
 import agentbook
@@ -55,8 +57,9 @@ def served(settings):
 
 @pytest.fixture(scope="module")
 def gateway(server):
-    """With the usual ack wait: no task is lost because the machine is slow."""
-    settings = Settings(dir=server.dir, durability="process", server_grace=2.0, namespace=f"t{os.urandom(4).hex()}")
+    """A gateway whose tasks are never redelivered, however slow the machine is."""
+    namespace = f"t{os.urandom(4).hex()}"
+    settings = Settings(dir=server.dir, durability="process", server_grace=2.0, ack_wait=NEVER, namespace=namespace)
     with served(settings) as first:
         yield first
     audit(settings)
@@ -90,7 +93,7 @@ class Worker:
         return self.take()
 
     def take(self):
-        answer = self.poll("20s")
+        answer = self.poll("50s")
         assert answer.status_code == 200, answer.text
         return Task(self.clients, answer.json())
 
@@ -156,7 +159,7 @@ def test_an_agent_can_be_started_from_its_first_poll_on(gateway, alone):
 
 def test_a_poll_whose_caller_has_hung_up_keeps_no_task(alone):
     with pytest.raises(httpx2.TimeoutException):
-        alone.poll("30s", timeout=0.2)
+        alone.poll("50s", timeout=0.2)
     assert alone.start()["run"] == alone.run.id
 
 
@@ -365,7 +368,7 @@ def test_a_turn_does_not_complete_over_an_open_call(worker):
 def test_a_call_that_needs_approval_waits_for_it(worker, approved):
     calls = [PAY | {"approve": True}]
     assert worker.start().put("calls/0/tools", calls) == (409, "waiting")
-    (question,) = worker.run.pending(20)
+    (question,) = worker.run.pending(DEADLINE)
     worker.run.answer(f"approve:{question.subject}", approved)
     (told,) = worker.take().put("calls/0/tools", calls)
     assert (told["do"], told.get("why")) == (("run", None) if approved else ("use", "denied"))
@@ -396,7 +399,7 @@ def test_a_remote_worker_cannot_repeat_a_call_whose_outcome_is_unknown(worker, o
         assert task.put("calls/1/tools", calls)[0]["why"] == "denied"
         return
     assert task.put("calls/1/tools", calls) == (409, "waiting")
-    (asked,) = worker.run.pending(20)
+    (asked,) = worker.run.pending(DEADLINE)
     assert [call.name for call in asked.unknown] == ["pay"]
     worker.run.approve(asked.subject)
     task = worker.take()
@@ -409,10 +412,10 @@ def test_a_call_that_was_interrupted_while_declared_safe_blocks_its_unsafe_repet
     task = worker.take_over()
     assert task.put("calls/0/tools", [PAY])[0]["why"] == "interrupted"
     assert task.put("calls/1/tools", [PAY]) == (409, "waiting")
-    (asked,) = worker.run.pending(20)
+    (asked,) = worker.run.pending(DEADLINE)
     (unknown,) = asked.unknown
     worker.run.resolve(unknown.subject, did_not_happen=True)
-    assert not worker.run.pending(20)[0].unknown
+    assert not worker.run.pending(DEADLINE)[0].unknown
 
 
 def test_a_call_in_doubt_must_be_resolved_before_a_new_attempt(worker):
@@ -602,13 +605,21 @@ def test_heartbeat_text_reaches_observers(gateway, alone):
 def test_a_task_stays_by_heartbeats_and_without_them_goes_to_a_client_that_fences_the_first(settings):
     with served(replace(settings, ack_wait=1.5)) as gateway:
         worker = Worker(gateway)
+        moments = [time.monotonic()]  # a heartbeat or the first call lies between any two
         first = worker.start()
         first.put("calls/0/tools", [PAY])
-        end = time.monotonic() + 2
-        while time.monotonic() < end:
+        moments.append(time.monotonic())
+        successor = None
+        while successor is None and moments[-1] < moments[1] + 2:
             assert first.post("heartbeat") == 204
-            assert worker.poll("0.1s").status_code == 204
-        assert worker.take().put("calls/0/tools", [PAY])[0]["why"] == "interrupted"
+            answer = worker.poll("0.1s")
+            moments.append(time.monotonic())
+            if answer.status_code != 204:
+                successor = Task(worker.clients, answer.json())
+        longest_silence = max(end - start for start, end in zip(moments, moments[2:], strict=False))
+        assert successor is None or longest_silence > 1.3, "the task was redelivered although no heartbeat was late"
+        successor = successor or worker.take()
+        assert successor.put("calls/0/tools", [PAY])[0]["why"] == "interrupted"
         before = worker.run.journal()
         first.assert_all_refused(409, "fenced")
         assert worker.run.journal() == before
@@ -663,9 +674,8 @@ def test_a_task_is_for_the_token_that_polled_it(gateway, alone):
 
 
 def test_missing_journal_stream_returns_503(settings):
-    with served(settings):
-        pass  # creating the streams may take longer than the deadline below
-    with served(replace(settings, ack_wait=30, append_deadline=0.5)) as gateway:
+    with served(settings) as gateway:
         task, connection = Worker(gateway).start(), gateway.book.connection
         gateway.book.service.call(connection.api.once, f"STREAM.DELETE.{connection.names.stream(JOURNAL)}")
-        assert task.once("PUT", "calls/0/tools", [PAY]) == (503, "not_provisioned")
+        with deadlines_expire():
+            assert task.once("PUT", "calls/0/tools", [PAY]) == (503, "not_provisioned")

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 import api_agents
 import pydantic_ai
 import pytest
+from deadlines import DEADLINE
 from gateways import serving
 from processes import wait_until
 from pydantic_ai.models.test import TestModel
@@ -105,7 +106,7 @@ def test_a_stream_is_closed_when_its_client_disconnects_during_a_send(gateway, m
     request.addfinalizer(gc.enable)
     gc.disable()  # a collection would close an abandoned stream too
     run, served = gateway.book.start(asking, None), app(gateway.book)
-    run.pending(30)
+    run.pending(DEADLINE)
 
     async def never_delivering(scope, receive, send):
         async def stalled(message):

@@ -7,6 +7,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from deadlines import DEADLINE, NEVER
 from gateways import serving
 from processes import wait_until
 
@@ -47,7 +48,7 @@ work({ url: process.env.GATEWAY, token: process.env.TOKEN, agents: {
 def gateway(server):
     """With an ack wait longer than any test waits: a task that is taken and forgotten does not come again."""
     namespace = f"t{os.urandom(4).hex()}"
-    settings = Settings(dir=server.dir, durability="process", server_grace=2.0, ack_wait=300, namespace=namespace)
+    settings = Settings(dir=server.dir, durability="process", server_grace=2.0, ack_wait=NEVER, namespace=namespace)
     with agentbook.open(settings=settings) as book, serving(book) as served:
         yield served
     audit(settings)
@@ -73,7 +74,7 @@ def remote(gateway, tmp_path_factory):
 
 def test_the_documented_worker_has_approvals_a_chat_and_costs(remote):
     run = remote.start("billing", "Refund order 42")
-    run.approve(run.pending(30)[0].subject)
+    run.approve(run.pending(DEADLINE)[0].subject)
     assert run.wait() == "Refunded order 42."
     assert "Refunded order 42." in run.chat._repr_mimebundle_()["text/plain"]
     assert "24" in run.costs()._repr_mimebundle_()["text/plain"].split()
@@ -82,7 +83,7 @@ def test_the_documented_worker_has_approvals_a_chat_and_costs(remote):
 
 def test_the_documented_worker_refunds_once_when_it_is_steered(remote):
     run = remote.start("billing", "Refund order 42")
-    (asked,) = run.pending(30)
+    (asked,) = run.pending(DEADLINE)
     run.steer("Only half of it")
     run.approve(asked.subject)
     assert run.wait(until="pause") == "Refunded order 42."
@@ -126,7 +127,7 @@ def test_poll_for_several_agents_releases_extra_tasks(gateway):
 
     poll("0s")
     runs = {gateway.book.start(agent).id for agent in "abcabc"}
-    answers = [poll("10s") for _ in runs]
+    answers = [poll("50s") for _ in runs]
     assert {each.json()["run"] for each in answers if each.status_code == 200} == runs
 
 
@@ -135,7 +136,7 @@ def test_a_worker_whose_gateway_has_stopped_is_not_shown_as_dead(gateway):
         http = first.client(gateway.token)
         http.post("/tasks/poll", json={"agents": ["moving"]})
         run = gateway.book.start("moving")
-        task = "/tasks/" + http.post("/tasks/poll?wait=20s", json={"agents": ["moving"]}).json()["id"]
+        task = "/tasks/" + http.post("/tasks/poll?wait=50s", json={"agents": ["moving"]}).json()["id"]
         http.put(f"{task}/calls/0/tools", json=[{"name": "pay"}])
     gateway.http.put(f"{task}/calls/0/result", json={"output": "paid"})
     gateway.http.post(f"{task}/complete", json={"output": "done"})

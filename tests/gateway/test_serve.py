@@ -135,7 +135,7 @@ def test_link_survives_a_restart_on_an_external_server_with_tls(own_server, tmp_
             address = f"https://127.0.0.1:{second.port}"
             assert second.link == f"{address}/#token={token}"
             run = httpx2.get(
-                f"{address}/runs/r?wait=30s", headers={"Authorization": f"Bearer {token}"}, timeout=DEADLINE,
+                f"{address}/runs/r?wait=50s", headers={"Authorization": f"Bearer {token}"}, timeout=DEADLINE,
                 verify=ssl.create_default_context(cafile=tmp_path / "cert"), trust_env=False,
             )  # fmt: skip
             assert run.json()["output"] == second.process.pid

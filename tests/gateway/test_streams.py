@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from gateways import serve_command
 from processes import wait_until
 
@@ -41,7 +41,7 @@ grouping_writer = workflow("grouping-writer", write_behind=True)(writer.function
 
 def waiting(gateway, sizes=(), flow=writer):
     run = gateway.book.start(flow, list(sizes))
-    assert run.pending(30)
+    assert run.pending(DEADLINE)
     return run
 
 
@@ -67,11 +67,13 @@ def consumers(book):
 
 
 @pytest.mark.parametrize("kind", PATHS)
-def test_a_stream_cut_100_times_has_each_record_once_in_order(gateway, kind):
+@pytest.mark.parametrize("cuts", [10, pytest.param(100, marks=pytest.mark.slow)])
+def test_a_stream_cut_many_times_has_each_record_once_in_order(gateway, monkeypatch, kind, cuts):
+    monkeypatch.setattr("agentbook.jetstream.reading._INACTIVE", NEVER)  # the gateway must delete its consumers
     run, chance = waiting(gateway, [10] * 150, grouping_writer), random.Random(7)
     path, got = PATHS[kind].format(run.id), []
     run.answer("go", True)
-    for size in [*(chance.randrange(700) for _ in range(100)), None]:
+    for size in [*(chance.randrange(700) for _ in range(cuts)), None]:
         with ExitStack() as stack:
             got += parsed(opened(stack, gateway, path, got[-1]["id"] if got else "").read(size))
     assert got.pop() == {"event": "end", "data": {}}
@@ -88,6 +90,7 @@ def test_a_stream_cut_100_times_has_each_record_once_in_order(gateway, kind):
     wait_until(lambda: consumers(gateway.book) == 0)
 
 
+@pytest.mark.slow
 def test_200_readers_and_a_live_view_share_one_consumer(gateway):
     run = waiting(gateway, [10] * 10)
     with ExitStack() as stack:
