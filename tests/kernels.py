@@ -227,14 +227,10 @@ class Cell:
         self.kernel.until(lambda: self._idle, seconds)
         return self
 
-    def finished_within(self, seconds: float) -> float | None:
-        """Seconds until the cell ended, or None if it has not."""
-        began = time.monotonic()
-        try:
-            self.wait(seconds)
-        except AssertionError:
-            return None
-        return time.monotonic() - began
+    def is_running_after(self, seconds: float) -> bool:
+        """Give a blocked cell the chance to end, and return True if it has not."""
+        time.sleep(seconds)
+        return not self._idle
 
     @property
     def _idle(self) -> bool:

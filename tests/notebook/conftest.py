@@ -16,6 +16,7 @@ import asyncio, logging, os, threading
 from pathlib import Path
 from agentbook import Agent, ScriptedModel, ToolCall, tool
 from agents.ledger import note
+from deadlines import DEADLINE, NEVER
 
 book = %agentbook up
 gates = Path(os.environ["GATES"])
@@ -54,6 +55,16 @@ greeter = Agent("greeter", model=ScriptedModel([lambda request: f"You said: {sai
 holder = Agent("holder", model=ScriptedModel([asks("pay", "what"), asks("hold", "gate"), "done"]), tools=[pay, hold])
 '''
 
+WITH_CLOCK = """
+from datetime import UTC, datetime, timedelta
+
+import agentbook
+from agentbook.clock import SettableClock
+
+clock = SettableClock(datetime.now(UTC))
+agentbook.open(clock=clock)
+"""
+
 
 @pytest.fixture(scope="module")
 def ipykernel():
@@ -68,6 +79,19 @@ def kernel(tmp_path_factory, ipykernel):
     kernel = Kernel(tmp_path_factory.mktemp("kernel"), **environment).start()
     try:
         cell = kernel.execute(SETUP)
+        assert not cell.errors, cell.errors[0]
+        yield kernel
+    finally:
+        kernel.stop()
+        embedded.down(Settings(dir=kernel.folder / "store"), force=True)
+
+
+@pytest.fixture
+def kernel_with_clock(tmp_path):
+    """A kernel of the test's own, in which time passes only by ``clock.advance(timedelta(…))``."""
+    kernel = Kernel(tmp_path).start()
+    try:
+        cell = kernel.execute(WITH_CLOCK + SETUP + "assert book.connection.clock is clock")
         assert not cell.errors, cell.errors[0]
         yield kernel
     finally:

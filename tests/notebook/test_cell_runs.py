@@ -86,9 +86,10 @@ def test_interrupt_frees_the_cell_and_the_step_continues(kernel, ledger, way):
     cell = kernel.begin(begin)
     kernel.until(lambda: any(entry.key == way for entry in ledger.entries()))
     kernel.interrupt()
-    freed = cell.finished_within(20) is not None
-    kernel.open_gate(way)
-    assert freed
+    try:
+        cell.wait()
+    finally:
+        kernel.open_gate(way)
     assert cell.errors[0].startswith("This cell stopped waiting")
     assert "continue and are recorded" in cell.errors[0]
     assert kernel.execute(begin).text == f"{way}\n"
@@ -114,9 +115,10 @@ def test_a_cell_that_catches_the_interrupt_starts_no_fallback(kernel, ledger, se
     cell = kernel.begin(code)
     kernel.until(lambda: any(entry.key == gate for entry in ledger.entries()))
     kernel.interrupt()
-    freed = cell.finished_within(20) is not None
-    kernel.open_gate(gate)
-    assert freed
+    try:
+        cell.wait()
+    finally:
+        kernel.open_gate(gate)
     assert kernel.execute(code).errors == []
     assert [entry.key for entry in ledger.entries() if entry.key.startswith(gate)] == [gate]
 
@@ -135,9 +137,10 @@ def test_the_stop_button_frees_a_task_group_that_waits_for_an_unsafe_step(kernel
         kernel.open_gate(f"{gate}-fails")
         kernel.until(lambda: any(entry.key == f"{gate}-failed" for entry in ledger.entries()))
     kernel.interrupt()
-    freed = cell.finished_within(20) is not None
-    kernel.open_gate(gate)
-    assert freed
+    try:
+        cell.wait()
+    finally:
+        kernel.open_gate(gate)
 
 
 def test_interrupt_waits_for_an_unsafe_pydantic_ai_tool(kernel, ledger):
@@ -164,9 +167,10 @@ def test_the_stop_button_is_not_lost_if_it_is_pressed_just_before_a_step(kernel)
         "import signal\nasync with book.run('early') as run:\n"
         "    signal.raise_signal(signal.SIGINT)\n    await run.step('wait', wait_for, 'early')"
     )
-    freed = cell.finished_within(20) is not None
-    kernel.open_gate("early")
-    assert freed
+    try:
+        cell.wait()
+    finally:
+        kernel.open_gate("early")
     assert cell.errors[0].startswith("This cell stopped waiting")
 
 
@@ -190,7 +194,7 @@ def test_a_task_that_outlives_a_stopped_cell_still_waits_for_its_unsafe_step_whe
     )
     kernel.until(lambda: any(entry.key == "behind" for entry in ledger.entries()))
     kernel.interrupt()
-    assert cell.finished_within(20) is not None
+    cell.wait()
     ended = kernel.execute("task.cancel()\n(gates / 'behind').touch()\nprint(await task)")
     assert (ended.errors, ended.text) == ([], "behind\n")
 
@@ -198,4 +202,4 @@ def test_a_task_that_outlives_a_stopped_cell_still_waits_for_its_unsafe_step_whe
 def test_waiting_cell_prints_no_progress_notices(kernel):
     kernel.execute("from agentbook.book.waiting_reasons import watch")
     # In a script, this continues for as long as the caller waits.
-    assert kernel.value("book.service.submit(watch(book, 'order', set())).result(10) is None") == "True"
+    assert kernel.value("book.service.submit(watch(book, 'order', set())).result(DEADLINE) is None") == "True"

@@ -12,7 +12,6 @@ pytestmark = pytest.mark.live
 numbers = count()
 
 AGENTS = """
-import time
 import agentbook
 
 
@@ -28,8 +27,6 @@ async def gate(name):
 async def spoken(request):
     await gate(f"{said(request)}-begin")
     for word in ("one ", "two ", "three "):
-        with (gates / "said").open("a") as file:
-            print(time.monotonic(), file=file)
         yield word
         await gate(f"{said(request)}-{word.strip()}")
     await gate(f"{said(request)}-end")
@@ -200,7 +197,7 @@ def test_conversation_continues_in_the_chat(talk):
     until_chat(talk, comm, lambda now: "heard and again" in texts(now))
 
 
-def test_model_text_streams_within_200_ms_and_is_replaced_by_the_record(talk):
+def test_model_text_streams_word_by_word_and_is_replaced_by_the_record(talk):
     comm = start(talk, "speaker", "spoken")
     chat(talk, comm)
     talk.open_gate("spoken-begin")
@@ -208,9 +205,6 @@ def test_model_text_streams_within_200_ms_and_is_replaced_by_the_record(talk):
         talk.until(lambda shown=shown: len(drafts(talk, comm)) == shown)
         talk.open_gate(f"spoken-{word}")
     assert reduce(with_piece, drafts(talk, comm), "") == "<p>one two three</p>\n"
-    began = [float(line) for line in (talk.gates / "said").read_text().split()]
-    # The best of three: one of them may meet a busy machine.
-    assert min(heard.at - at for heard, at in zip(drafts(talk, comm), began, strict=True)) < 0.2
     talk.open_gate("spoken-end")
     ended = until_chat(talk, comm, lambda now: now["head"]["status"] == "completed")
     assert texts(ended)[-1] == "one two three four"

@@ -236,7 +236,7 @@ def test_a_crashed_run_is_resumed_with_the_code_of_the_notebook(asking, name, co
     )
     assert not cell.errors, cell.errors[0]
     assert not asking.execute(command.format(name=name)).errors
-    assert asking.value(f"book.get({name!r}).wait(20)") == "'done'"
+    assert asking.value(f"book.get({name!r}).wait(DEADLINE)") == "'done'"
 
 
 CUSTOMERS = """
@@ -266,4 +266,4 @@ def test_resume_all_does_not_give_one_customers_agent_to_other_customers_runs(as
     assert asking.value("'book.register' in report.skipped[0].detail and pin() == before") == "True"
 
     assert not asking.execute(f"book.register(support); book.resume_all(agent={name!r})").errors
-    assert asking.value(f"book.get('{name}alice').wait(20)") == repr("done" if identical else "bob")
+    assert asking.value(f"book.get('{name}alice').wait(DEADLINE)") == repr("done" if identical else "bob")

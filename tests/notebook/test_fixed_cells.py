@@ -73,17 +73,20 @@ import agentbook
 
 @agentbook.workflow()
 async def remind(run, _):
-    await run.sleep("until Monday", {seconds})
+    await run.sleep("until Monday", NEVER)
     return {amount}
 """
 
 
-def test_a_cell_that_redefines_the_workflow_of_a_sleeping_run_says_which_one_continues(kernel):
-    assert not kernel.execute(LETTER.format(seconds=2, amount=900) + "run = book.start(remind, run_id='letter')").errors
-    assert kernel.execute(LETTER.format(seconds=2, amount="900  # dollars")).text == ""
-    warned = kernel.execute(LETTER.format(seconds=2, amount=9)).text
+def test_a_cell_that_redefines_the_workflow_of_a_sleeping_run_says_which_one_continues(kernel_with_clock):
+    kernel = kernel_with_clock
+    assert not kernel.execute(LETTER.format(amount=900) + "run = book.start(remind, run_id='letter')").errors
+    kernel.until(lambda: kernel.value("run.status") == "'waiting'")
+    assert kernel.execute(LETTER.format(amount="900  # dollars")).text == ""
+    warned = kernel.execute(LETTER.format(amount=9)).text
     assert "`remind` was redefined (changed: code), but run letter continues with the old definition" in warned
     assert kernel.execute("book.get('letter').resume();").text == ""
+    kernel.execute("clock.advance(timedelta(seconds=NEVER))")
     assert kernel.value("await run") == "9"
 
 
@@ -140,7 +143,7 @@ clerk = Agent("clerk", model=script, tools=[price])
 ask = ScriptedModel([ToolCall("clerk", {{"input": "?"}}), lambda request: request.messages[-1].output])
 boss = Agent("boss", model=ask, tools=[sub_agent("clerk", "Knows prices.", clerk)])
 waiting = book.start(order, True)
-waiting.pending(timeout=30);
+waiting.pending(timeout=DEADLINE);
 """
 
 
@@ -148,13 +151,13 @@ def test_autoreload_updates_definitions_but_a_run_in_flight_is_still_checked(ker
     (file := tmp_path / "shop.py").write_text(SHOP.format(unit="cents", field="amount"))
     os.utime(file, (1e9, 1e9))
     assert not kernel.execute(IMPORTS.format(folder=str(tmp_path))).errors
-    answers = "[book.start(each, '').wait(30) for each in (seller, clerk, boss, order)], price()"
+    answers = "[book.start(each, '').wait(DEADLINE) for each in (seller, clerk, boss, order)], price()"
     assert kernel.value(answers) == repr((["cents"] * 4, "cents"))
     file.write_text(SHOP.format(unit="dollars", field="amount"))
     assert kernel.value(answers) == repr((["dollars"] * 4, "dollars"))
     assert kernel.value("Receipt is sys.modules['shop'].Receipt") == "True"
     charged = ledger.count("charge")
-    (halt,) = kernel.execute("%autoreload 0\nwaiting.resume()\nwaiting.answer('go', True)\nwaiting.wait(10)").errors
+    (halt,) = kernel.execute("%autoreload 0\nwaiting.resume()\nwaiting.answer('go', True)\nwaiting.wait()").errors
     assert "StepMismatch" in halt
     assert ledger.count("charge") == charged
 

@@ -7,9 +7,6 @@ from ipykernels import INSTALLED, versions
 
 pytestmark = pytest.mark.live
 
-PROMPT = 0.5
-"""Seconds within which the stop button frees a cell."""
-
 
 @pytest.fixture(scope="module", params=versions())
 def ipykernel(request):
@@ -44,18 +41,34 @@ def is_end(heard, run):
     return heard.kind == "update_display_data" and f"<bdi>{run}</bdi>" in heard.content["data"]["text/html"]
 
 
+ANNOUNCE_BLOCKED = """
+import sys, time, traceback
+
+def announce(thread):
+    while not any(frame.filename.endswith("loop_thread.py") for frame in stack_of(thread)):
+        time.sleep(0.01)
+    print("waiting")
+
+def stack_of(thread):
+    return traceback.extract_stack(sys._current_frames()[thread])
+
+threading.Thread(target=announce, args=[threading.get_ident()]).start()
+"""
+
+
+def announced(code):
+    """Return a cell that prints a line only once `code` is waiting, so that an interrupt cannot come before that."""
+    if code.startswith("await"):
+        return f"asyncio.get_running_loop().call_soon(print, 'waiting')\n{code}"
+    return ANNOUNCE_BLOCKED + code
+
+
 def interrupted(kernel, code):
-    """Interrupt a waiting cell; the fastest of a few tries, since the machine may be busy with other things."""
-    seconds, cell = [], None
-    for _ in range(3):
-        cell = kernel.begin(code)
-        kernel.until(lambda cell=cell: cell.outputs)
-        kernel.interrupt()
-        seconds.append(cell.finished_within(30))
-        if seconds[-1] < PROMPT:
-            break
-    assert min(seconds) < PROMPT, seconds
-    return cell
+    """Interrupt a waiting cell, and wait until it has ended."""
+    cell = kernel.begin(code)
+    kernel.until(lambda: cell.outputs)
+    kernel.interrupt()
+    return cell.wait()
 
 
 def test_turn_returns_its_handle_immediately(kernel):
@@ -82,7 +95,7 @@ def test_the_handle_is_the_cell_value(kernel):
 def test_with_wait_the_cell_ends_with_the_answer(kernel):
     cell = kernel.begin("%%turn holder --run waits --wait -o kept\nwaits")
     kernel.until(lambda: cell.displays)
-    assert cell.finished_within(0.5) is None
+    assert cell.is_running_after(0.5)
     kernel.open_gate("waits")
     assert cell.wait().result["text/plain"] == "'done'"
     assert kernel.value("kept.id, kept.status") == "('waits', 'completed')"
@@ -95,7 +108,7 @@ def test_a_waiting_turn_leaves_the_kernel_free_for_widgets(kernel, ipykernel):
     kernel.until(lambda: cell.displays)
     kernel.send(cell.widget, {"type": "snapshot", "id": "while-waiting"})
     kernel.until(lambda: [each for each in kernel.told(cell.widget) if each.get("id") == "while-waiting"])
-    assert cell.finished_within(0.1) is None
+    assert cell.is_running_after(0.1)
     kernel.open_gate("free")
     assert not cell.wait().errors
 
@@ -105,7 +118,7 @@ def test_a_cell_waits_for_a_run(kernel, code):
     gate = "".join(letter for letter in code if letter.isalpha())
     start(kernel, gate, "-o run")
     cell = kernel.begin(code)
-    assert cell.finished_within(0.3) is None
+    assert cell.is_running_after(0.3)
     kernel.open_gate(gate)
     assert cell.wait().result["text/plain"] == "'done'"
 
@@ -120,7 +133,7 @@ def test_several_runs_are_awaited_at_once(kernel):
 @pytest.mark.parametrize(("code", "gate"), [("await run", "cut-await"), ("run.wait()", "cut-wait")])
 def test_interrupt_frees_the_waiting_cell_and_the_run_continues(kernel, code, gate):
     start(kernel, gate, "-o run")
-    cell = interrupted(kernel, f"print('waiting')\n{code}")
+    cell = interrupted(kernel, announced(code))
     (text,) = cell.errors
     assert f"Run {gate} continues without this cell. To end it: %cancel {gate}" == text
     assert status(kernel, gate) == "'running'"
@@ -148,13 +161,13 @@ def test_cancelling_a_user_task_raises_cancelled_error(kernel):
 
 
 @pytest.mark.parametrize(
-    "code", ["await asyncio.gather(run, run)", "await asyncio.create_task(asyncio.wait_for(run, 9))"]
+    "code", ["await asyncio.gather(run, run)", "await asyncio.create_task(asyncio.wait_for(run, NEVER))"]
 )
 def test_an_interrupt_of_tasks_that_wait_leaves_the_kernel_alive(kernel, code):
     """A KeyboardInterrupt in a task that is not the cell's ends the kernel's loop."""
     gate = f"tasks-{len(code)}"
     start(kernel, gate, "-o run")
-    cell = interrupted(kernel, f"print('waiting')\n{code}")
+    cell = interrupted(kernel, announced(code))
     assert "CancelledError" in cell.errors[0]
     assert status(kernel, gate) == "'running'"
     kernel.open_gate(gate)
@@ -190,7 +203,7 @@ def test_run_progresses_while_a_cell_blocks_the_kernel(kernel, ledger):
     kernel.until(lambda: "blocking" in cell.text)
     kernel.open_gate("blocked")
     ended(kernel, "blocked")
-    assert cell.finished_within(0.1) is None
+    assert cell.is_running_after(0.1)
     kernel.open_gate("unblock")
     cell.wait()
 

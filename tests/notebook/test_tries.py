@@ -105,7 +105,8 @@ def test_a_new_text_offers_to_cancel_the_run_that_has_not_ended(kernel):
 
 def test_equal_halts_are_grouped_and_cancelled_together(kernel):
     kernel.execute("clerk = Agent('clerk', model=reader.model)\nbatch = [book.start(clerk, n) for n in range(3)]")
-    kernel.execute("[run.pending(30) for run in batch]\ndone = book.start(greeter, 'hi', run_id='done').wait(30)")
+    kernel.execute("[run.pending(DEADLINE) for run in batch]")
+    kernel.execute("done = book.start(greeter, 'hi', run_id='done').wait(DEADLINE)")
     board = kernel.execute("%agentbook").dashboard
 
     def groups():

@@ -137,10 +137,12 @@ def test_a_cell_whose_run_was_purged_offers_a_new_run_and_starts_none(kernel):
     assert turn(kernel, "refund", "--again", cellId="a") == f"{name}-2" == turn(kernel, "refund", cellId="a")
 
 
-def test_no_clock_runs_while_a_turn_is_finished(kernel):
-    ran(kernel, "talker = Agent('talker', model=echo, max_duration=3)")
+def test_no_clock_runs_while_a_turn_is_finished(kernel_with_clock):
+    kernel = kernel_with_clock
+    ran(kernel, ECHO)
+    ran(kernel, "talker = Agent('talker', model=echo, max_duration=NEVER)")
     turn(kernel, "one", "--run timed")
-    ran(kernel, "await asyncio.sleep(3.1)")
+    ran(kernel, "clock.advance(timedelta(seconds=2 * NEVER))")
     cell = ran(kernel, "%%turn talker --run timed --wait\ntwo")
     saved = [each for each in cell.outputs if each.kind.endswith("display_data")][-1]
     assert "one | two" in saved.content["data"]["text/plain"]
