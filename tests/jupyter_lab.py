@@ -147,12 +147,12 @@ class NotebookPage:
             page.goto(lab.url(f"lab/workspaces/{name.partition('.')[0]}/tree/{name}?reset"))
         else:
             page.evaluate("async (path) => void (await jupyterapp.commands.execute('docmanager:open', { path }))", name)
-        page.wait_for_selector(".jp-Notebook .jp-CodeCell", timeout=60_000)
+        page.wait_for_selector(".jp-Notebook .jp-CodeCell", timeout=DEADLINE * 1000)
         self.await_kernel()
 
     def await_kernel(self) -> None:
         """Wait until the kernel is idle."""
-        self.page.wait_for_function(f"{_KERNEL}?.status === 'idle'", timeout=60_000)
+        self.page.wait_for_function(f"{_KERNEL}?.status === 'idle'", timeout=DEADLINE * 1000)
 
     def command(self, name: str, **arguments: object) -> None:
         """What a menu or a button does, without waiting for its end."""
@@ -164,40 +164,32 @@ class NotebookPage:
         """Run All Cells."""
         self.command("notebook:run-all-cells")
 
-    def await_all(self, seconds: float = 60) -> None:
+    def await_all(self) -> None:
         """Wait until every code cell has run to its end."""
         prompts = (
             "[...document.querySelectorAll('.jp-Notebook .jp-CodeCell .jp-InputPrompt')]"
             ".every((prompt) => /\\[\\d+\\]/.test(prompt.textContent))"
         )
-        self.page.wait_for_function(prompts, timeout=seconds * 1000)
+        self.page.wait_for_function(prompts, timeout=DEADLINE * 1000)
 
     def restart(self) -> None:
         """Restart Kernel, and say yes."""
         self.command("kernelmenu:restart")
         self.page.locator(".jp-Dialog .jp-mod-accept").click()
         self.page.locator(".jp-Dialog").wait_for(state="detached")
-        self.page.wait_for_function(f"{_KERNEL}?.status !== 'idle'", timeout=60_000)
+        self.page.wait_for_function(f"{_KERNEL}?.status !== 'idle'", timeout=DEADLINE * 1000)
         self.await_kernel()
 
     def interrupt(self) -> None:
         """The stop button."""
         self.command("notebook:interrupt-kernel")
 
-    def seconds_to_interrupt(self, cell: Locator) -> float:
-        """Press the stop button: how long the page shows the cell as waiting after that."""
+    def interrupt_cell(self, cell: Locator) -> None:
+        """Press the stop button while a cell runs, and wait until the cell has ended."""
         star = cell.locator(".jp-InputPrompt", has_text="*")
         star.wait_for()
-        # Measured in the page, since each question from here takes its time on a busy machine.
-        return self.page.evaluate(
-            """async (prompt) => {
-              const began = performance.now();
-              void window.jupyterapp.commands.execute('notebook:interrupt-kernel');
-              while (prompt.textContent.includes('*')) await new Promise((later) => setTimeout(later, 5));
-              return (performance.now() - began) / 1000;
-            }""",
-            star.element_handle(),
-        )
+        self.command("notebook:interrupt-kernel")
+        star.wait_for(state="detached")
 
     def run_cell(self, begins: str) -> None:
         """Run one cell."""

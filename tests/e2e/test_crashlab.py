@@ -24,7 +24,7 @@ def test_a_killed_and_a_stalled_holder_are_told_from_the_one_that_goes_on(lab, o
     lab.write("crashlab.ipynb", CELLS)
     page = open_notebook("crashlab.ipynb")
     page.run_all()
-    page.await_all(120)
+    page.await_all()
 
     # The laboratory: one process stands still, another takes over, and the fence refuses what the first one writes.
     cell = page.cells.nth(1)

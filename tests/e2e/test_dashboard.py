@@ -152,7 +152,7 @@ def test_all_that_needs_a_person_is_settled_from_pending_by_keyboard(open_cells,
     page.await_all()
     pending, board = (page.page.locator(".ab-dashboard").nth(at) for at in (0, 1))
     board.get_by_role("searchbox").fill("needs-")
-    expect(board.locator(".ab-ask")).to_have_count(6, timeout=30_000)
+    expect(board.locator(".ab-ask")).to_have_count(6)
     assert page.violations(board) == []
     (gates / "mended").write_text("done")
     # From the question itself, Tab leads to its first button or its field.

@@ -8,6 +8,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from deadlines import DEADLINE
 from jupyter_lab import ROOT
 from playwright.sync_api import expect
 
@@ -23,7 +24,7 @@ TURN, RESUME = "%%turn billing", "%resume"
 def test_the_lab_opens_the_index(lab, browser):
     with browser.new_page() as page:
         page.goto(lab.url(""))
-        page.get_by_role("heading", name="agentbook: start here").wait_for(timeout=60_000)
+        page.get_by_role("heading", name="agentbook: start here").wait_for(timeout=DEADLINE * 1000)
 
 
 def test_the_folder_of_the_lab_is_no_part_of_a_clone(tmp_path):
@@ -57,13 +58,13 @@ def test_the_quickstarts_cells_survive_a_restart_and_pay_once(lab, open_notebook
     card.get_by_text("running write_receipt").first.wait_for()
     page.restart()
     page.run_all()
-    expect(card.locator(".ab-news:not(.ab-experiment)")).to_contain_text("Resumed in kernel", timeout=30_000)
+    expect(card.locator(".ab-news:not(.ab-experiment)")).to_contain_text("Resumed in kernel")
     expect(card.locator(".ab-fence")).to_be_hidden()
     card.locator(".ab-foot > summary").click()
     page.widget(TURN).locator(".ab-fence").wait_for()
     card.evaluate("card => card.querySelector('.ab-fence').scrollIntoView()")
     gate.touch()
-    expect(card.get_by_role("button", name="letter", exact=True)).to_be_in_viewport(timeout=30_000)
+    expect(card.get_by_role("button", name="letter", exact=True)).to_be_in_viewport()
     expect(page.cell("%crash").locator('option[value="example-clerk"]:checked')).to_have_count(1)
     shoot(page.page, "readme-asks")
     card.get_by_role("button", name="letter", exact=True).click()
