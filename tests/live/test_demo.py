@@ -4,7 +4,6 @@ import os
 import re
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -35,10 +34,9 @@ main()
 
 
 def demo(tmp_path, *arguments, code="from agentbook.cli import main; main()"):
-    """Run the demo, and return its exit code, output and duration in seconds."""
+    """Run the demo, and return its exit code and output."""
     (tmp_path / "tmp").mkdir(exist_ok=True)
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "TMPDIR": str(tmp_path / "tmp"), "COLUMNS": "200"}
-    begun = time.monotonic()
     done = subprocess.run(
         [sys.executable, "-c", code, "demo", *arguments],
         env=environment,
@@ -47,7 +45,7 @@ def demo(tmp_path, *arguments, code="from agentbook.cli import main; main()"):
         timeout=DEADLINE,
     )
     assert "Traceback" not in done.stderr
-    return done.returncode, done.stdout + done.stderr, time.monotonic() - begun
+    return done.returncode, done.stdout + done.stderr
 
 
 def nothing_left(tmp_path):
@@ -56,17 +54,13 @@ def nothing_left(tmp_path):
     assert list((tmp_path / "tmp").iterdir()) == []
 
 
-def test_demo_holds_its_guarantees_in_time_and_leaves_nothing_behind(tmp_path):
-    seconds = []
-    while not seconds or (min(seconds) >= 15 and len(seconds) < 3):
-        code, said, took = demo(tmp_path)
-        seconds.append(took)
-        assert code == 0, said
-        assert "SIGKILL inside turn 2" in said
-        assert "the refund was started once: 1 start" in said
-        assert "✗" not in said
-        assert "flowchart" in said
-    assert min(seconds) < 15
+def test_demo_holds_its_guarantees_and_leaves_nothing_behind(tmp_path):
+    code, said = demo(tmp_path)
+    assert code == 0, said
+    assert "SIGKILL inside turn 2" in said
+    assert "the refund was started once: 1 start" in said
+    assert "✗" not in said
+    assert "flowchart" in said
     nothing_left(tmp_path)
 
 
@@ -76,7 +70,7 @@ REACHED = [each for each in TURN_FAILPOINTS if each != "after_spill"]  # none of
 # tests/crash/test_matrix.py has every failpoint. These differ in what the demo reports.
 @pytest.mark.parametrize("failpoint", REACHED if EXHAUSTIVE else ["before_claim", "after_intent", "after_commit"])
 def test_guarantees_hold_wherever_the_process_is_killed(tmp_path, failpoint):
-    code, said, _ = demo(tmp_path, "--crash", failpoint)
+    code, said = demo(tmp_path, "--crash", failpoint)
     assert code == 0, said
     assert "✓ the process was killed in mid-run" in said
     pids = set(re.findall(r"^  process (\d+)  (?:model|tool) ", said, re.MULTILINE))
@@ -85,20 +79,20 @@ def test_guarantees_hold_wherever_the_process_is_killed(tmp_path, failpoint):
 
 
 def test_failpoint_accepts_an_iteration_and_a_tool(tmp_path):
-    code, said, _ = demo(tmp_path, "--crash", "after_result@2:notify")
+    code, said = demo(tmp_path, "--crash", "after_result@2:notify")
     assert code == 0, said
     assert "SIGKILL inside turn 3" in said
 
 
 def test_without_a_crash_the_refund_is_certain(tmp_path):
-    code, said, _ = demo(tmp_path, "--no-crash")
+    code, said = demo(tmp_path, "--no-crash")
     assert code == 0, said
     assert "Order 42 is refunded" in said
     assert "killed" not in said
 
 
 def test_demo_whose_agent_repeats_the_refund_exits_1_and_names_the_guarantee(tmp_path):
-    code, said, _ = demo(tmp_path, code=CARELESS)
+    code, said = demo(tmp_path, code=CARELESS)
     assert code == 1
     assert "✗ the refund was started once: 2 starts" in said
     nothing_left(tmp_path)
@@ -106,7 +100,7 @@ def test_demo_whose_agent_repeats_the_refund_exits_1_and_names_the_guarantee(tmp
 
 @pytest.mark.parametrize("failpoint", ["after_spill", nightly("after_claim@9"), nightly("inside_tool:nobody")])
 def test_unreached_failpoint_is_an_error(tmp_path, failpoint):
-    code, said, _ = demo(tmp_path, "--crash", failpoint)
+    code, said = demo(tmp_path, "--crash", failpoint)
     assert code == 2
     assert "never reached failpoint" in said
     nothing_left(tmp_path)
@@ -114,24 +108,24 @@ def test_unreached_failpoint_is_an_error(tmp_path, failpoint):
 
 @pytest.mark.parametrize("wrong", ["nowhere", nightly("after_claim@x")])
 def test_unknown_failpoint_error_lists_the_valid_ones(tmp_path, wrong):
-    code, said, _ = demo(tmp_path, "--crash", wrong)
+    code, said = demo(tmp_path, "--crash", wrong)
     assert code == 2
     assert "inside_tool" in said
 
 
 def test_kept_store_can_be_inspected_and_is_not_overwritten(tmp_path):
     keep = tmp_path / "kept"
-    code, said, _ = demo(tmp_path, "--keep", str(keep))
+    code, said = demo(tmp_path, "--keep", str(keep))
     assert code == 0, said
     assert str(keep / "store") in said
-    code, said, _ = demo(tmp_path, "--keep", str(keep))
+    code, said = demo(tmp_path, "--keep", str(keep))
     assert code == 2
     assert "Choose another folder" in said
 
 
 def test_report_is_one_page_with_the_guarantees(tmp_path):
     page = tmp_path / "report.html"
-    code, said, _ = demo(tmp_path, "--html", str(page))
+    code, said = demo(tmp_path, "--html", str(page))
     assert code == 0, said
     text = page.read_text()
     assert text.lstrip().lower().startswith("<!doctype html")

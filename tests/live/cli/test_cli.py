@@ -11,7 +11,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from commands import run_agentbook
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from processes import environment, wait_until
 
 import agentbook
@@ -53,7 +53,7 @@ def cli(agentbook_settings):
 @pytest.fixture
 def folder(tmp_path):
     """A folder of the test's own, without a server."""
-    settings = Settings(dir=tmp_path / "store", durability="process", server_grace=60)
+    settings = Settings(dir=tmp_path / "store", durability="process", server_grace=NEVER)
     yield Cli(settings)
     embedded.down(settings, force=True)
 

@@ -7,12 +7,11 @@ import signal
 import subprocess
 import sys
 import textwrap
-import time
 from pathlib import Path
 
 import psutil
 import pytest
-from deadlines import DEADLINE
+from deadlines import DEADLINE, NEVER
 from live.project.test_documented_code import blocks
 from processes import wait_until
 from repetitions import nightly
@@ -23,6 +22,7 @@ from agentbook.book.starting import first_snapshot
 from agentbook.errors import ConfigError, UsageError
 from agentbook.jetstream.streams import HISTORY, TASKS
 from agentbook.journal.records import Claim
+from agentbook.runs.engine import Engine
 
 pytestmark = pytest.mark.live
 
@@ -129,8 +129,9 @@ def test_sigterm_drains_the_turn_in_flight(book, folder, start):
     assert {claim.delivery for claim in claims(run)} == {1}
 
 
-def test_second_signal_releases_the_turn_to_another_worker(new_book, folder, start):
-    book = new_book(ack_wait=30.0)
+def test_second_signal_releases_the_turn_to_another_worker(new_book, folder, start, monkeypatch):
+    monkeypatch.setitem(Engine.__init__.__kwdefaults__, "reconcile_every", NEVER)
+    book = new_book(ack_wait=NEVER)
     (folder / "agents_under_test.py").write_text(SOURCE)
     run = begin(book, folder, "clerk", "hi")
     with a_worker(book, folder, "agents.py", "--no-engine") as worker:
@@ -141,10 +142,8 @@ def test_second_signal_releases_the_turn_to_another_worker(new_book, folder, sta
             worker.stdout.readline()
         assert worker.wait() == 0
     (folder / "gate").touch()
-    begun = time.monotonic()
     with a_worker(book, folder, "agents.py", "--no-engine"):
         assert run.wait() == "done"
-    assert time.monotonic() - begun < 15, "it did not wait for the ack wait"
     assert len(claims(run)) == 3  # two of the first turn, one of the second
 
 
@@ -152,8 +151,7 @@ def pid_that(says, worker):
     return next(int(line.split()[1]) for line in worker.stdout if says in line)
 
 
-def test_a_process_that_is_killed_is_replaced_and_none_outlives_the_command(new_book, folder, start):
-    book = new_book(ack_wait=1.0)
+def test_a_process_that_is_killed_is_replaced_and_none_outlives_the_command(book, folder, start):
     for name in ("agents.py", "agents_under_test.py"):
         (folder / name).write_text(SOURCE.replace('"safe"', '"unsafe"'))
     run = begin(book, folder, "clerk", "hi")
@@ -162,6 +160,7 @@ def test_a_process_that_is_killed_is_replaced_and_none_outlives_the_command(new_
         wait_until(lambda: (folder / "calls").exists() and (folder / "calls").read_text())
         system.kill(killed := int((folder / "calls").read_text()))
         assert pid_that("serves", worker) not in pids
+        run.resume()
         assert run.wait() == "done"
         assert (folder / "calls").read_text() == f"{killed}\n"
         worker.kill()
@@ -392,7 +391,8 @@ def test_worker_that_cannot_pull_exits_with_the_reason(new_book, folder, process
         assert "could not pull tasks for 1 s" in text
 
 
-def test_dead_letter_is_listed_and_requeued(book):
+def test_dead_letter_is_listed_and_requeued(book, monkeypatch):
+    monkeypatch.setattr("agentbook.runs.engine.MAX_DELIVERED", 4)  # the backoff doubles with each delivery
     event = b'{"v":99,"type":"step.continue","run":"r","step":"agent","iteration":0,"attempt":1}'
     history = book.connection.names.history("r")
     book.service.call(book.connection.publish, history, event)
